@@ -3,7 +3,7 @@
 //! The result is the same as with Go's crypto/x509, which kube-apiserver and the signing controller use. If the
 //! decoders differed, a client could request one identity and get another.
 
-use x509_parser::asn1_rs::{Any, Class, Tag};
+use x509_parser::asn1_rs::{Any, Class, FromDer, Tag};
 use x509_parser::x509::X509Name;
 
 /// The attribute type that Kubernetes defines for the UID of a user.
@@ -22,6 +22,9 @@ pub struct Subject {
 
 /// Decodes a subject. Returns an error if any attribute can't be decoded, even an unused one.
 pub fn read(name: &X509Name<'_>) -> Result<Subject, String> {
+    if !is_complete(name) {
+        return Err("x509: invalid RDNSequence".to_owned());
+    }
     let mut subject = Subject::default();
     for attribute in name.iter_attributes() {
         let text = decode(attribute.attr_value())?;
@@ -33,6 +36,27 @@ pub fn read(name: &X509Name<'_>) -> Result<Subject, String> {
         }
     }
     Ok(subject)
+}
+
+/// Whether all attributes were parsed. x509-parser silently stops at an element that it can't parse, such as an empty
+/// set. Go continues after an empty set.
+fn is_complete(name: &X509Name<'_>) -> bool {
+    let count = || {
+        let (_, sequence) = Any::from_der(name.as_raw()).ok()?;
+        elements(sequence.data)?.iter().map(|set| Some(elements(set.data)?.len())).sum::<Option<usize>>()
+    };
+    count() == Some(name.iter_attributes().count())
+}
+
+/// Splits the content of a sequence or set.
+fn elements(mut content: &[u8]) -> Option<Vec<Any<'_>>> {
+    let mut all = Vec::new();
+    while !content.is_empty() {
+        let (rest, element) = Any::from_der(content).ok()?;
+        all.push(element);
+        content = rest;
+    }
+    Some(all)
 }
 
 fn decode(value: &Any<'_>) -> Result<String, String> {
@@ -73,8 +97,6 @@ fn decode_bmp(bytes: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use x509_parser::prelude::FromDer;
-
     use super::*;
 
     /// One attribute of a subject: the type's last number below 2.5.4, the tag of the text, and its bytes.
@@ -125,5 +147,14 @@ mod tests {
         let organizations = ["a", "b", "c"].map(str::to_owned).to_vec();
         let expected = Subject { common_name: "last".to_owned(), organizations, uids: Vec::new() };
         assert_eq!(found, Ok(expected));
+    }
+
+    #[test]
+    fn partly_parsed_subject_is_rejected() {
+        assert!(subject(&[&[(3, 12, b"bob")], &[], &[(10, 12, b"system:masters")]]).is_err());
+        let attribute = tlv(0x30, &[tlv(6, &[0x55, 4, 10]), tlv(12, b"a")].concat());
+        let der = tlv(0x30, &tlv(0x31, &[&attribute[..], &tlv(0x30, &[]), &attribute].concat()));
+        assert!(read(&X509Name::from_der(&der).unwrap().1).is_err());
+        assert_eq!(subject(&[]), Ok(Subject::default()));
     }
 }
