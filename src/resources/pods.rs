@@ -202,12 +202,12 @@ fn found(request: &Request, view: &View) -> Result<(Arc<Record>, Value)> {
 
 /// Consumes one disruption from the pod's PodDisruptionBudget, if it has one.
 fn spend_budget(request: &Request, view: &View, pod: &Value) -> Result<Option<Plan>> {
-    let Some(labels) = pod.at(&["metadata", "labels"]) else { return Ok(None) };
+    let labels = pod.at(&["metadata", "labels"]);
     let prefix = format!("poddisruptionbudgets.policy/{}/", request.namespace());
     let mut found = None;
     for record in view.prefix(&prefix) {
         let budget = decode_stored(record)?;
-        if selector::fits(budget.at(&["spec", "selector"]), Some(labels)) != Some(true) {
+        if selector::fits(budget.at(&["spec", "selector"]), labels) != Some(true) {
             continue;
         }
         if found.is_some() {

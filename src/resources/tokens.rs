@@ -62,6 +62,14 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
     }
     let record = view.get(request.key()?.as_str()).ok_or_else(|| request.not_found())?;
     let account = bound(&decode_stored(record)?);
+    let uid = asked.text_at(&["metadata", "uid"]);
+    if !uid.is_empty() && uid != account.uid {
+        let why = format!(
+            "the UID in the token request ({uid}) does not match the UID of the service account ({})",
+            account.uid
+        );
+        return Err(ApiError::conflict("authentication.k8s.io", "TokenRequest", &name, why));
+    }
     let context = request.context.clone();
     let accounts = &context.authenticator.service_accounts;
     if asked.list_at(&["spec", "audiences"]).is_empty() {

@@ -1,0 +1,1 @@
+{"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "metadata": {"uid": "stale"}, "spec": {}}
