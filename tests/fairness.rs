@@ -19,8 +19,8 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kontiki::credentials::client::trusting;
 use kontiki::credentials::kubeconfig::Kubeconfig;
+use kontiki::credentials::tls::trusting;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
@@ -57,7 +57,7 @@ impl Client {
     async fn connect(cluster: &Cluster, user: &'static str) -> Client {
         let authority = Kubeconfig::read(&cluster.kubeconfig).unwrap().certificate_authority.unwrap();
         let authority = CertificateDer::from_pem_slice(authority.as_bytes()).unwrap();
-        let mut tls = trusting([authority]).unwrap().with_no_client_auth();
+        let mut tls = trusting(Some(vec![authority])).unwrap().with_no_client_auth();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let stream = TcpStream::connect(cluster.server.trim_start_matches("https://")).await.unwrap();
         let stream = TlsConnector::from(Arc::new(tls)).connect("localhost".try_into().unwrap(), stream).await.unwrap();

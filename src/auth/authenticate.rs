@@ -66,8 +66,9 @@ struct Identity {
     /// The CAs that the certificate was checked against.
     trust: Arc<Trust>,
     certificate: Option<Certificate>,
-    /// The time until which the certificate identifies a front proxy, in Unix seconds. 0: it doesn't.
-    proxy_until: i64,
+    is_front_proxy: bool,
+    /// The check must be repeated after this time, because a certificate or a CA has expired.
+    valid_until: Option<UnixTime>,
 }
 
 enum Certificate {
@@ -212,21 +213,23 @@ impl Authenticator {
 
     fn identify(&self, address: SocketAddr, chain: &[CertificateDer<'_>]) -> Identity {
         let trust = self.trust.load_full();
-        let Some(own) = chain.first() else { return Identity { trust, certificate: None, proxy_until: 0 } };
+        let Some(own) = chain.first() else {
+            return Identity { trust, certificate: None, is_front_proxy: false, valid_until: None };
+        };
         let now = UnixTime::now();
         let refused = |error: &String| tracing::debug!(%address, error, "refused a client certificate");
         if chain.len() > MAX_CHAIN {
             refused(&format!("the chain has more than {MAX_CHAIN} certificates"));
-            return Identity { trust, certificate: Some(Certificate::Bad), proxy_until: 0 };
+            return Identity { trust, certificate: Some(Certificate::Bad), is_front_proxy: false, valid_until: None };
         }
         let named = certificates::name(own).and_then(refuse_kubelet_client).inspect_err(refused).ok();
         let is_allowed = |named: &certificates::Named| {
             let names = &self.config.front_proxy.allowed_names;
             names.is_empty() || named.user.as_ref().is_some_and(|user| names.contains(&user.name))
         };
-        let is_proxy =
-            |named: &&certificates::Named| is_allowed(named) && trust.front_proxies.verify(chain, now).is_ok();
-        let proxy_until = named.as_ref().filter(is_proxy).map_or(0, |named| named.expires);
+        let is_front_proxy = named.as_ref().is_some_and(is_allowed) && trust.front_proxies.verify(chain, now).is_ok();
+        let valid_until =
+            [&trust.clients, &trust.front_proxies].iter().filter_map(|all| all.next_expiry(chain, now)).min();
         let certificate = match (trust.clients.verify(chain, now).inspect_err(refused), named) {
             (Ok(()), Some(certificates::Named { user: Some(user), expires })) => {
                 Some(Certificate::Good(Arc::new(user), expires))
@@ -235,7 +238,7 @@ impl Authenticator {
             (Ok(()), Some(_)) => None,
             _ => Some(Certificate::Bad),
         };
-        Identity { trust, certificate, proxy_until }
+        Identity { trust, certificate, is_front_proxy, valid_until }
     }
 
     /// The verifier for client certificates in TLS handshakes.
@@ -291,20 +294,18 @@ impl Authenticator {
             return Ok(user.clone());
         }
         let mut identity = peer.identity.load_full();
-        if !Arc::ptr_eq(&identity.trust, &self.trust.load()) {
+        let now = UnixTime::now();
+        if !Arc::ptr_eq(&identity.trust, &self.trust.load()) || identity.valid_until.is_some_and(|until| now > until) {
             identity = Arc::new(self.identify(peer.address, &peer.chain));
             peer.identity.store(identity.clone());
         }
-        let now = UnixTime::now().as_secs() as i64;
-        if now < identity.proxy_until
+        if identity.is_front_proxy
             && let Some(user) = front_proxy::user(&self.config.front_proxy, headers)
         {
             return Ok(Arc::new(user));
         }
-        if let Some(Certificate::Good(user, until)) = &identity.certificate
-            && now < *until
-        {
-            METRICS.certificates.observe((*until - now) as f64);
+        if let Some(Certificate::Good(user, until)) = &identity.certificate {
+            METRICS.certificates.observe((*until - now.as_secs() as i64) as f64);
             return Ok(user.clone());
         }
         if let Some(token) = bearer_token(headers, warnings) {

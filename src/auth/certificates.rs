@@ -3,8 +3,6 @@
 //! webpki verifies certificates of X.509 version 3 only. `openssl x509 -req` creates version 1 by default, and
 //! kube-apiserver accepts it. A separate code path verifies such certificates.
 
-use std::sync::Arc;
-
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use kontiki_api::kinds::certificates::subject;
@@ -19,41 +17,36 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved, RootCertStore, SignatureScheme};
 use sha2::{Digest, Sha256};
-use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
-use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 use super::User;
+use crate::credentials::issuers::{Issuers, validity};
 
 /// A set of CAs for client certificates. It can also contain client certificates, which are then trusted themselves.
 pub struct Authorities {
     certificates: Vec<CertificateDer<'static>>,
     /// The subjects of all certificates.
     subjects: Vec<DistinguishedName>,
-    /// Knows the certificates that may sign others. `None` if there are none.
-    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    issuers: Issuers,
 }
 
 impl Authorities {
     /// Fails if no certificate can be parsed.
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Authorities, String> {
-        let store = |is_wanted: fn(&CertificateDer<'_>) -> bool| {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(certificates.iter().filter(|certificate| is_wanted(certificate)).cloned());
-            roots
-        };
-        let subjects = store(|_| true).subjects();
+        let mut all = RootCertStore::empty();
+        all.add_parsable_certificates(certificates.iter().cloned());
+        let subjects = all.subjects();
         if subjects.is_empty() {
             return Err("no certificate can be parsed".into());
         }
-        let issuers = store(may_sign);
-        let verifier = match issuers.is_empty() {
-            true => None,
-            false => {
-                let built = WebPkiClientVerifier::builder(Arc::new(issuers)).build();
-                Some(built.map_err(|error| error.to_string())?)
-            }
-        };
-        Ok(Authorities { certificates, subjects, verifier })
+        Ok(Authorities { issuers: Issuers::among(&certificates), certificates, subjects })
+    }
+
+    /// The next time at which a CA or a certificate of a chain expires. The chain must then be verified again.
+    pub fn next_expiry(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Option<UnixTime> {
+        let parsed = chain.iter().flat_map(|certificate| X509Certificate::from_der(certificate));
+        let ends = parsed.map(|(_, parsed)| *validity(&parsed).end()).filter(|end| *end >= now);
+        ends.chain(self.issuers.next_expiry(now)).min()
     }
 
     pub fn certificates(&self) -> &[CertificateDer<'static>] {
@@ -74,14 +67,11 @@ impl Authorities {
                 false => Err("the certificate is not for clients".into()),
             };
         }
-        match (parsed.version(), &self.verifier) {
-            (X509Version::V3, Some(verifier)) => {
-                let verified = verifier.verify_client_cert(own, issuers, now);
-                verified.map(drop).map_err(|error| error.to_string())
-            }
-            (X509Version::V3, None) => Err(UNTRUSTED.into()),
-            _ => self.verify_old(&parsed, now),
+        if parsed.version() != X509Version::V3 {
+            return self.verify_old(&parsed, now);
         }
+        let verifier = WebPkiClientVerifier::builder(self.issuers.roots(now)).build().map_err(|_| UNTRUSTED)?;
+        verifier.verify_client_cert(own, issuers, now).map(drop).map_err(|error| error.to_string())
     }
 
     /// Verifies a certificate of version 1 or 2. Such certificates have no extensions that restrict their use.
@@ -90,19 +80,7 @@ impl Authorities {
             return Err("certificates of this version must not have extensions".into());
         }
         check_validity(own, now)?;
-        // SHA-1 signatures can be forged.
-        let algorithm = &own.signature_algorithm;
-        let sha1 = [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&algorithm.algorithm);
-        if sha1 || *algorithm != own.tbs_certificate.signature {
-            return Err("the certificate's signature algorithm is not accepted".into());
-        }
-        let is_issuer = |authority: &CertificateDer<'_>| {
-            X509Certificate::from_der(authority).is_ok_and(|(_, authority)| {
-                authority.subject().as_raw() == own.issuer().as_raw()
-                    && own.verify_signature(Some(authority.public_key())).is_ok()
-            })
-        };
-        match self.certificates.iter().any(|certificate| may_sign(certificate) && is_issuer(certificate)) {
+        match self.issuers.have_signed(own, now) {
             true => Ok(()),
             false => Err(UNTRUSTED.into()),
         }
@@ -111,19 +89,8 @@ impl Authorities {
 
 const UNTRUSTED: &str = "the certificate is not signed by a trusted CA";
 
-/// Whether a certificate may sign others. webpki doesn't check this for trusted certificates, so the owner of a trusted
-/// client certificate could become anybody.
-fn may_sign(certificate: &CertificateDer<'_>) -> bool {
-    X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| {
-        // Only certificates of version 3 can say whether they belong to a CA.
-        let is_authority = parsed.is_ca() || parsed.version() != X509Version::V3;
-        is_authority && parsed.key_usage().is_ok_and(|uses| uses.is_none_or(|uses| uses.value.key_cert_sign()))
-    })
-}
-
 fn check_validity(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), String> {
-    let now = i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
-    match now.is_some_and(|now| certificate.validity().is_valid_at(now)) {
+    match validity(certificate).contains(&now) {
         true => Ok(()),
         false => Err("the certificate has expired or is not valid yet".into()),
     }
@@ -264,6 +231,8 @@ impl ClientCertVerifier for Handshake {
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::UnixStream;
+    use std::sync::Arc;
+    use std::time::Duration;
 
     use rcgen::{CertificateParams, DnType, IsCa, Issuer, KeyPair, PublicKeyData, SigningKey};
     use rustls::client::ResolvesClientCert;
@@ -349,6 +318,26 @@ mod tests {
             for trusted in [&trusted, &several] {
                 assert!(trusted.verify(&chain, UnixTime::now()).is_err());
             }
+        }
+    }
+
+    #[test]
+    fn expired_ca_authenticates_nobody() {
+        let (key, client) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(2030, 1, 1);
+        let end = params.not_after.unix_timestamp().unsigned_abs();
+        let [before, end, after] = [end - 1, end, end + 1].map(Duration::from_secs).map(UnixTime::since_unix_epoch);
+        let own = Authority { certificate: params.self_signed(&key).unwrap().der().clone(), key };
+        let issuer = Issuer::from_ca_cert_der(&own.certificate, &own.key).unwrap();
+        let new = CertificateParams::default().signed_by(&client, &issuer).unwrap().der().clone();
+        let trusted = Authorities::new(vec![own.certificate.clone(), authority().certificate]).unwrap();
+        for chain in [[new], [old_certificate(&own, &client, b"2999")]] {
+            assert_eq!(trusted.verify(&chain, before), Ok(()));
+            assert_eq!(trusted.next_expiry(&chain, before), Some(end));
+            assert!(trusted.verify(&chain, after).is_err());
+            assert!(trusted.next_expiry(&chain, after) > Some(after));
         }
     }
 

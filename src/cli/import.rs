@@ -11,11 +11,11 @@ use kontiki_raft::{create_from, reserve};
 use super::encryption::{EncryptionFlags, runtime};
 use super::snapshot::NewCluster;
 use super::table;
+use crate::credentials::tls::Trust;
 use crate::encryption::Providers;
 use crate::etcd::client::{Access, Etcd};
 use crate::etcd::import::{Import, convert};
 use crate::etcd::{Contents, PREFIX, snapshot};
-use crate::remote::tls::Trust;
 use crate::server::tls::read_pair;
 
 /// How to reach the etcd of a kube-apiserver.

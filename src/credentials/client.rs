@@ -10,16 +10,18 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use kontiki_api::kinds::certificates::subject;
 use kontiki_api::object::Fields;
-use rustls::client::WantsClientCert;
+use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::credentials::kubeconfig::Kubeconfig;
+use crate::credentials::tls::trusting;
 
 /// A DNS name in the serving certificate of every API server.
 pub const API_SERVER_DNS_NAME: &str = "kubernetes.default.svc";
@@ -71,6 +73,9 @@ pub async fn exchange(
     let host = uri.host().context("the server's URL has no host")?.trim_matches(['[', ']']);
     let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
     let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await?;
+    if stream.get_ref().1.peer_certificates().and_then(<[_]>::first).is_some_and(is_of_node) {
+        bail!("the server's certificate belongs to a node, not to an API server");
+    }
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     let authority = uri.authority().map_or("", |authority| authority.as_str());
@@ -105,7 +110,7 @@ pub fn tls(kubeconfig: &Kubeconfig) -> anyhow::Result<ClientConfig> {
         bail!("the kubeconfig has no certificate-authority to verify the server with");
     };
     let authorities: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(authority.as_bytes()).collect();
-    let builder = trusting(authorities.context("certificate-authority")?)?;
+    let builder = trusting(Some(authorities.context("certificate-authority")?))?;
     Ok(match &kubeconfig.client {
         Some((certificate, key)) => {
             let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
@@ -116,15 +121,39 @@ pub fn tls(kubeconfig: &Kubeconfig) -> anyhow::Result<ClientConfig> {
     })
 }
 
-/// A TLS client configuration that trusts these CAs.
-pub fn trusting(
-    authorities: impl IntoIterator<Item = CertificateDer<'static>>,
-) -> anyhow::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let mut roots = RootCertStore::empty();
-    for certificate in authorities {
-        roots.add(certificate).context("certificate-authority")?;
+/// Whether a certificate belongs to a node. The cluster's CA signs any DNS name for a kubelet whose request is approved,
+/// including the names of the API server.
+fn is_of_node(certificate: &CertificateDer<'_>) -> bool {
+    let subject =
+        X509Certificate::from_der(certificate).ok().and_then(|(_, parsed)| subject::read(parsed.subject()).ok());
+    subject.is_some_and(|subject| subject.common_name.starts_with("system:node:"))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn token_is_not_sent_to_a_node_with_the_name_of_the_api_server() {
+        for (common_name, is_sent) in [("kube-apiserver", true), ("system:node:a", false)] {
+            let mut params = rcgen::CertificateParams::new([API_SERVER_DNS_NAME.into()]).unwrap();
+            params.distinguished_name.push(rcgen::DnType::CommonName, common_name);
+            let key = rcgen::KeyPair::generate().unwrap();
+            let chain = vec![params.self_signed(&key).unwrap().der().clone()];
+            let server = rustls::ServerConfig::builder().with_no_client_auth();
+            let server = server.with_single_cert(chain.clone(), key.serialize_der().try_into().unwrap()).unwrap();
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("https://{}", listener.local_addr().unwrap());
+            let received = async {
+                let (stream, _) = listener.accept().await?;
+                tokio_rustls::TlsAcceptor::from(Arc::new(server)).accept(stream).await?.read_u8().await
+            };
+            let (tls, name) =
+                (trusting(Some(chain)).unwrap().with_no_client_auth(), API_SERVER_DNS_NAME.try_into().unwrap());
+            let (received, _) = tokio::join!(received, exchange(&url, tls, name, Method::GET, "/", Some("secret"), ""));
+            assert_eq!(received.is_ok(), is_sent, "{common_name}");
+        }
     }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(builder.with_root_certificates(roots))
 }

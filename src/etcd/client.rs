@@ -17,7 +17,7 @@ use tonic_prost::ProstCodec;
 
 use super::{Contents, Entry};
 use crate::credentials::pki::Pair;
-use crate::remote::tls::{Trust, client_config};
+use crate::credentials::tls::{Trust, client_config};
 
 /// The timeout of a request. The largest ones read or write a few MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

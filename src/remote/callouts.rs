@@ -32,10 +32,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::{Outgoing, PooledClient, SendError, pooled};
 use super::egress::Network;
-use super::tls::{Trust, UNREADABLE_BUNDLE, client_config};
 use crate::compute;
 use crate::credentials::kubeconfig::Kubeconfig;
 use crate::credentials::pki::Pair;
+use crate::credentials::tls::{Trust, UNREADABLE_BUNDLE, client_config};
 use crate::metrics::{Counted, add};
 use crate::traces::{self, Span, Trace};
 

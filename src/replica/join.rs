@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::config::{Config, ConfigError, Join};
 use crate::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
 use crate::credentials::pki;
-use crate::remote::tls::{Trust, client_config};
+use crate::credentials::tls::trusting;
 use crate::server::Server;
 use crate::server::members::{AUTHORITY, JOIN, Request, Welcome};
 
@@ -175,17 +175,17 @@ async fn ask(config: &Config, join: &Join, incarnation: u64) -> anyhow::Result<W
 struct Untrusted(String);
 
 async fn ask_once(join: &Join, request: &Request) -> anyhow::Result<Welcome> {
-    // The cluster's CA signs this name for nobody else.
+    // The cluster's CA signs this name for API servers, and for nodes, which `exchange` refuses.
     let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
     // Any server may answer this request. The hash in the token verifies the CA.
-    let open = client_config(&Trust::Anybody, None).map_err(anyhow::Error::msg)?;
+    let open = trusting(None)?.with_no_client_auth();
     let response = client::exchange(&join.url, open, name.clone(), Method::GET, AUTHORITY, None, Vec::new()).await?;
     let shown = client::body(response).await?;
     let Some(authority) = join.token.authority(&shown).map_err(Untrusted)? else {
         let text = "the server belongs to another cluster than the token: its CA has another key";
         return Err(Untrusted(text.into()).into());
     };
-    let pinned = client::trusting([authority])?.with_no_client_auth();
+    let pinned = trusting(Some(vec![authority]))?.with_no_client_auth();
     let (token, body) = (join.token.to_string(), serde_json::to_vec(request)?);
     let asked = client::exchange(&join.url, pinned, name, Method::POST, JOIN, Some(&token), body).await;
     let response = match asked {

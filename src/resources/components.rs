@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout};
 use super::list::{List, Options};
 use super::versions::Source;
 use super::{Answer, Object, Request};
+use crate::credentials::tls::Trust;
 use crate::remote::egress::Network;
-use crate::remote::tls::Trust;
 use crate::request::Verb;
 use crate::store;
 

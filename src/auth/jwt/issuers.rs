@@ -28,9 +28,9 @@ use crate::auth::User;
 use crate::auth::metrics::TOKENS;
 use crate::config::file::File;
 use crate::config::{self, ConfigError, OpenIdConnect};
+use crate::credentials::tls::Trust;
 use crate::reload::{self, Failure};
 use crate::remote::callouts::{Callouts, Client};
-use crate::remote::tls::Trust;
 
 const DOCUMENTATION: &str = "see https://kubernetes.io/docs/reference/access-authn-authz/authentication/";
 /// The time that a new issuer has to publish its keys before a changed configuration is applied.

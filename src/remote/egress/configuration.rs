@@ -13,7 +13,7 @@ use super::{Network, Proxy};
 use crate::config::ConfigError;
 use crate::config::file::File;
 use crate::credentials::pki::Pair;
-use crate::remote::tls::{Trust, client_config};
+use crate::credentials::tls::{Trust, client_config};
 
 /// The names of connections. There is no etcd to connect to.
 const NAMES: [(&str, Option<Network>); 3] =

@@ -8,7 +8,6 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
 use rustls::ClientConfig;
-use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -16,12 +15,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::metrics::BACKENDS;
 use crate::config::{ConfigError, KubeletClient};
-use crate::credentials::client::trusting;
 use crate::credentials::pki::Pair;
+use crate::credentials::tls::trusting;
 use crate::metrics::Counted;
 use crate::remote::client::{Outgoing, PooledClient, SendError, pooled};
 use crate::remote::egress::Network;
-use crate::remote::tls::AnyServer;
 use crate::resources::long_running::{LongRunning, Running};
 use crate::store::TOO_MANY;
 
@@ -186,23 +184,14 @@ fn material(
 /// Without a certificate authority, any certificate is accepted.
 fn tls(authority: Option<&str>, client: Option<&Pair>) -> std::result::Result<ClientConfig, ConfigError> {
     let wrong = |flag, problem: String| ConfigError { flag, problem, fix: "give certificates and keys in PEM".into() };
-    let builder = match authority {
-        Some(pem) => {
-            const FLAG: &str = "--kubelet-certificate-authority";
-            let authorities: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-            let authorities = authorities.map_err(|error| wrong(FLAG, error.to_string()))?;
-            if authorities.is_empty() {
-                return Err(wrong(FLAG, "the file has no certificate".into()));
-            }
-            trusting(authorities).map_err(|error| wrong(FLAG, format!("{error:#}")))?
-        }
-        None => {
-            let provider = Arc::new(aws_lc_rs::default_provider());
-            let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
-            let builder = builder.map_err(|error| wrong("--kubelet-certificate-authority", error.to_string()))?;
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer(provider)))
-        }
-    };
+    let wrong_authority = |problem: String| wrong("--kubelet-certificate-authority", problem);
+    let trusted: std::result::Result<Option<Vec<_>>, _> =
+        authority.map(|pem| CertificateDer::pem_slice_iter(pem.as_bytes()).collect()).transpose();
+    let trusted = trusted.map_err(|error| wrong_authority(error.to_string()))?;
+    if trusted.as_ref().is_some_and(Vec::is_empty) {
+        return Err(wrong_authority("the file has no certificate".into()));
+    }
+    let builder = trusting(trusted).map_err(|error| wrong_authority(error.to_string()))?;
     let Some(pair) = client else { return Ok(builder.with_no_client_auth()) };
     const FLAG: &str = "--kubelet-client-certificate";
     let chain: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pair.certificate.as_bytes()).collect();

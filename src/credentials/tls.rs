@@ -1,19 +1,18 @@
 //! TLS for clients: which certificates of servers are accepted.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::{WantsClientCert, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
-use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
+use rustls::{CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, SignatureScheme};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::credentials::pki::Pair;
+use super::issuers::{Issuers, validity};
+use super::pki::Pair;
 
 /// How a server's certificate is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -31,64 +30,50 @@ pub const UNREADABLE_BUNDLE: &str = "unable to load root certificates: unable to
 
 /// Returns the TLS configuration of a client that verifies servers by `trust` and shows the certificate `identity`.
 pub fn client_config(trust: &Trust, identity: Option<&Pair>) -> Result<ClientConfig, String> {
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
-    let verifier: Arc<dyn ServerCertVerifier> = match trust {
-        Trust::Anybody => Arc::new(AnyServer(provider)),
-        Trust::System => Arc::new(Verifier::new(rustls_native_certs::load_native_certs().certs, provider)?),
+    let trusted = match trust {
+        Trust::Anybody => None,
+        Trust::System => Some(rustls_native_certs::load_native_certs().certs),
         Trust::Bundle(pem) => {
             let trusted: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
             if trusted.is_empty() {
                 return Err(UNREADABLE_BUNDLE.into());
             }
-            Arc::new(Verifier::new(trusted, provider)?)
+            Some(trusted)
         }
     };
-    let builder = builder.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
+    let builder = trusting(trusted).map_err(|error| error.to_string())?;
     let Some(pair) = identity else { return Ok(builder.with_no_client_auth()) };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pair.certificate.as_bytes()).collect();
     let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).map_err(|error| error.to_string())?;
     builder.with_client_auth_cert(chain.map_err(|error| error.to_string())?, key).map_err(|error| error.to_string())
 }
 
+/// Begins the configuration of a client that trusts these certificates. With `None`, it accepts any server.
+pub fn trusting(
+    trusted: Option<Vec<CertificateDer<'static>>>,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
+    let verifier: Arc<dyn ServerCertVerifier> = match trusted {
+        Some(trusted) => Arc::new(Verifier::new(trusted, provider)),
+        None => Arc::new(AnyServer(provider)),
+    };
+    Ok(builder.dangerous().with_custom_certificate_verifier(verifier))
+}
+
 /// Verifies certificates like Go. A trusted certificate needs no issuer, even if it is marked as a certificate
 /// authority: operators create such certificates for their webhooks, for example with `openssl req -x509`.
 #[derive(Debug)]
 struct Verifier {
-    /// `None` if there are no trusted certificates.
-    issued: Option<Arc<WebPkiServerVerifier>>,
+    issuers: Issuers,
     trusted: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
 }
 
 impl Verifier {
-    fn new(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Result<Verifier, String> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(trusted.iter().cloned());
-        let issued = match roots.is_empty() {
-            true => None,
-            false => {
-                let builder = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone());
-                Some(builder.build().map_err(|error| error.to_string())?)
-            }
-        };
-        Ok(Verifier { issued, trusted, provider })
+    fn new(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Verifier {
+        Verifier { issuers: Issuers::among(&trusted), trusted, provider }
     }
-}
-
-/// Whether the owner of a trusted certificate has signed another one. SHA-1 signatures can be forged.
-fn has_signed(issuer: &CertificateDer<'_>, certificate: &X509Certificate<'_>) -> bool {
-    let is_sha1 = [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&certificate.signature_algorithm.algorithm);
-    !is_sha1
-        && X509Certificate::from_der(issuer).is_ok_and(|(_, issuer)| {
-            issuer.is_ca()
-                && issuer.subject().as_raw() == certificate.issuer().as_raw()
-                && certificate.verify_signature(Some(issuer.public_key())).is_ok()
-        })
-}
-
-fn unix(time: ASN1Time) -> UnixTime {
-    UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default()))
 }
 
 impl ServerCertVerifier for Verifier {
@@ -104,10 +89,14 @@ impl ServerCertVerifier for Verifier {
         let is_trusted = self.trusted.contains(certificate);
         // webpki refuses certificates of CAs. Go accepts them, and operators create them for their webhooks.
         if let Some(parsed) = parsed.filter(|parsed| is_trusted || parsed.is_ca()) {
-            if !is_trusted && !self.trusted.iter().any(|issuer| has_signed(issuer, &parsed)) {
+            if !is_trusted && !self.issuers.have_signed(&parsed, now) {
                 return Err(CertificateError::UnknownIssuer.into());
             }
-            let (begin, end) = (unix(parsed.validity().not_before), unix(parsed.validity().not_after));
+            let uses = parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
+            if uses.is_some_and(|uses| !uses.value.any && !uses.value.server_auth) {
+                return Err(CertificateError::InvalidPurpose.into());
+            }
+            let (begin, end) = validity(&parsed).into_inner();
             if now > end {
                 return Err(CertificateError::ExpiredContext { time: now, not_after: end }.into());
             }
@@ -117,8 +106,14 @@ impl ServerCertVerifier for Verifier {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
             return Ok(ServerCertVerified::assertion());
         }
-        let Some(issued) = &self.issued else { return Err(CertificateError::UnknownIssuer.into()) };
-        issued.verify_server_cert(certificate, issuers, name, ocsp, now)
+        let verifier = WebPkiServerVerifier::builder_with_provider(self.issuers.roots(now), self.provider.clone());
+        verifier.build().map_err(|_| CertificateError::UnknownIssuer)?.verify_server_cert(
+            certificate,
+            issuers,
+            name,
+            ocsp,
+            now,
+        )
     }
 
     fn verify_tls12_signature(
@@ -147,7 +142,7 @@ impl ServerCertVerifier for Verifier {
 /// Accepts any server, whatever its certificate. Signatures prove nothing if everybody may sign, and webpki can only
 /// verify them for X.509 version 3. `openssl x509 -req` creates version 1 by default.
 #[derive(Debug)]
-pub struct AnyServer(pub Arc<CryptoProvider>);
+struct AnyServer(Arc<CryptoProvider>);
 
 impl ServerCertVerifier for AnyServer {
     fn verify_server_cert(
@@ -213,14 +208,14 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = parameters.self_signed(&key).unwrap().der().clone();
         let provider = Arc::new(aws_lc_rs::default_provider());
-        let verifier = Verifier::new(vec![certificate.clone()], provider.clone()).unwrap();
+        let verifier = Verifier::new(vec![certificate.clone()], provider.clone());
         let verify = |verifier: &Verifier, name: &'static str| {
             let name = ServerName::try_from(name).unwrap();
             verifier.verify_server_cert(&certificate, &[], &name, &[], UnixTime::now()).map(drop)
         };
         assert_eq!(verify(&verifier, "hook.dev.svc"), Ok(()));
         assert!(verify(&verifier, "other.dev.svc").is_err());
-        assert!(verify(&Verifier::new(Vec::new(), provider).unwrap(), "hook.dev.svc").is_err());
+        assert!(verify(&Verifier::new(Vec::new(), provider), "hook.dev.svc").is_err());
     }
 
     #[test]
@@ -236,7 +231,7 @@ mod tests {
         let issuer = rcgen::Issuer::from_ca_cert_der(&trusted, &root).unwrap();
         let signed = authority("hook.dev.svc").signed_by(&own, &issuer).unwrap().der().clone();
         let stranger = authority("hook.dev.svc").self_signed(&own).unwrap().der().clone();
-        let verifier = Verifier::new(vec![trusted], Arc::new(aws_lc_rs::default_provider())).unwrap();
+        let verifier = Verifier::new(vec![trusted], Arc::new(aws_lc_rs::default_provider()));
         let verify = |certificate, name: &'static str| {
             let name = ServerName::try_from(name).unwrap();
             verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).map(drop)
@@ -244,5 +239,37 @@ mod tests {
         assert_eq!(verify(&signed, "hook.dev.svc"), Ok(()));
         assert!(verify(&signed, "other.dev.svc").is_err());
         assert_eq!(verify(&stranger, "hook.dev.svc"), Err(CertificateError::UnknownIssuer.into()));
+    }
+
+    #[test]
+    fn issuer_must_be_a_valid_ca_for_the_name_and_the_purpose() {
+        use rcgen::{CertificateParams, GeneralSubtree, IsCa, KeyPair, NameConstraints};
+        const CA: IsCa = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        // For an ordinary server certificate, and for one that belongs to a CA.
+        let accepted = |change: fn(&mut CertificateParams, &mut CertificateParams)| {
+            [IsCa::NoCa, CA].map(|is_ca| {
+                let (mut root, mut own) =
+                    (CertificateParams::default(), CertificateParams::new(["a.svc".into()]).unwrap());
+                (root.is_ca, own.is_ca) = (CA, is_ca);
+                change(&mut root, &mut own);
+                let key = KeyPair::generate().unwrap();
+                let trusted = root.self_signed(&key).unwrap().der().clone();
+                let own = own.signed_by(&KeyPair::generate().unwrap(), &rcgen::Issuer::new(root, key)).unwrap();
+                let verifier = Verifier::new(vec![trusted], Arc::new(aws_lc_rs::default_provider()));
+                verifier.verify_server_cert(own.der(), &[], &"a.svc".try_into().unwrap(), &[], UnixTime::now()).is_ok()
+            })
+        };
+        assert_eq!(accepted(|_, _| ()), [true; 2]);
+        assert_eq!(accepted(|root, _| root.is_ca = IsCa::ExplicitNoCa), [false; 2]);
+        assert_eq!(accepted(|root, _| root.not_after = rcgen::date_time_ymd(2020, 1, 1)), [false; 2]);
+        assert_eq!(
+            accepted(|_, own| own.extended_key_usages.push(rcgen::ExtendedKeyUsagePurpose::ClientAuth)),
+            [false; 2]
+        );
+        let constrained = accepted(|root, _| {
+            let permitted_subtrees = vec![GeneralSubtree::DnsName("b.svc".into())];
+            root.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+        });
+        assert_eq!(constrained, [false; 2]);
     }
 }
