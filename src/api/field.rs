@@ -48,11 +48,12 @@ impl fmt::Display for Path<'_> {
         match self.segment {
             // With an empty root, the object itself can be validated: its fields are printed without a leading dot.
             Segment::Child(name) => match self.parent {
-                Some(p) if !p.is_empty_root() => write!(f, ".{name}"),
-                _ => f.write_str(name),
+                Some(p) if !p.is_empty_root() => write!(f, ".{}", abridged(name)),
+                Some(_) => f.write_str(abridged(name)),
+                None => f.write_str(name),
             },
             Segment::Index(index) => write!(f, "[{index}]"),
-            Segment::Key(key) => write!(f, "[{key}]"),
+            Segment::Key(key) => write!(f, "[{}]", abridged(key)),
         }
     }
 }
@@ -226,6 +227,12 @@ impl Shown for Raw {
     fn shown(&self) -> String {
         self.0.clone()
     }
+}
+
+/// The beginning of a name or key from a client, for messages that may repeat it many times.
+pub fn abridged(text: &str) -> &str {
+    const MAX_BYTES: usize = 512;
+    &text[..text.floor_char_boundary(MAX_BYTES)]
 }
 
 /// Go's `strconv.Quote`.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use kontiki_api::field::go_quote;
+use kontiki_api::field::{abridged, go_quote};
 
 use super::rbac::Rule;
 
@@ -170,7 +170,9 @@ impl<'w> Missing<'w> {
         let sizes = [groups.len(), resources.len(), names.len(), verbs.len()];
         let room = self.take(sizes.into_iter().fold(1, usize::saturating_mul));
         let places = groups.iter().flat_map(|group| {
-            resources.iter().flat_map(move |resource| names.iter().map(move |name| (*group, *resource, *name)))
+            resources.iter().flat_map(move |resource| {
+                names.iter().map(move |name| (abridged(group), abridged(resource), name.map(abridged)))
+            })
         });
         for (place, verb) in places.flat_map(|place| verbs.iter().map(move |verb| (place, *verb))).take(room) {
             self.resources.entry(place).or_default().push(verb);
@@ -179,7 +181,9 @@ impl<'w> Missing<'w> {
 
     fn add_urls(&mut self, urls: &[&'w str], verbs: &[&'w str]) {
         let room = self.take(urls.len().saturating_mul(verbs.len()));
-        self.urls.extend(urls.iter().flat_map(|url| verbs.iter().map(move |verb| (*url, *verb))).take(room));
+        self.urls.extend(
+            urls.iter().flat_map(|url| verbs.iter().map(move |verb| (abridged(url), abridged(verb)))).take(room),
+        );
     }
 
     fn describe(&self) -> BTreeSet<String> {
@@ -198,7 +202,7 @@ impl<'w> Missing<'w> {
 
 /// Formats a list like Go: `["a" "b"]`.
 pub fn quoted(list: &[impl AsRef<str>]) -> String {
-    let quoted: Vec<String> = list.iter().map(|item| go_quote(item.as_ref())).collect();
+    let quoted: Vec<String> = list.iter().map(|item| go_quote(abridged(item.as_ref()))).collect();
     format!("[{}]", quoted.join(" "))
 }
 
@@ -259,5 +263,13 @@ mod tests {
         let rules: Vec<Rule> = (0..4000).map(rule).collect();
         assert_eq!(missing(&rules[..1000], &rules[..1000]), Vec::<String>::new());
         assert!(missing(&rules, &rules)[0].contains("too many rules to compare"));
+    }
+
+    #[test]
+    fn long_verb_is_not_repeated_for_each_resource() {
+        let resources = (0..100).map(|n| n.to_string()).collect();
+        let rule =
+            Rule { verbs: vec!["v".repeat(100_000)], api_groups: vec!["g".into()], resources, ..Rule::default() };
+        assert!(missing(&[], &[rule]).concat().len() < 100_000);
     }
 }

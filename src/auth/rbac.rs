@@ -8,6 +8,7 @@ use kontiki_api::field::go_quote;
 use kontiki_storage::{Key, Record, Store};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
+use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use super::authorize::{Attributes, Target};
@@ -109,9 +110,12 @@ impl fmt::Display for Grant {
 type Place = (String, String);
 
 /// The maximum number of texts in the rules that are returned for a user. Each of their bindings adds its whole role.
+/// A text counts once more for each 64 bytes.
 const MAX_TEXTS: usize = 100_000;
 /// The maximum number of broken bindings that an error names.
 const MAX_ERRORS: usize = 100;
+/// Longer names are [`shortened`].
+const MAX_NAME_BYTES: usize = 512;
 
 #[derive(Default)]
 struct Index {
@@ -222,6 +226,7 @@ impl informer::Index for Index {
             _ => match serde_json::from_slice::<Binding>(&record.value) {
                 Ok(mut binding) => {
                     (binding.namespace, binding.name) = place.clone();
+                    binding.role_ref.name = shortened(&binding.role_ref.name);
                     for subject in binding.subjects.iter_mut() {
                         match subject.kind.as_str() {
                             // The default is the namespace of the binding.
@@ -301,7 +306,16 @@ fn at_cluster_scope(table: &str) -> bool {
 fn place(table: &str, key: &Key) -> Place {
     let rest = key.as_str().get(table.len() + 1..).unwrap_or_default();
     let (namespace, name) = rest.split_once('/').unwrap_or(("", rest));
-    (namespace.to_owned(), name.to_owned())
+    (namespace.to_owned(), shortened(name))
+}
+
+/// Names of roles and bindings may have megabytes, and each request looks them up and may quote them. The index
+/// replaces the end of a long name by a digest. No other name is the same, because names can't contain a slash.
+fn shortened(name: &str) -> String {
+    match name.len() <= MAX_NAME_BYTES {
+        true => name.to_owned(),
+        false => format!("{}/{:x}", &name[..name.floor_char_boundary(MAX_NAME_BYTES)], Sha256::digest(name)),
+    }
 }
 
 impl Subject {
@@ -327,7 +341,11 @@ pub fn subjects_of(user: &User) -> Vec<Subject> {
 impl Rule {
     fn texts(&self) -> usize {
         let Rule { verbs, api_groups, resources, resource_names, non_resource_urls } = self;
-        [verbs, api_groups, resources, resource_names, non_resource_urls].map(Vec::len).iter().sum()
+        [verbs, api_groups, resources, resource_names, non_resource_urls]
+            .into_iter()
+            .flatten()
+            .map(|text| 1 + text.len() / 64)
+            .sum()
     }
 
     pub fn allows(&self, attributes: &Attributes<'_>) -> bool {
@@ -443,5 +461,25 @@ mod tests {
         assert!(paths.allows(&path("get", "/a/b/c")));
         assert!(!paths.allows(&path("get", "/a")));
         assert!(!paths.allows(&path("post", "/metrics")));
+    }
+
+    #[test]
+    fn long_names_find_their_role_and_make_short_errors() {
+        use informer::Index as _;
+        let ((_dir, store), long) = (crate::store::fixtures::open(), "x".repeat(10_000));
+        let binding = |end: &str| {
+            (format!("{BINDINGS}/n/{end}"), format!(r#"{{"roleRef":{{"kind":"Role","name":"{long}{end}"}}}}"#))
+        };
+        crate::store::fixtures::put(
+            &store,
+            [(format!("{ROLES}/n/{long}a"), "{}".to_owned()), binding("a"), binding("b")],
+        );
+        let mut index = Index::default();
+        for table in [ROLES, BINDINGS] {
+            store.view().prefix(&format!("{table}/")).for_each(|record| index.put(table, record));
+        }
+        let rules = |name: &str| index.rules_of(&index.bindings[&("n".into(), name.into())]);
+        assert!(rules("a").is_ok());
+        assert!(rules("b").unwrap_err().len() < 1000);
     }
 }

@@ -15,6 +15,9 @@ pub const MAX_DEPTH: usize = 120;
 /// kube-apiserver has the same limit for JSON patches (`JSONPatchMaxCopyBytes`).
 pub const MAX_COPIED_BYTES: usize = 3 << 20;
 
+/// The size of an encoded object up to which it is indented. Indentation can multiply the size by [`MAX_DEPTH`].
+pub const MAX_INDENTED_BYTES: usize = 8 << 20;
+
 /// The maximum number of objects in one body, without empty ones. Decoding `{}` may fill in fields, so three bytes can take
 /// [`OBJECT_BYTES`].
 pub const MAX_OBJECTS: usize = 100_000;
@@ -59,7 +62,9 @@ pub fn decoded_size(media: Media, body: &[u8]) -> usize {
         Media::Yaml => count(b"{:-,"),
         Media::Protobuf => protobuf::count_messages(body),
     };
-    body.len() + objects.min(MAX_OBJECTS) * OBJECT_BYTES
+    // A new list has room for four values.
+    let values = count(b",") + 4 * count(b"[");
+    body.len() + objects.min(MAX_OBJECTS) * OBJECT_BYTES + values * size_of::<Value>()
 }
 
 /// A value exceeds [`MAX_DEPTH`]. The message is that of Go's JSON decoder.

@@ -391,8 +391,8 @@ fn itself(node: Node<'_>, ty: Type, items: Vec<(u32, Item<'_>)>, place: Place<'_
         Type::Time | Type::MicroTime if items.is_empty() => Value::Null,
         Type::Time | Type::MicroTime => {
             let nanos = varint(2).unwrap_or_default().clamp(0, 999_999_999);
-            // Clamp to the years 1 to 9999, which can be printed.
-            let seconds = varint(1).unwrap_or_default().clamp(-62_135_596_800, 253_402_300_799);
+            // Clamp to the years 0 to 9999, which can be printed.
+            let seconds = varint(1).unwrap_or_default().clamp(-62_167_219_200, 253_402_300_799);
             let time = time::Time { seconds, micros: (nanos / 1000) as u32 };
             Value::String(if ty == Type::Time { time.to_string() } else { time.to_micro_string() })
         }

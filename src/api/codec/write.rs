@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::ser::{CompactFormatter, Formatter, Serializer};
 use serde_json::{Map, Value};
 
-use super::bounds::{TooDeep, deeper};
+use super::bounds::{MAX_INDENTED_BYTES, TooDeep, deeper};
 
 /// Encodes an object as compact JSON with an empty `metadata.resourceVersion`. The returned offset is where the digits
 /// of the revision are inserted. Metadata is added if the object has none.
@@ -64,7 +64,9 @@ pub fn to_go_json(value: &Value) -> Result<String, TooDeep> {
 
 /// Encodes JSON with an indentation of two spaces, like Go's `json.Indent`: empty objects and lists stay on one line.
 pub fn to_pretty(value: &Value) -> Vec<u8> {
-    serde_json::to_vec_pretty(value).unwrap_or_default()
+    let mut out = Vec::new();
+    Indent::default().push(value.to_string().as_bytes(), &mut out);
+    out
 }
 
 /// Indents compact JSON incrementally, in the format of [`to_pretty`]. The output has no trailing newline.
@@ -117,8 +119,10 @@ impl Indent {
     }
 
     fn new_line(&self, out: &mut Vec<u8>) {
-        out.push(b'\n');
-        out.resize(out.len() + 2 * self.depth, b' ');
+        if out.len() < MAX_INDENTED_BYTES {
+            out.push(b'\n');
+            out.resize(out.len() + 2 * self.depth, b' ');
+        }
     }
 }
 
@@ -221,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn incremental_indent_matches_to_pretty() {
+    fn incremental_indent_matches_serde_json() {
         let value = json!({"a": [], "b": {}, "c": [1, {"d": "x{,:}\\\"\n"}, [[null]]], "e": {"f": [{}], "g": true}});
         for value in [value, json!({}), json!("a"), json!([1])] {
             let mut text = value.to_string();
@@ -229,7 +233,7 @@ mod tests {
             for size in [1, 7, text.len()] {
                 let (mut indent, mut out) = (Indent::default(), Vec::new());
                 text.as_bytes().chunks(size).for_each(|piece| indent.push(piece, &mut out));
-                assert_eq!(String::from_utf8(out), String::from_utf8(to_pretty(&value)));
+                assert_eq!(String::from_utf8(out), String::from_utf8(serde_json::to_vec_pretty(&value).unwrap()));
             }
         }
     }
@@ -247,5 +251,15 @@ mod tests {
             let written = encode_for_store(&object).map(|(bytes, _)| serde_json::from_slice::<Value>(&bytes).is_ok());
             assert_eq!(written, if depth > MAX_DEPTH { Err(TooDeep) } else { Ok(true) });
         }
+    }
+
+    #[test]
+    fn indentation_of_deep_objects_is_limited() {
+        use crate::codec::{from_yaml, to_yaml};
+        let value = (0..100).fold(json!([vec![0; 100_000], "\u{7f}\u{85}😀"]), |inner, _| json!({"a": inner}));
+        let (json, yaml) = (to_pretty(&value), to_yaml(&value));
+        assert!(json.len().max(yaml.len()) < MAX_INDENTED_BYTES + (1 << 20));
+        assert!(serde_json::from_slice::<Value>(&json).unwrap() == value);
+        assert!(from_yaml(&yaml).unwrap().value == value);
     }
 }

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
 use serde_json::{Map, Number, Value};
 
-use super::bounds::{Extent, MAX_COPIED_BYTES, MAX_DEPTH, Objects, Report, deeper, objects_in};
+use super::bounds::{Extent, MAX_COPIED_BYTES, MAX_DEPTH, MAX_INDENTED_BYTES, Objects, Report, deeper, objects_in};
 use super::{go, json};
 use crate::field::go_quote;
 use crate::time;
@@ -118,6 +118,12 @@ impl<'t> Reader<'t> {
     }
 
     fn node(&mut self, event: Event<'t>, span: Span, depth: usize) -> Read<Value> {
+        if let Event::Scalar(.., Some(tag)) | Event::SequenceStart(_, Some(tag)) | Event::MappingStart(_, Some(tag)) =
+            &event
+        {
+            // The parser copies the prefix of a `%TAG` directive into each tag.
+            self.charge(Extent { depth: 0, bytes: tag.handle.len() })?;
+        }
         let (anchor, value) = match event {
             Event::Alias(anchor) => return self.alias(anchor, span, depth),
             Event::Scalar(text, style, anchor, tag) => (anchor, scalar(&text, style, tag.as_deref())?),
@@ -357,16 +363,28 @@ fn integer(text: &str) -> Option<Number> {
 
 /// Encodes a value as YAML in block style with sorted keys.
 pub fn to_yaml(value: &Value) -> Vec<u8> {
-    let mut out = String::new();
-    write(&mut out, value, 0);
-    out.push('\n');
-    out.into_bytes()
+    after("", value)
 }
 
 /// Formats an item of a list that is a field of the document.
 pub fn to_yaml_item(item: &Value) -> Vec<u8> {
-    let mut out = "- ".to_owned();
-    write(&mut out, item, 2);
+    after("- ", item)
+}
+
+/// Formats a value after the beginning of its first line. A value that is too long with indentation is written in flow
+/// style, which is JSON with more escapes.
+fn after(beginning: &str, value: &Value) -> Vec<u8> {
+    let mut out = beginning.to_owned();
+    write(&mut out, value, beginning.len());
+    if out.len() >= MAX_INDENTED_BYTES {
+        out = beginning.to_owned();
+        for c in value.to_string().chars() {
+            match u16::try_from(c) {
+                Ok(code) if !is_printable(c) => out.push_str(&format!("\\u{code:04X}")),
+                _ => out.push(c),
+            }
+        }
+    }
     out.push('\n');
     out.into_bytes()
 }
@@ -380,7 +398,10 @@ const LINE_WIDTH: usize = 80;
 
 fn new_line(out: &mut String, indent: usize) {
     out.push('\n');
-    out.extend(std::iter::repeat_n(' ', indent));
+    // Longer output is discarded.
+    if out.len() < MAX_INDENTED_BYTES {
+        out.extend(std::iter::repeat_n(' ', indent));
+    }
 }
 
 /// Writes a value at the current position. Its further lines are indented by `indent` spaces.
@@ -710,5 +731,13 @@ mod tests {
             let text = to_yaml(&value);
             prop_assert_eq!(from_yaml(&text).map(|yaml| yaml.value), Ok(value), "{}", String::from_utf8_lossy(&text));
         }
+    }
+
+    #[test]
+    fn copies_of_a_tag_prefix_are_limited() {
+        let read =
+            |count| from_yaml(format!("%TAG ! {}\n---\n[{}]", "x".repeat(100_000), "!a [],".repeat(count)).as_bytes());
+        assert!(read(2).is_ok());
+        assert!(read(1_000).is_err());
     }
 }

@@ -123,6 +123,17 @@ pub fn default(shape: &Shape, value: &mut Value) {
     }
 }
 
+/// The number of empty values that [`default`] may turn into objects with fields. Decoders don't count them.
+pub fn empty_with_defaults(shape: &Shape, value: &Value) -> usize {
+    let inner = |shape: Option<&Shape>, value| shape.map_or(0, |shape| empty_with_defaults(shape, value));
+    match value {
+        _ if !shape.has.defaults => 0,
+        Value::Object(map) if !map.is_empty() => map.iter().map(|(name, value)| inner(shape.field(name), value)).sum(),
+        Value::Array(list) => list.iter().map(|item| inner(shape.items.as_deref(), item)).sum(),
+        value => usize::from(value.is_object() || value.is_null()),
+    }
+}
+
 /// Defaults a value. Null is replaced by the default if the field isn't nullable.
 fn default_at(shape: &Shape, value: &mut Value) {
     if value.is_null() && !shape.nullable {
@@ -222,5 +233,11 @@ mod tests {
         default(&shape, &mut object);
         let expected = json!({"d": {"x": "X"}, "l": [{"x": "X"}, {"x": 1}], "m": {"k": {"x": "X"}}});
         assert_eq!(object, expected);
+    }
+
+    #[test]
+    fn empty_values_count_if_they_get_defaults() {
+        let shape = Shape::of(&json!({"properties": {"a": {"items": {"properties": {"x": {"default": 1}}}}, "b": {}}}));
+        assert_eq!(empty_with_defaults(&shape, &json!({"a": [{}, null, {"x": 2}], "b": [{}]})), 2);
     }
 }

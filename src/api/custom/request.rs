@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{Version, coerce, embedded};
-use crate::codec::bounds::Report;
+use crate::codec::bounds::{Objects, Report};
 use crate::codec::request::summary;
 use crate::codec::{Media, Meta, Validation, decode_untyped_strict, from_yaml, protobuf};
 use crate::error::ApiError;
@@ -130,6 +130,7 @@ impl Version {
 
     fn coerce(&self, object: &mut Value, most: usize) -> Result<Vec<String>, String> {
         let shape = self.compiled.shape();
+        Objects::default().add(coerce::empty_with_defaults(shape, object)).map_err(|error| error.to_string())?;
         let mut unknown = Vec::new();
         let mut take = |found: Report| {
             let mut found = found.into_vec();

@@ -1,5 +1,7 @@
 //! The CEL validation rules of a schema (`x-kubernetes-validations`).
 
+use std::collections::HashMap;
+
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -153,7 +155,7 @@ impl Rules {
     /// path of the value.
     pub fn check(&self, shape: &Shape, object: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
         let same = old.map(|old| Place { shape, new: object, old });
-        let mut run = Run { errors, budget: cel::RUNTIME_BUDGET, is_over: false };
+        let mut run = Run { errors, budget: cel::RUNTIME_BUDGET, is_over: false, unchanged: HashMap::new() };
         run.value(self, shape, object, old, Before { here: same, above: None }, path);
     }
 }
@@ -176,10 +178,6 @@ struct Before<'d> {
 }
 
 impl<'d> Before<'d> {
-    fn is_unchanged(self) -> bool {
-        self.here.or(self.above).is_some_and(|place| is_unchanged(place.shape, place.new, place.old))
-    }
-
     fn field(self, name: &str) -> Before<'d> {
         let Some(Place { shape, new, old }) = self.here else { return self };
         if self.above.is_none() && matches!(name, "apiVersion" | "kind") {
@@ -204,6 +202,8 @@ struct Run<'e> {
     /// The remaining cost budget, in CEL cost units.
     budget: u64,
     is_over: bool,
+    /// The results of comparisons, by the address of the new value. All items of an atomic list share one.
+    unchanged: HashMap<*const Value, bool>,
 }
 
 impl Run<'_> {
@@ -386,7 +386,9 @@ impl Run<'_> {
         value: Raw,
         detail: String,
     ) {
-        if rule.uses_old || !before.is_unchanged() {
+        let is_same =
+            |Place { shape, new, old }| *self.unchanged.entry(new).or_insert_with(|| is_unchanged(shape, new, old));
+        if rule.uses_old || !before.here.or(before.above).is_some_and(is_same) {
             return self.fail(kind, path, value, detail);
         }
         let others = std::mem::take(self.errors);

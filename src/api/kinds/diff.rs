@@ -142,7 +142,10 @@ fn longest(
         // The positions are sorted, so binary search finds those within the bounds.
         let all = places.get(line).map(Vec::as_slice).unwrap_or_default();
         let within = &all[all.partition_point(|j| *j < b_low)..all.partition_point(|j| *j < b_high)];
-        *compared += 1 + within.len();
+        *compared += 1 + within.len() + line.len() / 64;
+        if *compared >= MAX_COMPARISONS {
+            break;
+        }
         for &j in within {
             let length = 1 + j.checked_sub(1).and_then(|before| lengths.get(&before)).copied().unwrap_or_default();
             next.insert(j, length);

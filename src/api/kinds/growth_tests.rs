@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::{Kind, find, meta};
 use crate::codec::{Media, Target, Validation, canonicalize, decode_body};
 use crate::discovery::BUILTIN;
-use crate::discovery::{Registry, Resource};
+use crate::discovery::Resource;
 use crate::error::ApiError;
 use crate::field::{Errors, aggregate};
 use crate::growth::{LARGE, SMALL, excess};
@@ -102,6 +102,29 @@ fn object(node: Node<'_>, steps: &[&str], length: usize) -> Value {
     }
 }
 
+/// Lets more grow with the list at the path `steps`, which reveals costs that are the product of two sizes: the lists
+/// beside it, and the texts on the way to it and in its first element.
+fn widen(node: Node<'_>, value: &mut Value, steps: &[&str], length: usize) {
+    let rest = steps.get(1..).unwrap_or_default();
+    match value {
+        Value::String(text) if node.ty() == Type::String && node.values().is_empty() => *text = "a".repeat(16 * length),
+        Value::Array(list) => {
+            node.item().zip(list.first_mut()).into_iter().for_each(|(of, first)| widen(of, first, rest, length))
+        }
+        Value::Object(map) => {
+            for field in structure(node).map(Struct::fields).unwrap_or_default() {
+                let of = node.of_field(field);
+                if steps.len() == 1 && of.item().or(of.value()).is_some() {
+                    map.insert(field.name.to_string(), long(of, length));
+                }
+                let rest = if steps.first() == Some(&&*field.name) { rest } else { &[] };
+                map.get_mut(&*field.name).into_iter().for_each(|value| widen(of, value, rest, length));
+            }
+        }
+        _ => {}
+    }
+}
+
 /// Collects the paths to all lists and maps below a node. The fields of each struct type are visited only once.
 pub fn lists<'n>(
     node: Node<'n>,
@@ -130,11 +153,14 @@ struct Subject<'r> {
 }
 
 impl Subject<'_> {
-    fn body(&self, steps: &[&str], length: usize) -> String {
+    fn body(&self, steps: &[&str], length: usize, wide: bool) -> String {
         let mut object = object(self.node, steps, length);
+        object.set(&["metadata", "name"], "a");
+        if wide {
+            widen(self.node, &mut object, steps, length);
+        }
         object.set(&["apiVersion"], self.resource.api_version());
         object.set(&["kind"], &*self.resource.kind);
-        object.set(&["metadata", "name"], "a");
         object.to_string()
     }
 
@@ -167,6 +193,7 @@ impl Subject<'_> {
         errors.show_as_given(&old, node);
         ApiError::invalid(group, kind, "a", &errors).to_status();
         self.rules.warnings(&old, None);
+        crate::table::cells(&self.resource.table, &old);
 
         managed::update(write, Some(&old), &mut new);
         let mut status = new.clone();
@@ -183,17 +210,29 @@ impl Subject<'_> {
     }
 }
 
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes unless it is optimized, as tests/run does")]
-fn write_cost_grows_linearly() {
-    let registry = Registry::builtin();
-    let versions = registry.groups().iter().flat_map(|group| &group.versions);
-    let subjects = versions.flat_map(|version| &version.resources).filter_map(|resource| {
+fn subjects() -> impl Iterator<Item = Subject<'static>> {
+    let versions = BUILTIN.groups().iter().flat_map(|group| &group.versions);
+    versions.flat_map(|version| &version.resources).filter_map(|resource| {
         let rules = find(&resource.group, &resource.kind)?;
         let node = builtin().kind(&resource.group, &resource.version, &resource.kind)?;
         Some(Subject { resource, rules, node })
-    });
-    let mut subjects: Vec<Subject<'_>> = subjects.collect();
+    })
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes unless it is optimized, as tests/run does")]
+fn write_cost_grows_linearly() {
+    check_lists(false);
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes unless it is optimized, as tests/run does")]
+fn write_cost_grows_linearly_with_several_fields() {
+    check_lists(true);
+}
+
+fn check_lists(wide: bool) {
+    let mut subjects: Vec<Subject<'_>> = subjects().collect();
     // Types shared by several kinds are tested once. Start with pods, which validate them most thoroughly.
     subjects.sort_by_key(|subject| &*subject.resource.kind != "Pod");
     let only = std::env::var("GROWTH").unwrap_or_default();
@@ -201,19 +240,46 @@ fn write_cost_grows_linearly() {
     for subject in &subjects {
         let mut found = Vec::new();
         lists(subject.node, &mut Vec::new(), &mut seen, &mut found);
+        // The lists of one struct grow together.
+        let mut parents = HashSet::new();
+        found.retain(|steps| !wide || parents.insert(steps[..steps.len() - 1].join(".")));
         for steps in found {
             let name = format!("{}: {}", subject.resource.kind, steps.join("."));
             if !name.contains(&only) {
                 continue;
             }
             tried += 1;
-            if let Some(times) = excess(|length| subject.body(&steps, length), |body| subject.write(body)) {
+            if let Some(times) = excess(|length| subject.body(&steps, length, wide), |body| subject.write(body)) {
                 wrong.push(format!("{name}: {times:.0} times"));
             }
         }
     }
     eprintln!("{tried} lists and maps");
     assert!(wrong.is_empty(), "{LARGE} elements take longer than {SMALL} by:\n{}", wrong.join("\n"));
+}
+
+/// Products that need particular values, which the schema doesn't have.
+#[test]
+fn pod_cost_grows_linearly_with_related_fields() {
+    let pods: [fn(usize) -> Value; 4] = [
+        |n| {
+            json!({"metadata": {"labels": {"a": "x".repeat(16 * n)}},
+            "spec": {"topologySpreadConstraints": [{"labelSelector": {}, "matchLabelKeys": vec!["a"; n]}]}})
+        },
+        |n| json!({"metadata": {"name": "x".repeat(16 * n)}, "spec": {"volumes": vec![json!({"name": "a", "ephemeral": {}}); n]}}),
+        |n| {
+            let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"add": vec!["CAP_SYS_ADMIN"; n]}});
+            json!({"spec": {"containers": [{"securityContext": context}]}})
+        },
+        |n| {
+            let sidecar = |i| json!({"restartPolicy": "Always", "resources": {"requests": {format!("a/{i}"): "1"}}});
+            json!({"spec": {"resources": {"limits": {"cpu": "1"}}, "initContainers": (0..n).map(sidecar).collect::<Value>()}})
+        },
+    ];
+    let subject = subjects().find(|subject| &*subject.resource.kind == "Pod").expect("pods");
+    for pod in pods {
+        assert_eq!(excess(|length| pod(length).to_string(), |body| subject.write(body)), None, "{}", pod(1));
+    }
 }
 
 #[test]

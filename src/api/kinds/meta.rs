@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::names;
 use super::{Kind, NameForm};
-use crate::field::{Errors, Lazy, Path, Raw, go_quote};
+use crate::field::{Errors, Lazy, Path, Raw, abridged, go_quote};
 use crate::object::Fields;
 
 pub const FIELD_IMMUTABLE: &str = "field is immutable";
@@ -357,7 +357,7 @@ fn check_owners(object: &Value, errors: &mut Errors) {
         if owner.bool_at(&["controller"]) == Some(true) {
             let this = format!("{kind}/{}", owner.text_at(&["name"]));
             match &controller {
-                None => controller = Some(this),
+                None => controller = Some(abridged(&this).to_owned()),
                 Some(first) => errors.invalid(
                     &path,
                     Lazy(|| Raw(shown_owners(owners))),

@@ -13,7 +13,7 @@ use crate::codec::bounds::Report;
 use crate::codec::canonical::zero;
 use crate::codec::{Target, Validation, from_yaml, json};
 use crate::error::{ApiError, Cause, Details};
-use crate::field::go_quote;
+use crate::field::{abridged, go_quote};
 use crate::kinds::meta::are_too_large;
 use crate::object::Fields;
 use crate::patch::conform;
@@ -304,6 +304,7 @@ struct Conflict {
 impl Conflict {
     fn manager(&self) -> String {
         let Id { manager, operation, api_version, subresource } = entries::id(&self.entry);
+        let [manager, api_version, subresource] = [manager, api_version, subresource].map(abridged);
         let mut shown = go_quote(manager);
         if !subresource.is_empty() {
             shown.push_str(&format!(" with subresource {}", go_quote(subresource)));

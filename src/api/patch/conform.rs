@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value};
 
-use crate::codec::bounds::Report;
+use crate::codec::bounds::{MAX_OBJECTS, Report, TooManyObjects, objects_in};
 use crate::codec::canonical::{changed, complete, says_nothing, zero};
 use crate::codec::decode;
 use crate::codec::go::go_kind;
@@ -19,6 +19,7 @@ pub struct Fit {
     unknown: Report,
     /// A number was out of range for its type. The converter truncates it without an error.
     cut: bool,
+    objects: usize,
 }
 
 impl Fit {
@@ -35,7 +36,7 @@ impl Fit {
 }
 
 pub fn conform(node: Node<'_>, value: &mut Value) -> Result<Fit, String> {
-    let mut fit = Fit { unknown: Report::of_findings(), cut: false };
+    let mut fit = Fit { unknown: Report::of_findings(), cut: false, objects: 0 };
     fit.value(node, value, &Way { parent: None, step: Step::Top })?;
     Ok(fit)
 }
@@ -153,7 +154,13 @@ impl Fit {
         if !node.def().nullable {
             *value = zero(node);
         }
-        Ok(())
+        self.count(objects_in(value).max(1))
+    }
+
+    /// The limit is higher than that of a body, because the stored object has its defaults and must accept patches.
+    fn count(&mut self, objects: usize) -> Done {
+        self.objects += objects;
+        if self.objects <= 2 * MAX_OBJECTS { Ok(()) } else { Err(TooManyObjects.to_string()) }
     }
 
     fn structure(&mut self, node: Node<'_>, entry: &Struct, map: &mut Map<String, Value>, way: &Way<'_>) -> Done {
@@ -188,8 +195,7 @@ impl Fit {
             }
         });
         first?;
-        complete(node, entry, map);
-        Ok(())
+        self.count(1 + complete(node, entry, map))
     }
 
     /// Validates a field. Returns whether to keep it.

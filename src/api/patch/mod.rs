@@ -6,7 +6,7 @@
 
 pub mod conform;
 mod json_patch;
-mod merge;
+pub mod merge;
 pub mod print;
 mod strategic;
 

@@ -21,6 +21,9 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList";
 const SET_ORDER: &str = "$setElementOrder";
 
+/// How often a patch may merge maps or lists into the same element of a list. Each time reads the whole element.
+const MAX_MERGES: usize = 16;
+
 /// An error that upstream returns without a status reason, as an internal server error.
 fn plain(message: impl Into<String>) -> ApiError {
     ApiError::new(500, "", message)
@@ -291,12 +294,20 @@ fn merge_list(list: Node<'_>, old: Vec<Value>, patch: Vec<Value>, deletes: bool)
             found.entry(place.clone()).or_insert(index);
         }
     }
+    let mut merges = vec![0; merged.len() + patch.len()];
     let mut order = Vec::with_capacity(patch.len());
     for change in patch {
         let place = key_of(&change, Some(key))?.clone();
         order.push(Value::Object(Map::from_iter([(key.to_owned(), place.clone())])));
         match (found.entry(place), change) {
             (Entry::Occupied(found), Value::Object(change)) => {
+                let merges = &mut merges[*found.get()];
+                *merges += usize::from(change.values().any(|value| value.is_array() || value.is_object()));
+                if *merges > MAX_MERGES {
+                    return Err(ApiError::bad_request(format!(
+                        "a list in the patch has more than {MAX_MERGES} elements with the same {key}"
+                    )));
+                }
                 if let Value::Object(element) = &mut merged[*found.get()] {
                     *element = merge(item, std::mem::take(element), change)?;
                 }

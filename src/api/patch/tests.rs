@@ -283,3 +283,18 @@ fn patch_may_remove_kind_but_not_api_version() {
     let error = patch(Validation::Strict).expect_err("unknown fields");
     assert!(error.message.ends_with(r#"strict decoding error: unknown field "data", unknown field "metadata""#));
 }
+
+#[test]
+fn patches_that_multiply_their_size_are_refused() {
+    let (target, node) = (Target { group: "", version: "v1", kind: "Pod" }, builtin().kind("", "v1", "Pod").unwrap());
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [{"name": "a"}]}});
+    for (kind, container, many) in
+        [(PatchKind::Merge, json!({}), 300_000), (PatchKind::Strategic, json!({"name": "a", "env": []}), 100)]
+    {
+        let is_accepted = |count| {
+            let patch = json!({"spec": {"containers": vec![&container; count]}}).to_string();
+            apply(kind, target, node, &pod, patch.as_bytes(), Validation::Warn).is_ok()
+        };
+        assert_eq!([2, many].map(is_accepted), [true, false], "{kind:?}");
+    }
+}

@@ -82,8 +82,13 @@ pub fn joined(values: &[Value], separator: &str) -> String {
 
 /// Joins the first values: `a,b,c + 2 more...`
 pub fn first_of(most: usize, values: &[String], separator: &str) -> String {
+    first_of_count(most, values, values.len(), separator)
+}
+
+/// Like [`first_of`], for a list of `count` values that begins with `values`.
+pub fn first_of_count(most: usize, values: &[String], count: usize, separator: &str) -> String {
     let shown = values[..values.len().min(most)].join(separator);
-    match values.len().saturating_sub(most) {
+    match count.saturating_sub(most) {
         0 => shown,
         more => format!("{shown} + {more} more..."),
     }

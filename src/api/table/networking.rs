@@ -55,10 +55,12 @@ fn host_port(host: &str, port: i64) -> String {
 }
 
 pub fn endpoints(object: &Value) -> Cells {
-    let mut shown = Vec::new();
+    // There can be billions of pairs, so most are only counted.
+    let (mut shown, mut count) = (Vec::new(), 0);
     for subset in object.list_at(&["subsets"]) {
-        let hosts = || subset.list_at(&["addresses"]).iter().map(|address| address.text_at(&["ip"]));
+        let hosts = || subset.list_at(&["addresses"]).iter().take(3).map(|address| address.text_at(&["ip"]));
         let ports = subset.list_at(&["ports"]);
+        count += subset.list_at(&["addresses"]).len() * ports.len().max(1);
         if ports.is_empty() {
             shown.extend(hosts().map(str::to_owned));
         }
@@ -67,7 +69,7 @@ pub fn endpoints(object: &Value) -> Cells {
         }
     }
     let none = if object.list_at(&["subsets"]).is_empty() { NONE } else { "" };
-    vec![name(object), or(&first_of(3, &shown, ","), none).into(), age(object)]
+    vec![name(object), or(&first_of_count(3, &shown, count, ","), none).into(), age(object)]
 }
 
 pub fn endpoint_slice(object: &Value) -> Cells {

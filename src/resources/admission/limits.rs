@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_api::codec::bounds::Extent;
 use kontiki_api::error::Result;
 use kontiki_api::field::aggregate;
 use kontiki_api::kinds::core::pods::resources::{Amounts, aggregate as total, amounts, fits_whole_pod};
@@ -14,6 +15,12 @@ use serde_json::Value;
 use super::{Admission, Operation, Plugin};
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate, validate };
+
+/// Limit on the bytes of a namespace's limit ranges, multiplied by the containers of a pod. Each container gets a copy
+/// of each default, and is compared with each limit.
+const MAX_APPLIED_BYTES: usize = 4 << 20;
+/// Limit on the bytes of a pod's or claim's spec, multiplied by the limit ranges. Each of them reads the spec.
+const MAX_READ_BYTES: usize = 32 << 20;
 
 fn handles(admission: &Admission<'_>) -> bool {
     let info = &admission.request.info;
@@ -33,10 +40,25 @@ fn ranges<'v>(view: &'v View, namespace: &str) -> impl Iterator<Item = Value> + 
     records.filter_map(|record| serde_json::from_slice(&record.value).ok())
 }
 
+/// Refuses an object if applying the limit ranges would take too much memory or time.
+fn check_size(admission: &Admission<'_>, object: &Value) -> Result<()> {
+    let records = admission.view.prefix(&format!("limitranges/{}/", admission.request.namespace()));
+    let (ranges, bytes) = records.fold((0, 0), |(ranges, bytes), record| (ranges + 1, bytes + record.value.len()));
+    let containers = object.list_at(&["spec", "containers"]).len() + object.list_at(&["spec", "initContainers"]).len();
+    if bytes * containers.max(1) > MAX_APPLIED_BYTES
+        || ranges > 1 && ranges * Extent::of(&object["spec"]).bytes > MAX_READ_BYTES
+    {
+        let why = format!("the object is too large for the LimitRanges of its namespace ({ranges} with {bytes} bytes)");
+        return Err(admission.forbidden(object, why));
+    }
+    Ok(())
+}
+
 fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
     if admission.table() != "pods" {
         return Ok(());
     }
+    check_size(admission, object)?;
     for range in ranges(admission.view, admission.request.namespace()) {
         let of_containers = |limit: &&Value| limit.text_at(&["type"]) == "Container";
         let limits: Vec<&Value> = range.list_at(&["spec", "limits"]).iter().filter(of_containers).collect();
@@ -77,6 +99,7 @@ fn fill(container: &mut Value, list: &str, default: &str, limits: &[&Value]) -> 
 
 fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     let pod = admission.table() == "pods";
+    check_size(admission, object)?;
     for range in ranges(admission.view, admission.request.namespace()) {
         let mut errors = Vec::new();
         for limit in range.list_at(&["spec", "limits"]) {

@@ -3,6 +3,8 @@
 //! The functions don't read the store; callers pass in the objects that they need. An error is the reason for the
 //! rejection, which the caller turns into `pods "a" is forbidden: …`.
 
+use std::collections::HashSet;
+
 use serde_json::{Value, json};
 
 use super::defaults::mirror_account;
@@ -144,9 +146,13 @@ pub fn add_service_account(pod: &mut Value, account: &Value, volume: &str) {
     }
 }
 
+/// The name of a volume is a DNS label.
+const MAX_VOLUME_NAME_BYTES: usize = 63;
+
 fn mount_token(spec: &mut Value, volume: &str) {
-    let is_token =
-        |volume: &&Value| volume.at(&["projected"]).is_some() && volume.text_at(&["name"]).starts_with(TOKEN_VOLUME);
+    // Validation refuses a longer name, but only after it has been copied into every container.
+    let is_name = |name: &str| name.starts_with(TOKEN_VOLUME) && name.len() <= MAX_VOLUME_NAME_BYTES;
+    let is_token = |volume: &&Value| volume.at(&["projected"]).is_some() && is_name(volume.text_at(&["name"]));
     let existing = spec.list_at(&["volumes"]).iter().find(is_token).map(|volume| volume.text_at(&["name"]).to_owned());
     let name = existing.clone().unwrap_or_else(|| volume.to_owned());
     let mut mounted = false;
@@ -185,7 +191,7 @@ pub fn check_service_account(pod: &Value, account: &Value) -> Verdict {
     if !matches!(enforced, "1" | "t" | "T" | "TRUE" | "true" | "True") {
         return Ok(());
     }
-    let names = |list: &str| -> Vec<&str> {
+    let names = |list: &str| -> HashSet<&str> {
         account.list_at(&[list]).iter().map(|reference| reference.text_at(&["name"])).collect()
     };
     let (secrets, pull_secrets) = (names("secrets"), names("imagePullSecrets"));

@@ -61,14 +61,15 @@ pub fn aggregate(spec: &Value, list: &str) -> Amounts {
     let (mut sidecars, mut starting) = (Amounts::new(), Amounts::new());
     for container in spec.list_at(&["initContainers"]) {
         let own = amounts(container, list);
+        // Only the resources that this container names can reach a new peak.
+        let before: Amounts = own.keys().filter_map(|name| Some((name.clone(), *sidecars.get(name)?))).collect();
+        // A sum has the format of its first term.
+        let (mut now, more) = if is_sidecar(container) { (before, &own) } else { (own.clone(), &before) };
+        add(&mut now, more);
+        raise(&mut starting, &now);
         if is_sidecar(container) {
             add(&mut total, &own);
-            add(&mut sidecars, &own);
-            raise(&mut starting, &sidecars);
-        } else {
-            let mut now = own;
-            add(&mut now, &sidecars);
-            raise(&mut starting, &now);
+            sidecars.extend(now);
         }
     }
     raise(&mut total, &starting);

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use serde_json::{Value, json};
 
 use super::Latitude;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, abridged};
 use crate::kinds::core::pod_parts::{self, about_a_value, leniently};
 use crate::kinds::{meta, names};
 use crate::object::Fields;
@@ -235,8 +235,11 @@ fn merge_keys(term: &mut Value, labels: &Value) {
     }
     let mut added = Vec::new();
     for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
+        // Validation refuses repeated keys and long values, but only after they have been copied.
+        let mut uses: HashMap<&str, usize> = HashMap::new();
         for key in texts(term, field) {
-            if let Some(value) = labels.get(key) {
+            let uses = *uses.entry(key).and_modify(|uses| *uses += 1).or_insert(1);
+            if let Some(value) = labels.get(key).and_then(Value::as_str).map(abridged).filter(|_| uses <= 2) {
                 added.push(json!({"key": key, "operator": operator, "values": [value]}));
             }
         }

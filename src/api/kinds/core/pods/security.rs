@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Latitude;
 use super::volumes::descending_path;
-use crate::field::{Errors, Path, go_quote};
+use crate::field::{Errors, Lazy, Path, go_quote};
 use crate::kinds::{go_struct, names};
 use crate::object::Fields;
 
@@ -58,11 +58,11 @@ pub fn check_security_context(container: &Value, spec: &Value, path: &Path<'_>, 
         let shown = || go_struct::pointer(Some(context), "core/v1.SecurityContext");
         if context.bool_at(&["privileged"]) == Some(true) {
             let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
-            errors.invalid(path, shown(), detail);
+            errors.invalid(path, Lazy(shown), detail);
         }
         for _ in context.list_at(&["capabilities", "add"]).iter().filter(|name| *name == "CAP_SYS_ADMIN") {
             let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
-            errors.invalid(path, shown(), detail);
+            errors.invalid(path, Lazy(shown), detail);
         }
     }
     check_windows_options(context, path, errors);

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::Latitude;
 use super::containers::{field_ref, pull_policy, resource_ref};
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, abridged};
 use crate::kinds::core::persistent::check_claim_spec;
 use crate::kinds::core::volume_sources::{PORTAL_TOO_LONG, SOURCES, check_source, csi_driver_name, no_backsteps};
 use crate::kinds::{meta, names, quantity};
@@ -188,7 +188,7 @@ fn check_content(
             check_claim_template(source, &path, errors);
             let name = volume.text_at(&["name"]);
             if let Some(pod) = pod.filter(|_| !name.is_empty()) {
-                let claim = format!("{pod}-{name}");
+                let claim = format!("{}-{name}", abridged(pod));
                 for message in names::dns_subdomain(&claim) {
                     errors.invalid(&parent.child("name"), name, format!("PVC name {claim:?}: {message}"));
                 }
