@@ -2,13 +2,11 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fmt;
 
 use kontiki_api::field::go_quote;
-use serde::de::{MapAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::Serialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use crate::auth::User;
 
@@ -41,14 +39,17 @@ pub struct Event<'a> {
     pub object_ref: Option<ObjectReference<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub response_status: Option<ResponseStatus<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub request_object: Option<&'a RawValue>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub response_object: Option<&'a RawValue>,
+    /// JSON from [`embedded`]. `to_json` appends this field and the following ones itself.
+    #[serde(skip)]
+    pub request_object: Option<&'a [u8]>,
+    #[serde(skip)]
+    pub response_object: Option<&'a [u8]>,
+    #[serde(skip)]
     pub request_received_timestamp: &'a str,
+    #[serde(skip)]
     pub stage_timestamp: &'a str,
     /// The last field, which `chain` relies on.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip)]
     pub annotations: BTreeMap<&'a str, &'a str>,
 }
 
@@ -138,6 +139,18 @@ impl Event<'_> {
         let mut text = Vec::with_capacity(1024);
         // Fails only if the writer or a custom encoding fails.
         let _ = serde_json::to_writer(&mut text, self);
+        text.pop();
+        for (name, json) in [("requestObject", self.request_object), ("responseObject", self.response_object)] {
+            if let Some(json) = json {
+                member(&mut text, name).extend_from_slice(json);
+            }
+        }
+        let _ = serde_json::to_writer(member(&mut text, "requestReceivedTimestamp"), self.request_received_timestamp);
+        let _ = serde_json::to_writer(member(&mut text, "stageTimestamp"), self.stage_timestamp);
+        if !self.annotations.is_empty() {
+            let _ = serde_json::to_writer(member(&mut text, "annotations"), &self.annotations);
+        }
+        text.push(b'}');
         text
     }
 
@@ -168,9 +181,15 @@ impl Event<'_> {
     }
 }
 
+/// Begins another member of a JSON object.
+fn member<'t>(text: &'t mut Vec<u8>, name: &str) -> &'t mut Vec<u8> {
+    [",\"", name, "\":"].iter().for_each(|part| text.extend_from_slice(part.as_bytes()));
+    text
+}
+
 /// Returns JSON from a client or for a client as a part of an event, which must be a single line. Invalid JSON is left
 /// out, but not invalid UTF-8 in it: the server accepts that, and stores replacement characters.
-pub fn embedded<'j>(json: &'j [u8], one_line: &'j mut Vec<u8>) -> Option<&'j RawValue> {
+pub fn embedded<'j>(json: &'j [u8], one_line: &'j mut Vec<u8>) -> Option<&'j [u8]> {
     // Strings contain no line feeds, so these are white space.
     let is_break = |byte: &u8| matches!(byte, b'\n' | b'\r');
     let json = json.trim_ascii();
@@ -181,7 +200,7 @@ pub fn embedded<'j>(json: &'j [u8], one_line: &'j mut Vec<u8>) -> Option<&'j Raw
         }
         false => json,
     };
-    serde_json::from_slice(json).ok()
+    serde_json::from_slice::<IgnoredAny>(json).ok().map(|_| json)
 }
 
 /// Removes the managed fields from an object, or from the items of a list or table. Everything else stays as it is, and
@@ -192,76 +211,69 @@ pub fn without_managed_fields(json: &[u8]) -> Cow<'_, [u8]> {
         return Cow::Borrowed(json);
     }
     let mut out = Vec::with_capacity(json.len());
-    match prune(json, &mut out) {
-        Ok(()) => Cow::Owned(out),
-        Err(_) => Cow::Borrowed(json),
-    }
+    let pruned = serde_json::from_slice::<IgnoredAny>(json)
+        .ok()
+        .and_then(|_| prune(json.trim_ascii(), Part::Document, &mut out));
+    pruned.map_or(Cow::Borrowed(json), |()| Cow::Owned(out))
 }
 
-/// The fields of a JSON object, in their order.
-struct Members<'j>(Vec<(&'j RawValue, &'j RawValue)>);
+/// The parts of a document that lead to managed fields. Each contains only later ones, which limits the recursion.
+#[derive(Clone, Copy)]
+enum Part {
+    Document,
+    Items,
+    /// An item of a list, or a row of a table.
+    Item,
+    /// The object of a row.
+    Object,
+    Metadata,
+    Other,
+}
 
-impl<'de: 'j, 'j> Deserialize<'de> for Members<'j> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Members<'j>, D::Error> {
-        struct Visit;
-        impl<'de> Visitor<'de> for Visit {
-            type Value = Members<'de>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Members<'de>, A::Error> {
-                let mut members = Vec::new();
-                while let Some(member) = map.next_entry()? {
-                    members.push(member);
-                }
-                Ok(Members(members))
-            }
+/// Copies valid JSON without managed fields.
+fn prune(json: &[u8], part: Part, out: &mut Vec<u8>) -> Option<()> {
+    let (open, close) = match (part, json.first()?) {
+        (Part::Items, b'[') => (b'[', b']'),
+        (Part::Document | Part::Item | Part::Object | Part::Metadata, b'{') => (b'{', b'}'),
+        _ => {
+            out.extend_from_slice(json);
+            return Some(());
         }
-        deserializer.deserialize_map(Visit)
-    }
-}
-
-/// Copies an object without `metadata.managedFields`, also in `items` and in the `object` of each of the `rows`.
-fn prune(json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
-    if !json.starts_with(b"{") {
-        out.extend_from_slice(json);
-        return Ok(());
-    }
-    let Members(members) = serde_json::from_slice(json)?;
-    out.push(b'{');
-    for (index, (name, value)) in members.into_iter().enumerate() {
-        if index > 0 {
+    };
+    out.push(open);
+    let (mut rest, start) = (json, out.len());
+    while let Some(first) = next_value(&mut rest) {
+        let (name, value) = if open == b'{' { (Some(first), next_value(&mut rest)?) } else { (None, first) };
+        let inner = match (part, name) {
+            (Part::Metadata, Some(b"\"managedFields\"")) => continue,
+            (Part::Metadata, _) => Part::Other,
+            (Part::Document, Some(b"\"items\"" | b"\"rows\"")) => Part::Items,
+            (Part::Items, _) => Part::Item,
+            (Part::Item, Some(b"\"object\"")) => Part::Object,
+            (_, Some(b"\"metadata\"")) => Part::Metadata,
+            _ => Part::Other,
+        };
+        if out.len() > start {
             out.push(b',');
         }
-        out.extend_from_slice(name.get().as_bytes());
-        out.push(b':');
-        match name.get() {
-            "\"metadata\"" if value.get().starts_with('{') => {
-                let Members(fields) = serde_json::from_str(value.get())?;
-                let fields = fields.iter().filter(|(name, _)| name.get().as_bytes() != b"\"managedFields\"");
-                let fields: Vec<String> =
-                    fields.map(|(name, value)| format!("{}:{}", name.get(), value.get())).collect();
-                out.extend_from_slice(format!("{{{}}}", fields.join(",")).as_bytes());
-            }
-            "\"items\"" | "\"rows\"" if value.get().starts_with('[') => {
-                let items: Vec<&RawValue> = serde_json::from_str(value.get())?;
-                out.push(b'[');
-                for (index, item) in items.into_iter().enumerate() {
-                    if index > 0 {
-                        out.push(b',');
-                    }
-                    prune(item.get().as_bytes(), out)?;
-                }
-                out.push(b']');
-            }
-            "\"object\"" => prune(value.get().as_bytes(), out)?,
-            _ => out.extend_from_slice(value.get().as_bytes()),
+        if let Some(name) = name {
+            out.extend_from_slice(name);
+            out.push(b':');
         }
+        prune(value, inner, out)?;
     }
-    out.push(b'}');
-    Ok(())
+    out.push(close);
+    Some(())
+}
+
+/// Skips a bracket, comma or colon, and takes the name or value after it.
+fn next_value<'j>(rest: &mut &'j [u8]) -> Option<&'j [u8]> {
+    let text = rest.trim_ascii_start().get(1..)?.trim_ascii_start();
+    let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    let (value, after) = text.split_at(values.byte_offset());
+    *rest = after;
+    Some(value)
 }
 
 #[cfg(test)]
@@ -332,7 +344,7 @@ mod tests {
     fn objects_with_invalid_utf8_are_recorded() {
         let mut one_line = Vec::new();
         let object = embedded(b"{\"a\":\"\xff\",\n\"b\":1}", &mut one_line).unwrap();
-        assert_eq!(object.get(), "{\"a\":\"\u{fffd}\",\"b\":1}");
+        assert_eq!(str::from_utf8(object).unwrap(), "{\"a\":\"\u{fffd}\",\"b\":1}");
     }
 
     #[test]
@@ -347,5 +359,13 @@ mod tests {
             let json = wrap(&object).to_string();
             assert_eq!(&*without_managed_fields(json.as_bytes()), wrap(&expected).to_string().as_bytes());
         }
+    }
+
+    #[test]
+    fn removal_of_managed_fields_accepts_blanks_and_any_depth() {
+        let json = br#" { "items" : [ ] , "metadata" : { "managedFields" : 1 , "a" : 2 } , "b" : null } "#;
+        assert_eq!(&*without_managed_fields(json), br#"{"items":[],"metadata":{"a":2},"b":null}"#);
+        let deep = r#"{"items":[{"object":"#.repeat(100_000) + r#""managedFields""# + &"}]}".repeat(100_000);
+        assert!(*without_managed_fields(deep.as_bytes()) == *deep.as_bytes());
     }
 }

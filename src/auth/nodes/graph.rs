@@ -11,7 +11,6 @@ use kontiki_api::object::Fields;
 use kontiki_storage::{Key, Record};
 use serde::Deserialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use crate::auth::informer::Index;
 
@@ -210,42 +209,33 @@ fn key(table: &str, namespace: &str, name: &str) -> Key {
 /// a bound pod only change with ephemeral containers and generated claims, so most updates need no further work.
 fn fingerprint(pod: &[u8]) -> Result<Option<u64>, serde_json::Error> {
     #[derive(Deserialize)]
-    struct Pod<'a> {
-        #[serde(borrow)]
-        metadata: Metadata<'a>,
-        #[serde(borrow)]
-        spec: Spec<'a>,
-        #[serde(borrow, default)]
-        status: Status<'a>,
+    struct Pod {
+        metadata: Metadata,
+        spec: Spec,
+        #[serde(default)]
+        status: Status,
     }
     #[derive(Deserialize)]
-    struct Metadata<'a> {
-        #[serde(borrow)]
-        uid: Option<&'a RawValue>,
+    struct Metadata {
+        uid: Option<Value>,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Spec<'a> {
-        #[serde(borrow)]
-        node_name: Option<&'a RawValue>,
-        #[serde(borrow)]
-        ephemeral_containers: Option<&'a RawValue>,
+    struct Spec {
+        node_name: Option<Value>,
+        ephemeral_containers: Option<Value>,
     }
     #[derive(Deserialize, Default)]
     #[serde(rename_all = "camelCase")]
-    struct Status<'a> {
-        #[serde(borrow)]
-        resource_claim_statuses: Option<&'a RawValue>,
-        #[serde(borrow)]
-        extended_resource_claim_status: Option<&'a RawValue>,
+    struct Status {
+        resource_claim_statuses: Option<Value>,
+        extended_resource_claim_status: Option<Value>,
     }
     let Pod { metadata, spec, status } = serde_json::from_slice(pod)?;
-    let Some(node) = spec.node_name.filter(|name| name.get() != "\"\"") else { return Ok(None) };
+    let Some(node) = spec.node_name.filter(|name| name != "") else { return Ok(None) };
     let mut hasher = DefaultHasher::new();
     let Status { resource_claim_statuses: claims, extended_resource_claim_status: extended } = status;
-    for part in [metadata.uid, Some(node), spec.ephemeral_containers, claims, extended] {
-        part.map(RawValue::get).hash(&mut hasher);
-    }
+    [metadata.uid, Some(node), spec.ephemeral_containers, claims, extended].hash(&mut hasher);
     Ok(Some(hasher.finish()))
 }
 
