@@ -21,6 +21,10 @@ use crate::traces::Trace;
 pub const TIMED_OUT: &str = "request did not complete within the allotted timeout";
 pub const TOO_MANY: &str = "Too many requests, please try again later.";
 
+/// The size to which clients can grow an object. It is half the limit of a transaction, so that marking an object as
+/// deleted always fits. The JSON of a full ConfigMap takes up to 6 MiB.
+const MAX_OBJECT_BYTES: usize = 8 << 20;
+
 /// Returns a view that contains every write acknowledged before the call (a linearizable read).
 pub async fn fresh_view(replica: &Replica, deadline: Instant) -> Result<View> {
     compute::wait_for_quorum(replica.read_barrier(deadline)).await.map_err(|error| match error {
@@ -53,10 +57,17 @@ pub async fn propose_traced(
         | ProposeError::NoSpace
         | ProposeError::Unsupported { .. }
         | ProposeError::ShuttingDown => ApiError::unavailable(error.to_string()).retry_after(1),
-        ProposeError::TooLarge { limit, .. } => {
-            ApiError::too_large(format!("Request entity too large: limit is {limit}"))
-        }
+        ProposeError::TooLarge { limit, .. } => too_large(limit),
     })
+}
+
+/// Refuses an object of `new` bytes that is too large, unless it is no larger than before.
+pub fn check_growth(old: usize, new: usize) -> Result<()> {
+    if new > MAX_OBJECT_BYTES.max(old) { Err(too_large(MAX_OBJECT_BYTES)) } else { Ok(()) }
+}
+
+fn too_large(limit: usize) -> ApiError {
+    ApiError::too_large(format!("Request entity too large: limit is {limit}"))
 }
 
 /// The key of an object: `table/namespace/name`, or `table/name` for cluster-scoped resources.
@@ -133,6 +144,16 @@ mod tests {
             ("a/%", r#"Name parameter invalid: "a/%": may not contain '/';may not contain '%'"#),
         ] {
             assert_eq!(told(name), expected);
+        }
+    }
+
+    /// Fails if a dependency enables a feature of serde_json that reserves keys.
+    #[test]
+    fn stored_objects_may_have_any_key() {
+        for key in ["$serde_json::private::RawValue", "$serde_json::private::Number"] {
+            let ((_dir, store), object) = (fixtures::open(), serde_json::json!({"a": {key: "x"}}));
+            fixtures::put(&store, [("pods/a/b", object.to_string())]);
+            assert_eq!(decode_stored(store.view().get("pods/a/b").unwrap()).unwrap(), object);
         }
     }
 }

@@ -152,7 +152,7 @@ fn premises(request: &Request, view: &View) -> impl Iterator<Item = Condition> {
     let namespace = resource.namespaced.then(|| view.get(&format!("namespaces/{}", request.namespace()))).flatten();
     let namespace = namespace.map(|record| Condition::At(record.key.clone(), record.modified));
     let definition = resource.custom().is_some().then(|| request.context.types.unchanged(resource));
-    [rules::unchanged(view)].into_iter().chain(namespace).chain(definition)
+    rules::unchanged(view, &resource.table, request.namespace()).chain(namespace).chain(definition)
 }
 
 fn answer(request: &Request, reply: Reply, revision: Option<Revision>) -> Result<Answer> {

@@ -18,7 +18,7 @@ use super::{Answer, Purpose, Request, convert, devices, fields, input, services,
 use crate::auth::{Attributes, User};
 use crate::request::Verb;
 use crate::resources::admission::{self, Operation};
-use crate::store::key;
+use crate::store::{check_growth, key};
 
 pub async fn create(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
@@ -110,6 +110,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     let key = key(&resource, object.text_at(&["metadata", "namespace"]), &name);
     let (value, revision_at) = encode_for_store(&*convert::to_stored(request, &object)?)?;
     let value = input::with_texts(&resource, &texts, value);
+    check_growth(0, value.len())?;
     if view.get(key.as_str()).is_some() {
         return Err(taken(request, view, &key, &object, &name).into());
     }

@@ -18,7 +18,7 @@ use super::outside::Decided;
 use super::subresource::Face;
 use super::{Answer, Request, convert, delete, devices, fields, input, services, target};
 use crate::resources::admission::{self, Operation};
-use crate::store::decode_stored;
+use crate::store::{check_growth, decode_stored};
 
 pub async fn update(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "UpdateOptions", None)?;
@@ -125,6 +125,7 @@ pub fn decide(
     let validated = admission::validate(request, view, write, &object)?;
     let (value, revision_at) = encode_for_store(&*convert::to_stored(request, &object)?)?;
     let value = input::with_texts(&resource, &texts, value);
+    check_growth(record.value.len(), value.len())?;
     let reply = face.reply(&resource, &object, value.clone(), revision_at);
     let mut plan = Plan::new(reply, Some(record.modified)).on(Condition::At(key.clone(), record.modified));
     if delete::is_finished(request, &object, &old) {

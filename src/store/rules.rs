@@ -3,16 +3,18 @@
 //!
 //! A replica that lags decides by old rules, so its transactions must fail if the rules have changed. A rule that is
 //! new has no revision to depend on. Therefore each write to a rule also rewrites one internal record, and all other
-//! writes have a condition on the revision of that record.
+//! writes have a condition on the revision of that record. Limit ranges have such a record in each namespace, so that
+//! the users of one namespace can't make all other writes fail.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kontiki_storage::{Condition, Transaction, View, Write};
+use kontiki_storage::{Condition, Key, Transaction, View, Write};
 
 /// Tables whose objects decide on the writes of others. They change rarely, because each change makes
 /// concurrent writes try again.
 const TABLES: &[&str] = &[
     "ingressclasses.networking.k8s.io",
-    "limitranges",
     "mutatingadmissionpolicies.admissionregistration.k8s.io",
     "mutatingadmissionpolicybindings.admissionregistration.k8s.io",
     "mutatingwebhookconfigurations.admissionregistration.k8s.io",
@@ -28,20 +30,34 @@ const TABLES: &[&str] = &[
 /// The record that changes with every rule. No resource has a table of this name.
 const MARK: &str = "_rules/changed";
 
-/// Returns a condition that fails if a rule has changed since `view`.
-pub fn unchanged(view: &View) -> Condition {
-    match view.get(MARK) {
-        Some(mark) => Condition::At(mark.key.clone(), mark.modified),
-        None => Condition::Absent(MARK.into()),
-    }
+/// The record that changes with every limit range of a namespace.
+fn mark_of(namespace: &str) -> Key {
+    format!("_rules/limitranges/{namespace}").into()
 }
 
-/// Rewrites the mark if the transaction writes a rule.
+/// Returns conditions that fail if a rule for the objects of a table has changed since `view`.
+pub fn unchanged(view: &View, table: &str, namespace: &str) -> impl Iterator<Item = Condition> + use<> {
+    let condition = |key: &str| match view.get(key) {
+        Some(mark) => Condition::At(mark.key.clone(), mark.modified),
+        None => Condition::Absent(key.into()),
+    };
+    let has_limits = matches!(table, "pods" | "persistentvolumeclaims");
+    std::iter::once(condition(MARK)).chain(has_limits.then(|| condition(mark_of(namespace).as_str())))
+}
+
+/// Rewrites the marks of the rules that the transaction writes. The mark of a namespace is deleted with it.
 pub(super) fn mark(transaction: &mut Transaction) {
-    if transaction.writes.iter().any(|write| TABLES.contains(&write.key().table())) {
-        let value = Bytes::from_static(b"{}");
-        transaction.writes.push(Write::Put { key: MARK.into(), value, revision_at: None, expires_at: None });
-    }
+    let put = |key| Write::Put { key, value: Bytes::from_static(b"{}"), revision_at: None, expires_at: None };
+    let mark = |write: &Write| {
+        let namespace = || write.key().as_str().split('/').nth(1).map(mark_of);
+        match (write.key().table(), write) {
+            ("limitranges", _) => namespace().map(put),
+            ("namespaces", Write::Delete { .. }) => namespace().map(|key| Write::Delete { key }),
+            (table, _) => TABLES.contains(&table).then(|| put(MARK.into())),
+        }
+    };
+    let marks = transaction.writes.iter().filter_map(mark).map(|mark| (mark.key().clone(), mark));
+    transaction.writes.extend(marks.collect::<BTreeMap<_, _>>().into_values());
 }
 
 #[cfg(test)]
@@ -66,12 +82,16 @@ mod tests {
             let outcomes = store.apply(LogPosition { index, ..LogPosition::default() }, [&proposal]).unwrap();
             matches!(outcomes[..], [Outcome::Committed { .. }])
         };
-        for rule in ["limitranges/a/first", "limitranges/a/second"] {
+        let pod = |view: &View, namespace: &str| unchanged(view, "pods", namespace).collect::<Vec<_>>();
+        for (rule, is_local) in
+            [("limitranges/a/1", true), ("limitranges/a/2", true), ("runtimeclasses.node.k8s.io/1", false)]
+        {
             let lagging = store.view();
-            assert!(write("configmaps/a/b", vec![unchanged(&lagging)]), "no rule has changed");
-            assert!(write(rule, vec![unchanged(&lagging)]));
-            assert!(!write("configmaps/a/b", vec![unchanged(&lagging)]), "{rule} is new");
-            assert!(write("configmaps/a/b", vec![unchanged(&store.view())]));
+            assert!(write("pods/a/p", pod(&lagging, "a")), "no rule has changed");
+            assert!(write(rule, Vec::new()));
+            assert!(!write("pods/a/p", pod(&lagging, "a")), "{rule} is new");
+            assert_eq!(write("pods/b/p", pod(&lagging, "b")), is_local, "{rule}");
+            assert!(write("pods/a/p", pod(&store.view(), "a")));
         }
     }
 
