@@ -400,7 +400,8 @@ fn redirection(response: &Response<Incoming>, from: &Uri) -> Option<String> {
     }
     let to = response.headers().get(LOCATION)?.to_str().ok()?;
     if to.contains("://") {
-        return Some(to.to_owned());
+        // Without TLS, anybody on the way could answer, for instance with keys for tokens.
+        return (to.starts_with("https://") || from.scheme_str() != Some("https")).then(|| to.to_owned());
     }
     let (scheme, authority) = (from.scheme_str()?, from.authority()?);
     let folder = if to.starts_with('/') { "" } else { from.path().rsplit_once('/').map_or("", |(folder, _)| folder) };

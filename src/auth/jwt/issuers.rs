@@ -265,16 +265,18 @@ impl Trusted {
     /// Returns the claims of a valid token.
     async fn claims(&self, token: &Token<'_>) -> Result<Claims, String> {
         let unverified = |why: String| format!("oidc: verify token: {why}");
-        let claims: Claims =
-            token.claims().map_err(|error| unverified(format!("oidc: failed to unmarshal claims: {error}")))?;
+        // Not kept while the token waits for keys: anybody can send claims that take megabytes when they are decoded.
+        let claims =
+            || token.claims().map_err(|error| unverified(format!("oidc: failed to unmarshal claims: {error}")));
         // Cheap checks come first: the signature may require new keys.
-        check(&self.rules.issuer, &self.algorithms, token, &claims, Time::now().seconds as f64).map_err(unverified)?;
+        check(&self.rules.issuer, &self.algorithms, token, &claims()?, Time::now().seconds as f64)
+            .map_err(unverified)?;
         self.keys.verify(token).await.map_err(|why| match why {
             Unverified::NoKeys => "oidc: authenticator not initialized".into(),
             Unverified::Unavailable(error) => unverified(format!("failed to verify signature: fetching keys {error}")),
             Unverified::Wrong => unverified("failed to verify signature: failed to verify id token signature".into()),
         })?;
-        Ok(claims)
+        claims()
     }
 
     /// Fetches a claim that the token only refers to (distributed claims, section 5.6.2 of OpenID Connect Core). It must be

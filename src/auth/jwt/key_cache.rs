@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -17,6 +17,10 @@ const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for a request whose token needs new keys.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time between two fetches, whatever the issuer suggests.
+const MAX_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of tokens that wait for new keys. Anybody can send such tokens.
+const MAX_WAITING_TOKENS: usize = 500;
 
 /// Where keys are published.
 pub trait Source: Send + Sync + 'static {
@@ -29,6 +33,7 @@ pub struct KeyCache {
     state: watch::Receiver<State>,
     /// Requests a fetch.
     wanted: Arc<Notify>,
+    waiting: Semaphore,
     /// The task that fetches the keys.
     _fetching: JoinSet<()>,
 }
@@ -62,7 +67,7 @@ impl KeyCache {
         let wanted = Arc::new(Notify::new());
         let mut fetching = JoinSet::new();
         fetching.spawn(fetch_repeatedly(source, states, wanted.clone()));
-        KeyCache { state, wanted, _fetching: fetching }
+        KeyCache { state, wanted, waiting: Semaphore::new(MAX_WAITING_TOKENS), _fetching: fetching }
     }
 
     /// The current keys.
@@ -94,6 +99,8 @@ impl KeyCache {
         if let Some(error) = known.error {
             return Err(Unverified::Unavailable(error));
         }
+        let _waiting =
+            self.waiting.try_acquire().map_err(|_| Unverified::Unavailable("too many tokens wait".into()))?;
         self.wanted.notify_one();
         let mut state = self.state.clone();
         let newer = timeout(REFRESH_TIMEOUT, state.wait_for(|state| state.fetches > known.fetches)).await;
@@ -124,7 +131,7 @@ async fn fetch_repeatedly(source: impl Source, states: watch::Sender<State>, wan
             match fetched {
                 Ok((keys, lifetime)) => {
                     (state.keys, state.error) = (Some(Arc::new(keys)), None);
-                    pause = lifetime;
+                    pause = lifetime.min(MAX_LIFETIME);
                 }
                 Err(error) => state.error = Some(error.into()),
             }

@@ -92,7 +92,20 @@ impl Provider {
 pub fn read(document: &[u8]) -> Result<Vec<Key>, String> {
     let failed = |error| format!("oidc: failed to decode keys: {error}");
     let set: KeySet = serde_json::from_slice(document).map_err(|error| failed(error.to_string()))?;
+    // The issuer has withdrawn all keys. After an error, the old ones would stay valid.
+    if set.keys.is_empty() {
+        return Ok(Vec::new());
+    }
     let for_signatures = set.keys.into_iter().filter(|jwk| jwk.text_at(&["use"]) != "enc");
     let keys: Vec<Key> = for_signatures.filter_map(|jwk| Key::of_jwk(jwk).ok()).collect();
     if keys.is_empty() { Err(failed("there is no key for signatures".into())) } else { Ok(keys) }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn empty_key_set_is_valid() {
+        assert!(super::read(br#"{"keys": []}"#).is_ok_and(|keys| keys.is_empty()));
+        assert!(super::read(b"{}").is_err());
+    }
 }
