@@ -2,16 +2,18 @@
 //! thousands, so each is decoded when its turn comes.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use kontiki_api::codec::{Media, bounds};
 use kontiki_api::discovery::Resource;
 use kontiki_api::selector::FieldSelector;
 use kontiki_storage::{Condition, Key, Record, Revision};
 use parking_lot::Mutex;
+use prometheus::IntGauge;
 use serde_json::Value;
 
 use super::compiled::ParamRef;
+use crate::metrics::add;
 use crate::resources::admission::subject::Subject;
 use crate::resources::convert;
 use crate::resources::outside::Decided;
@@ -20,6 +22,13 @@ use crate::store;
 
 /// Maximum memory of cached parameters, in bytes. When the cache is full, it is cleared.
 const MAX_CACHED_BYTES: usize = 16 << 20;
+
+static CACHED_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
+    add(IntGauge::new(
+        "kontiki_policy_params_bytes",
+        "Estimated memory of the cached parameters of admission policies.",
+    ))
+});
 
 /// A stored parameter.
 pub struct Param {
@@ -59,6 +68,7 @@ impl Cache {
             *self = Cache::default();
         }
         self.bytes += bytes;
+        CACHED_BYTES.set(self.bytes as i64);
         self.objects.insert(place, (record.modified, object));
     }
 }
