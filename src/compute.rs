@@ -40,7 +40,7 @@ const DECODED_BYTES_PER_TWO_CORES: usize = 64 << 20;
 /// Number of per-user request counters. Users whose hashes collide share a counter.
 const USER_COUNTERS: usize = 64;
 
-/// CPU time after which a decision counts as lengthy. It holds up a thread that also does I/O and runs Raft.
+/// CPU time after which a decision counts as lengthy. It holds up a thread that also serves connections.
 const LENGTHY: Duration = Duration::from_millis(5);
 /// How long the pool runs the writes to a table after a lengthy decision.
 const LENGTHY_MEMORY: Duration = Duration::from_secs(60);

@@ -12,6 +12,7 @@ pub mod balancer;
 pub mod cli;
 mod compute;
 pub mod config;
+pub mod connections;
 pub mod credentials;
 pub mod encryption;
 pub mod etcd;

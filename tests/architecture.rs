@@ -11,6 +11,7 @@ const LAYERS: &[&str] = &[
     "replica",
     "server",
     "resources",
+    "connections",
     "audit",
     "auth",
     "encryption",

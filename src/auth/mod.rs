@@ -58,6 +58,15 @@ pub struct User {
 }
 
 impl User {
+    /// The name under which connections, memory and threads are limited. The service accounts of a namespace share one,
+    /// because its editors can create any number of them. Those of the control plane have their own.
+    pub fn tenant(&self) -> &str {
+        match split_account(&self.name) {
+            Some((namespace, name)) if namespace != "kube-system" => &self.name[..self.name.len() - name.len()],
+            _ => &self.name,
+        }
+    }
+
     pub fn in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|g| g == group)
     }

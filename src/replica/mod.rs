@@ -21,6 +21,7 @@ use kontiki_raft::{BarrierError, PeerTls, Reads, Replica, StartError, TransferEr
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -34,6 +35,7 @@ use crate::auth::rbac::Rbac;
 use crate::auth::{Authenticator, Authorizer, authorization_config};
 use crate::config::file::File;
 use crate::config::{Config, ConfigError};
+use crate::connections::Connections;
 use crate::credentials::pki::{self, ClusterPki, Pair, ReplicaPki};
 use crate::encryption::DataKeys;
 use crate::metrics::METRICS;
@@ -47,7 +49,6 @@ use crate::resources::feeds::Feeds;
 use crate::resources::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
 use crate::resources::registry::Types;
 use crate::server::aggregator::Aggregator;
-use crate::server::connections::Connections;
 use crate::server::descriptors::{Descriptors, raise_limit};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
@@ -68,7 +69,8 @@ const START_BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-pub async fn run(config: Config) -> anyhow::Result<()> {
+/// Runs a replica until it fails or gets a signal. Raft and the connections to peers run on `raft_threads`.
+pub async fn run(config: Config, raft_threads: Handle) -> anyhow::Result<()> {
     let pages = Pages::new(config.flags.clone());
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -116,7 +118,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let mut raft = raft_config(&config, &pki, joining.as_ref());
     raft.storage.encryption = data_keys.as_ref().map(|keys| keys.encryption().clone()).unwrap_or_default();
     let started = tokio::select! {
-        started = Replica::start(raft) => started,
+        started = raft_threads.spawn(Replica::start(raft)) => started?,
         // A replica with a damaged state waits for the others.
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),

@@ -1,7 +1,8 @@
 //! The certificates of a replica, and a server in this process whose handler panics on request.
 
 use std::fs;
-use std::net::TcpListener;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -46,13 +47,21 @@ fn replica_starts_without_a_valid_admin_kubeconfig() {
     assert!(super::Pki::ensure(&config).unwrap().admin.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn panic_fails_only_its_own_request() {
+/// One test for both, because a process can run only one replica.
+#[tokio::test]
+async fn request_that_panics_or_blocks_its_thread_leaves_the_replica_running() {
     let dir = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let [clients, peers] =
+        [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()).map(|free| free.local_addr().unwrap());
     let data = dir.path().display().to_string();
-    let line = ["--bind-address=127.0.0.1", &format!("--secure-port={port}"), &format!("--data-dir={data}")];
-    let server = tokio::spawn(super::run(config(&line)));
+    let line = [
+        "--bind-address=127.0.0.1",
+        &format!("--secure-port={}", clients.port()),
+        &format!("--peer-address={peers}"),
+        &format!("--data-dir={data}"),
+    ];
+    let raft = tokio::runtime::Runtime::new().unwrap();
+    let server = tokio::spawn(super::run(config(&line), raft.handle().clone()));
     let get = async |path: &str| {
         let kubeconfig = Kubeconfig::read(&dir.path().join("admin.kubeconfig"))?;
         send(&kubeconfig, Method::GET, path, Bytes::new()).await
@@ -68,5 +77,12 @@ async fn panic_fails_only_its_own_request() {
     assert_eq!(failed.downcast_ref::<Failed>().map(|failed| failed.code), Some(StatusCode::INTERNAL_SERVER_ERROR));
     assert_eq!(METRICS.panics.get(), 1);
     assert!(get("/livez").await.is_ok());
+
+    // This blocks the only thread for clients. The peer port still answers, with a TLS alert.
+    let mut peer = TcpStream::connect(peers).unwrap();
+    peer.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    peer.write_all(b"not a handshake").unwrap();
+    peer.read_exact(&mut [0]).unwrap();
     server.abort();
+    tokio::task::spawn_blocking(|| drop(raft)).await.unwrap();
 }

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::list::int;
 use super::{Answer, Request};
 use crate::auth::{Attributes, Decision};
+use crate::compute;
 use crate::remote::services::join;
 use crate::request::RequestInfo;
 use crate::resources::admission::{self, Operation};
@@ -87,11 +88,27 @@ fn options(request: &Request) -> Result<Value> {
     Ok(options)
 }
 
-/// Gets the object called `name` of the requested resource.
-fn object(request: &Request, view: &View, name: &str) -> Result<Value> {
-    let resource = &request.resource;
-    let record = view.get(place(resource, request.namespace(), name)?.as_str());
-    decode_stored(record.ok_or_else(|| ApiError::not_found(&resource.group, &resource.plural, name))?)
+/// Decodes a pod and returns what `read` finds in it. Large pods are decoded on the pool.
+async fn read_pod<T: Send + 'static>(
+    request: &Request,
+    view: &View,
+    name: &str,
+    read: impl FnOnce(&Value) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let record = view.get(place(&request.resource, request.namespace(), name)?.as_str());
+    let record = record.ok_or_else(|| ApiError::not_found("", "pods", name))?.clone();
+    let is_large = record.value.len() >= compute::LARGE;
+    let work = async move { read(&decode_stored(&record)?) };
+    if is_large { compute::request(request.user.tenant(), 0, work).await } else { work.await }
+}
+
+/// Returns the node of the requested pod, and the container that the query selects.
+async fn locate(request: &Request, view: &View) -> Result<(String, Result<String>)> {
+    let (name, wanted) = (request.name().to_owned(), request.query.text("container").to_owned());
+    let read = move |pod: &Value| {
+        Ok((pod.text_at(&["spec", "nodeName"]).to_owned(), container(pod, &name, &wanted).map(str::to_owned)))
+    };
+    read_pod(request, view, request.name(), read).await
 }
 
 /// Returns `None` if the pod isn't scheduled yet and so has no logs.
@@ -99,14 +116,13 @@ async fn logs(request: &Request, client: ClientRequest) -> Result<Option<Respons
     let parameters = log_parameters(request)?;
     let view = request.fresh_view().await?;
     let name = request.name();
-    let pod = object(request, &view, name)?;
-    let container = container(&pod, name, request.query.text("container"))?;
-    let node = pod.text_at(&["spec", "nodeName"]);
+    let (node, container) = locate(request, &view).await?;
+    let container = container?;
     if node.is_empty() {
         return Ok(None);
     }
     let backends = &request.context.backends;
-    let kubelet = Kubelet::find(&view, node, &request.resource.plural, &backends.config)?;
+    let kubelet = Kubelet::find(&view, &node, &request.resource.plural, &backends.config)?;
     let verified = !request.query.flag("insecureSkipTLSVerifyBackend");
     let target = Target {
         via: if verified { Via::Kubelet } else { Via::UnverifiedKubelet },
@@ -174,7 +190,7 @@ async fn stream(request: &Request, client: ClientRequest) -> Result<Response<Bod
     };
     may_create(request).await?;
     let view = request.fresh_view().await?;
-    let pod = object(request, &view, name)?;
+    let (node, container) = locate(request, &view).await?;
     let namespace = request.namespace();
     let mut parameters = Vec::new();
     let mut streams = Streams::default();
@@ -184,7 +200,7 @@ async fn stream(request: &Request, client: ClientRequest) -> Result<Response<Bod
         }
         format!("/portForward/{namespace}/{name}")
     } else {
-        let container = container(&pod, name, query.text("container"))?;
+        let container = container?;
         streams = Streams {
             stdin: query.flag("stdin"),
             stdout: query.flag("stdout"),
@@ -203,12 +219,11 @@ async fn stream(request: &Request, client: ClientRequest) -> Result<Response<Bod
         }
         format!("/{subresource}/{namespace}/{name}/{container}")
     };
-    let node = pod.text_at(&["spec", "nodeName"]);
     if node.is_empty() {
         return Err(ApiError::bad_request(format!("pod {name} does not have a host assigned")));
     }
     let backends = &request.context.backends;
-    let kubelet = Kubelet::find(&view, node, &request.resource.plural, &backends.config)?;
+    let kubelet = Kubelet::find(&view, &node, &request.resource.plural, &backends.config)?;
     let target = Target {
         via: Via::Kubelet,
         scheme: "https",
@@ -267,10 +282,16 @@ async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body
                 false => (Via::Pod, scheme, join(&address, port)),
             }
         }
-        "pods" => (Via::Pod, scheme, pod_address(&object(request, &view, name)?, port)?),
+        "pods" => {
+            let port = port.to_owned();
+            (Via::Pod, scheme, read_pod(request, &view, name, move |pod| pod_address(pod, &port)).await?)
+        }
         _ => {
             place(&request.resource, request.namespace(), name)?;
-            (Via::Pod, scheme, backends::proxied(&view, request.namespace(), id, name, port)?)
+            let [namespace, id, name, port] = [request.namespace(), id, name, port].map(str::to_owned);
+            // This may decode every pod of the namespace.
+            let find = async move { backends::proxied(&view, &namespace, &id, &name, &port) };
+            (Via::Pod, scheme, compute::request(request.user.tenant(), 0, find).await?)
         }
     };
     let query = client.uri.query().unwrap_or_default().to_owned();

@@ -104,7 +104,9 @@ pub async fn select(
     let converts = selection.needs_converter(&resource);
     // A name alone may be searched in all namespaces.
     let is_one = selection.name.is_some() && (!resource.namespaced || !selection.namespace.is_empty());
-    let is_long = || !is_one && store::takes_long(view, &format!("{}/", resource.table));
+    let is_long = || {
+        selection.requirements() > compute::MANY || !is_one && store::takes_long(view, &format!("{}/", resource.table))
+    };
     let is_short = !view.must_reconstruct(&resource.table) && !is_long();
     if is_short && !converts {
         return Ok((page(&resource, view, &selection, from, limit), selection));
@@ -117,7 +119,7 @@ pub async fn select(
         };
         Ok((page(&resource, &view, &selection, from, limit), selection))
     };
-    compute::request(&request.user.name, 0, work).await
+    compute::request(request.user.tenant(), 0, work).await
 }
 
 /// Calls a webhook to convert the objects whose fields [`page`] compares, until the page is full. [`page`] finds the

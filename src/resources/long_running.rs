@@ -1,7 +1,7 @@
 //! Limits on the long-running requests of each user: watches, and connections to nodes, pods and services.
 //!
-//! Priority and fairness doesn't limit them, but each takes memory until it ends. A user may have a fixed number, plus as many
-//! as all other users together. So the limit grows with the cluster, because kube-proxy is the same user on all nodes.
+//! Priority and fairness doesn't limit them, but each takes memory until it ends. A user may have a fixed number, and more
+//! for each node that has such a request, because a DaemonSet is the same user on all nodes. See also [`User::tenant`].
 //! Administrators have no limit.
 
 use std::collections::HashMap;
@@ -11,11 +11,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::audit::Open;
-use crate::auth::{MASTERS, User};
+use crate::auth::{MASTERS, User, nodes};
 use crate::metrics::Counted;
 
-/// The number of watches that a user may have if there are no others.
+/// The number of watches that a user may have if there are no nodes.
 pub const MAX_WATCHES_OF_SINGLE_USER: usize = 16_384;
+/// The number of requests by which each node raises the limit.
+const REQUESTS_PER_NODE: usize = 128;
 /// The minimum interval between two log messages about rejected requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -30,7 +32,8 @@ pub struct LongRunning(Arc<Mutex<Requests>>);
 struct Requests {
     max_of_single_user: usize,
     by_user: HashMap<String, usize>,
-    all: usize,
+    /// The number of nodes in `by_user`.
+    nodes: usize,
     warned: Option<Instant>,
 }
 
@@ -49,17 +52,18 @@ impl LongRunning {
         LongRunning(Arc::new(Mutex::new(Requests {
             max_of_single_user,
             by_user: HashMap::new(),
-            all: 0,
+            nodes: 0,
             warned: None,
         })))
     }
 
     /// `selectors` is the length of the request's selectors. Returns `None` if the user has too many requests.
     pub fn begin(&self, user: &User, selectors: usize, counted: Counted, open: Open) -> Option<Running> {
-        let (name, weight) = (&user.name, 1 + selectors / SELECTOR_BYTES);
+        let name = user.tenant().to_owned();
+        let weight = 1 + selectors / SELECTOR_BYTES;
         let mut requests = self.0.lock();
-        let own = requests.by_user.get(name).copied().unwrap_or_default();
-        if own >= requests.all - own + requests.max_of_single_user && !user.in_group(MASTERS) {
+        let own = requests.by_user.get(&name).copied().unwrap_or_default();
+        if own >= requests.max_of_single_user + requests.nodes * REQUESTS_PER_NODE && !user.in_group(MASTERS) {
             if requests.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL) {
                 requests.warned = Some(Instant::now());
                 tracing::warn!(
@@ -71,19 +75,19 @@ impl LongRunning {
             return None;
         }
         requests.by_user.insert(name.clone(), own + weight);
-        requests.all += weight;
-        Some(Running { requests: self.clone(), user: name.clone(), weight, _counted: counted, _open: open })
+        requests.nodes += usize::from(own == 0 && name.starts_with(nodes::USER_PREFIX));
+        Some(Running { requests: self.clone(), user: name, weight, _counted: counted, _open: open })
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
         let mut requests = self.requests.0.lock();
-        requests.all -= self.weight;
         if let Some(own) = requests.by_user.get_mut(&self.user) {
             *own -= self.weight;
             if *own == 0 {
                 requests.by_user.remove(&self.user);
+                requests.nodes -= usize::from(self.user.starts_with(nodes::USER_PREFIX));
             }
         }
     }
@@ -97,23 +101,25 @@ mod tests {
     use crate::audit::Trail;
 
     #[test]
-    fn user_may_have_as_many_requests_as_all_others_and_a_fixed_number() {
+    fn only_nodes_raise_the_limit_of_a_user() {
         let (requests, gauge) = (LongRunning::new(100), IntGauge::new("a", "a").unwrap());
         let user = |name: &str, group: &str| User { name: name.into(), groups: vec![group.into()], ..User::default() };
         let begin = |user: &User, selectors: usize| {
             requests.begin(user, selectors, Counted::new(gauge.clone()), Trail::default().open())
         };
         let fill = |user: &User| std::iter::from_fn(|| begin(user, 0)).take(1000).collect::<Vec<Running>>();
-        let greedy = user("greedy", "devs");
+        let greedy = User::of_account("a", "first");
         let first = fill(&greedy);
         assert_eq!(first.len(), 100);
-        // The long selectors of the second one count as another request.
-        let others = [begin(&user("a", "devs"), 0), begin(&user("b", "devs"), SELECTOR_BYTES)];
-        assert!(others.iter().all(Option::is_some));
-        assert_eq!(fill(&greedy).len(), 3);
+        assert!(begin(&User::of_account("a", "second"), 0).is_none());
+        let (node, other) = (user("system:node:a", "system:nodes"), User::of_account("b", "first"));
+        let others = [begin(&node, 0), begin(&node, 0), begin(&other, SELECTOR_BYTES)];
+        assert_eq!(fill(&greedy).len(), REQUESTS_PER_NODE);
+        // Long selectors count as another request.
+        assert_eq!(fill(&other).len(), 98 + REQUESTS_PER_NODE);
         assert_eq!(fill(&user("admin", MASTERS)).len(), 1000);
         drop((first, others));
         let requests = requests.0.lock();
-        assert_eq!((requests.all, requests.by_user.len(), gauge.get()), (0, 0, 0));
+        assert_eq!((requests.nodes, requests.by_user.len(), gauge.get()), (0, 0, 0));
     }
 }

@@ -176,8 +176,6 @@ enum Field {
     Stored(usize, &'static [Selectable]),
     /// Index in the list of selectable fields of a custom type's version.
     Custom(usize),
-    /// A field of the requested kind, if the object is stored as another kind.
-    Other(fn(&Value) -> String),
 }
 
 impl Selection {
@@ -205,12 +203,9 @@ impl Selection {
                     Field::Custom(at.ok_or_else(|| unsupported(resource, field, false))?)
                 }
                 field => {
-                    let get = shown.iter().find(|(name, _)| *name == field).map(|(_, get)| *get);
-                    let get = get.ok_or_else(|| unsupported(resource, field, shown.is_empty()))?;
-                    match stored.iter().position(|(name, _)| *name == field) {
-                        Some(index) if std::ptr::eq(shown, stored) => Field::Stored(index, stored),
-                        _ => Field::Other(get),
-                    }
+                    // A kind that is stored as another one lists its fields in the same order.
+                    let at = shown.iter().position(|(name, _)| *name == field);
+                    Field::Stored(at.ok_or_else(|| unsupported(resource, field, shown.is_empty()))?, stored)
                 }
             };
             wanted.push(Wanted { field, value: requirement.value, equal: requirement.equal });
@@ -243,6 +238,11 @@ impl Selection {
     /// Whether the selection has label or field selectors.
     pub fn selects(&self) -> bool {
         !self.labels.is_empty() || !self.fields.is_empty()
+    }
+
+    /// The number of requirements that an object is compared with.
+    pub fn requirements(&self) -> usize {
+        self.labels.0.len() + self.fields.len()
     }
 
     /// Whether a webhook may have to convert objects before [`Self::matches`] can compare their fields.
@@ -305,10 +305,6 @@ impl Selection {
                     // Unknown fields don't match `!=` either, so that a selector never deletes such an object.
                     Err(_) => return false,
                 },
-                Field::Other(get) => {
-                    let object = serde_json::from_slice(&record.value).unwrap_or(Value::Null);
-                    get(&object) == wanted.value
-                }
             };
             equal == wanted.equal
         })
@@ -419,5 +415,16 @@ mod tests {
         let nested = |depth: usize| format!("{{\"a\\\"[\": {}{}}}", "[".repeat(depth), "]".repeat(depth));
         assert!(!is_too_deep(&nested(126)) && is_too_deep(&nested(127)));
         assert!(!is_too_deep(&format!("[{}\"{}\"]", "[],".repeat(200), "[".repeat(200))));
+    }
+
+    #[test]
+    fn kinds_list_selectable_fields_in_the_order_of_their_stored_kind() {
+        for resource in kontiki_api::discovery::BUILTIN.resources() {
+            for (at, (name, _)) in resource.rules().selectable().iter().enumerate() {
+                let name =
+                    name.replace("regarding", "involvedObject").replace("reportingController", "reportingComponent");
+                assert_eq!(selectable(resource)[at].0, name);
+            }
+        }
     }
 }

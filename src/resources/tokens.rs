@@ -107,7 +107,7 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
         warn_after: None,
     };
     if let Some(reference) = asked.at(&["spec", "boundObjectRef"]) {
-        bind(request, &view, reference, &mut grant)?;
+        compute::decide(&request.resource.table, || bind(request, &view, reference, &mut grant))?;
     }
     if let Some(most) = accounts.max_expiration.filter(|most| seconds > *most) {
         request.warnings.push(format!("requested expiration of {seconds} seconds shortened to {most} seconds"));

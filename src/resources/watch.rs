@@ -29,6 +29,9 @@ const LAST_BOOKMARK_LEAD: Duration = Duration::from_secs(2);
 /// Maximum duration of a watch. A larger `timeoutSeconds` could overflow the clock.
 const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// The number of comparisons of events with requirements after which a watch lets other tasks run.
+const MAX_COMPARISONS: usize = 1024;
+
 /// A message to the client of a watch.
 pub enum Notice {
     /// An object that existed when the watch began.
@@ -39,6 +42,8 @@ pub enum Notice {
         revision: Revision,
         initial_end: bool,
     },
+    /// Nothing to send. Many events have been compared without a pause, and more may follow.
+    Busy,
     /// Ends the watch.
     Error(ApiError),
 }
@@ -53,6 +58,8 @@ pub struct Watch {
     source: Source,
     /// The next event, if a webhook has to convert its objects before the selection can compare their fields.
     unconverted: Option<Arc<Event>>,
+    /// Comparisons since the last pause.
+    comparisons: usize,
     /// The applied revision, which is updated after the events have been published.
     applied: channel::Receiver<Revision>,
     bookmarks: bool,
@@ -138,6 +145,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         initial_end: told.then(|| InitialEnd { revision: after, began, scope: metrics::scope(&request.info) }),
         source,
         unconverted: None,
+        comparisons: 0,
         applied,
         bookmarks,
         next_bookmark: next_bookmark(now, now + lasts),
@@ -164,10 +172,20 @@ impl Watch {
         &self.resource
     }
 
+    /// Resolves at the timeout of the watch, or when the replica stops serving.
+    pub async fn ended(&self) {
+        let _ = tokio::time::timeout_at(self.ends, self.serving.cancelled()).await;
+    }
+
     /// Ends the watch, because events that the client has not read yet are gone.
     fn terminate(&mut self, compacted: Compacted) {
         METRICS.watch_terminated(&self.resource);
         self.source = Source::Failed(too_old(compacted));
+    }
+
+    fn select(&mut self, event: Arc<Event>) -> Option<Notice> {
+        self.comparisons += 1 + self.selection.requirements();
+        Change::of(&event, &self.resource, &self.selection).map(|change| Notice::Event(event, change))
     }
 
     /// Returns the next notice if it is available without waiting.
@@ -180,16 +198,23 @@ impl Watch {
             return Some(Notice::Bookmark { revision, initial_end: true });
         }
         while self.unconverted.is_none() {
+            if self.comparisons >= MAX_COMPARISONS {
+                self.comparisons = 0;
+                return Some(Notice::Busy);
+            }
             match &mut self.source {
                 Source::Feed(follower) => match follower.try_next() {
                     Ok(Some(_)) if !self.context.types.is_current(&self.resource) => self.source = Source::Over,
                     Ok(event @ Some(_)) if self.selection.needs_converter(&self.resource) => self.unconverted = event,
                     Ok(Some(event)) => {
-                        if let Some(change) = Change::of(&event, &self.resource, &self.selection) {
-                            return Some(Notice::Event(event, change));
+                        if let Some(notice) = self.select(event) {
+                            return Some(notice);
                         }
                     }
-                    Ok(None) => return None,
+                    Ok(None) => {
+                        self.comparisons = 0;
+                        return None;
+                    }
                     Err(compacted) => self.terminate(compacted),
                 },
                 Source::Failed(_) => {
@@ -213,8 +238,8 @@ impl Watch {
                 let records: Vec<_> = event.previous.iter().chain(&event.record).cloned().collect();
                 match self.selection.prepare(&self.context.callouts, &self.resource, &records).await {
                     Ok(_fields) => {
-                        if let Some(change) = Change::of(&event, &self.resource, &self.selection) {
-                            return Some(Notice::Event(event, change));
+                        if let Some(notice) = self.select(event) {
+                            return Some(notice);
                         }
                     }
                     Err(error) => self.source = Source::Failed(error),
@@ -230,8 +255,7 @@ impl Watch {
                     Ok(_) if !self.context.types.is_current(&self.resource) => return None,
                     Ok(event) if self.selection.needs_converter(&self.resource) => self.unconverted = Some(event),
                     Ok(event) => {
-                        if let Some(change) = Change::of(&event, &self.resource, &self.selection) {
-                            return Some(Notice::Event(event, change));
+                        if let Some(notice) = self.select(event) { return Some(notice);
                         }
                     }
                     Err(compacted) => self.terminate(compacted),

@@ -18,13 +18,13 @@ use kontiki_api::discovery::{BUILTIN, Registry, Resource};
 use kontiki_api::error::{ApiError, Result};
 use tokio::time::Instant;
 
-use super::connections::Connection;
 use super::outgoing::panicked;
 use super::work;
 use super::{members, paths, request_body};
 use crate::audit::{Received, Trail};
 use crate::auth::impersonate::impersonated;
 use crate::auth::{Attributes, Decision, MASTERS, Opinions, Peer, User};
+use crate::connections::Connection;
 use crate::metrics::{self, Counted, Labels, METRICS, Sending};
 use crate::request::negotiate::Offer;
 use crate::request::{Accept, Query, RequestInfo, Verb};
@@ -417,7 +417,7 @@ impl Exchange {
         self.elsewhere += request.answers.waited;
         let Some(running) = watch else { return Ok(response) };
         let response = response.map(|body| body.keeping(running));
-        respond::in_messages(response, &self.head.headers, self.head.extensions.remove())
+        respond::in_messages(response, &self.head.headers, self.head.extensions.remove(), &self.connection)
     }
 
     /// Passes the request on to another API server.

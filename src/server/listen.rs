@@ -25,11 +25,11 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use super::connections::{Connection, Connections, Place};
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle;
 use super::outgoing::Outgoing;
 use crate::auth::Peer;
+use crate::connections::{Connection, Connections, Place};
 use crate::metrics::METRICS;
 use crate::server::Server;
 

@@ -1,7 +1,6 @@
-//! The HTTP server: connections, the life of a request (`handle`), and endpoints that are not resources.
+//! The HTTP server: the listener, the life of a request (`handle`), and endpoints that are not resources.
 
 pub mod aggregator;
-pub mod connections;
 pub mod descriptors;
 pub mod discovery;
 pub mod fairness;

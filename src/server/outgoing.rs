@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 
-use super::connections::{Kind, UnderWay};
+use crate::connections::{Kind, UnderWay};
 use crate::metrics::{METRICS, Sending};
 use crate::resources::respond::{Body, BoxError};
 

@@ -9,7 +9,7 @@ use hyper::body::{Body as _, Incoming};
 use kontiki_api::error::{ApiError, Result};
 use tokio::time::timeout;
 
-use super::connections::{Connection, Kind};
+use crate::connections::{Connection, Kind};
 use crate::store::TOO_MANY;
 
 /// The maximum time between two chunks of a body, and for discarding one.

@@ -9,8 +9,8 @@ use kontiki_api::discovery::Resource;
 use kontiki_api::error::ApiError;
 use kontiki_storage::{Key, View};
 
-use super::connections::Connection;
 use crate::compute;
+use crate::connections::Connection;
 use crate::request::{RequestInfo, Verb};
 use crate::resources::respond::{self, Body};
 use crate::resources::{self, Request, input};
@@ -20,55 +20,59 @@ use crate::store::{self, TOO_MANY};
 pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>) -> (Request, Response<Body>) {
     let (user, connection) = (request.user.clone(), connection.clone());
     // Memory may have run out while the request was queued, if the client doesn't read its other responses.
-    let has_room = move || match connection.has_room() {
+    let has_room = |connection: &Connection| match connection.has_room() {
         true => Ok(()),
         false => Err(ApiError::too_many_requests(TOO_MANY)),
     };
     // Lists and watches choose the thread themselves, once the revision that they ask for is there. Connections to
     // nodes, pods and services wait for these, which must not occupy the pool.
     let is_write = !matches!(request.info.verb, Verb::Get | Verb::List | Verb::Watch) && request.client.is_none();
-    if is_write && let Some(memory) = takes_long(&request, width) {
+    let decodes = is_write || request.info.subresource == "scale";
+    if decodes && let Some(memory) = takes_long(&request, width) {
         // If the client disconnects, the pool still runs the request until it waits for something.
         let open = request.trail.open();
         let work = async move {
-            let answer = match has_room() {
+            let answer = match has_room(&connection) {
                 Ok(()) => resources::run(&mut request).await,
                 Err(error) => Err(error),
             };
-            let response = respond::answer(&request, answer);
+            let response = respond::answer(&request, answer, &connection);
             drop(open);
             (request, response)
         };
-        return compute::request(&user.name, memory, work).await;
+        return compute::request(user.tenant(), memory, work).await;
     }
     let answer = resources::run(&mut request).await;
     if !respond::takes_long(&request, &answer) {
-        let response = respond::answer(&request, answer);
+        let response = respond::answer(&request, answer, &connection);
         return (request, response);
     }
     let reads = matches!(request.info.verb, Verb::Get | Verb::List);
     let work = async move {
         // A completed write must be reported, even if memory is short.
-        let answer = if reads { has_room().and(answer) } else { answer };
-        let response = respond::answer(&request, answer);
+        let answer = if reads { has_room(&connection).and(answer) } else { answer };
+        let response = respond::answer(&request, answer, &connection);
         (request, response)
     };
-    compute::request(&user.name, 0, work).await
+    compute::request(user.tenant(), 0, work).await
 }
 
 /// Whether a write takes long. Returns the memory for its objects when they are decoded.
 fn takes_long(request: &Request, width: u32) -> Option<usize> {
     let (resource, view) = (&request.resource, request.context.replica.store().view());
-    let changed = changed_object(request, &view);
-    let memory = decoded_size(media(request), &request.body) + decoded_size(Media::Json, &changed);
-    let is_large = request.body.len().max(changed.len()) >= compute::LARGE || memory >= compute::LARGE_DECODED;
+    let named = named_object(request, &view);
+    let memory = decoded_size(media(request), &request.body) + decoded_size(Media::Json, &named);
+    let is_large = request.body.len().max(named.len()) >= compute::LARGE || memory >= compute::LARGE_DECODED;
     let reads_many = width > 1 || reads_others(&view, resource, &request.info);
     (is_large || reads_many || is_json_patch(request) || compute::is_lengthy(&resource.table)).then_some(memory)
 }
 
 /// Whether a write has to decode many or large objects of its namespace: limits and quotas, the budgets of an evicted
-/// pod, or the pods that may violate a new security level of the namespace.
+/// pod, the pods that may violate a new security level of the namespace, or a collection that it deletes.
 fn reads_others(view: &View, resource: &Resource, info: &RequestInfo) -> bool {
+    if info.verb == Verb::DeleteCollection {
+        return store::takes_long(view, &format!("{}/", resource.table));
+    }
     if !matches!(info.verb, Verb::Create | Verb::Update | Verb::Patch) {
         return false;
     }
@@ -83,9 +87,9 @@ fn reads_others(view: &View, resource: &Resource, info: &RequestInfo) -> bool {
     takes_long(other) || takes_long("resourcequotas")
 }
 
-/// The stored object that a write decodes and changes. Empty if there is none.
-fn changed_object(request: &Request, view: &View) -> Bytes {
-    if !matches!(request.info.verb, Verb::Update | Verb::Patch | Verb::Delete) {
+/// The stored object that a request names and decodes. Empty if there is none.
+fn named_object(request: &Request, view: &View) -> Bytes {
+    if request.info.name.is_empty() {
         return Bytes::new();
     }
     let value = |key: Key| view.get(key.as_str()).map(|record| record.value.clone());
@@ -135,6 +139,7 @@ mod tests {
             (Method::POST, "/api/v1/namespaces/b/pods/p/eviction", false),
             (Method::PATCH, "/api/v1/namespaces/a", true),
             (Method::GET, "/api/v1/namespaces/a", false),
+            (Method::DELETE, "/api/v1/namespaces/a/pods", true),
             (Method::PUT, "/api/v1/namespaces/a/pods/p", false),
         ] {
             let info = RequestInfo::read(&method, path, &Query::read(None));

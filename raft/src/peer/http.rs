@@ -16,6 +16,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -53,6 +54,8 @@ pub(crate) struct Http {
     /// None for a cluster of one.
     ends: Option<Arc<Mutex<Ends>>>,
     listener: Mutex<Option<TcpListener>>,
+    /// The runtime of the replica. It drives all connections, whichever task has opened them.
+    runtime: Handle,
 }
 
 impl Http {
@@ -69,7 +72,7 @@ impl Http {
             Some(address) => Some(bind(address).await?),
             None => None,
         };
-        Ok(Http { ends, listener: Mutex::new(listener) })
+        Ok(Http { ends, listener: Mutex::new(listener), runtime: Handle::current() })
     }
 
     async fn dial(&self, member: &Member, patience: Duration, ended: Ended) -> Result<Arc<dyn Connection>, String> {
@@ -110,7 +113,11 @@ impl Transport for Http {
         patience: Duration,
         ended: Ended,
     ) -> BoxFuture<'a, Result<Arc<dyn Connection>, String>> {
-        self.dial(member, patience, ended).boxed()
+        let mut dial = self.dial(member, patience, ended).boxed();
+        Box::pin(std::future::poll_fn(move |context| {
+            let _runtime = self.runtime.enter();
+            dial.poll_unpin(context)
+        }))
     }
 
     fn renew(&self, tls: &PeerTls, name: &str) -> Result<bool, StartError> {

@@ -19,7 +19,7 @@ use super::rbac::Rule;
 use graph::Graph;
 
 pub const NODES: &str = "system:nodes";
-const USER_PREFIX: &str = "system:node:";
+pub const USER_PREFIX: &str = "system:node:";
 const LEASES: &str = "kube-node-lease";
 
 /// Returns the node name of a kubelet's user. `None`: the user is not a kubelet. Empty: a kubelet without a node name.

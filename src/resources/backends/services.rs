@@ -1,5 +1,7 @@
 //! Selects the pod for the proxy subresource of a service.
 
+use std::collections::HashMap;
+
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_storage::View;
@@ -34,13 +36,19 @@ pub fn proxied(view: &View, namespace: &str, id: &str, name: &str, port: &str) -
     }
     // Pods are looked up one by one, since the first one is usually valid.
     candidates.shuffle(&mut rand::rng());
+    // Any number of addresses can name the same pod.
+    let mut pod_ips: HashMap<&str, Vec<String>> = HashMap::new();
     for (address, port) in candidates {
         let (ip, pod) = (address.text_at(&["ip"]), address.text_at(&["targetRef", "name"]));
         if address.text_at(&["targetRef", "namespace"]) != namespace {
             continue;
         }
-        let Some(pod) = get("pods", pod)? else { continue };
-        if pod.list_at(&["status", "podIPs"]).iter().any(|own| own.text_at(&["ip"]) == ip) {
+        if !pod_ips.contains_key(pod) {
+            let object = get("pods", pod)?.unwrap_or_default();
+            let ips = object.list_at(&["status", "podIPs"]).iter().map(|own| own.text_at(&["ip"]).to_owned());
+            pod_ips.insert(pod, ips.collect());
+        }
+        if pod_ips[pod].iter().any(|own| own == ip) {
             return Ok(join(ip, port));
         }
     }

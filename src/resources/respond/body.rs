@@ -14,12 +14,10 @@ use http_body::{Frame, SizeHint};
 use kontiki_api::codec::{Indent, decode_untyped, to_yaml, to_yaml_item};
 use serde_json::{Map, Value};
 
-use super::represent::Representation;
 use super::watch;
 use crate::compute;
 use crate::resources::long_running::Running;
 use crate::resources::versions::Derived;
-use crate::resources::watch::Watch;
 
 /// Target size of a list chunk, in bytes.
 const CHUNK: usize = 128 << 10;
@@ -55,10 +53,6 @@ impl Body {
         Body::Stream(Box::pin(stream))
     }
 
-    pub(super) fn watch(representation: Arc<Representation>, watch: Watch) -> Body {
-        Body::Watch(Box::pin(watch::stream(representation, watch)))
-    }
-
     /// Keeps `running` until a streamed response ends.
     pub fn keeping(self, running: Running) -> Body {
         let until_end = |chunks: Chunks| -> Chunks {
@@ -78,7 +72,7 @@ impl Body {
     pub fn weight(&self, length: usize) -> usize {
         match self {
             Body::Shared(_) => length.min(SHARED_WEIGHT),
-            // Larger chunks are shared between watches.
+            // Larger chunks are shared between watches, or have been counted by the watch.
             Body::Watch(_) if length > watch::CHUNK => SHARED_WEIGHT,
             _ => length,
         }

@@ -1,16 +1,24 @@
 //! Watches over a WebSocket, as web interfaces use them: each event is a message.
 
-use bytes::{Buf, BytesMut};
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use kontiki_api::error::Result;
-use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 
 use super::Body;
+use crate::connections::{Connection, Kind};
 use crate::resources::backends::websocket;
+
+/// Longer events are fragmented (RFC 6455, section 5.4), because a socket keeps a buffer as large as its largest frame.
+const MAX_FRAME_BYTES: usize = 32 << 10;
 
 /// Moves the events of a watch to a WebSocket if the client has asked for one. `upgrade` resolves to its connection.
 ///
@@ -20,67 +28,107 @@ pub fn in_messages(
     response: Response<Body>,
     headers: &HeaderMap,
     upgrade: Option<OnUpgrade>,
+    connection: &Arc<Connection>,
 ) -> Result<Response<Body>> {
     let asked = websocket::offered(headers).zip(upgrade).filter(|_| response.status() == StatusCode::OK);
     let Some((protocols, upgrade)) = asked else { return Ok(response) };
     // Browsers close a WebSocket whose server selects none of their protocols.
     let accepted = websocket::accept(headers, protocols.first().map_or("", String::as_str))?;
     let is_text = response.headers().get(CONTENT_TYPE).is_some_and(|name| name == "application/json");
-    websocket::serve(upgrade, events(response.into_body(), is_text));
+    websocket::serve(upgrade, events(response.into_body(), is_text, connection.clone()));
     Ok(accepted)
 }
 
-/// The events of a watch, each as a message.
-fn events(watch: Body, is_text: bool) -> impl Stream<Item = Message> + Send + 'static {
-    let events = Events { unsent: BytesMut::new(), is_text };
-    stream::unfold((watch, events), |(mut watch, mut events)| async move {
+/// The frames of a watch's events.
+fn events(watch: Body, is_text: bool, connection: Arc<Connection>) -> impl Stream<Item = Message> + Send + 'static {
+    let events = Events { is_text, ..Events::default() };
+    stream::unfold((watch, events, connection, None), |(mut watch, mut events, connection, sent)| async move {
+        drop(sent);
         loop {
-            if let Some(event) = events.take() {
-                return Some((event, (watch, events)));
+            if let Some(frame) = events.take() {
+                // The socket has room for another frame when it asks for the next one.
+                let unsent = connection.keep(Kind::Response, 2 * frame.len() + watch.weight(events.chunk.len()));
+                return Some((Message::Frame(frame), (watch, events, connection, Some(unsent))));
             }
-            if events.unsent.is_empty() {
-                // An empty buffer would keep its memory while the watch is idle.
-                events.unsent = BytesMut::new();
-            }
-            let frame = watch.frame().await?.ok()?;
-            events.unsent.extend_from_slice(&frame.into_data().unwrap_or_default());
+            events.chunk = watch.frame().await?.ok()?.into_data().unwrap_or_default();
         }
     })
 }
 
 /// Splits the stream of a watch. Events in JSON end with a line break, those in protobuf begin with their length.
+#[derive(Default)]
 struct Events {
-    unsent: BytesMut,
     is_text: bool,
+    /// The bytes of the stream that follow `frame`.
+    chunk: Bytes,
+    frame: BytesMut,
+    /// The bytes of the current protobuf event that follow `frame`.
+    left: usize,
+    /// A frame of the current event has been sent.
+    continues: bool,
 }
 
 impl Events {
-    /// Returns the next event if it is complete.
-    fn take(&mut self) -> Option<Message> {
-        if self.is_text {
-            let end = self.unsent.iter().position(|byte| *byte == b'\n')?;
-            return Utf8Bytes::try_from(self.unsent.split_to(end + 1)).ok().map(Message::Text);
+    /// Returns the next frame, or `None` if it needs another chunk.
+    fn take(&mut self) -> Option<Frame> {
+        // An empty chunk would keep its memory while the watch is idle.
+        let mut chunk = std::mem::take(&mut self.chunk);
+        if !self.is_text && self.left == 0 {
+            // Chunks never end within a length.
+            self.left = chunk.try_get_u32().ok()? as usize;
         }
-        let length = u32::from_be_bytes(*self.unsent.first_chunk::<4>()?) as usize;
-        if self.unsent.len() - 4 < length {
+        let fits = chunk.len().min(MAX_FRAME_BYTES - self.frame.len());
+        let end = match self.is_text {
+            true => chunk[..fits].iter().position(|byte| *byte == b'\n').map(|at| at + 1),
+            false => Some(self.left).filter(|left| *left <= fits),
+        };
+        let length = end.unwrap_or(fits);
+        self.frame.extend_from_slice(&chunk[..length]);
+        self.left = self.left.saturating_sub(length);
+        if end.is_none() && self.frame.len() < MAX_FRAME_BYTES {
             return None;
         }
-        self.unsent.advance(4);
-        Some(Message::Binary(self.unsent.split_to(length).freeze()))
+        self.chunk = chunk.slice(length..);
+        let data = match std::mem::replace(&mut self.continues, end.is_none()) {
+            true => Data::Continue,
+            false if self.is_text => Data::Text,
+            false => Data::Binary,
+        };
+        Some(Frame::message(std::mem::take(&mut self.frame).freeze(), OpCode::Data(data), end.is_some()))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio_tungstenite::tungstenite::protocol::{Role, WebSocket};
+
     use super::*;
+
+    /// The messages that a client receives.
+    fn messages(is_text: bool, chunks: &[&[u8]]) -> Vec<Message> {
+        let (mut events, mut sent) = (Events { is_text, ..Events::default() }, Vec::new());
+        for chunk in chunks {
+            events.chunk = Bytes::copy_from_slice(chunk);
+            while let Some(frame) = events.take() {
+                assert!(frame.payload().len() <= MAX_FRAME_BYTES);
+                frame.format(&mut sent).unwrap();
+            }
+        }
+        let mut client = WebSocket::from_raw_socket(std::io::Cursor::new(sent), Role::Client, None);
+        std::iter::from_fn(|| client.read().ok()).collect()
+    }
 
     #[test]
     fn each_event_is_a_message() {
-        let mut events = Events { unsent: BytesMut::from(&b"{\"a\":1}\n{\"b\""[..]), is_text: true };
-        assert_eq!([events.take(), events.take()], [Some(Message::text("{\"a\":1}\n")), None]);
-        events.unsent.extend_from_slice(b":2}\n");
-        assert_eq!([events.take(), events.take()], [Some(Message::text("{\"b\":2}\n")), None]);
-        let mut events = Events { unsent: BytesMut::from(&b"\0\0\0\x02ab\0\0\0\x02c"[..]), is_text: false };
-        assert_eq!([events.take(), events.take()], [Some(Message::binary(&b"ab"[..])), None]);
+        assert_eq!(messages(true, &[b"[1]\n[", b"2]\n[3"]), ["[1]\n", "[2]\n"].map(Message::text));
+        assert_eq!(messages(false, &[b"\0\0\0\x02ab\0\0\0\x02c"]), [Message::binary("ab")]);
+    }
+
+    #[test]
+    fn long_events_are_fragmented() {
+        let long = "€".repeat(MAX_FRAME_BYTES);
+        assert!(messages(true, &[long.as_bytes(), b"\na\n"]) == [&format!("{long}\n"), "a\n"].map(Message::text));
+        let received = messages(false, &[&(long.len() as u32).to_be_bytes(), long.as_bytes(), b"\0\0\0\x01a"]);
+        assert!(received == [long, "a".into()].map(Message::binary));
     }
 }

@@ -26,6 +26,7 @@ pub use represent::Representation;
 
 use crate::audit::MAX_OBJECT_BYTES;
 use crate::compute;
+use crate::connections::Connection;
 use crate::request::{Accept, Query};
 use crate::resources::{Answer, Object, Request};
 
@@ -35,10 +36,10 @@ const MIN_COMPRESSED_BYTES: usize = 128 << 10;
 const SHARED_FROM: usize = 16 << 10;
 
 /// Builds the response to a resource request.
-pub fn answer(request: &Request, answer: Result<Answer>) -> Response<Body> {
+pub fn answer(request: &Request, answer: Result<Answer>, connection: &Arc<Connection>) -> Response<Body> {
     let answered = answer.and_then(|answer| {
         audit(request, &answer)?;
-        respond(request, answer)
+        respond(request, answer, connection)
     });
     let mut response = match answered {
         Ok(response) => response,
@@ -129,7 +130,7 @@ fn audit(request: &Request, answer: &Answer) -> Result<()> {
     Ok(())
 }
 
-fn respond(request: &Request, answer: Answer) -> Result<Response<Body>> {
+fn respond(request: &Request, answer: Answer, connection: &Arc<Connection>) -> Result<Response<Body>> {
     let representation = Arc::new(Representation::new(request)?);
     let gzip = accepts_gzip(&request.headers);
     match answer {
@@ -171,7 +172,11 @@ fn respond(request: &Request, answer: Answer) -> Result<Response<Body>> {
         }
         Answer::Watch(watch) => {
             let content_type = representation.watch_content_type()?;
-            Ok(with_type(200, content_type, Body::watch(representation, watch)))
+            Ok(with_type(
+                200,
+                content_type,
+                Body::Watch(Box::pin(watch::stream(representation, watch, connection.clone()))),
+            ))
         }
     }
 }

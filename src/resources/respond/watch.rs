@@ -1,5 +1,6 @@
 //! Event stream of a watch. Large objects are sent without a copy from the store or from the cache of representations,
-//! so events that a client hasn't read yet take no extra memory.
+//! so events that a client hasn't read yet take no extra memory. Copies count as memory of the client, and its
+//! watches pause while it holds too much.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use serde_json::Value;
 use super::SHARED_FROM;
 use super::represent::{Representation, plain, told};
 use crate::compute;
+use crate::connections::{Connection, Kept, Kind};
 use crate::metrics::{METRICS, Watched};
 use crate::resources::selection::Change;
 use crate::resources::versions::Source;
@@ -22,14 +24,21 @@ use crate::resources::watch::{Notice, Watch};
 
 /// Maximum number of notices that are converted in one batch.
 const CONVERSION_BATCH_SIZE: usize = 100;
+const CONVERSION_BATCH_BYTES: usize = 2 << 20;
 /// Target size of a chunk of notices, in bytes.
 pub(super) const CHUNK: usize = 32 << 10;
 
-pub(super) fn stream(representation: Arc<Representation>, watch: Watch) -> impl Stream<Item = Bytes> + Send {
+pub(super) fn stream(
+    representation: Arc<Representation>,
+    watch: Watch,
+    connection: Arc<Connection>,
+) -> impl Stream<Item = Bytes> + Send {
     let sent = METRICS.watched(watch.resource());
     let frames = Frames {
         watch,
         representation,
+        connection,
+        held: None,
         sent,
         columns: true,
         is_over: false,
@@ -41,14 +50,24 @@ pub(super) fn stream(representation: Arc<Representation>, watch: Watch) -> impl 
             if frames.is_over {
                 return None;
             }
-            let next = frames.watch.next().await?;
-            if frames.representation.needs_converter() {
-                frames = frames.convert(next).await;
-                continue;
+            let next = match frames.held.take() {
+                Some(held) => held,
+                None => frames.watch.next().await?,
+            };
+            if !frames.connection.has_room() {
+                tokio::select! {
+                    () = frames.connection.room() => {}
+                    () = frames.watch.ended() => return None,
+                }
             }
-            frames = match frames.takes_long(&next) {
-                true => compute::run(move || frames.fill(next)).await,
-                false => frames.fill(next),
+            frames = if frames.representation.needs_converter() {
+                frames.convert(next).await
+            } else if frames.takes_long(&next) {
+                let is_shared = frames.representation.media() == Media::Protobuf && size(&next) >= compute::LARGE;
+                let _reserved = frames.reserve(if is_shared { 0 } else { size(&next).max(CHUNK) });
+                compute::run(move || frames.fill(next)).await
+            } else {
+                frames.fill(next)
             };
         }
         frames.chunks.pop_front().map(|chunk| (chunk, frames))
@@ -58,6 +77,9 @@ pub(super) fn stream(representation: Arc<Representation>, watch: Watch) -> impl 
 struct Frames {
     watch: Watch,
     representation: Arc<Representation>,
+    connection: Arc<Connection>,
+    /// The next notice, if it was too costly for the last chunk.
+    held: Option<Notice>,
     sent: Watched,
     /// Whether the next table must include its column definitions.
     columns: bool,
@@ -71,14 +93,20 @@ struct Frames {
 impl Frames {
     /// Whether encoding may take long because there are many or large objects.
     fn takes_long(&self, next: &Notice) -> bool {
-        !self.representation.is_stored_form()
-            && match next {
-                Notice::Initial(_) => true,
-                Notice::Event(event, _) => {
-                    event.record.as_ref().or(event.previous.as_ref()).is_some_and(|r| r.value.len() >= compute::LARGE)
-                }
-                Notice::Bookmark { .. } | Notice::Error(_) => false,
-            }
+        let is_much = matches!(next, Notice::Initial(_)) || size(next) >= compute::LARGE;
+        matches!(next, Notice::Busy) || is_much && !self.representation.is_stored_form()
+    }
+
+    /// Counts memory before it is used, because one event wakes all watches before the first has encoded it.
+    fn reserve(&self, bytes: usize) -> Kept {
+        // Not as a response: the client can't read it yet.
+        self.connection.keep(Kind::Request, bytes)
+    }
+
+    /// Returns the next notice if it is ready and has less than `max_bytes`.
+    fn more(&mut self, max_bytes: usize) -> Option<Notice> {
+        self.held = self.watch.ready();
+        self.held.take_if(|next| !matches!(next, Notice::Busy) && size(next) < max_bytes)
     }
 
     /// Encodes `next` and the notices that are ready after it.
@@ -87,7 +115,7 @@ impl Frames {
         while let Some(notice) = next {
             self.tell(notice);
             let is_full = !self.chunks.is_empty() || self.chunk.len() >= CHUNK;
-            next = if is_full { None } else { self.watch.ready() };
+            next = if is_full { None } else { self.more(compute::LARGE) };
         }
         self.end_chunk();
         self
@@ -95,16 +123,21 @@ impl Frames {
 
     /// Like [`Self::fill`], but calls a webhook to convert the objects first. The watch ends if the conversion fails.
     async fn convert(mut self, next: Notice) -> Frames {
-        let mut notices = vec![next];
+        let (mut bytes, mut notices) = (size(&next), vec![next]);
         while notices.len() < CONVERSION_BATCH_SIZE
-            && let Some(notice) = self.watch.ready()
+            && let Some(notice) = self.more(CONVERSION_BATCH_BYTES.saturating_sub(bytes))
         {
+            bytes += size(&notice);
             notices.push(notice);
+        }
+        let _reserved = self.reserve(bytes);
+        if matches!(notices[0], Notice::Busy) {
+            tokio::task::yield_now().await;
         }
         let source = |notice: &Notice| match notice {
             Notice::Initial(record) => Some(Source::Record(record.clone())),
             Notice::Event(event, change) => Some(shown(event.clone(), *change)),
-            Notice::Bookmark { .. } | Notice::Error(_) => None,
+            Notice::Bookmark { .. } | Notice::Busy | Notice::Error(_) => None,
         };
         let representation = self.representation.clone();
         match representation.prepare(notices.iter().filter_map(source).collect()).await {
@@ -140,6 +173,7 @@ impl Frames {
                 let object = self.representation.shaped(object, std::mem::take(&mut self.columns));
                 self.made("BOOKMARK", &object);
             }
+            Notice::Busy => {}
             Notice::Error(error) => self.made("ERROR", &error.to_status()),
         }
     }
@@ -218,10 +252,25 @@ impl Frames {
     }
 
     fn end_chunk(&mut self) {
-        if !self.chunk.is_empty() {
-            self.chunks.push_back(std::mem::take(&mut self.chunk).into());
+        let chunk = Bytes::from(std::mem::take(&mut self.chunk));
+        match chunk.len() {
+            0 => {}
+            // These are counted when they are sent.
+            1..=CHUNK => self.chunks.push_back(chunk),
+            length => self.chunks.push_back(self.connection.keep(Kind::Response, length).guard(chunk)),
         }
     }
+}
+
+/// The size of a notice's stored object, in bytes.
+fn size(notice: &Notice) -> usize {
+    let record = match notice {
+        Notice::Initial(record) => Some(record),
+        Notice::Event(event, Change::Deleted) => event.previous.as_ref(),
+        Notice::Event(event, _) => event.record.as_ref(),
+        Notice::Bookmark { .. } | Notice::Busy | Notice::Error(_) => None,
+    };
+    record.map_or(0, |record| record.value.len())
 }
 
 /// Returns the object that an event shows. A deleted object has its last state and the revision of the deletion.

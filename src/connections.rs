@@ -99,6 +99,8 @@ pub struct Connection {
     /// Response bytes that the client has not read yet, and all that it has read.
     unread: AtomicUsize,
     read: AtomicUsize,
+    /// Requests that wait for memory queue here, so that freed memory wakes only the first.
+    waiting: tokio::sync::Mutex<()>,
     /// Cancelled when the connection has to close.
     pub leave: CancellationToken,
 }
@@ -192,6 +194,7 @@ impl Connections {
             used: AtomicU64::new(shared.now()),
             unread: AtomicUsize::new(0),
             read: AtomicUsize::new(0),
+            waiting: Default::default(),
             leave: CancellationToken::new(),
         });
         let has_local_place = is_local && open.counts[Standing::Local as usize] < RESERVED_LOCAL;
@@ -314,7 +317,7 @@ impl Connection {
         if user.name == ANONYMOUS || self.is_known.swap(true, Relaxed) {
             return;
         }
-        self.owner.store(self.shared.hasher.hash_one(&user.name), Relaxed);
+        self.owner.store(self.shared.hasher.hash_one(user.tenant()), Relaxed);
         let mut open = self.shared.open.lock();
         let Open { all, counts, .. } = &mut *open;
         if let Some(entry) = all.get_mut(&self.id).filter(|entry| entry.standing == Standing::Unauthenticated) {
@@ -356,12 +359,22 @@ impl Connection {
 
     /// Waits until the client has read enough responses for more memory.
     pub async fn room(&self) {
+        if self.has_room() {
+            return;
+        }
+        let _first = self.waiting.lock().await;
+        let mut pause = Duration::from_millis(1);
         loop {
             let freed = self.shared.memory.freed.notified();
             if self.has_room() {
                 return;
             }
             freed.await;
+            // Every response frees memory, and thousands of connections may wait.
+            if !self.has_room() {
+                tokio::time::sleep(pause).await;
+                pause = (2 * pause).min(READ_CHECK_INTERVAL);
+            }
         }
     }
 
