@@ -1,7 +1,7 @@
 //! Attacks on one of three replicas by a user who may edit a single namespace, and on the peer ports of all of them by
 //! strangers and by a removed replica. What matters is the effect on others.
 //!
-//! During an attack, `/livez` is requested on new connections, like a kubelet does, and another user reads an object.
+//! During an attack, `/livez` is requested on new connections, like a kubelet does, and another user reads and writes.
 //! Afterwards the leader must be the same, no request may have failed with status 500, and memory must be within
 //! limits. `ATTACK=NAME cargo test --profile ci --test attacks -- --nocapture` prints the measurements of the attacks
 //! whose names contain `NAME`.
@@ -76,6 +76,7 @@ struct Attacked {
 struct Noticed {
     livez: Vec<Duration>,
     gets: Vec<Duration>,
+    creates: Vec<Duration>,
     errors: Vec<String>,
     peak: u64,
 }
@@ -95,7 +96,10 @@ fn attacks_of_one_user_do_not_affect_others() {
         .unwrap();
     let attacked = attackers.block_on(prepare(&cluster)).unwrap();
     let mut failures = Vec::new();
-    println!("{:<52} {:^23} {:^23} {:^13}  answers", "", "/livez p50 p99 max ms", "get p50 p99 max ms", "MB, peak");
+    println!(
+        "{:<52} {:^23} {:^23} {:^23} {:^13}  answers",
+        "", "/livez p50 p99 max ms", "get p50 p99 max ms", "create p50 p99 max ms", "MB, peak"
+    );
     for attack in ATTACKS.iter().filter(|attack| attack.name.contains(&wanted)) {
         let before = (attackers.block_on(in_time(leader(&attacked.admin))).unwrap(), resident(attacked.pid));
         let target = Arc::new(Target {
@@ -117,8 +121,13 @@ fn attacks_of_one_user_do_not_affect_others() {
         });
         let after = attackers.block_on(in_time(leadership(&attacked.admin)));
         let answers = std::mem::take(&mut *target.answers.lock());
-        let (livez, gets) = (Quantiles::of(noticed.livez), Quantiles::of(noticed.gets));
-        println!("{:<52} {livez} {gets} {:>6} {:>6}  {answers:?}", attack.name, before.1 >> 20, noticed.peak >> 20);
+        let [livez, gets, creates] = [noticed.livez, noticed.gets, noticed.creates].map(Quantiles::of);
+        println!(
+            "{:<52} {livez} {gets} {creates} {:>6} {:>6}  {answers:?}",
+            attack.name,
+            before.1 >> 20,
+            noticed.peak >> 20
+        );
         let mut check = |holds: bool, what: String| {
             if !holds {
                 failures.push(format!("{}: {what}", attack.name));
@@ -127,6 +136,8 @@ fn attacks_of_one_user_do_not_affect_others() {
         check(noticed.errors.is_empty(), format!("others were not served: {:?}", noticed.errors));
         check(livez.p99 <= MAX_LATENCY, format!("/livez took {:?}", livez.p99));
         check(gets.p99 <= MAX_LATENCY, format!("another user's get took {:?}", gets.p99));
+        // Writes also wait for the disk.
+        check(creates.p99 <= 4 * MAX_LATENCY, format!("another user's create took {:?}", creates.p99));
         check(noticed.peak <= 2 * before.1 + MAX_GROWTH, format!("{} MB were used", noticed.peak >> 20));
         check(!answers.contains_key(&500), "it was answered with status 500".into());
         check(!answers.contains_key(&401), "the attacker was not let in, so nothing was attacked".into());
@@ -150,7 +161,9 @@ async fn prepare(cluster: &common::Cluster) -> Result<Attacked> {
     let url = replica["clientURL"].as_str().unwrap().trim_start_matches("https://").to_owned();
     let admin = Client::new(url.parse()?, &cluster.kubeconfig, "admin");
     // Not the built-in roles, whose rules are aggregated by a controller.
-    for (namespace, user, verbs) in [("attacked", "mallory", json!(["*"])), ("quiet", "alice", json!(["get"]))] {
+    for (namespace, user, verbs) in
+        [("attacked", "mallory", json!(["*"])), ("quiet", "alice", json!(["get", "create"]))]
+    {
         let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": verbs}]);
         let binding = json!({"metadata": {"name": user},
             "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": user}],
@@ -160,6 +173,7 @@ async fn prepare(cluster: &common::Cluster) -> Result<Attacked> {
             post("/api/v1/namespaces", json!({"metadata": {"name": namespace}}).to_string()),
             post(format!("{rights}/roles"), json!({"metadata": {"name": user}, "rules": rules}).to_string()),
             post(format!("{rights}/rolebindings"), binding.to_string()),
+            post(format!("/api/v1/namespaces/{namespace}/serviceaccounts"), r#"{"metadata":{"name":"default"}}"#),
         ] {
             let (status, answer) = admin.ask(&call).await?;
             assert_eq!(status, 201, "{answer:?}");
@@ -225,7 +239,7 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
         let mut noticed = noticed.lock();
         to(&mut noticed).push(began.elapsed());
         match answered {
-            Ok(200) => {}
+            Ok(200 | 201) => {}
             Ok(status) => noticed.errors.push(format!("status {status}")),
             Err(error) => noticed.errors.push(error.to_string()),
         }
@@ -239,7 +253,7 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
             tokio::time::sleep(PAUSE).await;
         }
     };
-    let read = async {
+    let repeat = async |call: Call, pause: Duration, to| {
         let mut connection = None;
         while !over.load(Relaxed) {
             let began = Instant::now();
@@ -248,16 +262,19 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
                     Some(connection) => connection,
                     none => none.insert(attacked.victim.connect().await?),
                 };
-                connection.ask(&get(VICTIMS)).await
+                connection.ask(&call).await
             });
             let answered = answered.await;
             if answered.is_err() {
                 connection = None;
             }
-            note(answered.map(|answer| answer.0), began, |noticed| &mut noticed.gets);
-            tokio::time::sleep(PAUSE).await;
+            note(answered.map(|answer| answer.0), began, to);
+            tokio::time::sleep(pause).await;
         }
     };
+    let read = repeat(get(VICTIMS), PAUSE, |noticed| &mut noticed.gets);
+    let create = post("/api/v1/namespaces/quiet/secrets", r#"{"metadata":{"generateName":"s"}}"#);
+    let write = repeat(create, 10 * PAUSE, |noticed| &mut noticed.creates);
     let weigh = async {
         while !over.load(Relaxed) {
             let resident = resident(attacked.pid);
@@ -266,7 +283,7 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
             tokio::time::sleep(10 * PAUSE).await;
         }
     };
-    runtime.block_on(async { tokio::join!(probe, read, weigh) });
+    runtime.block_on(async { tokio::join!(probe, read, write, weigh) });
     drop(runtime);
     let mut noticed = noticed.into_inner();
     noticed.errors.truncate(3);
