@@ -27,6 +27,7 @@ use kontiki_api::selector::{FieldSelector, LabelSelector};
 use kontiki_api::{quantity as amounts, table, time as times};
 use serde_json::{Value, json};
 
+use crate::SEPARATOR;
 use crate::source::Source;
 
 struct Known {
@@ -207,7 +208,7 @@ pub fn write_request(bytes: &[u8]) {
     let (how, then) = (source.byte(), source.byte());
     let media = [Media::Json, Media::Yaml, Media::Protobuf][how % 3];
     let validation = [Validation::Ignore, Validation::Warn, Validation::Strict][how / 3 % 3];
-    let mut bodies = source.0.splitn(2, |byte| *byte == 0x1e);
+    let mut bodies = source.0.splitn(2, |byte| *byte == SEPARATOR);
     let (first, second) = (bodies.next().unwrap_or_default(), bodies.next().unwrap_or_default());
     let Ok((object, _)) = decode_body(known.target(), media, first, validation) else { return };
     let old = create(known, object);
@@ -222,9 +223,18 @@ pub fn write_request(bytes: &[u8]) {
             patch::apply(kind, known.target(), known.node, &shown, second, validation).map(|patched| patched.object)
         }
     };
-    if let Ok(changed) = changed {
+    // A patch that removes the version leaves an object without a name, which the server refuses.
+    if let Some(changed) = changed.ok().filter(|changed| changed.get("apiVersion").is_some()) {
         update(known, changed, &old);
     }
+}
+
+/// Returns an input of [`write_request`] that creates an object and sends it again, in the way that `then` selects.
+pub fn write_input(object: &Value, then: u8) -> Option<Vec<u8>> {
+    let is_kind =
+        |known: &Known| object["kind"] == *known.resource.kind && object["apiVersion"] == known.resource.api_version();
+    let (kind, body) = (u8::try_from(KNOWN.iter().position(is_kind)?).ok()?, object.to_string());
+    Some([&[kind, 0, then], body.as_bytes(), &[SEPARATOR], body.as_bytes()].concat())
 }
 
 fn show(known: &Known, object: &Value) {
@@ -262,7 +272,7 @@ static API_VERSIONS: LazyLock<Vec<String>> =
 
 /// The schema of a custom resource, an object of it, and one that takes its place.
 pub fn custom_resource(bytes: &[u8]) {
-    let mut parts = bytes.splitn(3, |byte| *byte == 0x1e);
+    let mut parts = bytes.splitn(3, |byte| *byte == SEPARATOR);
     let mut part = || parts.next().unwrap_or_default();
     let Ok(schema) = serde_json::from_slice::<Value>(part()) else { return };
     let mut definition = json!({

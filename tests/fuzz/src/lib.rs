@@ -6,17 +6,25 @@
 mod api;
 mod connection;
 pub mod dictionary;
+pub mod mutate;
+mod recorded;
+mod server;
 mod source;
 mod store;
 mod tokens;
 
 use std::path::Path;
 
+/// Separates the parts of an input, such as requests or bodies.
+const SEPARATOR: u8 = 0x1e;
+
 pub struct Target {
     pub name: &'static str,
     pub run: fn(&[u8]),
     /// Inputs that get past the first checks.
     pub seeds: &'static [&'static str],
+    /// More seeds, from the transcripts of kube-apiserver.
+    recorded: fn() -> Vec<Vec<u8>>,
 }
 
 impl Target {
@@ -25,7 +33,7 @@ impl Target {
         let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(self.name);
         let kept = std::fs::read_to_string(kept).unwrap_or_default();
         let seeds = self.seeds.iter().map(|seed| seed.as_bytes().to_vec());
-        seeds.chain(kept.lines().map(unescape)).collect()
+        seeds.chain(kept.lines().map(unescape)).chain((self.recorded)()).collect()
     }
 }
 
@@ -42,7 +50,7 @@ fn unescape(line: &str) -> Vec<u8> {
 }
 
 const fn target(name: &'static str, run: fn(&[u8]), seeds: &'static [&'static str]) -> Target {
-    Target { name, run, seeds }
+    Target { name, run, seeds, recorded: Vec::new }
 }
 
 const OBJECTS: &[&str] = &[
@@ -66,6 +74,7 @@ const PATCHES: &[&str] = &[
 ];
 /// A kind, the format of the body, the type of the change, and both bodies.
 const WRITES: &[&str] = &[
+    "\x02\0\0{\"metadata\":{\"deletionTimestamp\":\"0000-01-01T00:00:00Z\"}}",
     "\x02\0\0{\"metadata\":{\"name\":\"a\"},\"data\":{\"a\":\"b\"}}\x1e[{\"op\":\"copy\",\"from\":\"/data/a\",\"path\":\"/data/c\"}]",
     "\x02\x04\x01metadata: {name: a}\ndata: {a: 'b'}\n\x1e{\"data\":{\"a\":null,\"d\":\"e\"}}",
     "\x02\0\x03{\"metadata\":{\"name\":\"a\"}}\x1eapiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata: {a: c}\n",
@@ -113,7 +122,8 @@ pub const TARGETS: &[Target] = &[
     target("protobuf", api::protobuf, &["\0\x0a\x03\x0a\x01a\x12\x06\x12\x04\x0a\x02cc"]),
     target("object", api::object, OBJECTS),
     target("etcd-value", api::etcd_value, ETCD_VALUES),
-    target("write", api::write_request, WRITES),
+    Target { recorded: recorded::writes, ..target("write", api::write_request, WRITES) },
+    Target { recorded: recorded::requests, ..target("server", server::requests, &[]) },
     target("custom-resource", api::custom_resource, CUSTOM_RESOURCES),
     target("patch", api::patch, PATCHES),
     target("generated-patch", api::generated_patch, OBJECTS),

@@ -4,7 +4,13 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use kontiki_fuzz::{TARGETS, Target, dictionary};
+use kontiki_fuzz::{TARGETS, Target, dictionary, mutate};
+use libfuzzer_sys::fuzzer_mutate;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+/// The number of bytes by which one mutation can extend a JSON string.
+const MAX_GROWTH_BYTES: usize = 64;
 
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {
     let wanted = std::env::var("TARGET").unwrap_or_default();
@@ -22,3 +28,23 @@ fn sow() {
 }
 
 libfuzzer_sys::fuzz_target!(init: sow(), |bytes: &[u8]| (TARGET.run)(bytes));
+
+fn mutate_bytes(mut bytes: Vec<u8>, _: &mut StdRng) -> Vec<u8> {
+    let size = bytes.len();
+    bytes.resize(size + MAX_GROWTH_BYTES, 0);
+    let size = fuzzer_mutate(&mut bytes, size, size + MAX_GROWTH_BYTES);
+    bytes.truncate(size);
+    bytes
+}
+
+libfuzzer_sys::fuzz_mutator!(|bytes: &mut [u8], size: usize, max_size: usize, seed: u32| {
+    let mut rng = StdRng::seed_from_u64(seed.into());
+    let changed = rng.random_ratio(3, 4).then(|| mutate::json(&bytes[..size], &mut rng, mutate_bytes)).flatten();
+    match changed.filter(|changed| changed.len() <= max_size) {
+        Some(changed) => {
+            bytes[..changed.len()].copy_from_slice(&changed);
+            changed.len()
+        }
+        None => fuzzer_mutate(bytes, size, max_size),
+    }
+});

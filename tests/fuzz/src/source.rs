@@ -128,7 +128,7 @@ impl Source<'_> {
         of[self.byte() % of.len()]
     }
 
-    fn text(&mut self) -> String {
+    pub fn text(&mut self) -> String {
         match self.byte() {
             choice if choice < TEXTS.len() => TEXTS[choice].to_owned(),
             choice if choice < 200 => TEXTS[choice % 4].to_owned(),

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use kontiki_fuzz::dictionary::WORDS;
-use kontiki_fuzz::{TARGETS, Target};
+use kontiki_fuzz::{TARGETS, Target, mutate};
 use peak_alloc::PeakAlloc;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -19,12 +19,15 @@ const MAX_BYTES: usize = 64 << 20;
 const MAX_DURATION: Duration = Duration::from_secs(5);
 
 fn input(known: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
-    let mut bytes = if rng.random_ratio(1, 2) {
-        let length = rng.random_range(0..600);
-        (0..length).map(|_| rng.random()).collect()
-    } else {
-        known[rng.random_range(0..known.len())].clone()
-    };
+    let one = &known[rng.random_range(0..known.len())];
+    match rng.random_range(0..3) {
+        0 => (0..rng.random_range(0..600)).map(|_| rng.random()).collect(),
+        1 => mutate::json(one, rng, mutate_bytes).unwrap_or_else(|| mutate_bytes(one.clone(), rng)),
+        _ => mutate_bytes(one.clone(), rng),
+    }
+}
+
+fn mutate_bytes(mut bytes: Vec<u8>, rng: &mut StdRng) -> Vec<u8> {
     for _ in 0..rng.random_range(0..6) {
         let at = rng.random_range(0..=bytes.len());
         let upto = (at + rng.random_range(0..8)).min(bytes.len());
