@@ -44,13 +44,17 @@ pub fn canonicalize(node: Node<'_>, value: &mut Value) {
         }
         _ => {
             let printed = match (node.ty(), &*value) {
-                (Type::Quantity, Value::String(text)) => quantity::canonical(text.trim()).ok().and_then(changed),
+                (Type::Quantity, Value::String(text)) => {
+                    quantity::canonical(text.trim()).ok().and_then(|new| changed(text, new))
+                }
                 (Type::Quantity, Value::Number(number)) => {
                     let text = number.to_string();
                     quantity::canonical(&text).ok().map(Cow::into_owned)
                 }
-                (Type::Time, Value::String(text)) => time::canonical(text).ok().and_then(changed),
-                (Type::MicroTime, Value::String(text)) => time::canonical_micro(text).ok().and_then(changed),
+                (Type::Time, Value::String(text)) => time::canonical(text).ok().and_then(|new| changed(text, new)),
+                (Type::MicroTime, Value::String(text)) => {
+                    time::canonical_micro(text).ok().and_then(|new| changed(text, new))
+                }
                 (Type::Duration, Value::String(text)) => time::parse_duration(text).ok().map(time::print_duration),
                 _ => None,
             };
@@ -62,11 +66,8 @@ pub fn canonicalize(node: Node<'_>, value: &mut Value) {
 }
 
 /// Returns the canonical text if it differs from the input.
-pub fn changed(text: Cow<'_, str>) -> Option<String> {
-    match text {
-        Cow::Borrowed(_) => None,
-        Cow::Owned(text) => Some(text),
-    }
+pub fn changed(old: &str, new: Cow<'_, str>) -> Option<String> {
+    (new != old).then(|| new.into_owned())
 }
 
 fn structure(node: Node<'_>, entry: &Struct, map: &mut Map<String, Value>) {

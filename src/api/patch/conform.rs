@@ -116,16 +116,20 @@ impl Fit {
             (Type::Bytes, Value::String(_)) => {
                 self.by_itself(node, value).map_err(|why| format!("error decoding from json: {why}"))
             }
-            (Type::Quantity, Value::String(text)) => match quantity::canonical(text.trim()).map(changed) {
-                Ok(canonical) => {
-                    replace(value, canonical);
-                    Ok(())
+            (Type::Quantity, Value::String(text)) => {
+                match quantity::canonical(text.trim()).map(|new| changed(text, new)) {
+                    Ok(canonical) => {
+                        replace(value, canonical);
+                        Ok(())
+                    }
+                    Err(_) => self.by_itself(node, value),
                 }
-                Err(_) => self.by_itself(node, value),
-            },
-            (Type::Time, Value::String(text)) => time::canonical(text).map(changed).map(|text| replace(value, text)),
+            }
+            (Type::Time, Value::String(text)) => {
+                time::canonical(text).map(|new| changed(text, new)).map(|text| replace(value, text))
+            }
             (Type::MicroTime, Value::String(text)) => {
-                time::canonical_micro(text).map(changed).map(|text| replace(value, text))
+                time::canonical_micro(text).map(|new| changed(text, new)).map(|text| replace(value, text))
             }
             (Type::FieldsV1 | Type::RawExtension | Type::Json, _) => Ok(()),
             (Type::Struct(_), other) => Err(format!("cannot restore struct from: {}", go_kind(other))),

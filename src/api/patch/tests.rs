@@ -298,3 +298,13 @@ fn patches_that_multiply_their_size_are_refused() {
         assert_eq!([2, many].map(is_accepted), [true, false], "{kind:?}");
     }
 }
+
+#[test]
+fn blanks_around_a_patched_quantity_are_removed() {
+    let (target, node) = (Target { group: "", version: "v1", kind: "Pod" }, builtin().kind("", "v1", "Pod").unwrap());
+    let (pod, patch) = (json!({"apiVersion": "v1", "kind": "Pod"}), br#"{"spec": {"overhead": {"cpu": "1 "}}}"#);
+    for kind in [PatchKind::Merge, PatchKind::Strategic] {
+        let patched = apply(kind, target, node, &pod, patch, Validation::Warn).unwrap();
+        assert_eq!(patched.object["spec"]["overhead"]["cpu"], "1");
+    }
+}
