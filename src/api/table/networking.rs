@@ -64,7 +64,7 @@ pub fn endpoints(object: &Value) -> Cells {
         if ports.is_empty() {
             shown.extend(hosts().map(str::to_owned));
         }
-        for port in ports {
+        for port in ports.iter().take(3) {
             shown.extend(hosts().map(|host| host_port(host, integer(port, &["port"]))));
         }
     }

@@ -51,6 +51,10 @@ struct Unsuited<'q>(HashMap<&'q str, usize>);
 impl<'q> Unsuited<'q> {
     /// The count is capped at the maximum number of errors.
     fn count(&mut self, quota: &Value, scope: &'q str) -> usize {
+        // A client can send any number of unknown scopes, which suit every resource.
+        if SCOPES.iter().all(|(name, _)| *name != scope) {
+            return 0;
+        }
         *self.0.entry(scope).or_insert_with(|| {
             let hard = quota.map_at(&["spec", "hard"]).into_iter().flatten().map(|(name, _)| name);
             let unsuited = hard.filter(|name| quantity::is_quota_standard(name) && !suits(scope, name));

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::scheduling::{PREFERRED, REQUIRED};
 use super::security::{APP_ARMOR, SECCOMP_CONTAINER, SECCOMP_POD, app_armor_field, containers};
-use crate::field::go_quote;
+use crate::field::{abridged, go_quote};
 use crate::kinds::core::node::{better_label, deprecated_label};
 use crate::kinds::names;
 use crate::kinds::quantity::is_whole_amount;
@@ -170,7 +170,7 @@ fn paths(source: &Value) -> Vec<&str> {
 
 /// Warns about files of a volume that have the same path, or whose path is a parent directory of another file.
 fn overlap_warnings(volume: &Value, found: &mut Vec<String>) {
-    let name = go_quote(volume.text_at(&["name"]));
+    let name = go_quote(abridged(volume.text_at(&["name"])));
     let sources = [("configMap", "ConfigMap", "name"), ("secret", "Secret", "secretName"), ("downwardAPI", "", "")];
     for (field, kind, reference) in sources {
         let Some(source) = volume.at(&[field]) else { continue };
@@ -190,7 +190,9 @@ fn overlap_warnings(volume: &Value, found: &mut Vec<String>) {
     let mut files = Files::default();
     for source in &projected {
         let Some(listed) = source else {
-            found.push(format!("volume {name} (Projected) has no sources provided"));
+            if !is_full(found) {
+                found.push(format!("volume {name} (Projected) has no sources provided"));
+            }
             continue;
         };
         for (path, what) in listed {
