@@ -223,8 +223,7 @@ pub fn write_request(bytes: &[u8]) {
             patch::apply(kind, known.target(), known.node, &shown, second, validation).map(|patched| patched.object)
         }
     };
-    // A patch that removes the version leaves an object without a name, which the server refuses.
-    if let Some(changed) = changed.ok().filter(|changed| changed.get("apiVersion").is_some()) {
+    if let Some(changed) = changed.ok().filter(has_version) {
         update(known, changed, &old);
     }
 }
@@ -235,6 +234,11 @@ pub fn write_input(object: &Value, then: u8) -> Option<Vec<u8>> {
         |known: &Known| object["kind"] == *known.resource.kind && object["apiVersion"] == known.resource.api_version();
     let (kind, body) = (u8::try_from(KNOWN.iter().position(is_kind)?).ok()?, object.to_string());
     Some([&[kind, 0, then], body.as_bytes(), &[SEPARATOR], body.as_bytes()].concat())
+}
+
+/// A patch that removes the version leaves an empty object, which the server refuses because it has no name.
+fn has_version(object: &Value) -> bool {
+    object.get("apiVersion").is_some()
 }
 
 fn show(known: &Known, object: &Value) {
@@ -301,6 +305,10 @@ pub fn custom_resource(bytes: &[u8]) {
         assert_eq!(version.conform(&mut object), Ok(Vec::new()));
         version.default(&mut object);
         canonicalize(version.node(), &mut object);
+        // As in kube-apiserver, the defaults of a map's values aren't validated, so they may have unknown fields.
+        if schema.to_string().contains("additionalProperties") {
+            version.refresh(&mut object);
+        }
         let complete = object.clone();
         version.refresh(&mut object);
         assert_eq!(object, complete);
@@ -353,7 +361,9 @@ fn patched(known: &Known, object: &Value, choice: u8, body: &[u8]) {
         }
     };
     for validation in [Validation::Ignore, Validation::Strict] {
-        if let Ok(patched) = patch::apply(kind, known.target(), known.node, object, body, validation) {
+        if let Ok(patched) = patch::apply(kind, known.target(), known.node, object, body, validation)
+            && has_version(&patched.object)
+        {
             keeps(known.node, &patched.object);
         }
     }
