@@ -233,8 +233,6 @@ fn write_cost_grows_linearly_with_several_fields() {
 
 fn check_lists(wide: bool) {
     let mut subjects: Vec<Subject<'_>> = subjects().collect();
-    // The cost of a policy grows faster with its variables and expressions together. Only administrators write policies.
-    subjects.retain(|subject| !wide || !subject.resource.kind.ends_with("AdmissionPolicy"));
     // Types shared by several kinds are tested once. Start with pods, which validate them most thoroughly.
     subjects.sort_by_key(|subject| &*subject.resource.kind != "Pod");
     let only = std::env::var("GROWTH").unwrap_or_default();

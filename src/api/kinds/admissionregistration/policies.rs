@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::webhooks::{self, GROUP, WHOLE_ONLY, check_choice};
 use crate::cel::{self, Output, Scope};
 use crate::custom::json_path::JsonPath;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, abridged};
 use crate::kinds::meta;
 use crate::kinds::names;
 use crate::kinds::{Facts, Kind, copy_field, keep_metadata};
@@ -252,7 +252,8 @@ fn check_validations(object: &Value, spec: &Value, scope: &Scope, path: &Path<'_
         let detail = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
         errors.invalid(&list, &spec["auditAnnotations"], detail);
     }
-    let name = object.text_at(&["metadata", "name"]);
+    // The name is checked again with each key. One that is long enough to be abridged is invalid anyway.
+    let name = abridged(object.text_at(&["metadata", "name"]));
     let mut seen = HashSet::new();
     for (i, annotation) in annotations.iter().enumerate() {
         let path = list.index(i);
