@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::defaults::default_pod;
 use super::resources::qos_class;
-use super::scheduling::merge_label_keys;
+use super::scheduling::{check_label_key_count, merge_label_keys};
 use super::security::{APP_ARMOR, app_armor_field, check_profile_annotations};
 use super::subresources::{self, grace_period};
 use super::template::{PodTemplate, drop_disabled_fields};
@@ -83,6 +83,7 @@ impl Kind for Pod {
         check_pod(object, &Latitude::of(None, true), errors);
         let spec_path = Path::new("spec");
         let spec = object.at(&["spec"]).unwrap_or(&Value::Null);
+        check_label_key_count(spec, &spec_path, errors);
         if !spec.list_at(&["ephemeralContainers"]).is_empty() {
             errors.forbidden(&spec_path.child("ephemeralContainers"), "cannot be set on create");
         }

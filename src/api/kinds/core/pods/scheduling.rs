@@ -213,11 +213,30 @@ pub fn check_spread_constraints(spec: &Value, path: &Path<'_>, latitude: &Latitu
     }
 }
 
+/// The maximum number of label keys in a new pod. A key of four bytes becomes a requirement that takes a kilobyte of
+/// memory. kube-apiserver has no limit.
+const MAX_LABEL_KEYS: usize = 10_000;
+
+fn has_too_many_label_keys(spec: &Value) -> bool {
+    let terms = ["podAffinity", "podAntiAffinity"].into_iter().flat_map(|kind| pod_terms(spec, kind));
+    let terms = terms.filter_map(|(list, _, term)| if list == PREFERRED { term_of(term) } else { Some(term) });
+    let keys = |term: &Value| term.list_at(&["matchLabelKeys"]).len() + term.list_at(&["mismatchLabelKeys"]).len();
+    terms.chain(spec.list_at(&["topologySpreadConstraints"])).map(keys).sum::<usize>() > MAX_LABEL_KEYS
+}
+
+/// Refuses a new pod whose label keys [`merge_label_keys`] has not merged.
+pub fn check_label_key_count(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
+    if has_too_many_label_keys(spec) {
+        let detail = format!("may not have more than {MAX_LABEL_KEYS} matchLabelKeys and mismatchLabelKeys in total");
+        errors.forbidden(path, detail);
+    }
+}
+
 /// Merges `matchLabelKeys` and `mismatchLabelKeys` into the label selectors on creation, with the values of the pod's
 /// labels.
 pub fn merge_label_keys(pod: &mut Value) {
     let labels = pod.at(&["metadata", "labels"]).cloned().unwrap_or_default();
-    let Some(spec) = pod.at_mut(&["spec"]) else { return };
+    let Some(spec) = pod.at_mut(&["spec"]).filter(|spec| !has_too_many_label_keys(spec)) else { return };
     for kind in ["podAffinity", "podAntiAffinity"] {
         spec.items_mut(&["affinity", kind, REQUIRED]).for_each(|term| merge_keys(term, &labels));
         for term in spec.items_mut(&["affinity", kind, PREFERRED]) {

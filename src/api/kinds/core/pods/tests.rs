@@ -551,3 +551,24 @@ fn status_update_keeps_observed_generation() {
         ]
     );
 }
+
+#[test]
+fn too_many_label_keys_are_refused_before_they_are_merged() {
+    let with_terms = |count: usize| {
+        pod(|pod| {
+            let term =
+                json!({"topologyKey": "z", "labelSelector": {}, "matchLabelKeys": ["a"], "mismatchLabelKeys": ["b"]});
+            pod["metadata"]["labels"] = json!({"a": "1", "b": "2"});
+            pod["spec"]["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+                json!(vec![term; count]);
+        })
+    };
+    let merged = |pod: &Value| pod.to_string().matches("operator").count();
+    let (most, more) = (with_terms(5000), with_terms(5001));
+    assert_eq!((merged(&most), merged(&more)), (10_000, 0));
+    assert_eq!(reported(|errors| Pod.validate(&most, errors)), [""; 0]);
+    assert_eq!(
+        reported(|errors| Pod.validate(&more, errors)),
+        ["spec: Forbidden: may not have more than 10000 matchLabelKeys and mismatchLabelKeys in total"]
+    );
+}
