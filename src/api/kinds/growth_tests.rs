@@ -282,6 +282,30 @@ fn pod_cost_grows_linearly_with_related_fields() {
     }
 }
 
+/// Whether an update from one object to another takes linear time.
+fn update_is_linear(group: &str, kind: &str, objects: fn(usize) -> (Value, Value)) -> bool {
+    let rules = find(group, kind).expect("a kind");
+    excess(objects, |(old, new)| rules.validate_update(new, old, &mut Errors::default())).is_none()
+}
+
+#[test]
+fn csi_node_update_grows_linearly_with_repeated_drivers() {
+    assert!(update_is_linear("storage.k8s.io", "CSINode", |n| {
+        let node = |drivers: Value| json!({"spec": {"drivers": drivers}});
+        let driver = json!({"name": "a", "nodeID": "a"});
+        (node(json!([{"name": "a", "topologyKeys": vec!["a"; n]}])), node(json!(vec![driver; n])))
+    }));
+}
+
+#[test]
+fn definition_update_grows_linearly_with_changed_schemas() {
+    assert!(update_is_linear("apiextensions.k8s.io", "CustomResourceDefinition", |n| {
+        let version = |i| json!({"name": format!("v{i}"), "schema": {"openAPIV3Schema": {"title": format!("{i}")}}});
+        let definition = |from: usize| json!({"spec": {"versions": (from..from + n).map(version).collect::<Value>()}});
+        (definition(0), definition(n))
+    }));
+}
+
 #[test]
 fn detects_quadratic_comparison() {
     let texts = |length: usize| (0..length).map(|i| i.to_string()).collect::<Vec<_>>();

@@ -345,10 +345,10 @@ impl Kind for CsiNode {
         for driver in object.list_at(&["spec", "drivers"]) {
             drivers.entry(driver.text_at(&["name"])).or_default().push(driver);
         }
-        for before in old.list_at(&["spec", "drivers"]) {
+        for before in old.list_at(&["spec", "drivers"]).iter().map(bare) {
             for after in drivers.remove(before.text_at(&["name"])).unwrap_or_default() {
                 let after = bare(after);
-                if bare(before) != after {
+                if before != after {
                     let shown = go_struct::pointer(Some(&after), "storage/v1.CSINodeDriver");
                     errors.invalid(&spec.child("drivers"), shown, meta::FIELD_IMMUTABLE);
                 }

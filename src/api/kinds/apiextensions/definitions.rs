@@ -267,18 +267,16 @@ fn has_status(version: &Value) -> bool {
     version.at(&["subresources", "status"]).is_some()
 }
 
-/// Validates a schema, unless a version of the old definition has the same schema.
-fn check_schema(schema: &Value, has_status: bool, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
-    let mut before = old.map(versions).unwrap_or_default().iter();
-    let is_known = |version: &Value| {
-        version.at(&["schema", "openAPIV3Schema"]) == Some(schema) && self::has_status(version) == has_status
-    };
-    if !before.any(is_known) {
-        schemas::check(schema, has_status, path, errors);
-    }
-}
-
 fn check_versions(object: &Value, old: Option<&Value>, spec: &Value, path: &Path<'_>, errors: &mut Errors) {
+    let before = old.map(versions).unwrap_or_default().iter();
+    let known: HashSet<(&Value, bool)> =
+        before.filter_map(|version| Some((version.at(&["schema", "openAPIV3Schema"])?, has_status(version)))).collect();
+    // A schema that a version of the old definition has isn't validated again.
+    let check_schema = |schema: &Value, has_status: bool, path: &Path<'_>, errors: &mut Errors| {
+        if !known.contains(&(schema, has_status)) {
+            schemas::check(schema, has_status, path, errors);
+        }
+    };
     let list = path.child("versions");
     let all = versions(object);
     let shared: Vec<&str> = SHARED_FIELDS.iter().copied().filter(|field| alike(object, field).is_some()).collect();
@@ -297,7 +295,7 @@ fn check_versions(object: &Value, old: Option<&Value>, spec: &Value, path: &Path
         }
         check_deprecation(version, &path, errors);
         if let Some(schema) = schema.filter(|_| schema_alike.is_none()) {
-            check_schema(schema, has_status(version), old, &path.child("schema"), errors);
+            check_schema(schema, has_status(version), &path.child("schema"), errors);
         }
         let own = |field: &str| !shared.contains(&field);
         check_parts(version, schema.filter(|_| schema_alike.is_none()), false, &own, &path, errors);
@@ -309,7 +307,7 @@ fn check_versions(object: &Value, old: Option<&Value>, spec: &Value, path: &Path
         errors.invalid(&path.child("version"), name, messages.join(","));
     }
     if let Some(schema) = whole {
-        check_schema(schema, all.iter().any(has_status), old, &path.child("validation"), errors);
+        check_schema(schema, all.iter().any(has_status), &path.child("validation"), errors);
     }
     if let Some(first) = all.first() {
         let schema = schema_alike.flatten().map(|schema| schema.at(&["openAPIV3Schema"]).unwrap_or(&Value::Null));
