@@ -261,6 +261,44 @@ mod tests {
         }
     }
 
+    /// Encodes a field of a protobuf message.
+    fn field(number: u32, content: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        protobuf::write_bytes(&mut out, number, content);
+        out
+    }
+
+    #[test]
+    fn nested_protobuf_bodies_are_decoded_in_linear_time() {
+        let nested = |size: usize| {
+            (0..size / 40).fold(field(99, &vec![0; 768 * size]), |message, _| {
+                let envelope = protobuf::envelope("apps/v1", "ControllerRevision", message.len());
+                field(2, &field(1, &[envelope, message].concat()))
+            })
+        };
+        let node = crate::schema::builtin().kind("apps", "v1", "ControllerRevision").expect("a kind");
+        assert_eq!(crate::growth::excess(nested, |message| assert!(protobuf::decode(node, message).is_ok())), None);
+    }
+
+    #[test]
+    fn everything_that_takes_memory_is_counted_in_protobuf() {
+        let many = MAX_OBJECTS + 1;
+        let capacities: Vec<u8> = (0..many).flat_map(|i| field(3, &field(1, i.to_string().as_bytes()))).collect();
+        let mut accepted = Vec::new();
+        for (what, version, name, message) in [
+            ("packed numbers", "core/v1", "PodSecurityContext", field(4, &vec![1; many])),
+            ("entries with an empty field", "meta/v1", "ObjectMeta", field(17, &field(1, b"")).repeat(many)),
+            ("map entries without a value", "resource/v1", "Device", capacities),
+            ("maps", "rbac/v1", "AggregationRule", field(1, &field(1, b"")).repeat(many / 2 + 1)),
+        ] {
+            let node = crate::schema::builtin().type_named(version, name).expect(name);
+            if protobuf::decode(node, &message).err() != Some(TooManyObjects.into()) {
+                accepted.push(what);
+            }
+        }
+        assert_eq!(accepted, [""; 0]);
+    }
+
     #[test]
     fn reports_are_bounded_in_number_and_length() {
         let mut report = Report::of_at_most(10);

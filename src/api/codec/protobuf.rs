@@ -71,6 +71,12 @@ pub fn is_body(bytes: &[u8]) -> bool {
 
 /// Decodes the envelope of a request body.
 pub fn unwrap(body: &[u8]) -> Result<Envelope, Error> {
+    let (envelope, raw) = open(body)?;
+    Ok(Envelope { raw: raw.to_vec(), ..envelope })
+}
+
+/// Returns an envelope without its message, and the message. Bodies can be nested, so the message isn't copied.
+fn open(body: &[u8]) -> Result<(Envelope, &[u8]), Error> {
     if body.is_empty() {
         return Err(Error::Empty);
     }
@@ -78,7 +84,7 @@ pub fn unwrap(body: &[u8]) -> Result<Envelope, Error> {
     if message.is_empty() {
         return Err(Error::EmptyBody);
     }
-    let mut envelope = Envelope::default();
+    let (mut envelope, mut raw) = (Envelope::default(), &[][..]);
     let mut reader = Reader(message);
     while let Some((number, item)) = reader.next()? {
         match (number, item) {
@@ -92,11 +98,11 @@ pub fn unwrap(body: &[u8]) -> Result<Envelope, Error> {
                     }
                 }
             }
-            (2, Item::Bytes(raw)) => envelope.raw = raw.to_vec(),
+            (2, Item::Bytes(bytes)) => raw = bytes,
             _ => {}
         }
     }
-    Ok(envelope)
+    Ok((envelope, raw))
 }
 
 /// Encodes an object as a body. The envelope holds its `apiVersion` and `kind`.
@@ -257,8 +263,10 @@ fn structure(node: Node<'_>, id: StructId, bytes: &[u8], place: Place<'_>) -> Re
     let entry = node.struct_at(id);
     let mut map = Map::new();
     fields(node, entry, 0, bytes, &mut map, place.deeper()?)?;
+    // A map keeps its memory when its fields are removed.
+    let had_fields = !map.is_empty();
     map.retain(|name, value| entry.field(name).is_some_and(|field| !left_out(field, node.of_field(field), value)));
-    place.count(complete(node, entry, &mut map) + usize::from(!map.is_empty()))?;
+    place.count(complete(node, entry, &mut map) + usize::from(had_fields || !map.is_empty()))?;
     Ok(Value::Object(map))
 }
 
@@ -288,10 +296,12 @@ fn fields(
                 let (of, place) = (inner.at(of), place.deeper()?);
                 if let Value::Array(list) = list {
                     match (of.ty(), item) {
-                        // Repeated numbers may be packed.
+                        // Repeated numbers may be packed, which Kubernetes' clients don't do. They count as objects,
+                        // because estimates of a body's memory take them for a text.
                         (Type::Int32 | Type::Int64 | Type::Bool, Item::Bytes(packed)) => {
                             let mut packed = Reader(packed);
                             while !packed.0.is_empty() {
+                                place.count(1)?;
                                 list.push(value(of, Item::Varint(packed.varint()?), field, place)?);
                             }
                         }
@@ -310,8 +320,16 @@ fn fields(
                         _ => {}
                     }
                 }
-                let content = content.unwrap_or_else(|| empty(of));
+                let content = match content {
+                    Some(content) => content,
+                    None => {
+                        let zero = empty(of);
+                        place.count(objects_in(&zero))?;
+                        zero
+                    }
+                };
                 if let Value::Object(pairs) = map.entry(&*field.name).or_insert_with(|| Value::Object(Map::new())) {
+                    place.count(usize::from(pairs.is_empty()))?;
                     pairs.insert(key, content);
                 }
             }
@@ -430,11 +448,11 @@ fn raw_json(raw: &[u8], place: Place<'_>) -> Result<Value, Error> {
         }
         return Ok(value);
     }
-    let envelope = unwrap(raw)?;
+    let (envelope, raw) = open(raw)?;
     let (group, version) = envelope.api_version.rsplit_once('/').unwrap_or(("", &envelope.api_version));
     let node = crate::schema::builtin().kind(group, version, &envelope.kind);
     let node = node.ok_or_else(|| Error::Value(format!("no kind {:?} is registered", envelope.kind)))?;
-    let mut object = message(node, &envelope.raw, place)?;
+    let mut object = message(node, raw, place)?;
     object["apiVersion"] = envelope.api_version.as_str().into();
     object["kind"] = envelope.kind.into();
     Ok(object)
