@@ -72,7 +72,7 @@ pub fn check<'e>(tree: Tree<'e>, scope: &Scope) -> Result<Checked<'e>, Failures>
         meanings: vec![Meaning::Plain; count],
         composed: Vec::new(),
         locals: Vec::new(),
-        known: Known::default(),
+        known: Known::for_nodes(count),
         errors: Failures::default(),
     };
     checker.check(tree.root);

@@ -1,12 +1,14 @@
 //! Declared types of values, derived from OpenAPI schemas, with the size limits that cost estimates use.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use serde_json::Value as Json;
 
 use super::syntax::RESERVED;
 use super::types::Type;
+use crate::field::abridged;
 
 /// The maximum request size in bytes that cost estimates assume. It is fixed, because it determines which rules a
 /// schema can have.
@@ -201,7 +203,8 @@ fn equality(schema: &Json) -> Equality {
 }
 
 fn object(schema: &Json, root: bool, name: &str) -> Decl {
-    let required: Vec<&str> = schema["required"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
+    let required: HashSet<&str> =
+        schema["required"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
     let mut fields = Vec::new();
     let mut min_size = 2;
     let has = |path: [&str; 2], of: &str| schema["properties"][path[0]][path[1]] == of;
@@ -212,7 +215,7 @@ fn object(schema: &Json, root: bool, name: &str) -> Decl {
         && names["generateName"]["type"] == "string";
     let text = |field: &str| (field.to_owned(), Arc::new(Decl::new(Type::String, Form::Text, MAX_REQUEST - 2, 2)));
     let mut add = |key: &str, decl: Arc<Decl>, has_default: bool| {
-        if required.contains(&key) && !has_default {
+        if required.contains(key) && !has_default {
             min_size += key.len() as u64 + decl.min_size + 4;
         }
         if let Some(field) = escape(key) {
@@ -232,7 +235,8 @@ fn object(schema: &Json, root: bool, name: &str) -> Decl {
             continue;
         }
         let embedded = is_set(property, "x-kubernetes-embedded-resource");
-        if let Some(decl) = of_schema(property, embedded, &format!("{name}.{key}")) {
+        // The name is repeated in the names of all types below.
+        if let Some(decl) = of_schema(property, embedded, abridged(&format!("{name}.{key}"))) {
             add(key, decl, property.get("default").is_some());
         }
     }

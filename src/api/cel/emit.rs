@@ -4,6 +4,7 @@
 //! An error unwinds the stack to the innermost handler that may override it: the operands of `&&` and `||`, and the
 //! steps of a loop.
 
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use super::check::{Checked, Meaning};
@@ -167,6 +168,8 @@ struct Emitter<'a, 'e> {
     code: Code,
     /// Whether each node is a constant.
     constant: Vec<bool>,
+    /// The indexes of [`Code::names`].
+    names: HashMap<Box<str>, u32>,
     locals: Vec<(&'e str, u32)>,
     height: u32,
     loops: u32,
@@ -178,6 +181,7 @@ pub fn emit(checked: &Checked<'_>, scope: &Scope) -> Result<Code, RunError> {
         scope,
         code: Code::default(),
         constant: constants(checked),
+        names: HashMap::new(),
         locals: Vec::new(),
         height: 0,
         loops: 0,
@@ -251,11 +255,10 @@ impl<'e> Emitter<'_, 'e> {
 
     fn named(&mut self, name: &str) -> u32 {
         let name = if self.scope.escapes { decl::unescape(name) } else { name.into() };
-        let known = self.code.names.iter().position(|known| **known == *name);
-        known.unwrap_or_else(|| {
-            self.code.names.push((*name).into());
-            self.code.names.len() - 1
-        }) as u32
+        *self.names.entry(name.into()).or_insert_with_key(|name| {
+            self.code.names.push(name.clone());
+            self.code.names.len() as u32 - 1
+        })
     }
 
     fn slot(&mut self, slot: Slot) -> u16 {

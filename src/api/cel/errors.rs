@@ -7,6 +7,8 @@ use cel::parser::Parser;
 use super::Output;
 use super::syntax::MAX_NESTING;
 
+/// The text that introduces the errors of an expression.
+pub const COMPILATION_FAILED: &str = "compilation failed: ";
 /// The maximum number of errors that are reported for an expression.
 const MAX_ERRORS: usize = 100;
 /// The maximum length of a source line in an error message, in bytes. Longer lines are omitted.
@@ -75,7 +77,7 @@ impl fmt::Display for Problem<'_> {
             Problem::Compilation { expression, output, errors } => (expression, output, errors),
         };
         f.write_str(if *output == Output::RuleMessage { "messageExpression " } else { "" })?;
-        f.write_str("compilation failed: ")?;
+        f.write_str(COMPILATION_FAILED)?;
         for (i, (at, message)) in errors.told.iter().enumerate() {
             f.write_str(if i == 0 { "" } else { "\n" })?;
             f.write_str(&located(expression, *at, message))?;

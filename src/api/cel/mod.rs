@@ -30,6 +30,8 @@ mod syntax;
 mod tests;
 mod types;
 mod value;
+#[cfg(test)]
+mod work_tests;
 
 use std::sync::Arc;
 use std::thread;
@@ -61,6 +63,9 @@ const MAX_CALLER_NESTING: usize = 12;
 /// The stack size in bytes for compiling deeper expressions. It suffices for the maximum depth with a wide margin. Only
 /// the pages that are used take memory.
 const STACK_BYTES: usize = 256 << 20;
+/// The number of failed expressions of an object after which syntax errors are no longer located. Locating one takes
+/// milliseconds, and an object can have thousands of expressions.
+const MAX_LOCATED: usize = 10;
 
 /// The result type that an expression must have.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -169,6 +174,16 @@ impl Program {
 
 /// Compiles an expression whose result must match `output`.
 pub fn compile<'e>(expression: &'e str, scope: &Scope, output: Output) -> Result<Program, Problem<'e>> {
+    compile_after(&Errors::default(), expression, scope, output)
+}
+
+/// Compiles one of the expressions of an object, whose validation has found `found` so far.
+pub(crate) fn compile_after<'e>(
+    found: &Errors,
+    expression: &'e str,
+    scope: &Scope,
+    output: Output,
+) -> Result<Program, Problem<'e>> {
     let failed = |errors| Problem::Compilation { expression, output, errors };
     // The number of characters never exceeds the number of bytes, so short expressions needn't be counted.
     let size = if expression.len() > MAX_CODE_POINTS { expression.chars().count() } else { 0 };
@@ -186,15 +201,23 @@ pub fn compile<'e>(expression: &'e str, scope: &Scope, output: Output) -> Result
         Err(Failure::Deep | Failure::Malformed) if errors::malformed_depth(expression) > MAX_MALFORMED_DEPTH => {
             Err(failed(Failures::one(None, "Syntax error: the expression is malformed and too long to say where")))
         }
+        Err(Failure::Deep | Failure::Malformed) if has_many_failures(found) => {
+            Err(failed(Failures::one(None, "Syntax error: correct the other expressions to see where")))
+        }
         Err(Failure::Deep | Failure::Malformed) => {
             Err(failed(on_large_stack(|| Ok(errors::of_malformed(expression))).unwrap_or_default()))
         }
     }
 }
 
+fn has_many_failures(found: &Errors) -> bool {
+    let failures = found.kept().iter().filter(|error| error.detail.contains(errors::COMPILATION_FAILED));
+    found.is_full() || failures.take(MAX_LOCATED).count() == MAX_LOCATED
+}
+
 /// Compiles an expression and returns its type. Compile errors are reported for the field at `path`.
 pub fn check(expression: &str, scope: &Scope, output: Output, path: &Path<'_>, errors: &mut Errors) -> Type {
-    match compile(expression, scope, output) {
+    match compile_after(errors, expression, scope, output) {
         Ok(program) => program.of().clone(),
         Err(problem @ Problem::Instantiation(_)) => {
             errors.push(ErrorKind::Internal, path, "", problem);

@@ -160,36 +160,48 @@ impl fmt::Display for Short<'_> {
 }
 
 /// The types that have been inferred for type variables.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Known {
     types: Vec<Option<Type>>,
     /// The previous values of changed type variables, so that a failed attempt can be undone.
     changes: Vec<(u32, Option<Type>)>,
+    /// The steps that remain.
     steps: Cell<usize>,
 }
 
 /// The maximum number of nodes in a type. The size of a type can double with each enclosing map: `{type(a): a}`.
 const MAX_TYPE_SIZE: usize = 1000;
-/// The maximum number of type nodes that are visited for an expression. It is needed because types can grow without a
-/// check when their type variables are inferred later.
-const MAX_STEPS: usize = 1_000_000;
+/// The number of type nodes that may be visited for any expression, and for each of its nodes. A limit is needed
+/// because types can grow without a check when their type variables are inferred later. It depends on the size of the
+/// expression because an object can have thousands of short ones.
+const BASE_STEPS: usize = 4096;
+const STEPS_PER_NODE: usize = 64;
+/// The maximum for the longest expressions. A step can allocate a node.
+const MAX_STEPS: usize = 2_000_000;
 
 impl Known {
-    /// Counts a step. Returns false if none are left.
-    fn step(&self) -> bool {
-        self.steps.set(self.steps.get() + 1);
+    /// Starts the inference for an expression with this many nodes.
+    pub fn for_nodes(count: usize) -> Known {
+        let steps = (BASE_STEPS + STEPS_PER_NODE * count).min(MAX_STEPS);
+        Known { types: Vec::new(), changes: Vec::new(), steps: Cell::new(steps) }
+    }
+
+    /// Counts a step at this depth of a recursion. Returns false if none are left. A recursion that is deeper than the
+    /// largest type takes all steps: type variables can form a chain that is as long as the expression.
+    fn step(&self, depth: usize) -> bool {
+        self.steps.set(if depth > MAX_TYPE_SIZE { 0 } else { self.steps.get().saturating_sub(1) });
         !self.is_exhausted()
     }
 
     /// Whether type inference was aborted because the types are too large.
     pub fn is_exhausted(&self) -> bool {
-        self.steps.get() > MAX_STEPS
+        self.steps.get() == 0
     }
 
     /// Whether the type has too many nodes.
     pub fn is_too_large(&self, of: &Type) -> bool {
         fn exceeds(known: &Known, of: &Type, left: &mut usize) -> bool {
-            if *left == 0 {
+            if *left == 0 || !known.step(0) {
                 return true;
             }
             *left -= 1;
@@ -218,7 +230,7 @@ impl Known {
     /// Whether all pairs of types match. Inferred type variables are only kept if they do.
     pub fn all_fit<'t>(&mut self, mut pairs: impl Iterator<Item = (&'t Type, &'t Type)>) -> bool {
         let begin = self.changes.len();
-        let fit = pairs.all(|(a, b)| self.unify(a, b));
+        let fit = pairs.all(|(a, b)| self.unify(a, b, 0));
         if !fit {
             for (id, before) in self.changes.drain(begin..).rev() {
                 self.types[id as usize] = before;
@@ -231,18 +243,18 @@ impl Known {
         self.all_fit([(a, b)].into_iter())
     }
 
-    fn unify(&mut self, a: &Type, b: &Type) -> bool {
-        if !self.step() {
+    fn unify(&mut self, a: &Type, b: &Type, depth: usize) -> bool {
+        if !self.step(depth) {
             return false;
         }
         if let Type::Unknown(id) = b {
-            let (valid, known) = self.learn(a, b, *id);
+            let (valid, known) = self.learn(a, b, *id, depth);
             if valid || known {
                 return valid;
             }
         }
         if let Type::Unknown(id) = a {
-            return self.learn(b, a, *id).0;
+            return self.learn(b, a, *id, depth).0;
         }
         if a.is_dyn_or_error() || b.is_dyn_or_error() {
             return true;
@@ -262,14 +274,14 @@ impl Known {
         match (a, b) {
             (Type::Null, other) | (other, Type::Null) => nullable(other),
             (Type::Type(_), Type::Type(_)) => true,
-            (Type::List(a), Type::List(b)) | (Type::Optional(a), Type::Optional(b)) => self.unify(a, b),
-            (Type::Map(a), Type::Map(b)) => self.unify(&a.0, &b.0) && self.unify(&a.1, &b.1),
+            (Type::List(a), Type::List(b)) | (Type::Optional(a), Type::Optional(b)) => self.unify(a, b, depth + 1),
+            (Type::Map(a), Type::Map(b)) => self.unify(&a.0, &b.0, depth + 1) && self.unify(&a.1, &b.1, depth + 1),
             (a, b) => a == b,
         }
     }
 
     /// Whether the type variable can have this type, and whether its type was already known.
-    fn learn(&mut self, of: &Type, unknown: &Type, id: u32) -> (bool, bool) {
+    fn learn(&mut self, of: &Type, unknown: &Type, id: u32, depth: usize) -> (bool, bool) {
         if of == unknown {
             return (true, true);
         }
@@ -277,16 +289,16 @@ impl Known {
             if *of == known {
                 return (true, true);
             }
-            if !self.unify(of, &known) {
+            if !self.unify(of, &known, depth + 1) {
                 return (false, true);
             }
             let general = if is_as_general(of, &known) { of.clone() } else { known };
-            if !self.occurs(id, &general) {
+            if !self.occurs(id, &general, depth) {
                 self.set(id, general);
             }
             return (true, true);
         }
-        let valid = !self.occurs(id, of);
+        let valid = !self.occurs(id, of, depth);
         if valid {
             self.set(id, of.clone());
         }
@@ -294,31 +306,37 @@ impl Known {
     }
 
     /// Whether the type variable occurs in the type that it would be assigned (occurs check).
-    fn occurs(&self, id: u32, within: &Type) -> bool {
-        if !self.step() {
+    fn occurs(&self, id: u32, within: &Type, depth: usize) -> bool {
+        if !self.step(depth) {
             return true;
         }
+        let occurs = |of| self.occurs(id, of, depth + 1);
         match within {
-            Type::Unknown(other) => *other == id || self.find(*other).is_some_and(|of| self.occurs(id, of)),
-            _ => within.parameters().into_iter().flatten().any(|of| self.occurs(id, of)),
+            Type::Unknown(other) => *other == id || self.find(*other).is_some_and(occurs),
+            _ => within.parameters().into_iter().flatten().any(occurs),
         }
     }
 
     /// Replaces type variables by their inferred types. `finally`: the remaining ones become `dyn`.
     pub fn substitute(&self, of: &Type, finally: bool) -> Type {
-        if !self.step() {
+        self.substitute_at(of, finally, 0)
+    }
+
+    fn substitute_at(&self, of: &Type, finally: bool, depth: usize) -> Type {
+        if !self.step(depth) {
             return Type::Dyn;
         }
+        let inner = |of| self.substitute_at(of, finally, depth + 1);
         match of {
             Type::Unknown(id) => match self.find(*id) {
-                Some(of) => self.substitute(of, finally),
+                Some(of) => inner(of),
                 None if finally => Type::Dyn,
                 None => of.clone(),
             },
-            Type::List(of) => Type::list(self.substitute(of, finally)),
-            Type::Optional(of) => Type::optional(self.substitute(of, finally)),
-            Type::Type(of) => Type::Type(Arc::new(self.substitute(of, finally))),
-            Type::Map(of) => Type::map(self.substitute(&of.0, finally), self.substitute(&of.1, finally)),
+            Type::List(of) => Type::list(inner(of)),
+            Type::Optional(of) => Type::optional(inner(of)),
+            Type::Type(of) => Type::Type(Arc::new(inner(of))),
+            Type::Map(of) => Type::map(inner(&of.0), inner(&of.1)),
             _ => of.clone(),
         }
     }

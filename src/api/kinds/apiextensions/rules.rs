@@ -134,12 +134,12 @@ pub fn compile(
         let (text, message) = (rule.text_at(&["rule"]), rule.text_at(&["messageExpression"]));
         let scope = Scope::rule(of, is_set(rule, "optionalOldSelf"));
         let at = path.child("rule");
-        let uses_old = match cel::compile(text, &scope, Output::Rule) {
+        let uses_old = match cel::compile_after(errors, text, &scope, Output::Rule) {
             Ok(program) => {
                 costs.count("rule", program.estimated_cost().max.saturating_mul(count), &at, errors);
                 if !message.is_empty() {
                     let at = path.child("messageExpression");
-                    match cel::compile(message, &scope, Output::RuleMessage) {
+                    match cel::compile_after(errors, message, &scope, Output::RuleMessage) {
                         Ok(program) => costs.count("messageExpression", program.estimated_cost().max, &at, errors),
                         Err(problem) => errors.invalid(&at, shown(), problem),
                     }
