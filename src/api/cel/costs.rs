@@ -1,10 +1,10 @@
 //! The run-time cost of calls. Units and rules are those of cel-go and the Kubernetes libraries, because limits are
 //! defined in these units. [`super::estimate`] estimates the maximum cost at compile time.
 
-use super::run::PER_CALL_LIMIT;
+use super::functions::Work;
 use super::syntax::op;
 use super::types::Type;
-use super::value::{Other, Value};
+use super::value::{Other, RunError, Value};
 
 /// The cost of an identifier or a selection.
 pub const NAME: u64 = 1;
@@ -160,7 +160,7 @@ impl Price {
     }
 
     /// Returns the actual cost of a call.
-    pub fn actual(self, given: &[Value<'_>], result: &Value<'_>) -> u64 {
+    pub fn actual(self, work: &mut Work, given: &[Value<'_>], result: &Value<'_>) -> Result<u64, RunError> {
         let size = |place: usize| given.get(place).map_or(1, Value::size);
         let list = |factor: f64, count: u64| (count as f64 * factor) as u64 + 1 + LIST;
         let compared = |place: usize| {
@@ -172,7 +172,7 @@ impl Price {
             let is_text = matches!(first, Some(Value::Text(_) | Value::Bytes(_)));
             list(if is_text { 2.0 + CHARACTER } else { 2.0 }, count.saturating_mul(count))
         };
-        match self {
+        Ok(match self {
             Price::Fixed(cost) => cost.into(),
             Price::Logical | Price::Conditional => 0,
             Price::AddList | Price::IndexList | Price::IndexMap => 1,
@@ -181,7 +181,7 @@ impl Price {
                 scaled(size(0), CHARACTER)
             }
             Price::Selector => LIST + scaled(size(1), CHARACTER) + scaled(size(1), 0.5) * (LIST + OBJECT),
-            Price::Elements => traversal(&given[0]),
+            Price::Elements => traversal(work, &given[0])?,
             Price::Replace | Price::Split => scaled(size(0), 2.0 * CHARACTER),
             Price::Join => scaled(result.size(), 2.0 * CHARACTER),
             Price::Find | Price::Matches => scaled(1 + size(0), CHARACTER) * scaled(size(1), PATTERN),
@@ -221,33 +221,26 @@ impl Price {
             }
             Price::Distinct | Price::Sort => compared(0),
             Price::SortByKeys => compared(1),
-        }
+        })
     }
 }
 
-/// The cost of traversing a value and everything in it. The traversal stops when it exceeds the limit of a run.
-fn traversal(value: &Value<'_>) -> u64 {
-    let mut cost = 0;
-    traverse(value, &mut cost);
-    cost
-}
-
-fn traverse(value: &Value<'_>, cost: &mut u64) {
-    if *cost > PER_CALL_LIMIT {
-        return;
-    }
+/// The cost of traversing a value and everything in it. Short strings have no cost, so the steps are counted too.
+fn traversal(work: &mut Work, value: &Value<'_>) -> Result<u64, RunError> {
+    work.step()?;
     match value {
-        Value::Text(text) => *cost += (text.len() as f64 * CHARACTER) as u64,
-        Value::Bytes(bytes) => *cost += (bytes.len() as f64 * CHARACTER) as u64,
-        Value::List(list) => list.iter().for_each(|element| traverse(&element, cost)),
+        Value::Text(_) | Value::Bytes(_) => Ok((value.bytes() as f64 * CHARACTER) as u64),
+        Value::List(list) => list.iter().map(|element| traversal(work, &element)).sum(),
         Value::Map(map) => {
+            let mut cost = 0;
             for key in map.keys() {
-                traverse(&key, cost);
+                cost += traversal(work, &key)?;
                 if let Some(Ok(value)) = map.find(&key) {
-                    traverse(&value, cost);
+                    cost += traversal(work, &value)?;
                 }
             }
+            Ok(cost)
         }
-        _ => *cost += 1,
+        _ => Ok(1),
     }
 }

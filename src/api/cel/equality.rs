@@ -11,6 +11,7 @@ impl<'d> Value<'d> {
     /// Numbers of different types can be equal. Other values of different types never are.
     pub fn equals(&self, other: &Value<'d>, work: &mut Work) -> Result<bool, RunError> {
         work.step()?;
+        work.read(self.bytes().min(other.bytes()))?;
         Ok(match (self, other) {
             (Value::Null, Value::Null) => true,
             (Value::Bool(a), Value::Bool(b)) => a == b,
@@ -81,6 +82,7 @@ impl<'d> List<'d> {
                 }
             }
             Equality::Set => {
+                work.copy(self.len())?;
                 let known: BTreeSet<Key<'d>> = self.iter().filter_map(|value| Key::of(&value)).collect();
                 for value in other.iter() {
                     let found = match Key::of(&value) {
@@ -93,6 +95,7 @@ impl<'d> List<'d> {
                 }
             }
             Equality::Map(keys) => {
+                work.copy(self.len())?;
                 let known: BTreeMap<String, Value<'d>> =
                     self.iter().map(|element| (identity(&element, keys), element)).collect();
                 for element in other.iter() {
@@ -137,6 +140,7 @@ impl<'d> Map<'d> {
             }
             return Ok(true);
         }
+        work.visit(self.len())?;
         for key in self.keys() {
             match (self.find(&key), other.find(&key)) {
                 (Some(Ok(a)), Some(Ok(b))) if a.equals(&b, work)? => {}

@@ -55,7 +55,8 @@ struct Machine<'d, 'v> {
     work: Work,
 }
 
-/// Runs the code and returns its result and cost.
+/// Runs the code and returns its result and cost. The cost is that of cel-go, unless the run did much more work than
+/// cel-go charges for. This way, a budget also limits the work of many runs.
 pub fn run<'d>(code: &'d Code, variables: &dyn Variables<'d>) -> (Result<Value<'d>, RunError>, u64) {
     let mut machine = Machine {
         code,
@@ -67,7 +68,7 @@ pub fn run<'d>(code: &'d Code, variables: &dyn Variables<'d>) -> (Result<Value<'
         work: Work::default(),
     };
     let result = machine.run();
-    (result, machine.cost)
+    (result, machine.cost.max(machine.work.cost()))
 }
 
 impl<'d> Machine<'d, '_> {
@@ -76,7 +77,10 @@ impl<'d> Machine<'d, '_> {
         while let Some(op) = self.code.ops.get(at) {
             match self.step(op, at + 1) {
                 Ok(next) => at = next,
-                Err(error @ RunError::Failed(_)) => {
+                Err(RunError::Failed(message)) => {
+                    // A message can quote a value, and a loop can continue after an error.
+                    self.work.read(message.len())?;
+                    let error = RunError::Failed(message);
                     let handler = self
                         .code
                         .handlers
@@ -194,10 +198,12 @@ impl<'d> Machine<'d, '_> {
             Op::Call { run, count, price } => {
                 let begin = self.stack.len() - usize::from(count);
                 let given = &self.stack[begin..];
+                // Many calls read a whole string at a fixed price, and failed calls have no price.
+                self.work.read(given.iter().map(Value::bytes).sum())?;
                 let result = run(&mut self.work, given)?;
                 self.cost = self.cost.saturating_add(match price {
                     Price::Fixed(cost) => cost.into(),
-                    price => price.actual(given, &result),
+                    price => price.actual(&mut self.work, given, &result)?,
                 });
                 self.stack.truncate(begin);
                 self.stack.push(result);
@@ -239,11 +245,15 @@ impl<'d> Machine<'d, '_> {
                 let range = self.pop()?;
                 self.loops.push(match range {
                     Value::List(list) => Loop::List(list, 0),
-                    Value::Map(map) => Loop::Map(map.keys(), map, 0),
+                    Value::Map(map) => {
+                        self.work.visit(map.len())?;
+                        Loop::Map(map.keys(), map, 0)
+                    }
                     other => return Err(RunError::new(format!("got '{}', expected iterable type", other.type_name()))),
                 });
             }
             Op::Next { place, end, two } => {
+                self.work.step()?;
                 self.stack.truncate(place as usize + 1);
                 if !self.next_element(two)? {
                     return Ok(end as usize);

@@ -405,6 +405,15 @@ impl<'d> Value<'d> {
         }
     }
 
+    /// The length of a string or of bytes. 0 for all other values.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Value::Text(text) => text.len(),
+            Value::Bytes(bytes) => bytes.len(),
+            _ => 0,
+        }
+    }
+
     /// Converts the value to JSON.
     ///
     /// # Errors
@@ -415,6 +424,7 @@ impl<'d> Value<'d> {
 
     fn json_of(&self, work: &mut Work) -> Result<Json, RunError> {
         work.copy(1)?;
+        work.write(self.bytes())?;
         Ok(match self {
             Value::Null | Value::Optional(None) => Json::Null,
             Value::Bool(value) => (*value).into(),
@@ -426,11 +436,11 @@ impl<'d> Value<'d> {
             Value::Bytes(bytes) => BASE64_STANDARD.encode(bytes).into(),
             Value::Duration(_) | Value::Timestamp(_) => self.to_string().into(),
             Value::List(List::Json(list, _)) => {
-                work.copy(list.iter().map(count).sum())?;
+                list.iter().try_for_each(|json| count(json, work))?;
                 Json::Array((*list).clone())
             }
             Value::Map(Map::Json(map, _)) => {
-                work.copy(map.values().map(count).sum())?;
+                count_object(map, work)?;
                 Json::Object((*map).clone())
             }
             Value::List(list) => {
@@ -452,8 +462,12 @@ impl<'d> Value<'d> {
 }
 
 fn json_object(entries: &Entries<'_>, work: &mut Work) -> Result<Json, RunError> {
+    work.copy(ELEMENTS_PER_OBJECT)?;
     let entry = |(key, value): (&Key<'_>, &Value<'_>)| match key {
-        Key::Text(name) => Ok((name.to_string(), value.json_of(work)?)),
+        Key::Text(name) => {
+            work.write(name.len())?;
+            Ok((name.to_string(), value.json_of(work)?))
+        }
         _ => {
             let key = key.value();
             Err(RunError::new(format!("map key {key} is of type {}, not string", key.type_name())))
@@ -462,13 +476,23 @@ fn json_object(entries: &Entries<'_>, work: &mut Work) -> Result<Json, RunError>
     entries.iter().map(entry).collect::<Result<Object, _>>().map(Json::Object)
 }
 
-/// The number of nodes in a JSON value.
-fn count(json: &Json) -> usize {
-    1 + match json {
-        Json::Array(list) => list.iter().map(count).sum(),
-        Json::Object(map) => map.values().map(count).sum(),
-        _ => 0,
+/// A JSON object takes the memory of about this many elements, however few fields it has.
+const ELEMENTS_PER_OBJECT: usize = 16;
+
+/// Counts the steps for copying a JSON value.
+fn count(json: &Json, work: &mut Work) -> Result<(), RunError> {
+    work.copy(1)?;
+    match json {
+        Json::String(text) => work.write(text.len()),
+        Json::Array(list) => list.iter().try_for_each(|json| count(json, work)),
+        Json::Object(map) => count_object(map, work),
+        _ => Ok(()),
     }
+}
+
+fn count_object(map: &Object, work: &mut Work) -> Result<(), RunError> {
+    work.copy(ELEMENTS_PER_OBJECT)?;
+    map.iter().try_for_each(|(key, json)| work.write(key.len()).and_then(|()| count(json, work)))
 }
 
 fn named(of: &Type) -> &'static str {

@@ -5,6 +5,16 @@ use serde_json::{Value as Json, json};
 use super::*;
 use crate::growth::excess;
 
+const ITEMS: usize = 2000;
+
+/// Returns the result of an expression of a policy, and its cost.
+fn run(expression: &str, object: &Json) -> (Result<Json, RunError>, u64) {
+    let program = compile(expression, &Scope::condition(false), Output::Any).expect(expression);
+    let mut budget = RUNTIME_BUDGET;
+    let result = program.run(&[("object", Value::json(object))], &mut budget).and_then(|value| value.to_json());
+    (result, RUNTIME_BUDGET - budget)
+}
+
 fn is_too_large(expression: &str) -> bool {
     let problem = compile(expression, &Scope::device(), Output::Any).err();
     problem.is_some_and(|problem| problem.to_string().contains("the type of the expression is too large"))
@@ -55,4 +65,76 @@ fn declaring_a_schema_grows_linearly() {
     let inner = json!({"type": "object", "properties": {"b": {"type": "object"}}});
     let decl = Decl::of_schema(&json!({"type": "object", "properties": {&long: inner}}), false).expect("a type");
     assert!(decl.property(&long).and_then(|inner| inner.property("b")).expect("a field").of.name().len() < 2000);
+}
+
+#[test]
+fn reading_a_large_value_for_each_item_is_charged() {
+    let map: Json = (0..ITEMS).map(|i| (format!("a{i}"), Json::Null)).collect();
+    let text = "a".repeat(8 * ITEMS);
+    let object = json!({"list": vec![""; ITEMS], "map": map, "text": text, "texts": [text]});
+    let mut cheap = Vec::new();
+    for step in [
+        "x != object.text",
+        "object.text.size() > 0",
+        "!isURL(object.text)",
+        "int(object.text) > 0",
+        "object.map[object.text] == x",
+        "object.texts == object.texts",
+        "object.map.exists(key, true)",
+        "object.list.indexOf(x) == 0",
+        "object.list.filter(y, false) == []",
+    ] {
+        let (_, cost) = run(&format!("object.list.all(x, {step})"), &object);
+        if cost < (ITEMS * ITEMS / 70) as u64 {
+            cheap.push((step, cost));
+        }
+    }
+    assert_eq!(cheap, []);
+}
+
+#[test]
+fn comparing_nested_sets_is_charged() {
+    let set = json!({"type": "array", "items": {"type": "integer"}, "x-kubernetes-list-type": "set"});
+    let schema = json!({"type": "object", "properties": {"set": set}});
+    let scope = Scope::rule(&Decl::of_schema(&schema, false).expect("a type"), false);
+    let program = compile("self.set.all(x, self == self)", &scope, Output::Rule).expect("a rule");
+    let (object, mut budget) = (json!({"set": (0..200).collect::<Json>()}), RUNTIME_BUDGET);
+    assert!(program.run(&[("self", Value::json(&object))], &mut budget).is_ok());
+    assert!(RUNTIME_BUDGET - budget >= 200 * 200 / 5);
+}
+
+#[test]
+fn empty_sets_are_compared_in_constant_time() {
+    let object = |count: usize| json!({"all": (0..count).collect::<Json>(), "sets": vec![json!([]); count / 8]});
+    let expression = "object.sets.all(x, sets.contains(object.all, x))";
+    assert_eq!(excess(object, |object| assert_eq!(run(expression, object).0, Ok(json!(true)))), None);
+}
+
+#[test]
+fn regular_expressions_from_an_object_are_charged() {
+    let matches = |text: &str, pattern: &str| run("object[0].matches(object[1])", &json!([text, pattern]));
+    let (result, cost) = matches("Ab", r"(?i)^[\pL\S]{1,5}$");
+    assert!(result == Ok(json!(true)) && cost > 1000, "{result:?}, {cost}");
+    // Each class takes milliseconds to compile.
+    assert_eq!(matches("a", &format!("(?i){}", r"[a\S]".repeat(100))).0, Err(RunError::CostLimit));
+    // The automaton has a thousand states, which can all be active for each character.
+    assert_eq!(matches(&"a".repeat(100_000), "[ab]*a[ab]{999}c").0, Err(RunError::CostLimit));
+}
+
+#[test]
+fn result_cannot_repeat_a_large_value_without_limit() {
+    let text = "a".repeat(100_000);
+    let object = json!({"list": vec![0; 1000], "text": text, "texts": [text], "map": {&text: 1}});
+    for copy in ["object.text", "object.texts", "object.map", "{object.text: 1}"] {
+        let (result, _) = run(&format!("object.list.map(x, {copy})"), &object);
+        assert_eq!(result.err(), Some(RunError::CostLimit), "{copy}");
+    }
+}
+
+#[test]
+fn not_a_number_is_sorted_last() {
+    let number = |i: usize| if i % 9 == 1 { "NaN".to_owned() } else { (i * 37 % 101).to_string() };
+    let object: Json = (0..99).map(number).collect();
+    let sorted = "object.map(x, double(x)).sort().slice(0, 88).isSorted()";
+    assert_eq!(run(sorted, &object).0, Ok(json!(true)));
 }

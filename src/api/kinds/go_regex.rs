@@ -2,7 +2,7 @@
 
 use regex::{Regex, RegexBuilder};
 use regex_syntax::ast::parse::ParserBuilder;
-use regex_syntax::ast::{self, Ast, ErrorKind, RepetitionKind, RepetitionRange, Visitor};
+use regex_syntax::ast::{self, Ast, ClassSetItem, ErrorKind, Flag, RepetitionKind, RepetitionRange, Visitor};
 
 /// Maximum length of a pattern in bytes.
 const MAX_PATTERN_BYTES: usize = 64 << 10;
@@ -10,6 +10,11 @@ const MAX_PATTERN_BYTES: usize = 64 << 10;
 const MAX_COMPILED_BYTES: usize = 256 << 10;
 /// The maximum for expressions of schemas and policies. `^.{1,1000}$` takes about a megabyte.
 const MAX_LITERAL_BYTES: usize = 10 << 20;
+/// The maximum of [`Effort::compilation`]. The limits on the size apply only after the classes have been built.
+const MAX_COMPILATION_STEPS: usize = 64 << 20;
+/// The steps for compiling any expression, and for each Unicode class such as `\pL`.
+const BASE_STEPS: usize = 64 << 10;
+const UNICODE_CLASS_STEPS: usize = 16 << 10;
 /// Limits of Go's parser. The first one is for nested repetitions together.
 const MAX_REPETITIONS: usize = 1000;
 const MAX_HEIGHT: u32 = 1000;
@@ -74,18 +79,99 @@ impl Visitor for Repetitions<'_> {
 
     fn visit_post(&mut self, ast: &Ast) -> Result<(), String> {
         let Ast::Repetition(outer) = ast else { return Ok(()) };
-        let count = match &outer.op.kind {
-            RepetitionKind::Range(RepetitionRange::Exactly(most) | RepetitionRange::Bounded(_, most)) => *most,
-            RepetitionKind::Range(RepetitionRange::AtLeast(least)) => (*least).max(1),
-            _ => 1,
-        };
-        let copies = self.copies.pop().unwrap_or(1) * count as usize;
+        let copies = self.copies.pop().unwrap_or(1) * copies_of(outer);
         if copies > MAX_REPETITIONS {
             let ast::Span { start, end } = outer.op.span;
             return Err(problem("invalid repeat count", &self.text[start.offset..end.offset]));
         }
         if let Some(around) = self.copies.last_mut() {
             *around = copies.max(*around);
+        }
+        Ok(())
+    }
+}
+
+/// How often the compiled expression contains the element of a repetition.
+fn copies_of(repetition: &ast::Repetition) -> usize {
+    match &repetition.op.kind {
+        RepetitionKind::Range(RepetitionRange::Exactly(most) | RepetitionRange::Bounded(_, most)) => *most as usize,
+        RepetitionKind::Range(RepetitionRange::AtLeast(least)) => (*least).max(1) as usize,
+        _ => 1,
+    }
+}
+
+/// An estimate of the work for an expression, in steps of a few nanoseconds.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Effort {
+    pub compilation: usize,
+    /// The states of the automaton. In the worst case, a search visits each of them for each byte.
+    pub states: usize,
+}
+
+/// Estimates the work for an expression without compiling it. Returns `None` if it is malformed.
+pub fn effort(pattern: &str) -> Option<Effort> {
+    let parsed = ParserBuilder::new().nest_limit(MAX_HEIGHT).build().parse(&translate(pattern).ok()?).ok()?;
+    let effort = Effort { compilation: BASE_STEPS, states: 0 };
+    ast::visit(&parsed, Estimate { effort, ..Estimate::default() }).ok()
+}
+
+#[derive(Default)]
+struct Estimate {
+    effort: Effort,
+    /// For each open repetition, how often the whole expression contains its element.
+    copies: Vec<usize>,
+    /// Whether a flag has made some part of the expression ignore case.
+    folds: bool,
+    /// The number of items so far in the current class.
+    items: usize,
+}
+
+impl Estimate {
+    /// Counts a class or a part of one. To ignore case, the compiler visits each of its characters.
+    fn class(&mut self, steps: usize, characters: usize) {
+        self.effort.compilation += steps + if self.folds { characters } else { 0 };
+    }
+}
+
+impl Visitor for Estimate {
+    type Output = Effort;
+    type Err = ();
+
+    fn finish(self) -> Result<Effort, ()> {
+        Ok(self.effort)
+    }
+
+    fn visit_pre(&mut self, ast: &Ast) -> Result<(), ()> {
+        let copies = self.copies.last().copied().unwrap_or(1);
+        self.effort.states = self.effort.states.saturating_add(copies);
+        let folds = |flags: &ast::Flags| flags.flag_state(Flag::CaseInsensitive) == Some(true);
+        match ast {
+            Ast::Repetition(repetition) => self.copies.push(copies.saturating_mul(copies_of(repetition))),
+            Ast::Flags(set) => self.folds |= folds(&set.flags),
+            Ast::Group(group) => self.folds |= group.flags().is_some_and(folds),
+            Ast::ClassUnicode(_) => self.class(UNICODE_CLASS_STEPS, char::MAX as usize),
+            Ast::ClassBracketed(_) => self.items = 0,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn visit_post(&mut self, ast: &Ast) -> Result<(), ()> {
+        if matches!(ast, Ast::Repetition(_)) {
+            self.copies.pop();
+        }
+        Ok(())
+    }
+
+    fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), ()> {
+        // Each item is merged with those before it.
+        self.items += 1;
+        match item {
+            ClassSetItem::Unicode(_) => self.class(self.items + UNICODE_CLASS_STEPS, char::MAX as usize),
+            ClassSetItem::Range(range) => self.class(self.items, range.end.c as usize - range.start.c as usize),
+            ClassSetItem::Bracketed(class) if class.negated => self.class(self.items, char::MAX as usize),
+            ClassSetItem::Ascii(class) if class.negated => self.class(self.items, char::MAX as usize),
+            _ => self.class(self.items, 1),
         }
         Ok(())
     }
@@ -102,6 +188,7 @@ pub fn compile_literal(pattern: &str) -> Option<Regex> {
 }
 
 fn compile_within(max_bytes: usize, pattern: &str) -> Option<Regex> {
+    effort(pattern).filter(|effort| effort.compilation <= MAX_COMPILATION_STEPS)?;
     RegexBuilder::new(&translate(pattern).ok()?).size_limit(max_bytes).build().ok()
 }
 
@@ -251,6 +338,7 @@ mod tests {
         let deep = |count: usize| format!("{}a{}", "(".repeat(count), ")".repeat(count));
         assert!(check(&deep(1100)).is_err_and(|why| why.contains("nests too deeply")));
         assert!(compile(&deep(900)).is_none());
+        assert!(compile_literal(&format!("(?i){}", r"[a\S]".repeat(100))).is_none());
         assert!(check(&"a".repeat(MAX_PATTERN_BYTES + 1)).is_err_and(|why| why.contains("too large")));
     }
 }

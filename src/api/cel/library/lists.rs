@@ -151,7 +151,9 @@ fn sorted<'d>(work: &mut Work, values: Vec<Value<'d>>, keys: Vec<Value<'d>>) -> 
         }
     }
     let mut pairs: Vec<_> = keys.into_iter().zip(values).collect();
-    pairs.sort_by(|(a, _), (b, _)| a.compare(b).unwrap_or(Ordering::Equal));
+    // Sorting may panic unless the order is total, so NaN comes last.
+    let is_nan = |key: &Value<'d>| matches!(key, Value::Double(number) if number.is_nan());
+    pairs.sort_by(|(a, _), (b, _)| a.compare(b).unwrap_or_else(|_| is_nan(a).cmp(&is_nan(b))));
     Ok(Value::list(pairs.into_iter().map(|(_, value)| value).collect()))
 }
 
@@ -196,6 +198,10 @@ fn contains<'d>(values: &[Value<'d>], wanted: &Value<'d>, work: &mut Work) -> Re
 
 /// Whether all (or any) elements of the second list are in the first.
 fn within<'d>(work: &mut Work, list: &List<'d>, others: &List<'d>, all: bool) -> Result<bool, RunError> {
+    // The price is the product of the lengths, so it doesn't cover any work here.
+    if others.len() == 0 {
+        return Ok(all);
+    }
     let known: std::collections::BTreeSet<Key<'d>> = list.iter().filter_map(|element| Key::of(&element)).collect();
     for other in others.iter() {
         let found = match Key::of(&other) {

@@ -21,25 +21,25 @@ pub fn ends_with<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     Ok(Value::Bool(text_of(&given[0])?.ends_with(text_of(&given[1])?)))
 }
 
-/// The steps for compiling a regular expression, comparable to writing this many bytes.
-const COMPILATION_STEPS: usize = 64 << 10;
-
-/// Returns the regular expression of a value. Literals are compiled only once.
-fn regex<'a>(work: &mut Work, pattern: &'a Value<'_>) -> Result<Cow<'a, Regex>, RunError> {
+/// Returns the regular expression of a value, to search `subject` with. Literals are compiled only once. Other patterns
+/// can come from the same client as the subject, so the worst case of the search is counted.
+fn regex<'a>(work: &mut Work, pattern: &'a Value<'_>, subject: &str) -> Result<Cow<'a, Regex>, RunError> {
     let too_large = || RunError::new("the regular expression is too large");
     if let Value::Pattern(pattern) = pattern {
         let compiled = pattern.regex.get_or_init(|| go_regex::compile_literal(&pattern.text));
         return compiled.as_ref().map(Cow::Borrowed).ok_or_else(too_large);
     }
     let text = text_of(pattern)?;
+    work.copy(text.len())?;
     go_regex::check(text).map_err(RunError::new)?;
-    work.write(COMPILATION_STEPS)?;
+    let effort = go_regex::effort(text).ok_or_else(too_large)?;
+    work.visit(effort.compilation.saturating_add(effort.states.saturating_mul(subject.len())))?;
     go_regex::compile(text).map(Cow::Owned).ok_or_else(too_large)
 }
 
 pub fn matches<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     let text = text_of(&given[0])?;
-    Ok(Value::Bool(regex(work, &given[1])?.is_match(text)))
+    Ok(Value::Bool(regex(work, &given[1], text)?.is_match(text)))
 }
 
 fn illegal(error: RunError) -> RunError {
@@ -53,14 +53,14 @@ fn illegal(error: RunError) -> RunError {
 
 pub fn find<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     let text = text_of(&given[0])?;
-    let found = regex(work, &given[1]).map_err(illegal)?.find(text).map(|found| found.as_str());
+    let found = regex(work, &given[1], text).map_err(illegal)?.find(text).map(|found| found.as_str());
     Ok(Value::text(found.unwrap_or_default()))
 }
 
 pub fn find_all<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     let text = text_of(&given[0])?;
     let most = given.get(2).map(int_of).transpose()?.and_then(|most| usize::try_from(most).ok());
-    let regex = regex(work, &given[1]).map_err(illegal)?;
+    let regex = regex(work, &given[1], text).map_err(illegal)?;
     let found: Vec<Value<'d>> =
         regex.find_iter(text).take(most.unwrap_or(usize::MAX)).map(|found| Value::text(found.as_str())).collect();
     work.copy(found.len())?;
