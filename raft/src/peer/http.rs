@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -179,15 +181,15 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, StartError> {
 }
 
 async fn accept(listener: TcpListener, ends: Arc<Mutex<Ends>>, handler: Arc<dyn Handler>, slots: Slots) {
-    let mut connections = JoinSet::new();
+    let (mut connections, turns) = (JoinSet::new(), Arc::new(Turns::default()));
     loop {
         match listener.accept().await {
             Ok((socket, from)) => {
                 let (tls, handler) = (TlsAcceptor::from(ends.lock().ends.server.clone()), handler.clone());
                 let slot = slots.enter(from.ip());
-                let id = slot.id();
+                let (id, turns) = (slot.id(), turns.clone());
                 let task = connections.spawn(async move {
-                    if let Err(error) = serve_one(socket, tls, handler, &slot).await {
+                    if let Err(error) = serve_one(socket, tls, &turns, handler, &slot).await {
                         tracing::debug!(%from, error, "a peer connection has ended");
                     }
                 });
@@ -202,9 +204,35 @@ async fn accept(listener: TcpListener, ends: Arc<Mutex<Ends>>, handler: Arc<dyn 
     }
 }
 
-async fn serve_one(socket: TcpStream, tls: TlsAcceptor, handler: Arc<dyn Handler>, slot: &Slot) -> Result<(), String> {
+/// Lets one TLS handshake compute at a time. Anybody can start handshakes, and they share their threads with heartbeats.
+#[derive(Default)]
+struct Turns(tokio::sync::Mutex<()>);
+
+impl Turns {
+    /// Waits for a turn before each poll of the handshake, so that a slow client holds none.
+    async fn run<F: Future>(&self, handshake: F) -> F::Output {
+        let mut handshake = pin!(handshake);
+        loop {
+            let turn = self.0.lock().await;
+            tokio::task::yield_now().await;
+            if let Poll::Ready(done) = futures_util::poll!(&mut handshake) {
+                return done;
+            }
+            drop(turn);
+            futures_util::pending!();
+        }
+    }
+}
+
+async fn serve_one(
+    socket: TcpStream,
+    tls: TlsAcceptor,
+    turns: &Turns,
+    handler: Arc<dyn Handler>,
+    slot: &Slot,
+) -> Result<(), String> {
     set_options(&socket).map_err(|error| error.to_string())?;
-    let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await;
+    let stream = timeout(HANDSHAKE_TIMEOUT, turns.run(tls.accept(socket))).await;
     let stream = stream.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let certificate = certificate.ok_or("there is no certificate")?;
@@ -230,4 +258,28 @@ async fn serve_one(socket: TcpStream, tls: TlsAcceptor, handler: Arc<dyn Handler
         .max_pending_accept_reset_streams(1024)
         .serve_connection(TokioIo::new(stream.clone()), service);
     group.run(connection, stream).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn other_tasks_run_between_handshakes() {
+        let (turns, done) = (Arc::new(Turns::default()), Arc::new(AtomicUsize::new(0)));
+        let mut handshakes = JoinSet::new();
+        let silent = turns.clone();
+        handshakes.spawn(async move { silent.run(std::future::pending()).await });
+        for _ in 0..20 {
+            let (turns, done) = (turns.clone(), done.clone());
+            handshakes.spawn(async move { turns.run(async { done.fetch_add(1, Relaxed) }).await });
+        }
+        let heartbeat = tokio::spawn(async move { done.load(Relaxed) });
+        assert!(heartbeat.await.unwrap() <= 1);
+        for _ in 0..20 {
+            handshakes.join_next().await.unwrap().unwrap();
+        }
+    }
 }
