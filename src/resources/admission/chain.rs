@@ -60,6 +60,7 @@ static CHAIN: &[(&str, When, &dyn Step)] = &[
     ("NodeDeclaredFeatureValidator", ByDefault, &resize::DECLARED_FEATURES),
     ("JobValidation", ByDefault, &NOTHING),
     ("PodResizeValidator", ByDefault, &resize::CAPACITY),
+    ("RequestedGrants", Always, &escalation::REQUESTED),
     ("MutatingAdmissionPolicy", ByDefault, &policies::MUTATING),
     ("MutatingAdmissionWebhook", ByDefault, &webhooks::MUTATING),
     // These run after all plugins that modify objects, so a webhook can't add permissions that the user may not grant.

@@ -26,6 +26,9 @@ pub(super) const PLUGIN: Plugin = Plugin { handles: is_grant, mutate: check, val
 pub(super) const ADMINISTRATION: Plugin =
     Plugin { handles: is_written, mutate: check_administration, validate: admitted };
 
+/// Runs before policies and webhooks. Their authors must not borrow the permissions of an administrator who writes a role.
+pub(super) const REQUESTED: Plugin = Plugin { handles: is_written, mutate: remember_grants, validate: admitted };
+
 fn is_written(admission: &Admission<'_>) -> bool {
     &*admission.request.resource.group == GROUP && admission.operation != Operation::Delete
 }
@@ -34,14 +37,26 @@ fn is_grant(admission: &Admission<'_>) -> bool {
     is_written(admission) && !admission.request.user.in_group(MASTERS)
 }
 
-fn check_administration(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
-    let object = &*object;
+/// The fields that decide who gets which permissions from a role or binding.
+pub(super) type Grants = [Option<Value>; 5];
+
+fn grants(object: &Value) -> Grants {
     // An aggregated role ignores its own `rules`. Removing the `aggregationRule` makes them effective, so it counts as
-    // a change.
-    let fields = ["rules", "aggregationRule", "subjects", "roleRef"];
-    let grants = |object: &Value| fields.map(|field| object.at(&[field]).cloned());
-    let user = &admission.request.user;
-    if administration::may_grant(user) || admission.old.is_some_and(|old| grants(old) == grants(object)) {
+    // a change. Bindings refer to a role by its name.
+    let fields: [&[&str]; 5] = [&["rules"], &["aggregationRule"], &["subjects"], &["roleRef"], &["metadata", "name"]];
+    fields.map(|path| object.at(path).cloned())
+}
+
+fn remember_grants(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
+    admission.requested_grants.get_or_insert_with(|| grants(object));
+    Ok(())
+}
+
+fn check_administration(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
+    let (object, granted) = (&*object, grants(object));
+    let may_grant = administration::may_grant(&admission.request.user);
+    let is_as_requested = admission.requested_grants.as_ref() == Some(&granted);
+    if is_as_requested && (may_grant || admission.old.is_some_and(|old| grants(old) == granted)) {
         return Ok(());
     }
     let rules = match object.at(&["roleRef"]) {
@@ -53,7 +68,12 @@ fn check_administration(admission: &mut Admission<'_>, object: &mut Value) -> Re
         return Ok(());
     }
     let group = administration::GROUP;
-    Err(refused(admission, object, format!("only members of {MASTERS} may grant rights in API group {group:?}")))
+    let who = if may_grant {
+        "admission policies and webhooks may not".into()
+    } else {
+        format!("only members of {MASTERS} may")
+    };
+    Err(refused(admission, object, format!("{who} grant rights in API group {group:?}")))
 }
 
 fn check(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {

@@ -72,6 +72,8 @@ struct Admission<'a> {
     effects: Transaction,
     warnings: Vec<String>,
     reinvocation: Reinvocation,
+    /// What a role or binding granted before policies and webhooks could change it.
+    requested_grants: Option<escalation::Grants>,
     /// How long webhooks took to answer. The answers are known when the decision is made.
     called: Duration,
 }
@@ -266,6 +268,7 @@ fn run(
         effects: Transaction::default(),
         warnings: Vec::new(),
         reinvocation: Reinvocation::default(),
+        requested_grants: None,
         called: Duration::ZERO,
     };
     let timer = &admission.plugins().timer;
