@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use kontiki::credentials::kubeconfig::Kubeconfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -187,6 +188,77 @@ fn wildcards_grant_no_permission_to_administer_replicas() {
     // Impersonating a user with the permission doesn't grant it.
     let as_bob = As { headers: &[("Impersonate-User", "bob")], ..OPS };
     assert_eq!(server.code(as_bob, "GET /kontiki/snapshot"), 403);
+}
+
+#[test]
+fn mutating_policy_does_not_borrow_the_permissions_of_an_administrator() {
+    const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicies";
+    const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicybindings";
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(dir.path(), &[]);
+    let rule = |group| json!({"apiGroups": [group], "resources": ["snapshot"], "verbs": ["get"]});
+    // The policy copies the group from a label. For other roles it only sets a label.
+    let expression = r#"has(object.metadata.labels) && "group" in object.metadata.labels
+        ? [JSONPatch{op: "replace", path: "/rules/0/apiGroups/0", value: object.metadata.labels.group}]
+        : [JSONPatch{op: "add", path: "/metadata/labels", value: {"seen": "yes"}}]"#;
+    let roles =
+        json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["CREATE"], "resources": ["clusterroles"]});
+    let policy = json!({"metadata": {"name": "p"}, "spec": {
+        "reinvocationPolicy": "IfNeeded",
+        "matchConstraints": {"resourceRules": [roles]},
+        "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": expression}}],
+    }});
+    server.create(ROOT, POLICIES, policy).unwrap();
+    server.create(ROOT, BINDINGS, json!({"metadata": {"name": "p"}, "spec": {"policyName": "p"}})).unwrap();
+    let create = |group, labels: Value| {
+        let role = json!({"metadata": {"generateName": "r", "labels": labels}, "rules": [rule(group)]});
+        server.create(ROOT, "/apis/rbac.authorization.k8s.io/v1/clusterroles", role)
+    };
+    assert_eq!(create("a", json!({"group": "b"})).unwrap()["rules"][0], rule("b"));
+    assert_eq!(create("kontiki", Value::Null).unwrap()["metadata"]["labels"]["seen"], "yes");
+    assert!(create("a", json!({"group": "kontiki"})).unwrap_err().contains("policies and webhooks may not grant"));
+}
+
+#[test]
+fn relayed_request_that_comes_back_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    Server::start(dir.path(), &[]).stop();
+    // As in k3s, kubelets get a certificate that API servers accept, too.
+    let admin = Kubeconfig::read(&dir.path().join("data/admin.kubeconfig")).unwrap().client.unwrap();
+    let flags = [("certificate", "crt", admin.0), ("key", "key", admin.1)].map(|(flag, end, text)| {
+        let path = dir.path().join(format!("data/pki/shared.{end}"));
+        fs::write(&path, text).unwrap();
+        format!("--kubelet-client-{flag}={}", path.display())
+    });
+    let server = Server::start(dir.path(), &flags);
+    assert!(server.whoami(As { certificate: Some("shared"), ..As::default() }).is_ok());
+
+    let status = json!({
+        "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": server.port}},
+    });
+    server.create(ROOT, "/api/v1/nodes", json!({"metadata": {"name": "n"}, "status": status})).unwrap();
+    let pod =
+        json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}});
+    server
+        .create(ROOT, "/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}}))
+        .unwrap();
+    server.create(ROOT, "/api/v1/namespaces/default/pods", pod).unwrap();
+    // With the certificate accepted, the answer would be 404.
+    assert_eq!(server.code(ROOT, "GET /api/v1/namespaces/default/pods/p/log"), 401);
+
+    let service = json!({"metadata": {"name": "s"}, "spec": {"type": "ExternalName", "externalName": "localhost"}});
+    server.create(ROOT, "/api/v1/namespaces/default/services", service).unwrap();
+    let api_service = json!({"metadata": {"name": "v1.a.example"}, "spec": {
+        "group": "a.example", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
+        "service": {"namespace": "default", "name": "s", "port": server.port}, "insecureSkipTLSVerify": true,
+    }});
+    const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+    server.create(ROOT, API_SERVICES, api_service).unwrap();
+    wait_for(&true, || {
+        let (_, found) = server.ask(ROOT, &format!("GET {API_SERVICES}/v1.a.example"), Value::Null);
+        found["status"]["conditions"][0]["message"].as_str().is_some_and(|message| message.ends_with("401"))
+    });
 }
 
 #[test]

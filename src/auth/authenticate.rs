@@ -25,6 +25,7 @@ use super::jwt::Token;
 use super::jwt::configuration::Anonymous;
 use super::jwt::issuers::{Configuration, Issuers};
 use super::metrics::TOKENS;
+use super::relayed;
 use super::service_accounts::ServiceAccounts;
 use super::token_cache::TokenCache;
 use super::token_webhook::TokenWebhook;
@@ -292,6 +293,10 @@ impl Authenticator {
     ) -> Result<Arc<User>> {
         if let Some(user) = &peer.in_process_user {
             return Ok(user.clone());
+        }
+        if peer.chain.first().is_some_and(|certificate| relayed::is_marked(headers, replica.cluster(), certificate)) {
+            tracing::debug!(address = %peer.address, "refused a request that an API server has sent to a kubelet or a service");
+            return Err(ApiError::unauthorized());
         }
         let mut identity = peer.identity.load_full();
         let now = UnixTime::now();

@@ -21,6 +21,7 @@ pub mod legacy_tokens;
 mod metrics;
 pub mod nodes;
 pub mod rbac;
+pub mod relayed;
 pub mod service_accounts;
 mod token_cache;
 mod token_webhook;

@@ -147,6 +147,7 @@ pub async fn run(config: Config, raft_threads: Handle) -> anyhow::Result<()> {
         rbac,
         callouts: Callouts::new(replica.store().clone()),
         backends: Backends::new(
+            replica.cluster(),
             &config.kubelets,
             pki.replica.kubelet_client.as_ref(),
             descriptors.backends,

@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::metrics::BACKENDS;
+use crate::auth::relayed;
 use crate::config::{ConfigError, KubeletClient};
 use crate::credentials::pki::Pair;
 use crate::credentials::tls::trusting;
@@ -54,6 +55,7 @@ pub struct Backends {
 }
 
 pub(super) struct Clients {
+    cluster: u64,
     /// The PEM files that the clients were created from: client certificate and key, and certificate authorities.
     material: (Option<Pair>, Option<String>),
     kubelets: PooledClient,
@@ -72,6 +74,7 @@ impl Backends {
     /// `issued` is the kubelet client certificate that this replica has issued for itself; certificates given by flags
     /// take precedence. `descriptors` is the number of file descriptors available for backend connections.
     pub fn new(
+        cluster: u64,
         config: &KubeletClient,
         issued: Option<&Pair>,
         descriptors: usize,
@@ -79,7 +82,7 @@ impl Backends {
     ) -> std::result::Result<Backends, ConfigError> {
         let max_requests = u32::try_from(descriptors).unwrap_or(u32::MAX).min(MAX_REQUESTS);
         Ok(Backends {
-            clients: ArcSwap::from_pointee(Clients::new(config, material(config, issued)?)?),
+            clients: ArcSwap::from_pointee(Clients::new(cluster, config, material(config, issued)?)?),
             config: config.clone(),
             places: Arc::new(Semaphore::new(max_requests as usize)),
             requests: LongRunning::new(max_requests as usize / 2),
@@ -93,7 +96,7 @@ impl Backends {
         let material = material(&self.config, issued)?;
         let changed = material != self.clients.load().material;
         if changed {
-            self.clients.store(Arc::new(Clients::new(&self.config, material)?));
+            self.clients.store(Arc::new(Clients::new(self.clients.load().cluster, &self.config, material)?));
         }
         Ok(changed)
     }
@@ -128,8 +131,11 @@ impl Clients {
     pub(super) async fn send(
         &self,
         via: Via,
-        request: Request<Outgoing>,
+        mut request: Request<Outgoing>,
     ) -> std::result::Result<Response<Incoming>, SendError> {
+        if let Some(pair) = self.material.0.as_ref().filter(|_| via != Via::Pod) {
+            relayed::mark(request.headers_mut(), self.cluster, pair);
+        }
         let client = match via {
             Via::Kubelet => &self.kubelets,
             Via::UnverifiedKubelet => &self.unverified_kubelets,
@@ -145,12 +151,14 @@ impl Clients {
     }
 
     fn new(
+        cluster: u64,
         config: &KubeletClient,
         material: (Option<Pair>, Option<String>),
     ) -> std::result::Result<Clients, ConfigError> {
         let (pair, authority) = (material.0.as_ref(), material.1.as_deref());
         let client = |tls: ClientConfig| pooled(Network::Cluster, tls, config.timeout, MAX_IDLE_CONNECTIONS, None);
         Ok(Clients {
+            cluster,
             kubelets: client(tls(authority, pair)?),
             unverified_kubelets: client(tls(None, pair)?),
             pods: client(tls(None, None)?),

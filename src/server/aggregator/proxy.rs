@@ -14,7 +14,7 @@ use tokio::time::{Duration, timeout};
 
 use super::Aggregator;
 use super::services::{ApiService, Remote};
-use crate::auth::{MASTERS, User};
+use crate::auth::{MASTERS, User, relayed};
 use crate::config::{REMOTE_EXTRA_PREFIX, REMOTE_GROUP, REMOTE_UID, REMOTE_USER};
 use crate::credentials::tls::Trust;
 use crate::remote::callouts::Client;
@@ -72,9 +72,10 @@ impl Aggregator {
         let unavailable = || ApiError::unavailable("service unavailable");
         let remote = service.remote.as_ref().filter(|remote| remote.is_available).ok_or_else(unavailable)?;
         let endpoint = endpoint(&self.context.replica.store().view(), remote).map_err(|_| unavailable())?;
-        let server = ApiServer { client: self.client(remote)?, host: remote.host(), endpoint };
+        let mut headers = identify(user)?;
+        let server = ApiServer { client: self.client(remote, &mut headers)?, host: remote.host(), endpoint };
         let query = encode_query(query.pairs().map(|(name, value)| (name, value.to_owned())).collect());
-        let answered = self.context.backends.delegate(client, &server, info.path.clone(), query, identify(user)?);
+        let answered = self.context.backends.delegate(client, &server, info.path.clone(), query, headers);
         if info.is_resource {
             return answered.await;
         }
@@ -83,13 +84,16 @@ impl Aggregator {
         timeout(DISCOVERY_TIMEOUT, answered).await.unwrap_or_else(late)
     }
 
-    fn client(&self, remote: &Remote) -> Result<Client> {
+    /// Returns the client for a server, and marks the headers of a request for it.
+    fn client(&self, remote: &Remote, headers: &mut HeaderMap) -> Result<Client> {
+        let identity = self.identity.load();
+        relayed::mark(headers, self.context.replica.cluster(), &identity);
         let trust = match (remote.insecure, remote.authorities.is_empty()) {
             (true, _) => Trust::Anybody,
             (false, true) => Trust::System,
             (false, false) => Trust::Bundle(remote.authorities.clone()),
         };
-        let client = self.context.callouts.client(Network::Cluster, trust, Some(&**self.identity.load()));
+        let client = self.context.callouts.client(Network::Cluster, trust, Some(&**identity));
         client.map_err(|error| ApiError::new(500, "", error.message))
     }
 
@@ -102,7 +106,7 @@ impl Aggregator {
     ) -> std::result::Result<Response<Incoming>, String> {
         let remote = service.remote.as_ref().ok_or("the API service is local")?;
         let endpoint = endpoint(&self.context.replica.store().view(), remote).map_err(|error| error.message)?;
-        let client = self.client(remote).map_err(|error| error.message)?;
+        let client = self.client(remote, &mut headers).map_err(|error| error.message)?;
         let user = User { name: "system:kube-aggregator".into(), groups: vec![MASTERS.into()], ..User::default() };
         headers.extend(identify(&user).map_err(|error| error.message)?);
         headers.insert(HOST, HeaderValue::from_str(&endpoint).map_err(|error| error.to_string())?);
