@@ -67,6 +67,7 @@ pub fn check_growth(old: usize, new: usize) -> Result<()> {
 }
 
 fn too_large(limit: usize) -> ApiError {
+    METRICS.too_large.with_label_values(&["stored"]).inc();
     ApiError::too_large(format!("Request entity too large: limit is {limit}"))
 }
 

@@ -33,15 +33,22 @@ impl Replica {
     }
 
     fn start_with(dir: &Path, port: u16, flags: &[String]) -> Replica {
-        let mut replica = Replica::spawn(dir, port, flags);
-        let output = BufReader::new(replica.process.stdout.take().expect("its output"));
-        replica.lines = output.lines().take(3).map(|line| line.expect("text")).collect();
-        replica
+        Replica::spawn(dir, port, flags).ready()
+    }
+
+    fn ready(mut self) -> Replica {
+        let output = BufReader::new(self.process.stdout.take().expect("its output"));
+        self.lines = output.lines().take(3).map(|line| line.expect("text")).collect();
+        self
     }
 
     /// Starts the replica without waiting until it is ready.
     fn spawn(dir: &Path, port: u16, flags: &[String]) -> Replica {
-        let process = Command::new(env!("CARGO_BIN_EXE_kontiki"))
+        Replica::spawn_by(&mut Command::new(env!("CARGO_BIN_EXE_kontiki")), dir, port, flags)
+    }
+
+    fn spawn_by(command: &mut Command, dir: &Path, port: u16, flags: &[String]) -> Replica {
+        let process = command
             .args(["serve", "--secure-port", &port.to_string(), "--bind-address", "127.0.0.1", "--data-dir"])
             .arg(dir)
             .args(flags)
@@ -247,6 +254,29 @@ fn refused_request_leaves_its_connection_usable() {
     assert_eq!(code(&receive(&mut stream)), "403");
     stream.write_all(b"{}").unwrap();
     assert_eq!(code(&ask(&mut stream, "GET /version HTTP/1.1")), "200");
+    assert_eq!(replica.stop(), Some(0));
+}
+
+#[test]
+fn idle_connections_leave_file_descriptors_to_the_store_and_to_others() {
+    const HARD_LIMIT: usize = 400;
+    let dir = tempfile::tempdir().unwrap();
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let mut limited = Command::new("prlimit");
+    limited.args([&format!("--nofile=32:{HARD_LIMIT}"), env!("CARGO_BIN_EXE_kontiki")]);
+    let replica = Replica::spawn_by(&mut limited, dir.path(), port, &[]).ready();
+    let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
+
+    let idle: Vec<_> = (0..2 * HARD_LIMIT).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
+    // The server accepts in order, so it has seen all idle connections when it answers.
+    let mut stream = connect(port, &admin.certificate_authority.unwrap(), admin.client.as_ref());
+    // Less than the timeout of handshakes, after which idle connections are closed in any case.
+    stream.sock.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    let create = "POST /api/v1/namespaces HTTP/1.1\r\nContent-Type: application/json";
+    assert_eq!(code(&send(&mut stream, create, r#"{"metadata":{"name":"a"}}"#)), "201");
+    let open = std::fs::read_dir(format!("/proc/{}/fd", replica.process.id())).unwrap().count();
+    assert!((64..HARD_LIMIT * 2 / 3).contains(&open), "{open} file descriptors are in use");
+    drop(idle);
     assert_eq!(replica.stop(), Some(0));
 }
 

@@ -57,6 +57,10 @@ pub struct Metrics {
     pub connections_ended: IntCounterVec,
     /// By kind: request or response.
     pub client_bytes: IntGaugeVec,
+    pub paused_watches: IntGauge,
+    pub tokens_waiting: IntGauge,
+    /// By limit.
+    pub too_large: IntCounterVec,
     pub panics: IntCounter,
     pub waiting_for_start: IntGauge,
     lists: [IntCounterVec; 4],
@@ -337,6 +341,26 @@ impl Metrics {
                 "kontiki_client_bytes",
                 "Memory for request bodies and unread responses of clients in bytes.",
                 &["kind"],
+            ),
+            paused_watches: register(
+                &registry,
+                IntGauge::new(
+                    "kontiki_watches_paused",
+                    "Number of watches that pause because their client has too many unread responses.",
+                ),
+            ),
+            tokens_waiting: register(
+                &registry,
+                IntGauge::new(
+                    "kontiki_tokens_waiting_for_keys",
+                    "Number of tokens that wait for new keys of their issuer.",
+                ),
+            ),
+            too_large: counter(
+                "kontiki_objects_too_large_total",
+                "Number of times that an object was found too large, by limit: stored (its size in the store) or \
+                 limit_ranges (its size for the LimitRanges of its namespace).",
+                &["limit"],
             ),
             panics: register(
                 &registry,

@@ -394,7 +394,7 @@ impl Webhook {
 }
 
 /// The absolute URL that a response redirects to.
-fn redirection(response: &Response<Incoming>, from: &Uri) -> Option<String> {
+fn redirection<B>(response: &Response<B>, from: &Uri) -> Option<String> {
     if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
         return None;
     }
@@ -601,6 +601,19 @@ mod tests {
         assert!(receive(LONG_RESPONSE_BYTES, long).await.is_ok());
         drop(first);
         assert!(second.await.is_ok() && receive(long, long - 1).await.is_err());
+    }
+
+    #[test]
+    fn redirects_never_leave_tls() {
+        for (from, to, expected) in [
+            ("https://a/b/c", "http://a/d", None),
+            ("https://a/b/c", "https://e/d", Some("https://e/d")),
+            ("https://a/b/c", "d", Some("https://a/b/d")),
+            ("http://a/b/c", "http://a/d", Some("http://a/d")),
+        ] {
+            let response = Response::builder().status(302).header(LOCATION, to).body(()).unwrap();
+            assert_eq!(redirection(&response, &Uri::from_static(from)).as_deref(), expected, "{from} to {to}");
+        }
     }
 
     #[test]

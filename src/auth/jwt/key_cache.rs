@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Token;
 use super::keys::Key;
+use crate::metrics::{Counted, METRICS};
 
 /// Minimum time between two fetches, so that invalid tokens can't overload an issuer.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -101,6 +102,7 @@ impl KeyCache {
         }
         let _waiting =
             self.waiting.try_acquire().map_err(|_| Unverified::Unavailable("too many tokens wait".into()))?;
+        let _counted = Counted::new(METRICS.tokens_waiting.clone());
         self.wanted.notify_one();
         let mut state = self.state.clone();
         let newer = timeout(REFRESH_TIMEOUT, state.wait_for(|state| state.fetches > known.fetches)).await;
@@ -164,6 +166,19 @@ mod tests {
             let pems = self.0.lock().clone().ok_or("unreachable")?;
             Ok((pems.iter().map(|pem| Key::of_pem(pem).unwrap()).collect(), Duration::from_secs(600)))
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn number_of_waiting_tokens_is_limited() {
+        let [own, foreign] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap().serialize_pem());
+        let cache = KeyCache::follow(Issuer(Arc::new(Mutex::new(Some(vec![own])))));
+        cache.ready(Duration::from_secs(1)).await.unwrap();
+        let token = PrivateKey::of_pem(&foreign).unwrap().sign(&json!({})).unwrap();
+        let token = Token::parse(&token).unwrap();
+        let all = futures_util::future::join_all((0..=MAX_WAITING_TOKENS).map(|_| cache.verify(&token))).await;
+        let refused = Err(Unverified::Unavailable("too many tokens wait".into()));
+        assert_eq!(all.iter().filter(|verified| **verified == refused).count(), 1);
+        assert_eq!(cache.verify(&token).await, Err(Unverified::Wrong));
     }
 
     #[tokio::test(start_paused = true)]

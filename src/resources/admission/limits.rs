@@ -13,6 +13,7 @@ use kontiki_storage::View;
 use serde_json::Value;
 
 use super::{Admission, Operation, Plugin};
+use crate::metrics::METRICS;
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate, validate };
 
@@ -48,6 +49,7 @@ fn check_size(admission: &Admission<'_>, object: &Value) -> Result<()> {
     if bytes * containers.max(1) > MAX_APPLIED_BYTES
         || ranges > 1 && ranges * Extent::of(&object["spec"]).bytes > MAX_READ_BYTES
     {
+        METRICS.too_large.with_label_values(&["limit_ranges"]).inc();
         let why = format!("the object is too large for the LimitRanges of its namespace ({ranges} with {bytes} bytes)");
         return Err(admission.forbidden(object, why));
     }

@@ -17,7 +17,7 @@ use super::SHARED_FROM;
 use super::represent::{Representation, plain, told};
 use crate::compute;
 use crate::connections::{Connection, Kept, Kind};
-use crate::metrics::{METRICS, Watched};
+use crate::metrics::{Counted, METRICS, Watched};
 use crate::resources::selection::Change;
 use crate::resources::versions::Source;
 use crate::resources::watch::{Notice, Watch};
@@ -55,6 +55,7 @@ pub(super) fn stream(
                 None => frames.watch.next().await?,
             };
             if !frames.connection.has_room() {
+                let _paused = Counted::new(METRICS.paused_watches.clone());
                 tokio::select! {
                     () = frames.connection.room() => {}
                     () = frames.watch.ended() => return None,
