@@ -5,11 +5,8 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
-use std::panic::resume_unwind;
-use std::pin::Pin;
-use std::sync::LazyLock;
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -18,9 +15,9 @@ use rustix::process::setpriority_process;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::JoinHandle;
 
 use crate::metrics::{Counted, add};
+use crate::scheduler::{ByOwner, Owner, Scheduler};
 
 /// Minimum size of a large body or object, in bytes.
 pub const LARGE: usize = 32 << 10;
@@ -37,8 +34,6 @@ const NICENESS: i32 = 5;
 const THREADS_PER_CORE: usize = 4;
 /// Limit on the memory of decoded objects at a time, in bytes for every two cores. A request needs up to three copies.
 const DECODED_BYTES_PER_TWO_CORES: usize = 64 << 20;
-/// Number of per-user request counters. Users whose hashes collide share a counter.
-const USER_COUNTERS: usize = 64;
 
 /// CPU time after which a decision counts as lengthy. It holds up a thread that also serves connections.
 const LENGTHY: Duration = Duration::from_millis(5);
@@ -48,7 +43,7 @@ const LENGTHY_MEMORY: Duration = Duration::from_secs(60);
 static POOL: LazyLock<Pool> = LazyLock::new(Pool::new);
 
 static WAITING: LazyLock<IntGauge> = LazyLock::new(|| {
-    let help = "Number of large requests that wait for a thread, or for memory for their decoded objects.";
+    let help = "Number of large requests that wait for memory for their decoded objects.";
     add(IntGauge::new("kontiki_compute_requests_waiting", help))
 });
 
@@ -56,132 +51,114 @@ static WAITING: LazyLock<IntGauge> = LazyLock::new(|| {
 static LENGTHY_TABLES: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
 
 struct Pool {
-    threads: Runtime,
-    /// Permits to compute, one for each thread.
-    turns: Shares,
-    /// Permits for the memory of decoded objects, in kilobytes.
-    memory: Shares,
-    hasher: RandomState,
+    _threads: Runtime,
+    scheduler: Scheduler,
+    /// The memory for decoded objects, and a permit for each kilobyte of it. An owner gets up to half.
+    kilobytes: usize,
+    memory: Semaphore,
+    memory_by_owner: ByOwner<Semaphore>,
 }
 
 impl Pool {
     fn new() -> Pool {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads = THREADS_PER_CORE * cores;
         let mut runtime = Builder::new_multi_thread();
-        runtime.worker_threads(threads).thread_name("compute").enable_time().on_thread_start(|| {
+        runtime.worker_threads(THREADS_PER_CORE * cores).thread_name("compute").enable_time().on_thread_start(|| {
             // On Linux this applies to the current thread only. A failure affects only performance under load.
             let _ = setpriority_process(None, NICENESS);
         });
+        // The server can't run without threads.
+        let threads = runtime.build().expect("threads for long computations");
+        let scheduler = Scheduler::new(threads.handle().clone(), THREADS_PER_CORE * cores / 2);
+        scheduler.register_metric("kontiki_compute_tasks_waiting");
+        let kilobytes = (DECODED_BYTES_PER_TWO_CORES >> 10) * cores.div_ceil(2);
         Pool {
-            // The server can't run without threads.
-            threads: runtime.build().expect("threads for long computations"),
-            turns: Shares::new(threads),
-            memory: Shares::new((DECODED_BYTES_PER_TWO_CORES >> 10) * cores.div_ceil(2)),
-            hasher: RandomState::new(),
+            _threads: threads,
+            scheduler,
+            kilobytes,
+            memory: Semaphore::new(kilobytes),
+            memory_by_owner: ByOwner::new(|| Semaphore::new(kilobytes / 2)),
         }
     }
 }
 
-fn counter(user: &str) -> usize {
-    POOL.hasher.hash_one(user) as usize % USER_COUNTERS
-}
-
-/// Permits of which one user gets up to half.
-struct Shares {
-    total: usize,
-    all: Semaphore,
-    by_user: Vec<Semaphore>,
-}
-
-/// Permits of one user, and those of all.
-type Permits = [Option<SemaphorePermit<'static>>; 2];
-
-impl Shares {
-    fn new(total: usize) -> Shares {
-        let by_user = (0..USER_COUNTERS).map(|_| Semaphore::new(half(total))).collect();
-        Shares { total, all: Semaphore::new(total), by_user }
-    }
-
-    /// Waits for `number` permits, or for as many as there are. `user` is the index of the user's counter.
-    async fn acquire(&'static self, user: usize, number: usize) -> Permits {
-        let _waiting = Counted::new(WAITING.clone());
-        // The semaphores are never closed.
-        let own = self.by_user[user].acquire_many(number.min(half(self.total)) as u32).await.ok();
-        [own, self.all.acquire_many(number.min(self.total) as u32).await.ok()]
-    }
-}
-
-fn half(total: usize) -> usize {
-    (total / 2).max(1)
-}
-
-/// Runs a request on the pool, once its user has a free slot. Its objects take `memory` bytes when they are decoded.
+/// Runs a request on the pool, once its user has the memory for it. Its objects take `memory` bytes when they are decoded.
 pub async fn request<T: Send + 'static>(
     user: &str,
     memory: usize,
     request: impl Future<Output = T> + Send + 'static,
 ) -> T {
-    // A part of a request that is on the pool already: requests that held one slot and waited for another could
-    // deadlock.
-    if SLOT.try_with(|_| ()).is_ok() {
+    // A part of a request that is on the pool already: requests that held memory and waited for more could deadlock.
+    if MEMORY.try_with(|_| ()).is_ok() {
         return Box::pin(request).await;
     }
-    let slot = Slot::acquire(counter(user), memory >> 10).await;
-    Task(POOL.threads.spawn(SLOT.scope(RefCell::new(Some(slot)), request))).await
+    let owner = Owner::new(user);
+    let memory = Memory::acquire(owner, memory >> 10).await;
+    on_pool(owner, MEMORY.scope(RefCell::new(Some(memory)), request)).await
 }
 
-/// Waits for an external server, such as a webhook. A request on the pool releases its slot while it waits, so that a
-/// slow server doesn't block other requests.
+/// Waits for an external server, such as a webhook. A request on the pool releases its memory while it waits, so that a
+/// slow server doesn't block other requests. It decodes its objects again when it has the answer.
 pub async fn wait<T>(answer: impl Future<Output = T>) -> T {
-    // Release the memory, too: the request decodes its objects again when it has the answer.
-    let left = SLOT.try_with(RefCell::take).ok().flatten().map(|slot| (slot.user, slot.kilobytes));
+    let left = MEMORY.try_with(RefCell::take).ok().flatten().map(|memory| (memory.owner, memory.kilobytes));
     let answer = answer.await;
-    if let Some((user, kilobytes)) = left {
-        let slot = Slot::acquire(user, kilobytes).await;
-        SLOT.with(|own| own.replace(Some(slot)));
+    if let Some((owner, kilobytes)) = left {
+        let memory = Memory::acquire(owner, kilobytes).await;
+        MEMORY.with(|own| own.replace(Some(memory)));
     }
     answer
 }
 
-/// Waits for the other replicas. A request on the pool lets others compute while it waits, because without a quorum
-/// this takes until its timeout. It still has its objects, so it keeps the permits for their memory.
-pub async fn wait_for_quorum<T>(answer: impl Future<Output = T>) -> T {
-    let mut left = SLOT.try_with(RefCell::take).ok().flatten();
-    left.iter_mut().for_each(|slot| drop(slot.turn.take()));
-    let answer = answer.await;
-    if let Some(mut slot) = left {
-        slot.turn = Some(POOL.turns.acquire(slot.user, 1).await);
-        SLOT.with(|own| own.replace(Some(slot)));
-    }
-    answer
-}
-
-/// Permits of a request that runs on the pool. Who has a turn never waits for memory, so requests can't deadlock.
-struct Slot {
-    /// Index of the user's counter.
-    user: usize,
-    /// Memory of decoded objects.
+/// The memory that a request on the pool has reserved for decoded objects.
+struct Memory {
+    owner: Owner,
     kilobytes: usize,
-    _memory: Permits,
-    /// `None` while the request waits for the other replicas.
-    turn: Option<Permits>,
+    /// Those of the owner, and those of all.
+    _permits: [Option<SemaphorePermit<'static>>; 2],
 }
 
 tokio::task_local! {
-    static SLOT: RefCell<Option<Slot>>;
+    static MEMORY: RefCell<Option<Memory>>;
 }
 
-impl Slot {
-    async fn acquire(user: usize, kilobytes: usize) -> Slot {
-        let memory = POOL.memory.acquire(user, kilobytes).await;
-        Slot { user, kilobytes, _memory: memory, turn: Some(POOL.turns.acquire(user, 1).await) }
+impl Memory {
+    /// Waits for this much memory, or for as much as there is.
+    async fn acquire(owner: Owner, kilobytes: usize) -> Memory {
+        let _waiting = Counted::new(WAITING.clone());
+        let own = POOL.memory_by_owner.of(owner);
+        // The semaphores are never closed.
+        let own = own.acquire_many(kilobytes.min(POOL.kilobytes / 2) as u32).await.ok();
+        let all = POOL.memory.acquire_many(kilobytes.min(POOL.kilobytes) as u32).await.ok();
+        Memory { owner, kilobytes, _permits: [own, all] }
     }
 }
 
-/// Runs a function on the pool.
+/// Runs a function on the pool, charged to the owner of the calling task.
 pub async fn run<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
-    Task(POOL.threads.spawn(async move { function() })).await
+    on_pool(Owner::current(), async move { function() }).await
+}
+
+/// Runs work on the pool that other clients may wait for. It must not wait in the queue of the client that began it.
+pub async fn for_all<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+    on_pool(Owner::SERVER, work).await
+}
+
+/// Runs work on the pool. If the caller stops waiting, the work is dropped at once, and not when its turn comes: a client
+/// could otherwise fill the memory with requests that it has cancelled.
+async fn on_pool<T: Send + 'static>(owner: Owner, work: impl Future<Output = T> + Send + 'static) -> T {
+    let waiting = Waiting(Arc::new(Mutex::new(Some(Box::pin(work)))));
+    let work = waiting.0.clone();
+    let poll = move |cx: &mut Context<'_>| work.lock().as_mut().map_or(Poll::Pending, |work| work.as_mut().poll(cx));
+    POOL.scheduler.spawn(owner, std::future::poll_fn(poll)).await
+}
+
+struct Waiting<F>(Arc<Mutex<Option<F>>>);
+
+impl<F> Drop for Waiting<F> {
+    fn drop(&mut self) {
+        // Work that is running is dropped with its task, after the current poll.
+        drop(self.0.try_lock().and_then(|mut work| work.take()));
+    }
 }
 
 /// Makes a decision about an object of a table. If it takes long, [`is_lengthy`] sends the next ones to the pool. The
@@ -189,7 +166,7 @@ pub async fn run<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'stati
 /// and on the roles of the user.
 pub fn decide<T>(table: &str, decision: impl FnOnce() -> T) -> T {
     // On the pool already.
-    if SLOT.try_with(|_| ()).is_ok() {
+    if MEMORY.try_with(|_| ()).is_ok() {
         return decision();
     }
     let begun = cpu_time();
@@ -216,30 +193,6 @@ fn cpu_time() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Aborts the task when dropped, and propagates its panics.
-struct Task<T>(JoinHandle<T>);
-
-impl<T> Future for Task<T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        match ready!(Pin::new(&mut self.0).poll(cx)) {
-            Ok(output) => Poll::Ready(output),
-            Err(error) => match error.try_into_panic() {
-                Ok(panic) => resume_unwind(panic),
-                // The task was cancelled because the process is shutting down.
-                Err(_) => Poll::Pending,
-            },
-        }
-    }
-}
-
-impl<T> Drop for Task<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
@@ -247,24 +200,29 @@ mod tests {
 
     use super::*;
 
+    /// The memory that one user can have.
+    fn half() -> usize {
+        POOL.kilobytes << 9
+    }
+
     #[tokio::test]
     async fn long_work_of_one_user_does_not_block_others() {
         let (release, held) = std::sync::mpsc::channel::<()>();
-        let held = std::sync::Arc::new(std::sync::Mutex::new(held));
-        let work = (0..2 * POOL.threads.metrics().num_workers()).map(|_| {
+        let held = Arc::new(std::sync::Mutex::new(held));
+        let work = (0..2 * POOL.scheduler.runtime().metrics().num_workers()).map(|_| {
             let held = held.clone();
             tokio::spawn(request("greedy", 0, async move { drop(held.lock().map(|held| held.recv())) }))
         });
         let work: Vec<_> = work.collect();
         tokio::task::yield_now().await;
-        let modest = (0..).map(|n: u32| n.to_string()).find(|name| counter(name) != counter("greedy")).unwrap();
+        let is_apart = |name: &String| Owner::new(name).index(2) != Owner::new("greedy").index(2);
+        let modest = (0..).map(|n: u32| n.to_string()).find(is_apart).unwrap();
         assert_eq!(timeout(Duration::from_secs(10), request(&modest, 0, async { 1 })).await, Ok(1));
-        let others_wait = async {
-            while WAITING.get() == 0 {
-                tokio::task::yield_now().await;
-            }
-        };
-        assert!(timeout(Duration::from_secs(10), others_wait).await.is_ok());
+        // Cancelled work doesn't stay in the queue.
+        let body = Arc::new(());
+        let queued = body.clone();
+        assert!(request("greedy", 0, async move { drop(queued) }).now_or_never().is_none());
+        assert_eq!(Arc::strong_count(&body), 1);
         drop(release);
         for one in work {
             one.await.unwrap();
@@ -272,58 +230,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_request_releases_its_slot() {
-        let slots = half(POOL.turns.total);
-        let (release, held) = tokio::sync::watch::channel(());
-        let waiting = (0..slots).map(|_| {
-            let mut held = held.clone();
-            tokio::spawn(request("patient", 0, async move { wait(held.changed()).await.is_ok() }))
-        });
-        let waiting: Vec<_> = waiting.collect();
-        assert_eq!(timeout(Duration::from_secs(10), request("patient", 0, async { 1 })).await, Ok(1));
-        release.send(()).unwrap();
-        for one in waiting {
-            assert!(one.await.unwrap());
-        }
+    async fn request_keeps_its_memory_unless_it_waits_for_an_external_server() {
+        let [(first, begins_to_wait), (second, answered)] = [(); 2].map(|()| tokio::sync::oneshot::channel::<()>());
+        let patient = tokio::spawn(request("patient", half(), async { (begins_to_wait.await, wait(answered).await) }));
+        tokio::task::yield_now().await;
+        let mut next = Box::pin(request("patient", half(), async { 1 }));
+        assert!((&mut next).now_or_never().is_none() && WAITING.get() > 0);
+        first.send(()).unwrap();
+        assert_eq!(timeout(Duration::from_secs(10), next).await, Ok(1));
+        second.send(()).unwrap();
+        assert_eq!(patient.await.unwrap(), (Ok(()), Ok(())));
     }
 
     #[tokio::test]
     async fn large_waiting_requests_do_not_deadlock() {
-        let half = DECODED_BYTES_PER_TWO_CORES / 2;
-        let one = || tokio::spawn(request("large", half, async { wait(tokio::task::yield_now()).await }));
+        let one = || tokio::spawn(request("large", half(), async { wait(tokio::task::yield_now()).await }));
         let all = futures_util::future::join_all((0..20).map(|_| one()));
         assert!(timeout(Duration::from_secs(10), all).await.is_ok());
     }
 
     #[tokio::test]
-    async fn requests_without_quorum_let_others_compute_and_keep_their_memory() {
-        let writes = 2 * half(POOL.turns.total);
-        let begun = std::sync::Arc::new(Semaphore::new(0));
-        let (release, held) = tokio::sync::watch::channel(());
-        let waiting = (0..writes).map(|_| {
-            let (begun, mut held) = (begun.clone(), held.clone());
-            tokio::spawn(request("writer", LARGE_DECODED, async move {
-                begun.add_permits(1);
-                wait_for_quorum(held.changed()).await.is_ok()
-            }))
-        });
-        let waiting: Vec<_> = waiting.collect();
-        // More than the user has turns.
-        assert!(timeout(Duration::from_secs(10), begun.acquire_many(writes as u32)).await.is_ok());
-        assert_eq!(timeout(Duration::from_secs(10), request("writer", 0, async { 1 })).await, Ok(1));
-        let free = POOL.memory.by_user[counter("writer")].available_permits();
-        assert!(free <= half(POOL.memory.total) - writes * (LARGE_DECODED >> 10), "{free}");
-        release.send(()).unwrap();
-        for one in waiting {
-            assert!(one.await.unwrap());
-        }
-    }
-
-    #[tokio::test]
-    async fn parts_of_a_request_share_its_slot() {
-        let nested = || tokio::spawn(request("nested", 0, request("nested", 0, async { 1 })));
-        let all = futures_util::future::join_all((0..4 * POOL.turns.total).map(|_| nested()));
-        assert!(timeout(Duration::from_secs(10), all).await.is_ok());
+    async fn parts_of_a_request_share_its_memory() {
+        let nested = request("nested", half(), request("nested", half(), async { 1 }));
+        assert_eq!(timeout(Duration::from_secs(10), nested).await, Ok(1));
     }
 
     #[tokio::test]

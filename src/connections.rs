@@ -2,13 +2,17 @@
 //!
 //! Connections and memory are first come, first served. When they run out, the client with most connections loses those
 //! that have been idle for longest, so no client can lock out another. A connection belongs to its IP address, and
-//! after authentication to its user.
+//! after authentication to its user. The CPU time of its tasks is charged to the same owner (`scheduler`).
+//!
+//! A connection begins on the listener threads, and stays there while it only asks for health checks, one at a time. Anything
+//! else moves it to the serving threads for good.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
+use std::future::poll_fn;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::auth::{ANONYMOUS, User};
 use crate::metrics::METRICS;
+use crate::scheduler::{self, Owner, Scheduler};
 
 /// The maximum number of connections, independent of the limit of file descriptors.
 const MAX_CONNECTIONS: usize = 16_384;
@@ -53,7 +58,8 @@ struct Shared {
     sockets: Arc<Semaphore>,
     max_sockets: usize,
     open: Mutex<Open>,
-    hasher: RandomState,
+    listener: Scheduler,
+    serving: Scheduler,
     began: Instant,
     memory: Memory,
 }
@@ -90,9 +96,11 @@ enum Standing {
 pub struct Connection {
     shared: Arc<Shared>,
     id: u64,
-    /// A hash of the owner: the IP address, or the user once authenticated.
+    address: Owner,
+    /// The [`Owner`]: the address, then the user or the anonymous clients of the address.
     owner: AtomicU64,
     is_known: AtomicBool,
+    has_left_listener: AtomicBool,
     requests: AtomicUsize,
     /// The time of the last start or end of a request, in milliseconds since the start of the server.
     used: AtomicU64,
@@ -137,7 +145,7 @@ pub struct Kept {
 
 impl Connections {
     /// `descriptors` is the number of file descriptors for clients.
-    pub fn new(descriptors: usize) -> Connections {
+    pub fn new(descriptors: usize, listener: Scheduler, serving: Scheduler) -> Connections {
         let limit = (descriptors.saturating_sub(RESERVED_LOCAL) * 15 / 16).min(MAX_CONNECTIONS);
         // The remaining sockets are for closing connections.
         let max_sockets = limit + limit / 15 + RESERVED_LOCAL;
@@ -147,7 +155,8 @@ impl Connections {
             sockets: Arc::new(Semaphore::new(max_sockets)),
             max_sockets,
             open: Mutex::default(),
-            hasher: RandomState::new(),
+            listener,
+            serving,
             began: Instant::now(),
             memory: Memory {
                 requests: bytes("request"),
@@ -185,11 +194,14 @@ impl Connections {
         let mut open = shared.open.lock();
         let id = open.next;
         open.next += 1;
+        let address = Owner::new(network(client));
         let connection = Arc::new(Connection {
             shared: shared.clone(),
             id,
-            owner: AtomicU64::new(shared.hasher.hash_one(network(client))),
+            address,
+            owner: AtomicU64::new(address.0),
             is_known: AtomicBool::new(false),
+            has_left_listener: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             used: AtomicU64::new(shared.now()),
             unread: AtomicUsize::new(0),
@@ -312,12 +324,17 @@ fn to_end(mut all: Vec<Candidate>, excess: usize) -> Vec<u64> {
 }
 
 impl Connection {
-    /// Assigns the connection to a user, unless it already has one.
-    pub fn belongs_to(&self, user: &User) {
-        if user.name == ANONYMOUS || self.is_known.swap(true, Relaxed) {
+    /// Assigns the connection to a user, unless it already has one. `None`: the client has shown no valid credentials.
+    pub fn belongs_to(&self, user: Option<&User>) {
+        let Some(user) = user.filter(|user| user.name != ANONYMOUS) else {
+            // All clients of a load balancer have its address. New ones must not wait behind anonymous ones.
+            let _ = self.owner.compare_exchange(self.address.0, !self.address.0, Relaxed, Relaxed);
+            return;
+        };
+        if self.is_known.swap(true, Relaxed) {
             return;
         }
-        self.owner.store(self.shared.hasher.hash_one(user.tenant()), Relaxed);
+        self.owner.store(Owner::new(user.tenant()).0, Relaxed);
         let mut open = self.shared.open.lock();
         let Open { all, counts, .. } = &mut *open;
         if let Some(entry) = all.get_mut(&self.id).filter(|entry| entry.standing == Standing::Unauthenticated) {
@@ -327,8 +344,51 @@ impl Connection {
         }
     }
 
-    pub fn begin(self: &Arc<Self>) -> UnderWay {
-        self.requests.fetch_add(1, Relaxed);
+    /// Starts a task of this connection. Each time it is woken, it joins the connection's current queue.
+    pub fn spawn(self: &Arc<Self>, future: impl Future<Output: Send> + Send + 'static) {
+        let connection = self.clone();
+        scheduler::start(future, move |task| connection.scheduler().push(connection.owner(), task)).detach();
+    }
+
+    /// Moves the connection to the serving threads.
+    pub fn leave_listener(&self) {
+        self.has_left_listener.store(true, Relaxed);
+    }
+
+    pub fn has_left_listener(&self) -> bool {
+        self.has_left_listener.load(Relaxed)
+    }
+
+    /// Whether the calling task of this connection runs on the serving threads.
+    pub fn runs_on_serving_threads(&self) -> bool {
+        self.shared.serving.is_current()
+    }
+
+    /// Moves the calling task of this connection to the current queue, if the owner or the threads have changed.
+    pub async fn follow(&self) {
+        poll_fn(|cx| {
+            if self.scheduler().runs(self.owner()) {
+                return Poll::Ready(());
+            }
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn scheduler(&self) -> &Scheduler {
+        if self.has_left_listener() { &self.shared.serving } else { &self.shared.listener }
+    }
+
+    fn owner(&self) -> Owner {
+        Owner(self.owner.load(Relaxed))
+    }
+
+    /// Registers a request.
+    pub fn begin(self: &Arc<Self>, is_health_check: bool) -> UnderWay {
+        if self.requests.fetch_add(1, Relaxed) > 0 || !is_health_check {
+            self.leave_listener();
+        }
         self.used.store(self.shared.now(), Relaxed);
         UnderWay(self.clone())
     }
@@ -385,7 +445,7 @@ impl Connection {
     }
 
     fn counter(&self) -> usize {
-        self.owner.load(Relaxed) as usize % OWNER_COUNTERS
+        self.owner().index(OWNER_COUNTERS)
     }
 }
 
@@ -473,6 +533,14 @@ impl UnderWay {
 mod tests {
     use super::*;
 
+    /// No task runs on its threads.
+    fn connections() -> Connections {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let [listener, serving] = [(); 2].map(|()| Scheduler::new(runtime.handle().clone(), 1));
+        runtime.shutdown_background();
+        Connections::new(1_000, listener, serving)
+    }
+
     fn enter(connections: &Connections, address: &str) -> Place {
         connections.enter(connections.try_socket().unwrap(), address.parse().unwrap(), false)
     }
@@ -496,15 +564,15 @@ mod tests {
 
     #[test]
     fn greedy_clients_do_not_displace_others() {
-        let connections = Connections::new(1_000);
+        let connections = connections();
         let limit = connections.0.limit;
         let others: Vec<Place> = (0..100).map(|n| enter(&connections, &format!("10.0.0.{n}"))).collect();
-        others.iter().enumerate().for_each(|(n, place)| place.connection.belongs_to(&user(&format!("u{n}"))));
+        others.iter().enumerate().for_each(|(n, place)| place.connection.belongs_to(Some(&user(&format!("u{n}")))));
         let mut greedy = Vec::new();
         for n in 0..3 * limit {
             let place = enter(&connections, "10.0.1.1");
             if n % 2 == 0 {
-                place.connection.belongs_to(&user("greedy"));
+                place.connection.belongs_to(Some(&user("greedy")));
             }
             greedy.push(place);
             // Connections that are told to close do so.
@@ -517,8 +585,33 @@ mod tests {
     }
 
     #[test]
+    fn only_single_health_checks_stay_on_the_listener_threads() {
+        let connections = connections();
+        let [probe, flood, other] = [(); 3].map(|()| enter(&connections, "10.0.0.1").connection.clone());
+        for _ in 0..3 {
+            drop(probe.begin(true));
+        }
+        drop([flood.begin(true), flood.begin(true), other.begin(false)]);
+        assert_eq!([probe, flood, other].map(|connection| connection.has_left_listener()), [false, true, true]);
+    }
+
+    #[test]
+    fn new_anonymous_and_known_connections_of_an_address_have_different_owners() {
+        let connections = connections();
+        let [new, anonymous, known] = [(); 3].map(|()| enter(&connections, "10.0.0.1").connection.clone());
+        for user in [None, Some(&user(ANONYMOUS))] {
+            anonymous.belongs_to(user);
+            assert_ne!(anonymous.owner(), new.owner());
+        }
+        for user in [None, Some(&user("a")), Some(&user("b")), None] {
+            known.belongs_to(user);
+        }
+        assert_eq!(known.owner(), Owner::new("a"));
+    }
+
+    #[test]
     fn local_connections_have_reserved_slots() {
-        let connections = Connections::new(1_000);
+        let connections = connections();
         let local = connections.enter(connections.try_socket().unwrap(), "127.0.0.1".parse().unwrap(), true);
         let mut others = Vec::new();
         for _ in 0..2_000 {
@@ -530,7 +623,7 @@ mod tests {
 
     #[tokio::test]
     async fn client_memory_is_limited_to_the_free_half() {
-        let connections = Connections::new(1_000);
+        let connections = connections();
         let [greedy, other] = ["10.0.0.1", "10.0.0.2"].map(|address| enter(&connections, address));
         let half = greedy.connection.keep(Kind::Response, MAX_CLIENT_BYTES / 2);
         assert!(greedy.connection.has_room());
@@ -549,7 +642,7 @@ mod tests {
 
     #[test]
     fn slow_readers_are_closed_when_memory_is_short() {
-        let connections = Connections::new(1_000);
+        let connections = connections();
         let [stuck, slow, idle] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map(|address| enter(&connections, address));
         let _unread = stuck.connection.keep(Kind::Response, 10);
         let mut reading = slow.connection.keep(Kind::Response, 1_000);

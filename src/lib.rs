@@ -1,8 +1,8 @@
 //! Kontiki: a Kubernetes API server whose replicas store and replicate the state of the cluster themselves.
 //!
-//! A module imports only from those below it: `cli`, `balancer`, `etcd`, `replica`, `server`, `resources`, `audit`, `auth`,
-//! `encryption`, `remote`, `store`, `compute`, `reload`, `traces`, `metrics`, `config`, `backup`, `credentials`, `request`,
-//! and the crate `kontiki-api` in `src/api`. `tests/architecture.rs` checks that.
+//! A module imports only from those below it: `cli`, `balancer`, `etcd`, `replica`, `server`, `resources`, `connections`,
+//! `audit`, `auth`, `encryption`, `remote`, `store`, `compute`, `scheduler`, `reload`, `traces`, `metrics`, `config`, `backup`,
+//! `credentials`, `request`, and the crate `kontiki-api` in `src/api`. `tests/architecture.rs` checks that.
 #![forbid(unsafe_code)]
 
 pub mod audit;
@@ -22,6 +22,7 @@ pub mod remote;
 pub mod replica;
 pub mod request;
 pub mod resources;
+pub mod scheduler;
 pub mod server;
 pub mod store;
 pub mod traces;

@@ -27,7 +27,7 @@ const MAX_OBJECT_BYTES: usize = 8 << 20;
 
 /// Returns a view that contains every write acknowledged before the call (a linearizable read).
 pub async fn fresh_view(replica: &Replica, deadline: Instant) -> Result<View> {
-    compute::wait_for_quorum(replica.read_barrier(deadline)).await.map_err(|error| match error {
+    replica.read_barrier(deadline).await.map_err(|error| match error {
         BarrierError::Timeout => ApiError::timeout(TIMED_OUT),
         BarrierError::NoQuorum => ApiError::unavailable(error.to_string()).retry_after(1),
         BarrierError::Overloaded => ApiError::too_many_requests(TOO_MANY),
@@ -48,8 +48,7 @@ pub async fn propose_traced(
     trace: Option<Trace>,
 ) -> Result<Outcome> {
     rules::mark(&mut transaction);
-    let proposed = compute::wait_for_quorum(replica.propose_traced(transaction, deadline, trace));
-    proposed.await.map_err(|error| match error {
+    replica.propose_traced(transaction, deadline, trace).await.map_err(|error| match error {
         ProposeError::Unknown => ApiError::timeout(format!("{TIMED_OUT}, and may have been carried out or may be yet")),
         ProposeError::NotTaken => ApiError::timeout(format!("{TIMED_OUT}, and was not carried out")).retry_after(1),
         ProposeError::Overloaded => ApiError::too_many_requests(TOO_MANY),

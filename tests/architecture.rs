@@ -18,6 +18,7 @@ const LAYERS: &[&str] = &[
     "remote",
     "store",
     "compute",
+    "scheduler",
     "reload",
     "traces",
     "metrics",

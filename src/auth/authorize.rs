@@ -16,16 +16,16 @@ use super::nodes::{NodeAuthorizer, node_of};
 use super::rbac::{self, Rbac, Rule};
 use super::webhook::{Authority, Opinion, Opinions};
 use super::{ANONYMOUS, MASTERS, User, administration};
-use crate::compute;
 use crate::config::{Authorization, AuthorizationMode, ConfigError};
 use crate::request::RequestInfo;
 use crate::request::info::Selectors;
+use crate::scheduler::{ByOwner, Owner};
 
 /// Timeout for confirming a denial with a read barrier.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of denials that are confirmed at the same time. Others wait, so that forbidden requests can't
-/// overload a replica.
-const MAX_CONFIRMATIONS: usize = 64;
+/// The maximum number of denials that are confirmed for one owner at the same time. Others wait, so that forbidden requests
+/// can't overload a replica.
+const MAX_CONFIRMATIONS: usize = 32;
 
 /// The reason for a denial of a permission that only webhooks allow.
 const UNGRANTED: &str = "authorization webhooks can't grant permissions to administer replicas";
@@ -171,7 +171,7 @@ pub struct Authorizer {
     /// Started when the chain contains it for the first time.
     nodes: OnceLock<Arc<NodeAuthorizer>>,
     start_nodes: StartNodes,
-    confirmations: Semaphore,
+    confirmations: ByOwner<Semaphore>,
 }
 
 enum Link {
@@ -195,7 +195,7 @@ impl Authorizer {
             rbac,
             nodes: OnceLock::new(),
             start_nodes: Box::new(start_nodes),
-            confirmations: Semaphore::new(MAX_CONFIRMATIONS),
+            confirmations: ByOwner::new(|| Semaphore::new(MAX_CONFIRMATIONS)),
         };
         authorizer.configure(config, content)?;
         Ok(authorizer)
@@ -256,15 +256,12 @@ impl Authorizer {
     pub async fn prepare_denial(&self, replica: &Replica) -> Result<(), ApiError> {
         let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
         let unconfirmed = || ApiError::unavailable("no quorum confirmed that the request is forbidden").retry_after(1);
-        let confirmed = async {
-            let permit = timeout_at(deadline, self.confirmations.acquire()).await;
-            let _permit = permit.map_err(|_| unconfirmed())?;
-            let current = replica.read_barrier(deadline).await.map_err(|_| unconfirmed())?;
-            // Events are published shortly after the state that they lead to.
-            replica.store().wait_for(current.revision()).await;
-            Ok::<_, ApiError>(())
-        };
-        compute::wait_for_quorum(confirmed).await
+        let permit = timeout_at(deadline, self.confirmations.of(Owner::current()).acquire()).await;
+        let _permit = permit.map_err(|_| unconfirmed())?;
+        let current = replica.read_barrier(deadline).await.map_err(|_| unconfirmed())?;
+        // Events are published shortly after the state that they lead to.
+        replica.store().wait_for(current.revision()).await;
+        Ok(())
     }
 
     fn ask(&self, attributes: &Attributes<'_>, opinions: &Opinions) -> Decision {

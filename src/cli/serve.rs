@@ -10,7 +10,6 @@ use std::time::Duration;
 use clap::{ArgAction, ArgMatches, Args};
 use ipnet::IpNet;
 use kontiki_api::quantity::Quantity;
-use tokio::runtime::Builder;
 
 use super::audit_flags::AuditFlags;
 use super::authentication_flags::AuthenticationFlags;
@@ -19,6 +18,8 @@ use super::logging::Logging;
 use super::{configure, duration};
 use crate::config::{AuthorizationMode, Config, TlsVersion};
 use crate::credentials::join_token::Token;
+use crate::replica;
+use crate::replica::threads::Runtimes;
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \
@@ -286,9 +287,6 @@ pub fn values(matches: &ArgMatches) -> BTreeMap<String, String> {
     flags.map(shown).collect()
 }
 
-/// One for Raft's core, which is a single task, and one for the connections to peers.
-const RAFT_THREADS: usize = 2;
-
 pub fn run(flags: ServeFlags, values: BTreeMap<String, String>, ignored: &[String]) -> anyhow::Result<()> {
     flags.logging.start();
     flags.file.log();
@@ -296,15 +294,8 @@ pub fn run(flags: ServeFlags, values: BTreeMap<String, String>, ignored: &[Strin
         tracing::warn!("{what}");
     }
     let config = Config { flags: values, ..configure(flags)? };
-    let runtime = Builder::new_multi_thread().enable_all().build()?;
-    // Heartbeats and elections must not wait for the requests of clients. Without peers there are none.
-    let mut raft = Builder::new_multi_thread();
-    raft.thread_name("raft").worker_threads(RAFT_THREADS).enable_all();
-    let raft = config.cluster.peer_address.is_some().then(|| raft.build()).transpose()?;
-    let ended = runtime.block_on(crate::replica::run(config, raft.as_ref().unwrap_or(&runtime).handle().clone()));
-    // A blocked thread, for instance one that waits for a disk, must not prevent the exit.
-    [runtime].into_iter().chain(raft).for_each(|runtime| runtime.shutdown_timeout(Duration::from_secs(5)));
-    ended
+    let runtimes = Runtimes::start(config.cluster.peer_address.is_some())?;
+    runtimes.threads.serving.runtime().block_on(replica::run(config, runtimes.threads.clone()))
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body::Body;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
+use hyper_util::rt::TokioExecutor;
 use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
@@ -161,7 +162,14 @@ impl Callouts {
             return Ok(client.clone());
         }
         let tls = client_config(&terms.trust, identity).map_err(|why| CallError::new(500, why))?;
-        let client = Client(pooled(network, tls, CONNECT_TIMEOUT, MAX_IDLE_CONNECTIONS, Some(self.store.clone())));
+        let client = Client(pooled(
+            TokioExecutor::new(),
+            network,
+            tls,
+            CONNECT_TIMEOUT,
+            MAX_IDLE_CONNECTIONS,
+            Some(self.store.clone()),
+        ));
         if clients.len() >= MAX_CLIENTS
             && let Some(oldest) = clients.values().map(|(_, used)| *used).min()
         {
@@ -299,7 +307,14 @@ impl Webhook {
             headers.insert(AUTHORIZATION, value);
         }
         Ok(Webhook {
-            client: Client(pooled(Network::ControlPlane, tls, CONNECT_TIMEOUT, MAX_IDLE_CONNECTIONS, None)),
+            client: Client(pooled(
+                TokioExecutor::new(),
+                Network::ControlPlane,
+                tls,
+                CONNECT_TIMEOUT,
+                MAX_IDLE_CONNECTIONS,
+                None,
+            )),
             url: kubeconfig.server.as_str().into(),
             permits: Permits::new(),
             headers,

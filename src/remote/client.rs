@@ -5,17 +5,17 @@ use std::error::Error;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::Uri;
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
-use hyper::rt::ReadBufCursor;
+use hyper::rt::{Executor, ReadBufCursor};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connected, Connection};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_api::time::Time;
 use kontiki_storage::Store;
 use rustls::pki_types::{ServerName, UnixTime};
@@ -25,6 +25,7 @@ use tokio_rustls::TlsConnector;
 
 use super::egress::{Network, Stream, dial, io_words};
 use super::services::{join, resolve};
+use crate::scheduler;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of bytes that are buffered ahead of the reader.
@@ -37,15 +38,16 @@ pub type PooledClient = Client<Connector, Outgoing>;
 
 /// `network` decides whether connections lead through a proxy. `timeout` applies to the connection and the TLS handshake
 /// separately. Up to `idle` idle connections are kept per host. With `services`, service names (`NAME.NAMESPACE.svc`) are
-/// resolved from that store.
+/// resolved from that store. `executor` runs the connections.
 pub fn pooled(
+    executor: impl Executor<Pin<Box<dyn Future<Output = ()> + Send>>> + Clone + Send + Sync + 'static,
     network: Network,
     tls: ClientConfig,
     timeout: Duration,
     idle: usize,
     services: Option<Store>,
 ) -> PooledClient {
-    Client::builder(TokioExecutor::new())
+    Client::builder(executor)
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(IDLE_TIMEOUT)
         .pool_max_idle_per_host(idle)
@@ -116,6 +118,8 @@ impl Connection for BackendStream {
 
 impl hyper::rt::Read for BackendStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+        // hyper skips any number of informational responses.
+        ready!(scheduler::poll_proceed(cx));
         Pin::new(&mut self.0).poll_read(cx, buffer)
     }
 }

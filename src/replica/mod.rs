@@ -6,6 +6,7 @@ pub mod join;
 pub mod loops;
 #[cfg(test)]
 mod tests;
+pub mod threads;
 
 use std::convert::Infallible;
 use std::io;
@@ -21,7 +22,6 @@ use kontiki_raft::{BarrierError, PeerTls, Reads, Replica, StartError, TransferEr
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
 use tokio::net::TcpListener;
-use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -58,6 +58,7 @@ use crate::traces;
 use bootstrap::Scope;
 use join::Joining;
 use loops::{Identity, legacy_tokens};
+use threads::Threads;
 
 /// The time that running requests have to finish after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,8 +70,10 @@ const START_BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs a replica until it fails or gets a signal. Raft and the connections to peers run on `raft_threads`.
-pub async fn run(config: Config, raft_threads: Handle) -> anyhow::Result<()> {
+/// Runs a replica until it fails or gets a signal. The caller runs on the serving threads.
+pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
+    threads.listener.register_metric("kontiki_listener_tasks_waiting");
+    threads.serving.register_metric("kontiki_serving_tasks_waiting");
     let pages = Pages::new(config.flags.clone());
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -114,11 +117,11 @@ pub async fn run(config: Config, raft_threads: Handle) -> anyhow::Result<()> {
         traces::start(&tracing, &identity.name).map_err(anyhow::Error::msg)?;
     }
     // Binding fails quickly if the port is in use, so it comes before opening the state.
-    let listener = bind(config.listen)?;
+    let listener = bind(config.listen, &threads)?;
     let mut raft = raft_config(&config, &pki, joining.as_ref());
     raft.storage.encryption = data_keys.as_ref().map(|keys| keys.encryption().clone()).unwrap_or_default();
     let started = tokio::select! {
-        started = raft_threads.spawn(Replica::start(raft)) => started?,
+        started = threads.raft.spawn(Replica::start(raft)) => started?,
         // A replica with a damaged state waits for the others.
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
@@ -194,9 +197,10 @@ pub async fn run(config: Config, raft_threads: Handle) -> anyhow::Result<()> {
         let following = reload::follow(file, authorization, "authorization", apply);
         tokio::spawn(stopping.clone().run_until_cancelled_owned(following));
     }
-    let connections = Connections::new(descriptors.clients);
+    let connections = Connections::new(descriptors.clients, threads.listener.clone(), threads.serving);
     let tls = Arc::new(ArcSwap::from_pointee(tls));
-    tokio::spawn(listen::serve(server.clone(), listener, tls.clone(), config.http2_streams, connections.clone()));
+    let accepting = listen::serve(server.clone(), listener, tls.clone(), config.http2_streams, connections.clone());
+    threads.listener.runtime().spawn(accepting);
     tokio::spawn(listen::serve_in_process(server.clone(), egress::in_process::listen(), connections.clone()));
     tokio::spawn(renew(server.clone(), config.clone(), certificate, tls, signal(SignalKind::hangup())?));
     tracing::info!(address = %config.listen, "serving");
@@ -458,7 +462,8 @@ fn record_expiration(name: &str, certificate: &str) {
     }
 }
 
-fn bind(address: SocketAddr) -> Result<TcpListener, ConfigError> {
+fn bind(address: SocketAddr, threads: &Threads) -> Result<TcpListener, ConfigError> {
+    let _runtime = threads.listener.runtime().enter();
     listen::bind(address).map_err(|error| no_listener("--secure-port", "--bind-address", address, &error))
 }
 

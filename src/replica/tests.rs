@@ -8,12 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, FromArgMatches};
 use http::{Method, StatusCode};
+use tokio::runtime::{Builder, Handle};
+use tokio::time::timeout;
 
+use super::threads::{Runtimes, Threads};
 use crate::cli::{ServeFlags, configure};
 use crate::config::Config;
 use crate::credentials::client::{Failed, send};
 use crate::credentials::kubeconfig::Kubeconfig;
 use crate::metrics::METRICS;
+use crate::scheduler::Scheduler;
 use crate::server::handle;
 
 fn config(line: &[&str]) -> Config {
@@ -60,18 +64,19 @@ async fn request_that_panics_or_blocks_its_thread_leaves_the_replica_running() {
         &format!("--peer-address={peers}"),
         &format!("--data-dir={data}"),
     ];
-    let raft = tokio::runtime::Runtime::new().unwrap();
-    let server = tokio::spawn(super::run(config(&line), raft.handle().clone()));
+    let others = Runtimes::start(true).unwrap();
+    let threads = Threads { serving: Scheduler::new(Handle::current(), 1), ..others.threads.clone() };
+    let server = tokio::spawn(super::run(config(&line), threads));
     let get = async |path: &str| {
         let kubeconfig = Kubeconfig::read(&dir.path().join("admin.kubeconfig"))?;
         send(&kubeconfig, Method::GET, path, Bytes::new()).await
     };
     let started = async {
-        while get("/livez").await.is_err() {
+        while get("/readyz").await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), started).await.unwrap();
+    timeout(Duration::from_secs(30), started).await.unwrap();
 
     let failed = get(handle::PANIC_PATH).await.unwrap_err();
     assert_eq!(failed.downcast_ref::<Failed>().map(|failed| failed.code), Some(StatusCode::INTERNAL_SERVER_ERROR));
@@ -83,6 +88,15 @@ async fn request_that_panics_or_blocks_its_thread_leaves_the_replica_running() {
     peer.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     peer.write_all(b"not a handshake").unwrap();
     peer.read_exact(&mut [0]).unwrap();
+    // So do health checks, but no other requests.
+    let elsewhere = || {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let answers =
+            |path, time| runtime.block_on(async { timeout(time, get(path)).await.is_ok_and(|got| got.is_ok()) });
+        assert!(answers("/livez", Duration::from_secs(10)) && answers("/readyz/etcd", Duration::from_secs(10)));
+        assert!(!answers("/version", Duration::from_millis(100)));
+    };
+    std::thread::scope(|scope| scope.spawn(elsewhere).join().unwrap());
     server.abort();
-    tokio::task::spawn_blocking(|| drop(raft)).await.unwrap();
+    tokio::task::spawn_blocking(|| drop(others)).await.unwrap();
 }

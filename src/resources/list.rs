@@ -322,7 +322,7 @@ pub async fn settled_view(request: &Request, revision: Revision) -> Result<View>
         return Ok(view);
     }
     let until = request.deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
-    match compute::wait_for_quorum(tokio::time::timeout_at(until, store.wait_for(revision))).await {
+    match tokio::time::timeout_at(until, store.wait_for(revision)).await {
         Ok(view) => Ok(view),
         Err(_) => Err(too_large(revision, store.applied_revision())),
     }

@@ -169,6 +169,10 @@ struct Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
+        // The request may have ended without a user.
+        if self.connection.has_left_listener() {
+            self.connection.belongs_to(None);
+        }
         if !self.answered {
             METRICS.aborted(&self.labels());
             self.trail.iter().for_each(Trail::aborted);
@@ -199,7 +203,11 @@ impl Exchange {
             return answered.unwrap_or_else(|_| Err(ApiError::timeout("timed out adding the replica")));
         }
         let mut user = self.authenticate(peer).await?;
-        self.connection.belongs_to(&user);
+        // On the listener threads, connections belong to their address.
+        if self.connection.has_left_listener() {
+            self.connection.belongs_to(Some(&user));
+            self.connection.follow().await;
+        }
         let begun = self.audit(peer, Some(&user)).await;
         let trail = self.trail.insert(begun.as_ref().cloned().unwrap_or_default()).clone();
         begun?;

@@ -4,16 +4,17 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use http::header::{CONNECTION, HeaderValue};
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
+use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
@@ -27,10 +28,13 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle;
+use super::health;
 use super::outgoing::Outgoing;
+use super::socket::Socket;
 use crate::auth::Peer;
 use crate::connections::{Connection, Connections, Place};
 use crate::metrics::METRICS;
+use crate::scheduler;
 use crate::server::Server;
 
 const BACKLOG: u32 = 4096;
@@ -84,7 +88,7 @@ pub async fn serve(
         let is_local = stream.local_addr().is_ok_and(|own| own.ip() == address.ip());
         let place = connections.enter(socket, address.ip(), is_local);
         let (server, tls) = (server.clone(), TlsAcceptor::from(tls.load_full()));
-        tokio::spawn(connection(server, tls, stream, address, streams, place));
+        place.connection.clone().spawn(connection(server, tls, stream, address, streams, place));
     };
     loop {
         let Some(socket) = connections.socket().await else { return };
@@ -119,7 +123,9 @@ pub async fn serve_in_process(server: Arc<Server>, mut streams: Receiver<DuplexS
         let Ok(place) = places.clone().acquire_owned().await else { return };
         let place = connections.enter(place, address.ip(), false);
         let peer = Arc::new(server.context.authenticator.in_process_peer(address));
-        tokio::spawn(serve_http1(server.clone(), peer, stream, place, Instant::now() + LAST_REQUEST_TIMEOUT));
+        let connection = place.connection.clone();
+        connection.leave_listener();
+        connection.spawn(serve_http1(server.clone(), peer, stream, place, Instant::now() + LAST_REQUEST_TIMEOUT));
     }
 }
 
@@ -133,7 +139,7 @@ async fn connection(
 ) {
     let greeted = Instant::now() + LAST_REQUEST_TIMEOUT;
     let accepted = tokio::select! {
-        accepted = timeout(HANDSHAKE_TIMEOUT, accept(tls, stream)) => accepted,
+        accepted = timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, &place.connection)) => accepted,
         () = place.connection.leave.cancelled() => return,
     };
     let error = match accepted {
@@ -157,20 +163,31 @@ async fn connection(
 }
 
 /// Waits for the first bytes before allocating TLS buffers.
-async fn accept(tls: TlsAcceptor, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+async fn accept(tls: TlsAcceptor, stream: TcpStream, own: &Arc<Connection>) -> io::Result<TlsStream<Socket>> {
     stream.readable().await?;
-    tls.accept(stream).await
+    tls.accept(Socket::new(stream, own.clone())).await
+}
+
+/// Runs the requests of an HTTP/2 connection as its tasks.
+#[derive(Clone)]
+struct Requests(Arc<Connection>);
+
+impl<F: Future<Output: Send> + Send + 'static> Executor<F> for Requests {
+    #[allow(clippy::redundant_async_block, reason = "drops the request where panics are caught")]
+    fn execute(&self, request: F) {
+        self.0.spawn(async move { request.await });
+    }
 }
 
 async fn serve_http2(
     server: Arc<Server>,
     peer: Arc<Peer>,
-    stream: TlsStream<TcpStream>,
+    stream: TlsStream<Socket>,
     place: Place,
     streams: u32,
     greeted: Instant,
 ) -> hyper::Result<()> {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let mut builder = http2::Builder::new(Requests(place.connection.clone()));
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams)
@@ -250,8 +267,10 @@ type Answered = Pin<Box<dyn Future<Output = Result<Response<Outgoing>, std::conv
 
 fn service(server: Arc<Server>, peer: Arc<Peer>, own: Arc<Connection>) -> impl Fn(Request<Incoming>) -> Answered {
     move |request| {
-        let (server, peer, under_way) = (server.clone(), peer.clone(), own.begin());
+        let (server, peer, under_way) =
+            (server.clone(), peer.clone(), own.begin(health::is_check(request.uri().path())));
         Box::pin(async move {
+            under_way.connection().follow().await;
             let (response, sending) = handle(server, peer, under_way.connection(), request).await;
             Ok(response.map(|body| Outgoing::new(body, under_way, sending)))
         })
@@ -284,6 +303,8 @@ impl<S> SlottedStream<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for SlottedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // One read from the socket may contain thousands of WebSocket pings, each of which is answered.
+        ready!(scheduler::poll_proceed(cx));
         let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
         self.unless_left(cx, polled)
     }

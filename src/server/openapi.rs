@@ -35,10 +35,10 @@ pub async fn answer(
     let Some(path) = path.strip_prefix("/openapi/").filter(|path| matches!(path.get(..2), Some("v2" | "v3"))) else {
         return Ok(None);
     };
-    let _turn = server.making_openapi.lock().await;
     let (server, path, headers) = (server.clone(), path.to_owned(), headers.clone());
     let hash = query.text("hash").to_owned();
-    Ok(compute::run(move || {
+    Ok(compute::for_all(async move {
+        let _turn = server.making_openapi.lock().await;
         let (openapi, registry) = (&server.openapi, server.context.registry());
         match path.as_str() {
             "v2" => Some(match first_of(headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()), SERVED) {

@@ -10,6 +10,7 @@ use kontiki_api::error::{ApiError, Result};
 use tokio::time::timeout;
 
 use crate::connections::{Connection, Kind};
+use crate::scheduler;
 use crate::store::TOO_MANY;
 
 /// The maximum time between two chunks of a body, and for discarding one.
@@ -70,7 +71,7 @@ pub fn discard(mut body: Incoming) -> bool {
     if body.size_hint().lower() > MAX_DISCARDED as u64 {
         return false;
     }
-    tokio::spawn(timeout(IDLE_TIMEOUT, async move {
+    scheduler::spawn(timeout(IDLE_TIMEOUT, async move {
         let mut length = 0;
         while length <= MAX_DISCARDED
             && let Some(Ok(frame)) = body.frame().await

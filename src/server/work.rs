@@ -29,6 +29,8 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
     let is_write = !matches!(request.info.verb, Verb::Get | Verb::List | Verb::Watch) && request.client.is_none();
     let decodes = is_write || request.info.subresource == "scale";
     if decodes && let Some(memory) = takes_long(&request, width) {
+        // The estimate reads the objects, which takes milliseconds if they are large.
+        let memory = compute::run(memory).await;
         // If the client disconnects, the pool still runs the request until it waits for something.
         let open = request.trail.open();
         let work = async move {
@@ -57,14 +59,19 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
     compute::request(user.tenant(), 0, work).await
 }
 
-/// Whether a write takes long. Returns the memory for its objects when they are decoded.
-fn takes_long(request: &Request, width: u32) -> Option<usize> {
+/// Whether a write takes long. Returns a function that estimates the memory for its objects when they are decoded.
+fn takes_long(request: &Request, width: u32) -> Option<impl FnOnce() -> usize + use<>> {
     let (resource, view) = (&request.resource, request.context.replica.store().view());
-    let named = named_object(request, &view);
-    let memory = decoded_size(media(request), &request.body) + decoded_size(Media::Json, &named);
-    let is_large = request.body.len().max(named.len()) >= compute::LARGE || memory >= compute::LARGE_DECODED;
-    let reads_many = width > 1 || reads_others(&view, resource, &request.info);
-    (is_large || reads_many || is_json_patch(request) || compute::is_lengthy(&resource.table)).then_some(memory)
+    let (media, body, named) = (media(request), request.body.clone(), named_object(request, &view));
+    let is_large = body.len().max(named.len()) >= compute::LARGE;
+    let memory = move || decoded_size(media, &body) + decoded_size(Media::Json, &named);
+    let takes_long = is_large
+        || memory() >= compute::LARGE_DECODED
+        || width > 1
+        || reads_others(&view, resource, &request.info)
+        || is_json_patch(request)
+        || compute::is_lengthy(&resource.table);
+    takes_long.then_some(memory)
 }
 
 /// Whether a write has to decode many or large objects of its namespace: limits and quotas, the budgets of an evicted

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use http::{Request, Response};
 use hyper::body::Incoming;
+use hyper_util::rt::TokioExecutor;
 use kontiki_api::error::{ApiError, Result};
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
@@ -22,6 +23,7 @@ use crate::metrics::Counted;
 use crate::remote::client::{Outgoing, PooledClient, SendError, pooled};
 use crate::remote::egress::Network;
 use crate::resources::long_running::{LongRunning, Running};
+use crate::scheduler;
 use crate::store::TOO_MANY;
 
 /// Maximum number of concurrent requests to backends, including open tunnels. Further requests get 429.
@@ -156,12 +158,21 @@ impl Clients {
         material: (Option<Pair>, Option<String>),
     ) -> std::result::Result<Clients, ConfigError> {
         let (pair, authority) = (material.0.as_ref(), material.1.as_deref());
-        let client = |tls: ClientConfig| pooled(Network::Cluster, tls, config.timeout, MAX_IDLE_CONNECTIONS, None);
+        let client =
+            |tls| pooled(TokioExecutor::new(), Network::Cluster, tls, config.timeout, MAX_IDLE_CONNECTIONS, None);
         Ok(Clients {
             cluster,
             kubelets: client(tls(authority, pair)?),
             unverified_kubelets: client(tls(None, pair)?),
-            pods: client(tls(None, None)?),
+            // Users decide what their pods send, so the connections are charged to them. Those to kubelets are shared.
+            pods: pooled(
+                scheduler::Inherited,
+                Network::Cluster,
+                tls(None, None)?,
+                config.timeout,
+                MAX_IDLE_CONNECTIONS,
+                None,
+            ),
             material,
         })
     }

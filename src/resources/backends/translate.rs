@@ -35,6 +35,7 @@ use super::tunnel::no_upgrade;
 use super::websocket::{self, Receiver, Sender, Socket};
 use super::{ClientRequest, Target, relay};
 use crate::resources::respond::Body;
+use crate::scheduler;
 
 const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
 const PROTOCOL_VERSION: HeaderName = HeaderName::from_static("x-stream-protocol-version");
@@ -151,7 +152,7 @@ impl Backends {
         let accepted = websocket::accept(&client.headers, &format!("{TUNNEL_PREFIX}{chosen}"))?;
         let backend = hyper::upgrade::on(&mut response);
         let stopping = self.stopping.clone();
-        tokio::spawn(async move {
+        scheduler::spawn(async move {
             if let (Some(client), Ok(backend)) = tokio::join!(websocket::open(upgrade), backend) {
                 tokio::select! {
                     _ = unwrap(client, TokioIo::new(backend)) => {}
@@ -174,7 +175,7 @@ impl Backends {
         let request = target.request(Method::POST, spdy_headers(HeaderMap::new(), &OFFERED))?;
         let clients = self.clients();
         let stopping = self.stopping.clone();
-        tokio::spawn(async move {
+        scheduler::spawn(async move {
             let Some(client) = websocket::open(upgrade).await else { return };
             let (mut to_client, from_client) = client.split();
             let mut from_client = from_client.peekable();

@@ -22,6 +22,7 @@ use super::forward::{add_forwarded_for, without_hops};
 use super::{ClientRequest, Target, relay};
 use crate::remote::client::SendError;
 use crate::resources::respond::Body;
+use crate::scheduler;
 
 /// Maximum number of bytes copied in one step: two TLS records.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -71,7 +72,7 @@ impl Backends {
         }
         let backend = hyper::upgrade::on(&mut response);
         let stopping = self.stopping.clone();
-        tokio::spawn(async move {
+        scheduler::spawn(async move {
             if let (Ok(client), Ok(backend)) = tokio::join!(upgrade, backend) {
                 join(TokioIo::new(client), TokioIo::new(backend), &stopping).await;
             }

@@ -21,6 +21,7 @@ use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 use super::tunnel::{CLOSE_TIMEOUT, is_upgrade};
 use crate::resources::respond::Body;
+use crate::scheduler;
 
 pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
 pub type Sender = SplitSink<Socket, Message>;
@@ -73,7 +74,7 @@ pub async fn open(upgrade: OnUpgrade) -> Option<Socket> {
 /// Opens a WebSocket and sends messages to the client, until there are no more or the client closes the WebSocket. Ignores
 /// all messages from the client, except the closing handshake.
 pub fn serve(upgrade: OnUpgrade, messages: impl Stream<Item = Message> + Send + 'static) {
-    tokio::spawn(async move {
+    scheduler::spawn(async move {
         let Some(socket) = open(upgrade).await else { return };
         let (mut to_client, mut from_client) = socket.split();
         let mut messages = pin!(messages.map(Ok));

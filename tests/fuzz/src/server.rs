@@ -18,13 +18,13 @@ use hyper_util::rt::TokioIo;
 use kontiki::cli::{ServeFlags, configure};
 use kontiki::credentials::client::tls;
 use kontiki::credentials::kubeconfig::Kubeconfig;
+use kontiki::replica::threads::Runtimes;
 use kontiki::request::{Query, RequestInfo, Verb};
 use kontiki_api::patch::merge::merge;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
-use tokio::runtime::{Handle, Runtime};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -69,17 +69,11 @@ impl Answer {
 }
 
 struct Replica {
-    runtime: Option<Runtime>,
+    /// Dropped first: the store must be closed before its directory is removed and the process ends.
+    runtimes: Runtimes,
     connection: RefCell<Option<SendRequest<Full<Bytes>>>>,
     address: SocketAddr,
     dir: TempDir,
-}
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        // The store must be closed before the process ends.
-        self.runtime.take().into_iter().for_each(|runtime| runtime.shutdown_timeout(TIMEOUT));
-    }
 }
 
 thread_local! {
@@ -102,13 +96,14 @@ impl Replica {
         let matches = ServeFlags::augment_args(clap::Command::new("serve")).get_matches_from(line);
         let flags = ServeFlags::from_arg_matches(&matches).expect("flags");
         let config = configure(flags).expect("valid flags");
-        let runtime = Runtime::new().expect("threads");
-        runtime.spawn(async {
-            if let Err(error) = kontiki::replica::run(config, Handle::current()).await {
+        let runtimes = Runtimes::start(false).expect("threads");
+        let threads = runtimes.threads.clone();
+        runtimes.threads.serving.runtime().spawn(async {
+            if let Err(error) = kontiki::replica::run(config, threads).await {
                 eprintln!("the replica has stopped: {error:#}");
             }
         });
-        let replica = Replica { runtime: Some(runtime), connection: RefCell::default(), address, dir };
+        let replica = Replica { runtimes, connection: RefCell::default(), address, dir };
         let started = Instant::now();
         while !replica.get("/readyz", FORMATS[0]).is_some_and(|answer| answer.status.is_success()) {
             assert!(started.elapsed() < TIMEOUT, "the replica doesn't start");
@@ -130,7 +125,7 @@ impl Replica {
     /// Returns `None` if there is no response, for instance because the request is not HTTP.
     fn send(&self, mut request: Request<Bytes>) -> Option<Answer> {
         request.headers_mut().entry(HOST).or_insert(HeaderValue::from_static("kubernetes"));
-        let runtime = self.runtime.as_ref()?;
+        let runtime = self.runtimes.threads.serving.runtime();
         let shown = format!("{request:?}");
         let query = Query::read(request.uri().query());
         let watches = RequestInfo::read(request.method(), request.uri().path(), &query).verb == Verb::Watch;
