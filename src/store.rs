@@ -4,6 +4,7 @@
 #[cfg(test)]
 pub mod fixtures;
 pub mod rules;
+mod window;
 
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
@@ -11,10 +12,11 @@ use kontiki_api::field::go_quote;
 use kontiki_raft::{BarrierError, ProposeError, Replica};
 use kontiki_storage::{Key, Outcome, Record, Transaction, View};
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::compute;
 use crate::metrics::METRICS;
+use crate::scheduler::Owner;
 use crate::traces::Trace;
 
 /// Messages of kube-apiserver.
@@ -37,18 +39,28 @@ pub async fn fresh_view(replica: &Replica, deadline: Instant) -> Result<View> {
 
 /// Proposes a transaction. If the transaction was certainly not applied, the error asks clients to retry.
 pub async fn propose(replica: &Replica, transaction: Transaction, deadline: Instant) -> Result<Outcome> {
-    propose_traced(replica, transaction, deadline, None).await
+    propose_for(Owner::SERVER, replica, transaction, deadline, None).await
 }
 
-/// [`propose`], with the work of the replicas as children of a span.
-pub async fn propose_traced(
+/// [`propose`] for a client. The work of the replicas becomes children of the span `trace`.
+pub async fn propose_for(
+    owner: Owner,
     replica: &Replica,
     mut transaction: Transaction,
     deadline: Instant,
     trace: Option<Trace>,
 ) -> Result<Outcome> {
     rules::mark(&mut transaction);
-    replica.propose_traced(transaction, deadline, trace).await.map_err(|error| match error {
+    let proposed = match timeout_at(deadline, window::take(owner, &transaction)).await {
+        Ok(Some(taken)) => {
+            let proposed = replica.propose_traced(transaction, deadline, trace).await;
+            taken.finish();
+            proposed
+        }
+        Ok(None) => Err(ProposeError::Overloaded),
+        Err(_) => Err(ProposeError::NotTaken),
+    };
+    proposed.map_err(|error| match error {
         ProposeError::Unknown => ApiError::timeout(format!("{TIMED_OUT}, and may have been carried out or may be yet")),
         ProposeError::NotTaken => ApiError::timeout(format!("{TIMED_OUT}, and was not carried out")).retry_after(1),
         ProposeError::Overloaded => ApiError::too_many_requests(TOO_MANY),

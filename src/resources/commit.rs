@@ -17,6 +17,7 @@ use super::outside::{Decided, MAX_ROUNDS, Undecided};
 use super::{Answer, Object, Request};
 use crate::compute;
 use crate::resources::versions::Source;
+use crate::scheduler::Owner;
 use crate::store::{self, TIMED_OUT, rules};
 use crate::traces::Span;
 
@@ -120,7 +121,14 @@ pub async fn carry_out(
         drop(std::mem::take(&mut admission));
         let begun = Instant::now();
         let proposal = Span::begin(request.trace, "propose");
-        let outcome = store::propose_traced(&replica, plan.transaction, request.deadline, proposal.trace()).await;
+        let outcome = store::propose_for(
+            Owner::new(request.user.tenant()),
+            &replica,
+            plan.transaction,
+            request.deadline,
+            proposal.trace(),
+        )
+        .await;
         drop(proposal);
         // The name that tools for audit logs of kube-apiserver know.
         request.trail.took("etcd", begun.elapsed());
