@@ -159,8 +159,14 @@ impl Schema {
         }
     }
 
+    /// Unlike in kube-apiserver, the service accounts of a namespace are one flow. Otherwise its editors could have any
+    /// number of flows, and take all seats of the level.
     pub fn flow(&self, user: &User, info: &RequestInfo, hasher: &impl BuildHasher) -> u64 {
-        hasher.hash_one((&*self.name, self.distinguisher(user, info)))
+        let distinguisher = match self.distinguisher {
+            Distinguisher::User => user.tenant(),
+            _ => self.distinguisher(user, info),
+        };
+        hasher.hash_one((&*self.name, distinguisher))
     }
 }
 
@@ -342,6 +348,17 @@ mod tests {
             let found = classify(&fairness, &user, method, path);
             assert_eq!(found, (schema.to_owned(), distinguisher.to_owned()), "{} {method} {path}", user.name);
         }
+    }
+
+    #[test]
+    fn service_accounts_of_a_namespace_are_one_flow() {
+        let fairness = Fairness::new(600, &Objects::new(flow_control().into_iter()));
+        let info = RequestInfo::read(&Method::GET, "/api/v1/pods", &Query::read(None));
+        let [first, second, other] = ["x:a", "x:b", "y:a"].map(|name| {
+            let account = user(&format!("system:serviceaccount:{name}"), "system:serviceaccounts");
+            fairness.classify(&account, &info).unwrap().flow(&account, &info, &fairness.hasher)
+        });
+        assert!(first == second && first != other);
     }
 
     #[test]
