@@ -15,7 +15,7 @@ use kontiki_raft::MEMBER_DNS_NAME;
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+use rustls::{ClientConfig, ClientConnection, ConfigBuilder, RootCertStore};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -41,6 +41,8 @@ pub struct Call {
     pub content_type: &'static str,
     pub accept: &'static str,
     pub body: Bytes,
+    /// Without the token of the client.
+    pub anonymous: bool,
 }
 
 pub fn get(path: impl Into<String>) -> Call {
@@ -48,7 +50,7 @@ pub fn get(path: impl Into<String>) -> Call {
 }
 
 pub fn send(method: Method, path: impl Into<String>, content_type: &'static str, body: impl Into<Bytes>) -> Call {
-    Call { method, path: path.into(), content_type, accept: "", body: body.into() }
+    Call { method, path: path.into(), content_type, accept: "", body: body.into(), anonymous: false }
 }
 
 pub fn post(path: impl Into<String>, json: impl Into<Bytes>) -> Call {
@@ -79,6 +81,19 @@ impl Client {
     /// The same client of another replica.
     pub fn at(&self, address: SocketAddr) -> Client {
         Client { address, ..self.clone() }
+    }
+
+    pub fn with_http1(&self) -> Client {
+        let mut tls = ClientConfig::clone(&self.tls);
+        tls.alpn_protocols.clear();
+        Client { tls: Arc::new(tls), ..self.clone() }
+    }
+
+    /// The first message of a TLS handshake.
+    pub fn hello(&self) -> Result<Bytes> {
+        let mut hello = Vec::new();
+        ClientConnection::new(self.tls.clone(), self.name.try_into()?)?.write_tls(&mut hello)?;
+        Ok(hello.into())
     }
 
     pub async fn tls(&self) -> io::Result<TlsStream<TcpStream>> {
@@ -136,7 +151,7 @@ impl Connection {
         if !call.accept.is_empty() {
             request = request.header("accept", call.accept);
         }
-        if !self.token.is_empty() {
+        if !self.token.is_empty() && !call.anonymous {
             request = request.header("authorization", HeaderValue::from_str(&format!("Bearer {}", self.token))?);
         }
         let mut requests = self.requests.clone().ready().await?;

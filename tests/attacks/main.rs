@@ -12,6 +12,7 @@ mod client;
 #[path = "../common/mod.rs"]
 mod common;
 mod frames;
+mod http1;
 mod table;
 
 use std::collections::{BTreeMap, HashMap};
@@ -26,10 +27,10 @@ use serde_json::{Value, json};
 use client::{Call, Client, Connection, Result, get, in_time, post};
 use table::ATTACKS;
 
-/// On a dedicated machine, a replica stays within 50 ms and 256 MB. The test shares two cores with the attackers and
+/// The aims are 50 ms and 256 MB. The limits leave room for noise, because the test shares two cores with the attackers and
 /// two more replicas. Unoptimized builds only have to survive.
-const MAX_LATENCY: Duration = Duration::from_millis(if cfg!(debug_assertions) { 20_000 } else { 500 });
-const MAX_GROWTH: u64 = if cfg!(debug_assertions) { 4 << 30 } else { 768 << 20 };
+const MAX_LATENCY: Duration = Duration::from_millis(if cfg!(debug_assertions) { 20_000 } else { 200 });
+const MAX_GROWTH: u64 = if cfg!(debug_assertions) { 4 << 30 } else { 512 << 20 };
 
 /// The attacked replica, and the status codes that the attacker has got.
 struct Target {
@@ -77,6 +78,7 @@ struct Noticed {
     livez: Vec<Duration>,
     gets: Vec<Duration>,
     creates: Vec<Duration>,
+    discoveries: Vec<Duration>,
     errors: Vec<String>,
     peak: u64,
 }
@@ -97,8 +99,8 @@ fn attacks_of_one_user_do_not_affect_others() {
     let attacked = attackers.block_on(prepare(&cluster)).unwrap();
     let mut failures = Vec::new();
     println!(
-        "{:<52} {:^23} {:^23} {:^23} {:^13}  answers",
-        "", "/livez p50 p99 max ms", "get p50 p99 max ms", "create p50 p99 max ms", "MB, peak"
+        "{:<52} {:^23} {:^23} {:^23} {:^23} {:^13}  answers",
+        "", "/livez p50 p99 max ms", "get p50 p99 max ms", "create p50 p99 max ms", "/apis p50 p99 max ms", "MB, peak"
     );
     for attack in ATTACKS.iter().filter(|attack| attack.name.contains(&wanted)) {
         let before = (attackers.block_on(in_time(leader(&attacked.admin))).unwrap(), resident(attacked.pid));
@@ -121,9 +123,10 @@ fn attacks_of_one_user_do_not_affect_others() {
         });
         let after = attackers.block_on(in_time(leadership(&attacked.admin)));
         let answers = std::mem::take(&mut *target.answers.lock());
-        let [livez, gets, creates] = [noticed.livez, noticed.gets, noticed.creates].map(Quantiles::of);
+        let [livez, gets, creates, discoveries] =
+            [noticed.livez, noticed.gets, noticed.creates, noticed.discoveries].map(Quantiles::of);
         println!(
-            "{:<52} {livez} {gets} {creates} {:>6} {:>6}  {answers:?}",
+            "{:<52} {livez} {gets} {creates} {discoveries} {:>6} {:>6}  {answers:?}",
             attack.name,
             before.1 >> 20,
             noticed.peak >> 20
@@ -137,7 +140,9 @@ fn attacks_of_one_user_do_not_affect_others() {
         check(livez.p99 <= MAX_LATENCY, format!("/livez took {:?}", livez.p99));
         check(gets.p99 <= MAX_LATENCY, format!("another user's get took {:?}", gets.p99));
         // Writes also wait for the disk.
-        check(creates.p99 <= 4 * MAX_LATENCY, format!("another user's create took {:?}", creates.p99));
+        check(creates.p99 <= 10 * MAX_LATENCY, format!("another user's create took {:?}", creates.p99));
+        // Discovery runs on the threads for large requests, which have a lower priority.
+        check(discoveries.p99 <= 4 * MAX_LATENCY, format!("another user's discovery took {:?}", discoveries.p99));
         check(noticed.peak <= 2 * before.1 + MAX_GROWTH, format!("{} MB were used", noticed.peak >> 20));
         check(!answers.contains_key(&500), "it was answered with status 500".into());
         check(!answers.contains_key(&401), "the attacker was not let in, so nothing was attacked".into());
@@ -275,6 +280,7 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
     let read = repeat(get(VICTIMS), PAUSE, |noticed| &mut noticed.gets);
     let create = post("/api/v1/namespaces/quiet/secrets", r#"{"metadata":{"generateName":"s"}}"#);
     let write = repeat(create, 10 * PAUSE, |noticed| &mut noticed.creates);
+    let discover = repeat(get("/apis"), 10 * PAUSE, |noticed| &mut noticed.discoveries);
     let weigh = async {
         while !over.load(Relaxed) {
             let resident = resident(attacked.pid);
@@ -283,7 +289,7 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
             tokio::time::sleep(10 * PAUSE).await;
         }
     };
-    runtime.block_on(async { tokio::join!(probe, read, write, weigh) });
+    runtime.block_on(async { tokio::join!(probe, read, write, discover, weigh) });
     drop(runtime);
     let mut noticed = noticed.into_inner();
     noticed.errors.truncate(3);

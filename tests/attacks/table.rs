@@ -4,13 +4,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use http::Method;
+use rand::distr::{Alphanumeric, SampleString};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use crate::Target;
 use crate::client::{Call, Client, Connection, Result, get, in_time, post, send};
-use crate::frames;
+use crate::{frames, http1};
 
 pub struct Attack {
     pub name: &'static str,
@@ -64,6 +65,7 @@ pub const ATTACKS: &[Attack] = attacks![
     "1,000 unread copies of /openapi/v2" 4 t => unread(t, 4, vec![get("/openapi/v2")]),
     "5,000 unread watches of an object of 1 MB" 8 t => large_watches(t),
     "3,000 unread watches of tables of 1 MB" 6 t => table_watches(t),
+    "2,000 unread WebSockets with tables of 1 MB" 6 t => table_sockets(t),
     "25,000 idle watches" 8 t => unread(t, 100, vec![get(format!("{MAPS}?watch=1&fieldSelector=metadata.name%3Dnone"))]),
     "unread lists of 20 MB" 4 t => lists(t, false),
     "200 unfinished bodies" 4 t => unfinished(t, 200),
@@ -73,9 +75,19 @@ pub const ATTACKS: &[Attack] = attacks![
     "HTTP/2: pings" 3 t => frames::send(vec![t.client.clone()], frames::pings),
     "HTTP/2: empty frames" 3 t => frames::send(vec![t.client.clone()], frames::empty_data),
     "HTTP/2: windows of one byte" 3 t => frames::send(vec![t.client.clone()], frames::small_windows),
+    "HTTP/1: pipelined requests" 3 t => {
+        let request = http1::request(&t.client, "/version", "");
+        http1::send(t, 64, request.clone(), Some(request))
+    },
+    "WebSockets: pings" 3 t => {
+        let request = http1::websocket(&t.client, &format!("{MAPS}?watch=1&fieldSelector=metadata.name%3Dnone"), "*/*");
+        http1::send(t, 64, request, Some(http1::PING.into()))
+    },
+    "TLS handshakes, as many as possible" 4 t => http1::hellos(vec![t.client.clone()], 2_000),
     // The ports for peers, from an address that members use, too.
     "peers: 3,000 silent connections" 4 t => silent(t.peers.clone(), 1_000),
     "peers: handshakes" 4 t => handshakes(t),
+    "peers: repeated ClientHello" 4 t => http1::hellos(t.peers.clone(), 60),
     "peers: unfinished hellos" 4 t => hellos(t),
     "peers: resets" 3 t => frames::send(t.peers.clone(), frames::resets),
     "peers: endless headers" 3 t => frames::send(t.peers.clone(), frames::continuations),
@@ -85,13 +97,20 @@ pub const ATTACKS: &[Attack] = attacks![
     // Excessive numbers of normal requests.
     "lists of 20 MB, one after the other" 4 t => lists(t, true),
     "creates, as many as possible" 4 t => flood(t, 20, 50, vec![post(MAPS, json!({"metadata": {"generateName": "m"}}).to_string())]),
+    "patches of an object of 8 MB, as many as possible" 8 t => large_patches(t, 4),
+    "patches of an object of 2 MB, as many as possible" 8 t => large_patches(t, 1),
+    "patches of 100 objects of 100 KB" 6 t => many_patches(t),
     "watches with 20,000 selectors for old events" 4 t => old_events(t),
     "writes of limit ranges" 3 t => flood(t, 4, 8, vec![post(within("limitranges"), r#"{"metadata":{"generateName":"l"}}"#)]),
     "gets, as many as possible" 4 t => flood(t, 40, 50, vec![get(MAPS.to_owned() + "/none"), get("/api"), get("/apis")]),
+    "gets on 2,000 connections" 8 t => crowd(t, 2_000, get(MAPS.to_owned() + "/none")),
+    "anonymous requests, as many as possible" 3 t => flood(t, 20, 100, vec![Call { anonymous: true, ..get(MAPS) }]),
+    "health checks, as many as possible" 3 t => flood(t, 20, 100, vec![Call { anonymous: true, ..get("/readyz?verbose") }]),
 ];
 
 const MAPS: &str = "/api/v1/namespaces/attacked/configmaps";
 const PODS: &str = "/api/v1/namespaces/attacked/pods?dryRun=All";
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 const DRY_RUN: &str = "?dryRun=All";
 
 fn within(path: &str) -> String {
@@ -200,9 +219,7 @@ async fn too_deep(target: Arc<Target>) -> Result<()> {
     );
     let body = format!(r#"{{"metadata":{{"name":"deep","managedFields":[{entry}]}}}}"#);
     target.ask(&post(MAPS, body)).await?;
-    for form in
-        ["application/json", "application/vnd.kubernetes.protobuf", "application/json;as=Table;v=v1;g=meta.k8s.io"]
-    {
+    for form in ["application/json", "application/vnd.kubernetes.protobuf", TABLE] {
         let status = target.ask(&Call { accept: form, ..get(MAPS) }).await?;
         if status != 200 {
             return Err(format!("a list as {form} has status {status}").into());
@@ -254,13 +271,7 @@ async fn endpoints_table(target: Arc<Target>) -> Result<()> {
     let ports: Value = (1..10_000).map(|n| json!({"name": format!("p{n}"), "port": n})).collect();
     let subset = json!({"addresses": addresses, "ports": ports});
     target.create(&within("endpoints"), json!({"metadata": {"name": "wide"}, "subsets": [subset]})).await?;
-    flood(
-        target,
-        1,
-        1,
-        vec![Call { accept: "application/json;as=Table;v=v1;g=meta.k8s.io", ..get(within("endpoints")) }],
-    )
-    .await
+    flood(target, 1, 1, vec![Call { accept: TABLE, ..get(within("endpoints")) }]).await
 }
 
 async fn indentation(target: Arc<Target>) -> Result<()> {
@@ -288,6 +299,33 @@ async fn growth(target: Arc<Target>) -> Result<()> {
         200 => Ok(()),
         status => Err(format!("the deletion has status {status}").into()),
     }
+}
+
+/// Each small patch writes the whole object, which has `parts` times 2 MB that can't be compressed.
+async fn large_patches(target: Arc<Target>, parts: usize) -> Result<()> {
+    let (name, accounts) = (format!("parts-{parts}"), within("serviceaccounts"));
+    let patch = |json: Value| {
+        send(Method::PATCH, format!("{accounts}/{name}"), "application/json-patch+json", json.to_string())
+    };
+    target.create(&accounts, json!({"metadata": {"name": name}, "imagePullSecrets": [{"name": "a"}]})).await?;
+    for _ in 0..parts {
+        let noise = Alphanumeric.sample_string(&mut rand::rng(), 2_000_000);
+        target.ask(&patch(json!([{"op": "add", "path": "/imagePullSecrets/-", "value": {"name": noise}}]))).await?;
+    }
+    let label = |n: usize| patch(json!([{"op": "add", "path": "/metadata/labels", "value": {"a": n.to_string()}}]));
+    flood(target, 2, 4, (0..100).map(label).collect()).await
+}
+
+async fn many_patches(target: Arc<Target>) -> Result<()> {
+    for n in 0..100 {
+        let noise = Alphanumeric.sample_string(&mut rand::rng(), 100_000);
+        target.make(&format!("patched-{n}"), json!({"a": noise})).await?;
+    }
+    let label = |n: usize| {
+        let patch = json!({"metadata": {"labels": {"a": n.to_string()}}}).to_string();
+        send(Method::PATCH, format!("{MAPS}/patched-{}", n % 100), "application/merge-patch+json", patch)
+    };
+    flood(target, 2, 25, (0..10_000).map(label).collect()).await
 }
 
 async fn old_events(target: Arc<Target>) -> Result<()> {
@@ -319,6 +357,14 @@ async fn flood(target: Arc<Target>, connections: usize, streams: usize, calls: V
     }
     senders.join_next().await;
     Ok(())
+}
+
+/// Opens a few connections at a time, then repeats a request on all of them.
+async fn crowd(target: Arc<Target>, connections: usize, call: Call) -> Result<()> {
+    for first in (0..connections).step_by(8) {
+        futures_util::future::try_join_all((first..first + 8).map(|n| target.ask_on(n, &call))).await?;
+    }
+    flood(target, connections, 2, vec![call]).await
 }
 
 /// TCP connections without data, which are replaced when the server closes them.
@@ -423,14 +469,22 @@ async fn large_watches(target: Arc<Target>) -> Result<()> {
 /// Tables are encoded for each watch. All watches are open before their first event.
 async fn table_watches(target: Arc<Target>) -> Result<()> {
     let watch = get(format!("{MAPS}?watch=1&includeObject=Object&fieldSelector=metadata.name%3Dtable"));
-    let watch = Call { accept: "application/json;as=Table;v=v1;g=meta.k8s.io", ..watch };
-    let write = async {
-        while target.answers.lock().values().sum::<usize>() < 3_000 {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-        target.make("table", json!({"a": "x".repeat(1 << 20)})).await
-    };
-    tokio::try_join!(unread(target.clone(), 12, vec![watch]), write).map(drop)
+    let watch = Call { accept: TABLE, ..watch };
+    tokio::try_join!(unread(target.clone(), 12, vec![watch]), make_large_after(&target, 3_000, "table")).map(drop)
+}
+
+async fn table_sockets(target: Arc<Target>) -> Result<()> {
+    let path = format!("{MAPS}?watch=1&includeObject=Object&fieldSelector=metadata.name%3Dsocket");
+    let watches = http1::send(target.clone(), 2_000, http1::websocket(&target.client, &path, TABLE), None);
+    tokio::try_join!(watches, make_large_after(&target, 2_000, "socket")).map(drop)
+}
+
+/// Creates a ConfigMap of 1 MB once this many requests have been answered.
+async fn make_large_after(target: &Target, answers: usize, name: &str) -> Result<()> {
+    while target.answers.lock().values().sum::<usize>() < answers {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    target.make(name, json!({"a": "x".repeat(1 << 20)})).await
 }
 
 async fn lists(target: Arc<Target>, are_read: bool) -> Result<()> {
