@@ -1,4 +1,4 @@
-//! Shares the time of threads equally among clients.
+//! Lets clients take turns on a set of threads.
 //!
 //! Tokio runs tasks in the order in which they become ready. A client with a thousand ready tasks would delay each step of
 //! another client's request by a thousand polls. Here, the ready tasks of each [`Owner`] wait in a queue of their own. Tokio
