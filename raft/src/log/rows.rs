@@ -31,6 +31,13 @@ pub(crate) const MEMBERS: &[u8] = b"m/members";
 pub(super) const VOTE: &[u8] = b"m/vote";
 pub(super) const COMMITTED: &[u8] = b"m/committed";
 pub(super) const PURGED: &[u8] = b"m/purged";
+/// The prefix of all rows that are not entries.
+const METADATA: &[u8] = b"m/";
+/// The rows that describe the log itself. All other metadata are statements of a cluster.
+const OWN: [&[u8]; 4] = [IDENTITY, VOTE, COMMITTED, PURGED];
+
+/// A key and its row.
+pub(crate) type Row = (Vec<u8>, Vec<u8>);
 
 /// The log's metadata.
 #[derive(Default)]
@@ -155,13 +162,27 @@ pub(crate) fn take_over(
         let key = row_key(entry.log_id.index);
         batch.put(key, codec::seal(&key, &EntryForm::of(entry)).map_err(unencoded)?);
     }
-    // Statements of the old cluster about this replica.
-    batch.delete(REMOVED);
-    batch.delete(DIVERGENCE);
-    batch.delete(MEMBERS);
-    open_db(path, &options(path, READ_ONLY_MEMORY)?)?
-        .write_opt(batch, &write_options(true))
-        .map_err(|error| broken(path, error))
+    let db = open_db(path, &options(path, READ_ONLY_MEMORY)?)?;
+    // Statements of the old cluster don't hold in the new one.
+    for (key, _) in with_prefix(&db, path, METADATA)? {
+        if !OWN.contains(&key.as_slice()) {
+            batch.delete(key);
+        }
+    }
+    db.write_opt(batch, &write_options(true)).map_err(|error| broken(path, error))
+}
+
+/// All rows whose key has this prefix, in key order.
+pub(super) fn with_prefix(db: &DB, path: &Path, prefix: &[u8]) -> Result<Vec<Row>, StartError> {
+    let mut rows = Vec::new();
+    for row in db.iterator(IteratorMode::From(prefix, Direction::Forward)) {
+        let (key, row) = row.map_err(|error| broken(path, error))?;
+        if !key.starts_with(prefix) {
+            break;
+        }
+        rows.push((key.into_vec(), row.into_vec()));
+    }
+    Ok(rows)
 }
 
 pub(super) fn row_key(index: u64) -> [u8; 9] {
