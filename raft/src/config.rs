@@ -19,11 +19,16 @@ pub struct Config {
     pub peer_listen: Option<SocketAddr>,
     /// The address at which peers reach this replica, as `host:port`.
     pub peer_address: String,
-    /// Names and peer addresses of all initial members, including this replica. Empty for a cluster of one. Only used
-    /// with an empty data directory; afterwards the log determines the members.
+    /// Names and peer addresses of all initial members, including this replica. Empty for a cluster of one. Once the
+    /// data directory has a cluster, the log determines the members, and the addresses are only hints.
     pub initial_cluster: Vec<(String, String)>,
     /// The cluster to join. Only used with an empty data directory.
     pub invitation: Option<Invitation>,
+    /// Whether an empty data directory without an invitation becomes a new cluster. Otherwise the start fails with
+    /// [`StartError::NoData`].
+    pub may_found: bool,
+    /// Peer addresses at which members may answer, if they are no longer at the known ones.
+    pub hints: Vec<String>,
     /// Certificates for connections between peers. Required with `peer_listen`.
     pub tls: Option<PeerTls>,
     /// The version to show to peers and in the status.
@@ -85,6 +90,8 @@ impl Config {
             peer_address: String::new(),
             initial_cluster: Vec::new(),
             invitation: None,
+            may_found: true,
+            hints: Vec::new(),
             tls: None,
             version: String::new(),
             client_url: String::new(),
@@ -223,6 +230,8 @@ pub enum StartError {
     /// The data directory belongs to another replica or cluster, or is incomplete.
     #[error("{path}: {detail}", path = path.display())]
     Foreign { path: PathBuf, detail: String },
+    #[error("{path} has no data, and this replica must not found a cluster", path = path.display())]
+    NoData { path: PathBuf },
     /// Peers know this replica with a log that is gone.
     #[error(
         "replica {name} has an empty data directory, but {peer} knows it with a log. Its vote could undo what was \

@@ -44,13 +44,19 @@ impl Founders {
         if named.len() > 1 && config.peer_listen.is_none() {
             return Err(StartError::Config("a cluster of several replicas needs a peer address to listen on".into()));
         }
-        let text: Vec<_> = named.iter().map(|(name, address)| format!("{name}={address}")).collect();
         // Single-replica clusters have nothing that distinguishes them, so their id is random.
-        let cluster =
-            if config.initial_cluster.is_empty() { host::rng().random() } else { hash("cluster", &text.join(",")) };
+        let cluster = if config.initial_cluster.is_empty() { host::rng().random() } else { founding_id(&named) };
         let members = named.into_iter().map(|(name, address)| (node_id(&name), Member { name, address }));
         Ok(Founders { cluster, members: members.collect() })
     }
+}
+
+/// The id of the cluster that these initial members found, by name and peer address.
+pub fn founding_id(initial_cluster: &[(String, String)]) -> u64 {
+    let mut members: Vec<_> = initial_cluster.iter().collect();
+    members.sort();
+    let text: Vec<_> = members.iter().map(|(name, address)| format!("{name}={address}")).collect();
+    hash("cluster", &text.join(","))
 }
 
 /// Reads the identity from the log and checks it against `config`. None if the directory is new.
@@ -77,7 +83,8 @@ pub(crate) fn read(config: &Config, founders: &Founders, log: &Log) -> Result<Op
 pub(crate) async fn found(config: &Config, founders: &Founders, log: &Log) -> Result<Identity, StartError> {
     let (node, incarnation) = match &config.invitation {
         Some(Invitation { incarnation, .. }) => (joined_id(&config.name, *incarnation), *incarnation),
-        None => (node_id(&config.name), host::rng().random()),
+        None if config.may_found => (node_id(&config.name), host::rng().random()),
+        None => return Err(StartError::NoData { path: config.data_dir.clone() }),
     };
     let identity = Identity { cluster: founders.cluster, node, name: config.name.clone(), incarnation };
     let cannot = |path: &Path, source| StartError::Io { path: path.to_owned(), source };

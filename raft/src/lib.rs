@@ -58,6 +58,7 @@ mod recover;
 mod repair;
 mod replica;
 mod reseal;
+mod resident;
 mod restore;
 mod route;
 mod scrub;
@@ -77,6 +78,7 @@ pub mod watch;
 
 pub use barrier::BarrierError;
 pub use config::{Config, Limits, PeerTls, Reads, StartError, Timing};
+pub use founders::founding_id;
 pub use identity::Invitation;
 pub use lock::lock;
 pub use operation::{ManageError, MemberInfo, Operation, Refusal, TransferError};
@@ -84,6 +86,7 @@ pub use peer::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, member_common_na
 pub use proposer::ProposeError;
 pub use recover::Survivor;
 pub use replica::Replica;
+pub use resident::{Resident, resident};
 pub use restore::{Created, FirstReplica, RestoreError, create_from, reserve, restore, unseen_revision};
 pub use standing::Divergence;
 pub use status::{Announced, Leader, Leadership, ReplicaStatus, Role, Unreachable};

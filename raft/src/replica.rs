@@ -40,7 +40,7 @@ use crate::quorum::Quorum;
 use crate::raise::Raise;
 use crate::repair;
 use crate::reseal::Resealer;
-use crate::restore::UNFINISHED;
+use crate::resident;
 use crate::route::Route;
 use crate::scrub::Scrubber;
 use crate::service::Service;
@@ -106,19 +106,14 @@ impl Replica {
 
     pub(crate) async fn start_on(config: Config, transport: Arc<dyn Transport>) -> Result<Replica, StartError> {
         let begun = Instant::now();
-        if config.data_dir.join(UNFINISHED).exists() {
-            let detail = "a restore or an import into this directory has not succeeded: repeat it, or use another data \
-                          directory";
-            return Err(StartError::Foreign { path: config.data_dir, detail: detail.into() });
-        }
+        resident::check_whole(&config.data_dir)?;
         let founders = Founders::of(&config)?;
         let metrics = Metrics::new().map_err(|error| StartError::Config(error.to_string()))?;
         let (mut log, store, damage) = open(&config, metrics.clone()).await?;
         let identity = match founders::read(&config, &founders, &log)? {
             Some(identity) => identity,
             None if !log.is_pristine() || store.applied().is_some() || damage.is_some() => {
-                let detail = "there is a state but no identity: a part of the data directory is missing".into();
-                return Err(StartError::Foreign { path: config.data_dir, detail });
+                return Err(resident::lacks_log(&config.data_dir));
             }
             None => founders::found(&config, &founders, &log).await?,
         };
@@ -427,6 +422,11 @@ impl Replica {
         let mut all = vec![Ok(self.status())];
         all.extend(self.0.peers.statuses().await);
         all
+    }
+
+    /// Adds a peer address at which a member may answer, like [`Config::hints`].
+    pub fn hint(&self, address: String) {
+        self.0.peers.local().hints.lock().push(address);
     }
 
     /// Replaces the certificates for new connections to peers. Returns whether they have changed.

@@ -23,6 +23,7 @@ pub(crate) struct Local {
     pub(super) log: Log,
     known: Mutex<BTreeMap<NodeId, u64>>,
     pub(super) levels: Mutex<BTreeMap<NodeId, u32>>,
+    pub(crate) hints: Mutex<Vec<String>>,
     store: Store,
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
     /// The rate limit for all snapshots.
@@ -78,6 +79,7 @@ impl Local {
             log,
             known: Mutex::default(),
             levels: Mutex::default(),
+            hints: Mutex::default(),
             store,
             excluded: watch::Sender::new(None),
             pace: Arc::new(Pace::new(metrics.snapshot_pace.clone())),
