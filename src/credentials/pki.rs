@@ -99,20 +99,15 @@ pub struct ReplicaPki {
 }
 
 impl ClusterPki {
-    /// Creates missing files in `dir`.
+    /// Creates missing files in `dir`. No key is replaced: a CA that has only its key gets a new certificate for it.
     pub fn create(dir: &Path) -> Result<ClusterPki, Error> {
         create_private_dir(dir).map_err(|e| fail(dir, e))?;
         for (file, name) in AUTHORITIES {
-            if !dir.join(format!("{file}.crt")).exists() {
+            if is_absent(&dir.join(format!("{file}.crt"))) {
                 Authority::create(dir, file, name)?;
             }
         }
-        let path = dir.join("sa.key");
-        if !path.exists() {
-            let key = generate_rsa(&path)?;
-            write(&dir.join("sa.pub"), &key.public_key_pem(), 0o644)?;
-            write(&path, &key.serialize_pem(), 0o600)?;
-        }
+        create_service_account_key(dir)?;
         ClusterPki::open(dir)
     }
 
@@ -194,6 +189,31 @@ impl ReplicaPki {
     }
 }
 
+/// Whether nothing has this name. A link to a volume that is not mounted is not absent, nor is an unreadable file.
+fn is_absent(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+}
+
+/// The private key is written first, so a public key without it is not the result of a crash.
+fn create_service_account_key(dir: &Path) -> Result<(), Error> {
+    let (private, public) = (dir.join("sa.key"), dir.join("sa.pub"));
+    if is_absent(&private) {
+        if !is_absent(&public) {
+            let problem = "is missing, but sa.pub exists: restore it from another replica or a backup. For a new key, \
+                           which invalidates all service account tokens, move sa.pub aside";
+            return Err(fail(&private, problem));
+        }
+        write(&private, &generate_rsa(&private)?.serialize_pem(), 0o600)?;
+    }
+    // Whether a key of another origin is usable is decided where tokens are signed.
+    if is_absent(&public)
+        && let Ok(key) = KeyPair::from_pem(&read(&private)?)
+    {
+        write(&public, &key.public_key_pem(), 0o644)?;
+    }
+    Ok(())
+}
+
 /// The shared front-proxy CA. Clusters of older releases have none, so each replica creates its own, and all of them
 /// are published for aggregated API servers.
 fn front_proxy_authority(shared: &Path, own: &Path) -> Result<Authority, Error> {
@@ -210,7 +230,14 @@ fn front_proxy_authority(shared: &Path, own: &Path) -> Result<Authority, Error> 
 impl Authority {
     fn create(dir: &Path, file: &str, name: &str) -> Result<(), Error> {
         let path = dir.join(format!("{file}.crt"));
-        let key = KeyPair::generate().map_err(|e| fail(&path, e))?;
+        let key_path = dir.join(format!("{file}.key"));
+        // The key is written first, because the certificate marks the CA as complete.
+        if is_absent(&key_path) {
+            write(&key_path, &KeyPair::generate().map_err(|e| fail(&key_path, e))?.serialize_pem(), 0o600)?;
+        } else {
+            tracing::warn!(path = %path.display(), "the certificate of a CA is missing: creating one for its existing key");
+        }
+        let key = KeyPair::from_pem(&read(&key_path)?).map_err(|e| fail(&key_path, e))?;
         let mut params = CertificateParams::default();
         params.distinguished_name.remove(DnType::CommonName);
         params.distinguished_name.push(DnType::CommonName, name);
@@ -219,8 +246,6 @@ impl Authority {
             vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         set_lifetime(&mut params, AUTHORITY_LIFETIME);
         let certificate = params.self_signed(&key).map_err(|e| fail(&path, e))?;
-        // The key is written first, because the certificate marks the CA as complete.
-        write(&dir.join(format!("{file}.key")), &key.serialize_pem(), 0o600)?;
         write(&path, &certificate.pem(), 0o644)
     }
 
