@@ -82,6 +82,8 @@ pub struct Cluster {
     pub peer_bind: Option<SocketAddr>,
     /// Peer addresses by name. Empty for a cluster of one replica.
     pub members: BTreeMap<String, String>,
+    /// Peer addresses at which members may answer that have moved.
+    pub hints: Vec<String>,
 }
 
 /// An existing cluster to join.

@@ -163,9 +163,13 @@ fn cluster(flags: &ServeFlags) -> Result<Cluster, ConfigError> {
     if let Some(address) = &flags.peer_address {
         check_address("--peer-address", address)?;
     }
-    let peer_bind = flags.peer_bind_address;
+    let (peer_bind, hints) = (flags.peer_bind_address, names(flags.peer_hint.clone()));
+    hints.iter().try_for_each(|address| check_address("--peer-hint", address))?;
+    if !hints.is_empty() && members.is_empty() && flags.peer_address.is_none() {
+        return Err(error("--peer-hint", "this replica has no peers", "set --peer-address, or remove the flag"));
+    }
     if members.is_empty() {
-        return Ok(Cluster { peer_address: flags.peer_address.clone(), peer_bind, members });
+        return Ok(Cluster { peer_address: flags.peer_address.clone(), peer_bind, members, hints });
     }
     let Some(own) = members.get(&flags.name) else {
         let names: Vec<&str> = members.keys().map(String::as_str).collect();
@@ -177,7 +181,7 @@ fn cluster(flags: &ServeFlags) -> Result<Cluster, ConfigError> {
             let problem = format!("{address} differs from the address of {} in --initial-cluster ({own})", flags.name);
             Err(error("--peer-address", problem, "use the same address in both flags"))
         }
-        _ => Ok(Cluster { peer_address: Some(own.clone()), peer_bind, members }),
+        _ => Ok(Cluster { peer_address: Some(own.clone()), peer_bind, members, hints }),
     }
 }
 
@@ -281,6 +285,8 @@ mod tests {
             (&format!("{three} --name n4"), "--name", "add this replica"),
             (&format!("{three} --name n1 --peer-address 127.0.0.1:7009"), "--peer-address", "the same address"),
             ("--initial-cluster n1 --name n1", "--initial-cluster", "name=host:port"),
+            ("--peer-address a:1 --peer-hint b:1,c", "--peer-hint", "host:port"),
+            ("--peer-hint b:1", "--peer-hint", "set --peer-address"),
             ("--service-cluster-ip-range 10.0.0.0/30", "--service-cluster-ip-range", "larger"),
             ("--storage-memory-budget 1Mi", "--storage-memory-budget", "48Mi"),
             ("--event-ttl 1", "--event-ttl", "1h30m"),

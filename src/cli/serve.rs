@@ -45,6 +45,9 @@ pub struct ServeFlags {
     /// Address to listen on for other replicas, if it differs from --peer-address (behind a proxy or a forwarded port)
     #[arg(long, value_name = "ip:port", requires = "peer_address", help_heading = REPLICA)]
     pub peer_bind_address: Option<SocketAddr>,
+    /// Peer addresses at which other members may answer, if they have moved. One that is reachable is enough
+    #[arg(long, value_name = "host:port,...", value_delimiter = ',', help_heading = REPLICA)]
+    pub peer_hint: Vec<String>,
     /// All members of a new cluster, including this replica. Ignored once the data directory has a cluster
     #[arg(long, value_name = "name=host:port,...", value_delimiter = ',', help_heading = REPLICA)]
     pub initial_cluster: Vec<String>,

@@ -514,6 +514,7 @@ fn raft_config(config: &Config, pki: &Pki, joining: Option<&Joining>) -> kontiki
         raft.peer_address = address.clone();
         raft.peer_listen = Some(config.cluster.peer_bind.unwrap_or_else(|| peer_listen(address)));
         raft.initial_cluster = config.cluster.members.clone().into_iter().collect();
+        raft.hints = config.cluster.hints.clone();
         raft.tls = Some(pki.for_peers());
     }
     raft
