@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use kontiki_storage::{Command, Condition, Key, Outcome, Store, Transaction, Write};
+use kontiki_storage::{Command, Store};
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::level::{self, FIRST, KEY};
+use crate::host;
+use crate::level::{self, FIRST};
 use crate::machine::Raft;
 use crate::peer::Peers;
 use crate::proposer::Proposer;
 use crate::types::NodeId;
 
-/// How often the leader checks the level that its members support.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the level that the members support is checked, while the cluster's is below this replica's.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Raises the level while this replica is the leader.
@@ -28,22 +30,30 @@ pub(crate) struct Raise {
 }
 
 impl Raise {
+    /// A new leader checks at once, so that a new cluster has its level before the first clients write.
     pub(crate) async fn run(self) {
-        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            let level = self.lowest();
-            if level > level::of(&self.store) {
-                self.raise(level).await;
+        let mut changes = self.raft.server_metrics();
+        let mut known = level::of(&self.store);
+        while known < self.level {
+            let supported = self.lowest();
+            if supported > known {
+                self.raise(supported).await;
+            } else if let Ok(Err(_)) = timeout(CHECK_INTERVAL, changes.changed()).await {
+                // Raft has stopped.
+                break;
+            }
+            let now = level::of(&self.store);
+            if now > std::mem::replace(&mut known, now) {
+                self.flush().await;
             }
         }
+        std::future::pending().await
     }
 
     /// The highest level that all members support, including learners. A member that has not said hello may run any
     /// release.
     fn lowest(&self) -> u32 {
-        let raft = self.raft.metrics().borrow_watched().clone();
+        let raft = self.raft.server_metrics().borrow_watched().clone();
         if raft.current_leader != Some(self.node) {
             return FIRST;
         }
@@ -52,19 +62,22 @@ impl Raise {
     }
 
     async fn raise(&self, level: u32) {
-        let key = Key::from(KEY);
-        let condition = match self.store.view().get(KEY) {
-            Some(record) => Condition::At(key.clone(), record.modified),
-            None => Condition::Absent(key.clone()),
-        };
-        let write = Write::Put { key, value: level.to_string().into(), revision_at: None, expires_at: None };
-        let raise = Command::Transact(Transaction { conditions: vec![condition], writes: vec![write] });
-        match self.proposer.propose(raise, Instant::now() + PROPOSE_TIMEOUT, None).await {
-            Ok(Outcome::Committed { .. }) => {
-                tracing::info!(level, "raised the feature level")
-            }
-            Ok(_) => {}
+        match self.proposer.propose(Command::Raise { level }, Instant::now() + PROPOSE_TIMEOUT, None).await {
+            Ok(_) => tracing::info!(level, "raised the feature level"),
             Err(error) => tracing::warn!(%error, level, "can't raise the feature level yet"),
+        }
+        // The outcome may have come from another leader, and precede the local state.
+        if level::of(&self.store) < level {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// An earlier release finds the level in the stored state, and then names it as the reason why it doesn't start.
+    async fn flush(&self) {
+        let store = self.store.clone();
+        // The next checkpoint repeats it, and handles a failure.
+        if let Ok(Err(error)) = host::blocking(move || store.flush()).await {
+            tracing::warn!(%error, "can't flush the state with the new feature level");
         }
     }
 }

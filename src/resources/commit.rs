@@ -57,10 +57,11 @@ impl Plan {
         self
     }
 
-    /// Adds the conditions and writes of `other` to this transaction.
+    /// Adds the conditions and writes of `other` to this transaction. The writes come first: the response shows the
+    /// revision of the last write to a table, which must be that of the request's own object.
     pub fn join(&mut self, other: Transaction) {
         self.transaction.conditions.extend(other.conditions);
-        self.transaction.writes.extend(other.writes);
+        self.transaction.writes.splice(0..0, other.writes);
     }
 
     pub fn put(&mut self, key: Key, value: Bytes, revision_at: u32, expires_at: Option<u64>) {

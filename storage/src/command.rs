@@ -13,7 +13,11 @@ pub struct LogPosition {
     pub node: u64,
 }
 
-/// Applied atomically at one revision if all conditions hold.
+/// Applied atomically if all conditions hold.
+///
+/// The last write to each table gets the revision of the outcome. From [`crate::level::DISTINCT_REVISIONS`] on, earlier
+/// writes to the same table get the revisions before it, one each, so that a watch can resume after any event. These
+/// revisions are never the current one: only a reader that asks for one sees a part of the transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     pub conditions: Vec<Condition>,
@@ -65,6 +69,11 @@ pub enum Command {
     Skip {
         revisions: Revision,
     },
+    /// Raises the feature level, unless it is that high already. A release without this command can't decode it. So it
+    /// stops here if it replays the log, instead of applying the following entries by its own rules.
+    Raise {
+        level: u32,
+    },
 }
 
 impl Command {
@@ -72,6 +81,7 @@ impl Command {
     pub fn level(&self) -> u32 {
         match self {
             Command::Transact(_) | Command::Compact { .. } | Command::Skip { .. } => 1,
+            Command::Raise { level } => *level,
         }
     }
 }
@@ -90,6 +100,7 @@ pub struct Proposal {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
+    /// The last revision of the transaction.
     Committed {
         revision: Revision,
     },

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Counts successful transactions. The empty store has revision 0.
+/// Numbers the changes of the state. A successful transaction takes at least one. The empty store has revision 0.
 pub type Revision = u64;
 
 /// A key such as `table/rest`. The part before the first slash is the table. Cloning is cheap.

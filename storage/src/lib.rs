@@ -3,7 +3,7 @@
 //! of Raft, HTTP or Kubernetes.
 //!
 //! - `state` is the state as a value, with the deterministic function that applies a command. `dedup` remembers
-//!   outcomes, `event` has the history and its cursors.
+//!   outcomes, `event` has the history and its cursors. `level` says which rules apply.
 //! - `store` publishes each new state to readers and cursors, and writes it to `disk` later. After a crash, the log is
 //!   replayed from the last flush.
 //! - `encryption` encrypts rows on their way to the disk, and `reseal` those that were written with other keys.
@@ -22,6 +22,7 @@ mod fill;
 #[doc(hidden)]
 pub mod fuzz;
 mod key;
+pub mod level;
 mod meter;
 mod record;
 mod reseal;

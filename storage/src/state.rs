@@ -1,6 +1,7 @@
 //! The replicated state as an immutable value, and the deterministic function that applies commands to it.
 
-use std::collections::HashSet;
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -12,6 +13,7 @@ use crate::command::{Command, Condition, LogPosition, Outcome, Proposal, Transac
 use crate::dedup::{Dedup, DedupChanges};
 use crate::event::{Event, History};
 use crate::key::{Key, Revision, table_of};
+use crate::level;
 use crate::record::Record;
 use crate::rows::Rows;
 
@@ -114,6 +116,7 @@ impl State {
                 self.skip(*revisions, changes);
                 Outcome::Compacted { revision: self.compacted }
             }
+            Command::Raise { level } => self.raise(*level, changes),
         };
         self.dedup.remember(proposal, outcome, &mut changes.dedup);
         outcome
@@ -125,16 +128,56 @@ impl State {
                 return Outcome::Conflict { condition: index as u32, current };
             }
         }
-        let writes = &transaction.writes;
-        if writes.is_empty() {
-            return Outcome::Committed { revision: self.revision };
+        match &transaction.writes[..] {
+            [] => {}
+            [write] => self.revise([write], changes),
+            writes => {
+                for same in self.arrange(writes).chunk_by(|a, b| a.0 == b.0) {
+                    self.revise(same.iter().map(|(_, write)| *write), changes);
+                }
+            }
         }
+        Outcome::Committed { revision: self.revision }
+    }
+
+    /// The writes of a transaction in the order of their revisions, each with its distance to the last revision. Leaves
+    /// out those that a later write to the same key replaces.
+    fn arrange<'a>(&self, writes: &'a [Write]) -> Vec<(u64, &'a Write)> {
+        let is_distinct = self.level() >= level::DISTINCT_REVISIONS;
+        let mut keys = HashSet::with_capacity(writes.len());
+        let mut later_events: HashMap<&str, u64> = HashMap::new();
+        let mut arranged = Vec::with_capacity(writes.len());
+        for write in writes.iter().rev().filter(|write| keys.insert(write.key())) {
+            let has_event = || matches!(write, Write::Put { .. }) || self.get(write.key().as_str()).is_some();
+            let mut distance = 0;
+            if is_distinct && has_event() {
+                let later = later_events.entry(write.key().table()).or_default();
+                distance = *later;
+                *later += 1;
+            }
+            arranged.push((distance, write));
+        }
+        arranged.reverse();
+        arranged.sort_by_key(|(distance, _)| Reverse(*distance));
+        arranged
+    }
+
+    /// Applies writes at the next revision.
+    fn revise<'a>(&mut self, writes: impl IntoIterator<Item = &'a Write>, changes: &mut Changes) {
         self.revision += 1;
-        let overwritten = overwritten(writes);
-        for write in writes.iter().enumerate().filter(|(i, _)| !overwritten.contains(i)).map(|(_, write)| write) {
-            self.write(write, changes);
-        }
+        writes.into_iter().for_each(|write| self.write(write, changes));
         changes.witnesses.push(Witness { hash: self.hash, compacted: Some(self.compacted) });
+    }
+
+    pub(crate) fn level(&self) -> u32 {
+        level::of(self.get(level::KEY).map(Arc::as_ref))
+    }
+
+    fn raise(&mut self, level: u32, changes: &mut Changes) -> Outcome {
+        if level > self.level() {
+            let (key, value) = (level::KEY.into(), level.to_string().into());
+            self.revise([&Write::Put { key, value, revision_at: None, expires_at: None }], changes);
+        }
         Outcome::Committed { revision: self.revision }
     }
 
@@ -288,14 +331,4 @@ impl State {
             self.tables.values().find_map(|table| first(&table.rows))
         }
     }
-}
-
-/// The indexes of writes that a later write to the same key replaces.
-fn overwritten(writes: &[Write]) -> HashSet<usize> {
-    let mut void = HashSet::new();
-    if writes.len() > 1 {
-        let mut seen = HashSet::with_capacity(writes.len());
-        void.extend((0..writes.len()).rev().filter(|index| !seen.insert(writes[*index].key())));
-    }
-    void
 }

@@ -333,6 +333,11 @@ impl Store {
         self.0.state.load().revision
     }
 
+    /// The feature level of the current state.
+    pub fn level(&self) -> u32 {
+        self.0.state.load().level()
+    }
+
     /// The oldest revision that can be viewed. All later events are retained.
     pub fn compacted_revision(&self) -> Revision {
         self.0.state.load().compacted

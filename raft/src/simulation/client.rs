@@ -147,7 +147,8 @@ impl Client {
             book.history.push((key, Operation { client: self.id, called, returned, action }));
         }
         book.reads += 1;
-        if found[self.keys] != found[self.keys + 1] {
+        let value = |key: usize| found[key].map(|version| version.value);
+        if value(self.keys) != value(self.keys + 1) {
             book.wrong = Some(format!("half a transaction: {:?}", &found[self.keys..]));
         }
         *seen = found;
@@ -184,7 +185,8 @@ impl Client {
             },
         };
         let conditions = condition(key(first)).into_iter().collect();
-        let transaction = Transaction { conditions, writes: keys.clone().map(write).collect() };
+        // The last write gets the revision of the outcome.
+        let transaction = Transaction { conditions, writes: keys.clone().rev().map(write).collect() };
         let answer = self.ask(rng, replica, Question::Write(transaction)).await;
         let mut book = self.book.lock();
         let outcome = match answer {
@@ -214,6 +216,11 @@ impl Client {
             if key != first && outcome == Outcome::Refused {
                 continue;
             }
+            // The revision of the other key depends on the feature level.
+            let outcome = match outcome {
+                Outcome::Done(_) if key != first => Outcome::Done(None),
+                outcome => outcome,
+            };
             let action = Action::Write { expects, value, outcome };
             book.history.push((key, Operation { client: self.id, called, returned, action }));
             seen[key] = match outcome {

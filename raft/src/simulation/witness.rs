@@ -1,16 +1,16 @@
 //! Inspects all replicas of a simulated cluster after every step and checks the invariants between them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use kontiki_storage::{Cursor, LogPosition, Revision};
+use kontiki_storage::{Cursor, Key, LogPosition, Revision, level};
 
 use super::client::Book;
 use crate::replica::Replica;
 use crate::types::{Entry, Payload, position};
 
 /// A key and the value written to it.
-type Change = (String, Option<u64>);
+type Change = (Key, Option<u64>);
 
 #[derive(Default)]
 pub(super) struct Witness {
@@ -19,7 +19,12 @@ pub(super) struct Witness {
     /// Applied positions by index.
     applied: BTreeMap<u64, LogPosition>,
     changes: BTreeMap<Revision, Vec<Change>>,
+    /// The last revision of the transaction that wrote a value.
     values: HashMap<u64, Revision>,
+    /// The values that each key has had.
+    written: HashSet<(Key, u64)>,
+    /// The feature level at the newest revision.
+    level: u64,
     hashes: HashMap<Revision, u64>,
     compacted: HashMap<Revision, Revision>,
     replicas: HashMap<usize, Seen>,
@@ -142,7 +147,7 @@ impl Witness {
                 Ok(Some(event)) => {
                     let text = event.record.as_ref().and_then(|record| std::str::from_utf8(&record.value).ok());
                     let value = text.and_then(|text| text.split(' ').next()?.parse().ok());
-                    news.entry(event.revision).or_default().push((event.key.to_string(), value));
+                    news.entry(event.revision).or_default().push((event.key.clone(), value));
                 }
                 Ok(None) => break,
                 // A snapshot was installed, or the history was trimmed.
@@ -162,9 +167,19 @@ impl Witness {
         if revision != self.revision() + 1 {
             return Err(format!("revision {revision} follows {}", self.revision()));
         }
-        for value in changes.iter().filter_map(|(_, value)| *value) {
-            let first = *self.values.entry(value).or_insert(revision);
-            if first != revision {
+        let mut tables = HashSet::new();
+        for (key, value) in &changes {
+            if !tables.insert(key.table()) && self.level >= level::DISTINCT_REVISIONS.into() {
+                return Err(format!("a watch can't resume within revision {revision}, which is {changes:?}"));
+            }
+            let Some(value) = *value else { continue };
+            if key.as_str() == level::KEY {
+                self.level = value;
+                continue;
+            }
+            // The pair of keys gets one value, at one revision or at two in a row.
+            let first = self.values.insert(value, revision).unwrap_or(revision);
+            if !self.written.insert((key.clone(), value)) || revision > first + 1 {
                 return Err(format!("value {value} was written at revision {first}, and at {revision} again"));
             }
         }

@@ -26,6 +26,7 @@ async fn run(dir: &Path) -> Replica {
 /// A stopped replica with flushed and unflushed keys.
 async fn filled(dir: &Path) -> Replica {
     let replica = run(dir).await;
+    crate::common::until("the feature level is raised", || replica.status().feature_level == kontiki_raft::LEVEL).await;
     for n in 0..300 {
         replica.propose(put(&format!("a/{}", n % 50), &format!("{n} {}", "x".repeat(2000))), soon()).await.unwrap();
     }
@@ -59,7 +60,7 @@ async fn snapshot_file_restores_a_new_cluster() {
     std::fs::create_dir_all(new.join("state")).unwrap();
     assert!(matches!(Replica::start(Config::new("n1", &new)).await, Err(StartError::Foreign { .. })));
     let (snapshot, created) = restore(&first, || Ok(&bytes[..])).unwrap();
-    assert_eq!((snapshot.revision, created.revision), (300, 1300));
+    assert_eq!((snapshot.revision, created.revision), (301, 1300));
     assert_ne!(created.cluster, snapshot.cluster);
     for private in ["state", "log"] {
         let mode = std::fs::metadata(new.join(private)).unwrap().permissions().mode();

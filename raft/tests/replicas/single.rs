@@ -4,9 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_raft::{Config, Limits, ProposeError, Replica, Role, StartError};
+use kontiki_raft::{Config, LEVEL, Limits, ProposeError, Replica, Role, StartError};
 use kontiki_storage::{Condition, Outcome, Transaction, Write};
 use tokio::time::Instant;
+
+use crate::common::until;
 
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
@@ -18,8 +20,11 @@ fn put(key: &str, value: &str) -> Transaction {
     Transaction { conditions: vec![], writes: vec![write] }
 }
 
+/// Starts a replica. Revision 1 is that of the feature level.
 async fn start(dir: &Path) -> Replica {
-    Replica::start(Config::new("n1", dir)).await.unwrap()
+    let replica = Replica::start(Config::new("n1", dir)).await.unwrap();
+    until("the feature level is raised", || replica.status().feature_level == LEVEL).await;
+    replica
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,10 +33,10 @@ async fn acknowledged_writes_survive_a_restart() {
     let replica = start(dir.path()).await;
     for n in 1..=50 {
         let outcome = replica.propose(put(&format!("a/{n}"), "x"), soon()).await.unwrap();
-        assert_eq!(outcome, Outcome::Committed { revision: n });
+        assert_eq!(outcome, Outcome::Committed { revision: n + 1 });
     }
     let again = Transaction { conditions: vec![Condition::Absent("a/1".into())], ..put("a/1", "y") };
-    let conflict = Outcome::Conflict { condition: 0, current: Some(1) };
+    let conflict = Outcome::Conflict { condition: 0, current: Some(2) };
     assert_eq!(replica.propose(again, soon()).await, Ok(conflict));
     let hash = replica.store().state_hash();
     replica.shutdown().await;
@@ -40,10 +45,10 @@ async fn acknowledged_writes_survive_a_restart() {
 
     let replica = start(dir.path()).await;
     let view = replica.read_barrier(soon()).await.unwrap();
-    assert_eq!((view.revision(), view.count("a/")), (50, 50));
+    assert_eq!((view.revision(), view.count("a/")), (51, 50));
     assert_eq!(replica.store().state_hash(), hash);
     let status = replica.status();
-    assert_eq!((status.role, status.revision, status.leader.as_deref()), (Role::Leader, 50, Some("n1")));
+    assert_eq!((status.role, status.revision, status.leader.as_deref()), (Role::Leader, 51, Some("n1")));
     replica.shutdown().await;
 }
 
@@ -73,7 +78,7 @@ async fn concurrent_writers_share_log_entries() {
         revisions.extend(writer.await.unwrap());
     }
     revisions.sort_unstable();
-    assert_eq!(revisions, (1..=640).collect::<Vec<_>>());
+    assert_eq!(revisions, (2..=641).collect::<Vec<_>>());
     let entries = replica.status().last_log_index - before;
     eprintln!("{entries} entries for 640 proposals");
     assert!(entries < 160, "{entries} entries for 640 proposals");

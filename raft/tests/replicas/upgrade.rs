@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::{Cluster, copy_dir, put, soon};
 use kontiki_raft::{Config, LEVEL, Limits, Replica, StartError, verify};
-use kontiki_storage::{Encryption, codec::FORMAT};
+use kontiki_storage::{Encryption, codec::FORMAT, level};
 
 const KEYS: usize = 40;
 
@@ -24,8 +24,10 @@ async fn earlier_formats_are_readable_in_a_mixed_cluster() {
         assert!(report.is_sound(), "{:?}", report.defects);
 
         let mut cluster = Cluster::open("n1", &fixture(format)).await;
+        wait_for_level(&cluster, LEVEL).await;
         let replica = cluster.nodes[0].replica();
-        let view = replica.read_barrier(soon()).await.unwrap();
+        replica.read_barrier(soon()).await.unwrap();
+        let view = replica.store().view_at(3 * KEYS as u64 + 2).unwrap();
         assert_eq!((view.count("a/"), view.revision()), (KEYS - 1, 3 * KEYS as u64 + 2));
         let renewed = view.get("a/01").unwrap();
         let (value, expires) = (format!("{{\"resourceVersion\":\"{}\"}}", view.revision()), Some(4_000_000_000));
@@ -92,6 +94,40 @@ async fn feature_level_rises_when_all_members_support_it() {
     cluster.nodes[joined].stop().await;
     raise(&mut cluster, joined, LEVEL + 1);
     cluster.nodes[joined].start().await;
+    cluster.agree().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_get_distinct_revisions_once_the_last_member_is_upgraded() {
+    let mut cluster = Cluster::found(&["n1"], Limits::default()).await;
+    // Starts again as the first release would.
+    cluster.nodes[0].crash_whole().await;
+    std::fs::remove_dir_all(cluster.path(0)).unwrap();
+    cluster.nodes[0].config.level = level::FIRST;
+    cluster.nodes[0].start().await;
+    let newer = cluster.grow("n2").await;
+    cluster.grow("n3").await;
+    let distance = async |cluster: &Cluster| {
+        let mut pair = put("a/1", "x");
+        pair.writes.extend(put("a/2", "x").writes);
+        let replica = cluster.nodes[newer].replica();
+        replica.propose(pair, soon()).await.unwrap();
+        cluster.agree().await;
+        let view = replica.read_barrier(soon()).await.unwrap();
+        view.get("a/2").unwrap().modified - view.get("a/1").unwrap().modified
+    };
+    cluster.nodes[0].replica().transfer_leadership().await.unwrap();
+    assert_eq!(distance(&cluster).await, 0);
+    cluster.nodes[0].stop().await;
+    assert_eq!(distance(&cluster).await, 0, "a member that is down may return with its release");
+    cluster.nodes[0].config.level = LEVEL;
+    cluster.nodes[0].start().await;
+    wait_for_level(&cluster, LEVEL).await;
+    assert_eq!(distance(&cluster).await, 1);
+    // The replay of the log changes the rule at the same entry.
+    cluster.nodes[newer].crash_whole().await;
+    std::fs::remove_dir_all(cluster.path(newer).join("state")).unwrap();
+    cluster.nodes[newer].start().await;
     cluster.agree().await;
 }
 

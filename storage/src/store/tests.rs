@@ -1,3 +1,5 @@
+mod revisions;
+
 use std::fs;
 
 use super::*;

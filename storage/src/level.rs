@@ -1,0 +1,16 @@
+//! The feature level: which commands and rules all replicas of a cluster support. It is a record, so that it changes at
+//! the same log position on all replicas, and snapshots contain it. It never decreases.
+
+use crate::record::Record;
+
+/// The key of the record. Earlier releases read it, and refuse a state with a level that they don't know.
+pub const KEY: &str = "_raft/level";
+/// The level of the first release, which does not write it down.
+pub const FIRST: u32 = 1;
+/// No two events of one table share a revision.
+pub const DISTINCT_REVISIONS: u32 = 2;
+
+/// The level in the record with [`KEY`].
+pub(crate) fn of(record: Option<&Record>) -> u32 {
+    record.and_then(|record| std::str::from_utf8(&record.value).ok()?.parse().ok()).unwrap_or(FIRST)
+}
