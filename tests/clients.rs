@@ -6,15 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use common::Cluster;
-
-/// The path of a program that `tests/tools.sh` has installed.
-fn tool(variable: &str) -> Option<String> {
-    let path = std::env::var(variable).ok();
-    if path.is_none() {
-        eprintln!("SKIPPED: ${variable} is not set (tests/run sets it)");
-    }
-    path
-}
+use common::skip::tool;
 
 fn run(cluster: &Cluster, program: &str, arguments: &[&str]) -> Result<String, String> {
     let mut command = Command::new(program);

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use common::Cluster;
+use common::skip::{skip, tool};
 use single::Running;
 
 const MANAGER: &str = "kube-controller-manager";
@@ -29,11 +30,10 @@ fn take_steps(cluster: &Cluster, name: &str, text: &str) {
 #[test]
 fn workloads_run_and_end() {
     let installed = |program: &str| Command::new(program).arg("--version").output().is_ok();
-    let python = std::env::var("KUBERNETES_PYTHON").unwrap_or_default();
-    if !installed(MANAGER) || !installed(SCHEDULER) || python.is_empty() {
-        eprintln!("SKIPPED: needs {MANAGER}, {SCHEDULER} and $KUBERNETES_PYTHON (tests/run installs them)");
-        return;
+    if let Some(missing) = [MANAGER, SCHEDULER].into_iter().find(|program| !installed(program)) {
+        return skip(&format!("{missing} is not in PATH (tests/tools.sh installs it with micromamba)"));
     }
+    let Some(python) = tool("KUBERNETES_PYTHON") else { return };
     let cluster = Cluster::start(3, &[]);
     let kubeconfig = format!("--kubeconfig={}", cluster.kubeconfig.display());
     let pki = cluster.dir.path().join("cluster/pki");

@@ -4,15 +4,26 @@
 mod browser;
 mod common;
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, ExitStatus, Output};
 use std::sync::Mutex;
 
 /// One drill at a time, because each runs three replicas and its own load.
 static SEQUENTIAL: Mutex<()> = Mutex::new(());
 
-/// The exit code of a drill that this machine doesn't support.
+/// The exit code of a drill that this machine doesn't support, but also of a usage error.
 const EXIT_UNSUPPORTED: i32 = 2;
+
+/// The faults that a drill has left out because of this machine, with the reasons. An error if the drill has failed.
+fn unsupported(faults: &[&str], output: &Output) -> Result<Vec<String>, ExitStatus> {
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let skipped = errors.lines().filter_map(|line| line.strip_prefix("SKIPPED "));
+    let skipped: Vec<String> = skipped.map(str::to_owned).collect();
+    let is_skipped = |fault: &&str| skipped.iter().any(|line| line.starts_with(&format!("{fault}: ")));
+    let expected = if faults.iter().all(is_skipped) { EXIT_UNSUPPORTED } else { 0 };
+    if output.status.code() == Some(expected) { Ok(skipped) } else { Err(output.status) }
+}
 
 /// Injects the faults in turn, on one cluster.
 fn drill(faults: &[&str], rounds: usize, more: &[&str]) {
@@ -26,10 +37,21 @@ fn drill(faults: &[&str], rounds: usize, more: &[&str]) {
         .expect("kontiki-chaos");
     let text = format!("{}{}", String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
     println!("{text}");
-    match output.status.code() {
-        Some(EXIT_UNSUPPORTED) => eprintln!("{text}"),
-        code => assert_eq!(code, Some(0), "{text}"),
-    }
+    let skipped = unsupported(faults, &output).unwrap_or_else(|status| panic!("the drill has failed ({status})"));
+    skipped.iter().for_each(|reason| common::skip::skip(reason));
+}
+
+#[test]
+fn usage_error_is_not_taken_for_an_unsupported_fault() {
+    // Without PATH there is no C compiler, which this fault needs.
+    let run = |fault: &str| {
+        let mut command = Command::new(common::program("kontiki-chaos"));
+        let output = command.args(["drill", fault]).env("PATH", "/nonexistent").output().expect("kontiki-chaos");
+        assert_eq!(output.status.code(), Some(EXIT_UNSUPPORTED));
+        unsupported(&[fault], &output)
+    };
+    assert!(run("slow-disk").is_ok_and(|skipped| skipped[0].contains("needs a C compiler")));
+    assert!(run("renamed").is_err());
 }
 
 #[test]
@@ -87,6 +109,22 @@ fn killed_and_suspended_replicas_lose_no_write() {
 #[test]
 fn planned_changes_cause_no_errors() {
     drill(&["rolling-restart", "transfer", "churn"], 3, &[]);
+}
+
+/// `tests/nightly` runs this with an earlier release. Here, the new binary is a script that records its starts.
+#[test]
+fn replicas_are_upgraded_one_by_one() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let new = dir.path().join("new");
+    let kontiki = common::program("kontiki");
+    let script = format!("#!/bin/sh\necho \"$1 $3\" >>\"$0.starts\"\nexec '{}' \"$@\"\n", kontiki.display());
+    std::fs::write(&new, script).expect("a script");
+    std::fs::set_permissions(&new, PermissionsExt::from_mode(0o755)).expect("a script");
+    drill(&["transfer"], 3, &["--upgrade-to", &new.display().to_string()]);
+    let starts = std::fs::read_to_string(new.with_extension("starts")).expect("the new binary has run");
+    let mut upgraded: Vec<&str> = starts.lines().filter_map(|line| line.strip_prefix("serve ")).collect();
+    upgraded.sort_unstable();
+    assert_eq!(upgraded, ["n1", "n2", "n3"]);
 }
 
 #[test]

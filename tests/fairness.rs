@@ -98,7 +98,7 @@ async fn text(response: Response<Incoming>) -> String {
     String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().into()).unwrap()
 }
 
-/// Writes, reads and checks the health of the server for some time. All responses must be fast.
+/// Writes, reads and checks the health of the server for some time. All requests must succeed.
 async fn is_served(client: &Client, name: &str, lasts: Duration) {
     let start = Instant::now();
     let mut latencies = Vec::new();
@@ -121,8 +121,7 @@ async fn is_served(client: &Client, name: &str, lasts: Duration) {
     latencies.sort_unstable();
     let (p50, p99) = (latencies[latencies.len() / 2], latencies[latencies.len() * 99 / 100]);
     println!("{name}: {} requests, p50 {p50:?}, p99 {p99:?}", latencies.len());
-    // The limit allows for other tests on the same machine.
-    assert!(p99 < Duration::from_secs(1), "{p99:?}");
+    common::benchmark::limit("the 99th percentile", p99, Duration::from_secs(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

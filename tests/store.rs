@@ -15,6 +15,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use common::benchmark;
+use common::mount::Mount;
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use kontiki_storage::{LogPosition, Options, Proposal, Store, Transaction};
 use rustls::pki_types::pem::PemObject;
@@ -457,7 +459,7 @@ fn slow_follower_is_harmless_and_slow_quorum_is_reported() {
     for n in 0..150 {
         let began = Instant::now();
         assert_eq!(api.create(&format!("m{n}"), &"x".repeat(50_000), "").0, 201);
-        assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+        benchmark::limit("a write", began.elapsed(), Duration::from_secs(2));
     }
     let grown = resident_megabytes(cluster.pids[leader]).saturating_sub(before);
     assert!(grown < 120, "{grown} MB for 8 MB of objects");
@@ -479,7 +481,8 @@ fn slow_follower_is_harmless_and_slow_quorum_is_reported() {
     assert_eq!(api.ask("GET", &format!("{MAPS}/m1?resourceVersion=0"), None).0, 200);
 
     followers.iter().for_each(|pid| signal(*pid, "-CONT"));
-    assert!(soon(|| api.create("again", "x", "?timeout=3s").0 == 201), "writes don't resume");
+    // A create that has timed out may have been applied.
+    assert!(soon(|| matches!(api.create("again", "x", "?timeout=3s").0, 201 | 409)), "writes don't resume");
     for (_, follower) in place("Follower") {
         assert!(soon(|| follower.ask("GET", &format!("{MAPS}/again?resourceVersion=0"), None).0 == 200));
     }
@@ -502,17 +505,18 @@ fn hanging_disk_blocks_writes_only() {
         let api = replica.api();
         let name = format!("hung-{round}");
         let writer = std::thread::spawn(move || (Instant::now(), api.create(&name, "x", "?timeout=2s")));
-        let began = Instant::now();
-        let mut reads = 0;
-        while began.elapsed() < Duration::from_secs(1) {
+        // The disk still hangs after the write has timed out, so the last read can't have waited for it.
+        let mut has_timed_out = false;
+        while !has_timed_out {
+            has_timed_out = writer.is_finished();
             let asked = Instant::now();
             assert_eq!(replica.ask("GET", &format!("{MAPS}/first"), None).0, 200);
-            assert!(asked.elapsed() < Duration::from_millis(500), "read {reads} took {:?}", asked.elapsed());
-            reads += 1;
+            benchmark::limit("a read", asked.elapsed(), Duration::from_millis(500));
         }
         assert_eq!(watched(&replica, first, 20).len(), 20);
         let (since, (code, told)) = writer.join().unwrap();
-        assert!(code == 504 && since.elapsed() < Duration::from_secs(4), "{code} after {:?}: {told}", since.elapsed());
+        assert_eq!(code, 504, "{told}");
+        benchmark::limit("a write with a timeout of 2 s", since.elapsed(), Duration::from_secs(4));
         faults.delay_syncs(Duration::ZERO).unwrap();
         assert!(soon(|| replica.create(&format!("after-{round}"), "x").0 == 201), "writes don't resume");
         // The client got no error, so the write must be present.
@@ -533,7 +537,7 @@ fn slow_watcher_delays_nobody_and_misses_nothing() {
             "data": {"k": "x".repeat(100_000), "n": n.to_string()}});
         let began = Instant::now();
         assert_eq!(replica.ask("PUT", &format!("{MAPS}/m"), Some(&object)).0, 200);
-        assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+        benchmark::limit("a write", began.elapsed(), Duration::from_secs(2));
     }
     // The history exists once, not once per watcher.
     let grown = resident_megabytes(replica.process.id()).saturating_sub(before);
@@ -567,25 +571,6 @@ fn corruption_is_reported_and_prevents_the_start() {
     assert!(text(&started.stderr).contains("is damaged"), "{}", text(&started.stderr));
 }
 
-/// A separate tmpfs, if the test runs as root.
-struct Mount(PathBuf);
-
-impl Mount {
-    fn new(dir: &Path, megabytes: u32) -> Option<Mount> {
-        let path = dir.join("disk");
-        std::fs::create_dir(&path).unwrap();
-        let size = format!("size={megabytes}m");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "kontiki-test"]).arg(&path).status();
-        mounted.is_ok_and(|status| status.success()).then_some(Mount(path))
-    }
-}
-
-impl Drop for Mount {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
-    }
-}
-
 fn soon(mut happens: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + Duration::from_secs(20);
     while Instant::now() < end {
@@ -600,10 +585,7 @@ fn soon(mut happens: impl FnMut() -> bool) -> bool {
 #[test]
 fn full_disk_refuses_writes_until_space_is_free() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(mount) = Mount::new(dir.path(), 320) else {
-        eprintln!("skipped: nothing can be mounted here");
-        return;
-    };
+    let Some(mount) = Mount::new(dir.path(), 320) else { return };
     let data = mount.0.join("data");
     let replica = Replica::start(&data);
     let first = revision(&replica.create("m0", "x").1);

@@ -204,10 +204,7 @@ fn forward(nodes: &Nodes, pod: &str, websockets: bool, data: &[u8]) {
 
 #[test]
 fn python_client_streams_work() {
-    let Ok(python) = std::env::var("KUBERNETES_PYTHON") else {
-        eprintln!("SKIPPED: $KUBERNETES_PYTHON is not set (tests/run sets it)");
-        return;
-    };
+    let Some(python) = common::skip::tool("KUBERNETES_PYTHON") else { return };
     let nodes = Nodes::start();
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/python_streams.py");
     for pod in ["new", "old"] {

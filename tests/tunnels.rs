@@ -11,6 +11,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::client::TlsStream;
 
+#[path = "common/benchmark.rs"]
+mod benchmark;
 #[path = "common/tls.rs"]
 mod tls;
 use tls::{acceptor, connect};
@@ -194,12 +196,14 @@ fn tunnels_have_little_overhead() {
 
         let proxy = format!("127.0.0.1:{}", plain_proxy(backend).await);
         let (mut tunnel, mut plain) = (0f64, 0f64);
-        for _ in 0..4 {
+        for _ in 0..if benchmark::is_on() { 4 } else { 1 } {
             tunnel = tunnel.max(throughput(&replica.address).await);
             plain = plain.max(throughput(&proxy).await);
         }
         println!("throughput: tunnel {tunnel:.0} MB/s, plain TLS proxy {plain:.0} MB/s, {:.2} of it", tunnel / plain);
-        assert!(tunnel > 0.6 * plain, "a tunnel has {tunnel:.0} MB/s where a plain proxy has {plain:.0}");
+        if benchmark::is_on() {
+            assert!(tunnel > 0.6 * plain, "a tunnel has {tunnel:.0} MB/s where a plain proxy has {plain:.0}");
+        }
         assert!(each > 0.0 && each < 30.0, "an idle session takes {each:.1} KB");
     });
 }

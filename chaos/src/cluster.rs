@@ -68,6 +68,7 @@ struct Replica {
     name: String,
     address: SocketAddr,
     place: Place,
+    binary: PathBuf,
     command: Vec<String>,
     log: PathBuf,
     client: Client,
@@ -203,6 +204,7 @@ impl Cluster {
             log: self.dir.join(format!("{name}.log")),
             name,
             place,
+            binary: self.binary.clone(),
             command,
             child: None,
             paused: false,
@@ -453,10 +455,21 @@ impl Cluster {
 
     pub fn start_again(&mut self, index: usize) -> anyhow::Result<()> {
         let replica = &mut self.replicas[index];
-        let pid = replica.start(&self.binary)?;
+        let pid = replica.start()?;
         self.rig.network.started(index, pid);
         self.changed(index, Change::Started, "started");
         Ok(())
+    }
+
+    /// The members that run another binary than this one.
+    pub fn outdated(&self, binary: &Path) -> Vec<usize> {
+        self.all().into_iter().filter(|index| self.replicas[*index].binary != binary).collect()
+    }
+
+    /// Uses this binary for the next start of the replica, for commands, and for replicas that join.
+    pub fn install(&mut self, index: usize, binary: &Path) {
+        binary.clone_into(&mut self.binary);
+        binary.clone_into(&mut self.replicas[index].binary);
     }
 
     /// Cuts or heals links between replicas.
@@ -478,7 +491,8 @@ impl Cluster {
 }
 
 impl Replica {
-    fn start(&mut self, binary: &Path) -> anyhow::Result<u32> {
+    fn start(&mut self) -> anyhow::Result<u32> {
+        let binary = &self.binary;
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log)?;
         // The prefix command replaces itself by the replica, so the process id is that of the replica.
         let mut words = self.place.enter.iter().map(OsStr::new).chain([binary.as_os_str()]);

@@ -34,6 +34,7 @@ enum Command {
     /// Measure restarts, memory and the transfer of a snapshot with a large state
     Measure(measure::Args),
     /// Inject faults under load and check consistency. Exit code 1: violations, 2: not supported on this machine
+    /// (each fault has a line `SKIPPED FAULT: REASON`) or a usage error
     Drill(drill::Args),
     /// Check the histories that a drill has saved
     Check {

@@ -1,6 +1,9 @@
 //! Functions for tests: the errors of checks, the recorded transcripts of `tests/golden`, and files of the Kubernetes
 //! release.
 
+#[path = "../../tests/common/skip.rs"]
+mod skip;
+
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -32,13 +35,13 @@ pub fn golden(category: &str) -> Vec<Value> {
     files.iter().map(|file| serde_json::from_slice(&std::fs::read(file).expect("readable")).expect("JSON")).collect()
 }
 
-/// Returns a directory with files of the Kubernetes release, if it exists. The files are next to the repository on
-/// machines where the tables are generated. They aren't part of it, because the texts in the OpenAPI documents belong
-/// to Kubernetes.
+/// Returns a directory with files of the Kubernetes release. Without it, the test is skipped. The files are next to the
+/// repository on machines where the tables are generated. They aren't part of it, because the texts in the OpenAPI
+/// documents belong to Kubernetes.
 pub fn release(name: &str) -> Option<PathBuf> {
     let dir = root().join("../shared/kubernetes-1.36").join(name);
     if !dir.exists() {
-        eprintln!("SKIPPED: {} is not here", dir.display());
+        skip::skip(&format!("../shared/kubernetes-1.36/{name} is missing (see CONTRIBUTING.md)"));
         return None;
     }
     Some(dir)

@@ -2,9 +2,10 @@
 //! strangers and by a removed replica. What matters is the effect on others.
 //!
 //! During an attack, `/livez` is requested on new connections, like a kubelet does, and another user reads and writes.
-//! Afterwards the leader must be the same, no request may have failed with status 500, and memory must be within
-//! limits. `ATTACK=NAME cargo test --profile ci --test attacks -- --nocapture` prints the measurements of the attacks
-//! whose names contain `NAME`.
+//! All their requests must succeed, the leader must stay the same, no request may fail with status 500, and memory must
+//! be within limits. Latencies depend on the machine, so they only have limits with `KONTIKI_BENCHMARK=1`.
+//! `ATTACK=NAME cargo test --profile ci --test attacks -- --nocapture` prints the measurements of the attacks whose names
+//! contain `NAME`.
 
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
@@ -87,6 +88,7 @@ struct Noticed {
 fn attacks_of_one_user_do_not_affect_others() {
     // An argument would be taken by the test harness, which filters tests by name.
     let wanted = std::env::var("ATTACK").unwrap_or_default();
+    assert!(ATTACKS.iter().any(|attack| attack.name.contains(&wanted)), "ATTACK={wanted} matches no attack");
     let tokens = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(tokens.path(), "admin,admin,1,system:masters\nmallory,mallory,2\nalice,alice,3\n").unwrap();
     let cluster = common::Cluster::start(3, &[&format!("--token-auth-file={}", tokens.path().display())]);
@@ -121,7 +123,7 @@ fn attacks_of_one_user_do_not_affect_others() {
             over.store(true, Relaxed);
             observer.join().unwrap()
         });
-        let after = attackers.block_on(in_time(leadership(&attacked.admin)));
+        let after = attackers.block_on(in_time(leader(&attacked.admin)));
         let answers = std::mem::take(&mut *target.answers.lock());
         let [livez, gets, creates, discoveries] =
             [noticed.livez, noticed.gets, noticed.creates, noticed.discoveries].map(Quantiles::of);
@@ -137,12 +139,14 @@ fn attacks_of_one_user_do_not_affect_others() {
             }
         };
         check(noticed.errors.is_empty(), format!("others were not served: {:?}", noticed.errors));
-        check(livez.p99 <= MAX_LATENCY, format!("/livez took {:?}", livez.p99));
-        check(gets.p99 <= MAX_LATENCY, format!("another user's get took {:?}", gets.p99));
-        // Writes also wait for the disk.
-        check(creates.p99 <= 10 * MAX_LATENCY, format!("another user's create took {:?}", creates.p99));
-        // Discovery runs on the threads for large requests, which have a lower priority.
-        check(discoveries.p99 <= 4 * MAX_LATENCY, format!("another user's discovery took {:?}", discoveries.p99));
+        if common::benchmark::is_on() {
+            check(livez.p99 <= MAX_LATENCY, format!("/livez took {:?}", livez.p99));
+            check(gets.p99 <= MAX_LATENCY, format!("another user's get took {:?}", gets.p99));
+            // Writes also wait for the disk.
+            check(creates.p99 <= 10 * MAX_LATENCY, format!("another user's create took {:?}", creates.p99));
+            // Discovery runs on the threads for large requests, which have a lower priority.
+            check(discoveries.p99 <= 4 * MAX_LATENCY, format!("another user's discovery took {:?}", discoveries.p99));
+        }
         check(noticed.peak <= 2 * before.1 + MAX_GROWTH, format!("{} MB were used", noticed.peak >> 20));
         check(!answers.contains_key(&500), "it was answered with status 500".into());
         check(!answers.contains_key(&401), "the attacker was not let in, so nothing was attacked".into());
@@ -194,15 +198,13 @@ async fn prepare(cluster: &common::Cluster) -> Result<Attacked> {
     assert_eq!(admin.ask(&post("/api/v1/namespaces/quiet/configmaps", map.to_string())).await?.0, 201);
     let victim = admin.with_token("alice");
     // The authorizer follows the new binding with a delay.
-    let mut answer = victim.ask(&get(VICTIMS)).await?;
-    for _ in 0..100 {
-        if answer.0 == 200 {
-            break;
+    in_time(async {
+        while victim.ask(&get(VICTIMS)).await?.0 == 403 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        answer = victim.ask(&get(VICTIMS)).await?;
-    }
-    assert_eq!(answer.0, 200, "{:?}", answer.1);
+        Ok(())
+    })
+    .await?;
     let pid = cluster.pids[leader.trim_start_matches('n').parse::<usize>()? - 1];
     let members: Value = serde_json::from_slice(&admin.ask(&get("/kontiki/members")).await?.1)?;
     let members = members["members"].as_array().unwrap().iter();
@@ -249,9 +251,11 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
             Err(error) => noticed.errors.push(error.to_string()),
         }
     };
+    // At least one, even if the attack has ended before this thread runs.
+    let rounds = || std::iter::once(()).chain(std::iter::from_fn(|| (!over.load(Relaxed)).then_some(())));
     let probe = async {
         let prober = attacked.admin.with_token("");
-        while !over.load(Relaxed) {
+        for () in rounds() {
             let began = Instant::now();
             let answered = in_time(prober.ask(&get("/livez"))).await;
             note(answered.map(|answer| answer.0), began, |noticed| &mut noticed.livez);
@@ -260,7 +264,7 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
     };
     let repeat = async |call: Call, pause: Duration, to| {
         let mut connection = None;
-        while !over.load(Relaxed) {
+        for () in rounds() {
             let began = Instant::now();
             let answered = in_time(async {
                 let connection = match &mut connection {
@@ -282,7 +286,7 @@ fn observe(attacked: &Attacked, over: &AtomicBool) -> Noticed {
     let write = repeat(create, 10 * PAUSE, |noticed| &mut noticed.creates);
     let discover = repeat(get("/apis"), 10 * PAUSE, |noticed| &mut noticed.discoveries);
     let weigh = async {
-        while !over.load(Relaxed) {
+        for () in rounds() {
             let resident = resident(attacked.pid);
             let keep = |noticed: &mut Noticed| noticed.peak = noticed.peak.max(resident);
             keep(&mut noticed.lock());

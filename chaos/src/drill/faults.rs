@@ -1,5 +1,6 @@
 //! The faults of drills: a table entry and a function that injects and repairs each.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
@@ -399,13 +400,26 @@ async fn clock_jump(stage: &mut Stage) -> anyhow::Result<String> {
 
 async fn rolling_restart(stage: &mut Stage) -> anyhow::Result<String> {
     for index in stage.cluster.all() {
-        stage.cluster.stop(index).await?;
-        stage.cluster.start_again(index)?;
-        stage.cluster.wait_ready(index).await?;
-        // The load balancer must detect it, too.
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        restart(&mut stage.cluster, index).await?;
     }
     Ok("restarted all, one after the other".into())
+}
+
+async fn restart(cluster: &mut Cluster, index: usize) -> anyhow::Result<()> {
+    cluster.stop(index).await?;
+    cluster.start_again(index)?;
+    cluster.wait_ready(index).await?;
+    // The load balancer must detect it, too.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    Ok(())
+}
+
+/// Restarts one of the replicas that don't run this binary yet with it. `None` if all of them do.
+pub async fn upgrade(stage: &mut Stage, binary: &Path) -> anyhow::Result<Option<String>> {
+    let Some(&index) = stage.cluster.outdated(binary).choose(&mut stage.rng) else { return Ok(None) };
+    stage.cluster.install(index, binary);
+    restart(&mut stage.cluster, index).await?;
+    Ok(Some(format!("upgraded {}", stage.cluster.name(index))))
 }
 
 async fn transfer(stage: &mut Stage) -> anyhow::Result<String> {

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use jiff::Timestamp;
@@ -42,6 +42,9 @@ pub struct Args {
     /// Number of rounds
     #[arg(long, default_value_t = 20)]
     repeat: usize,
+    /// Upgrade from --binary to this `kontiki` binary under load: one replica in each round, before the fault
+    #[arg(long, value_name = "BINARY")]
+    upgrade_to: Option<PathBuf>,
     /// Random seed for faults, victims and requests. Default: a random seed, which is printed
     #[arg(long)]
     seed: Option<u64>,
@@ -97,9 +100,18 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_UNSUPPORTED: u8 = 2;
 
 pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    if let Some(binary) = &args.upgrade_to {
+        ensure!(binary.exists(), "--upgrade-to: {}: no such file", binary.display());
+        let replicas = args.cluster.replicas;
+        ensure!(
+            args.repeat >= replicas,
+            "--upgrade-to upgrades one replica in each round: set --repeat to at least {replicas}"
+        );
+    }
     let mut faults = Vec::new();
     for fault in args.in_turn().unwrap_or_else(|| FAULTS.iter().collect()) {
         match fault.needs.iter().find_map(|need| need.missing()) {
+            // Usage errors have the same exit code, so scripts and tests rely on this line.
             Some(reason) => eprintln!("SKIPPED {}: {reason}", fault.name),
             None => faults.push(fault),
         }
@@ -126,6 +138,12 @@ async fn drill(args: &Args, faults: &[&'static Fault]) -> anyhow::Result<ExitCod
         cluster.network(),
         cluster.dir().display()
     );
+    if let Some(binary) = &args.upgrade_to {
+        ensure!(
+            !cluster.outdated(binary).is_empty(),
+            "--upgrade-to is the binary that the replicas start with: set --binary"
+        );
+    }
     let admin = cluster.access.client();
     clients::prepare(&admin).await?;
     let mut kept = args.history.as_deref().map(File::create).transpose()?;
@@ -220,7 +238,11 @@ async fn round(
     let started = load.started;
     tokio::time::sleep(CALM_DURATION).await;
     let began = Instant::now();
-    let note = (fault.inject)(stage).await?;
+    let mut notes = Vec::new();
+    if let Some(binary) = &args.upgrade_to {
+        notes.extend(faults::upgrade(stage, binary).await?);
+    }
+    notes.push((fault.inject)(stage).await?);
     for index in stage.cluster.all() {
         stage.cluster.wait_ready(index).await?;
     }
@@ -258,7 +280,7 @@ async fn round(
     clients::clean_up(admin).await?;
     Ok(Round {
         fault,
-        note,
+        note: notes.join("; "),
         took,
         gap,
         verdict,

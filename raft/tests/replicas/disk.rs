@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::common::{Cluster, copy_dir, open_store, put, soon};
+use crate::mount::Mount;
 use kontiki_raft::{
     Config, FirstReplica, Limits, ManageError, Operation, ProposeError, Refusal, Replica, RestoreError, StartError,
     reserve, restore, verify,
@@ -234,19 +235,7 @@ async fn torn_write_is_dropped_and_damage_is_refused() {
     }
 }
 
-/// A small file system. None without permission to mount.
-struct Mount(PathBuf);
-
 impl Mount {
-    fn new(dir: &Path, megabytes: u32) -> Option<Mount> {
-        let path = dir.join("disk");
-        std::fs::create_dir(&path).unwrap();
-        let size = format!("size={megabytes}m");
-        let mut mount = std::process::Command::new("mount");
-        let mounted = mount.args(["-t", "tmpfs", "-o", &size, "kontiki-test"]).arg(&path).status();
-        mounted.is_ok_and(|status| status.success()).then_some(Mount(path))
-    }
-
     /// Fills the disk except for this many bytes.
     fn fill(&self, left: u64) -> PathBuf {
         let path = self.0.join("other-peoples-data");
@@ -257,16 +246,10 @@ impl Mount {
     }
 }
 
-impl Drop for Mount {
-    fn drop(&mut self) {
-        let _ = std::process::Command::new("umount").arg("-l").arg(&self.0).status();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn state_is_written_when_a_full_disk_has_space_again() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(mount) = Mount::new(dir.path(), 128) else { return eprintln!("skipped: nothing can be mounted here") };
+    let Some(mount) = Mount::new(dir.path(), 128) else { return };
     let data = mount.0.join("data");
     // Without a reserve, the disk is really full when the state is flushed.
     let limits = Limits { reserve_bytes: 0, checkpoint_entries: 100, trailing_entries: 10, ..Limits::default() };
@@ -347,7 +330,7 @@ async fn writes_need_a_quorum_with_free_disk_space() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_full_disk_transfers_leadership() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(mount) = Mount::new(dir.path(), 192) else { return eprintln!("skipped: nothing can be mounted here") };
+    let Some(mount) = Mount::new(dir.path(), 192) else { return };
     let mut cluster = Cluster::start(Limits { reserve_bytes: 64 << 20, ..Limits::default() }).await;
     cluster.nodes[0].stop().await;
     let data = mount.0.join("data");

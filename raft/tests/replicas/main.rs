@@ -13,9 +13,13 @@ mod common;
 mod disk;
 mod install;
 mod membership;
+#[path = "../../../tests/common/mount.rs"]
+mod mount;
 mod pressure;
 mod recover;
 mod repair;
 mod single;
+#[path = "../../../tests/common/skip.rs"]
+mod skip;
 mod strangers;
 mod upgrade;

@@ -393,10 +393,7 @@ async fn operators_of_a_custom_type_survive_the_loss_of_the_leader() {
 
 /// Starts the operator in `widgets.py`, if `tests/tools.sh` has installed Kopf.
 fn start_kopf(cluster: &Cluster) -> Option<tokio::process::Child> {
-    let Ok(python) = std::env::var("KUBERNETES_PYTHON") else {
-        eprintln!("SKIPPED: $KUBERNETES_PYTHON is not set (tests/run sets it)");
-        return None;
-    };
+    let python = common::skip::tool("KUBERNETES_PYTHON")?;
     let mut command = tokio::process::Command::new(python);
     command.args(["-m", "kopf", "run", "--quiet", "--namespace", "default", "widgets.py"]);
     command.env("KUBECONFIG", &cluster.kubeconfig).env("PYTHONDONTWRITEBYTECODE", "1");

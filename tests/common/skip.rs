@@ -1,0 +1,29 @@
+//! The only way to leave out a test, or a part of it, that this machine can't run. The tests of other crates include this
+//! file too, so it uses nothing but `std`.
+
+#![allow(dead_code, reason = "each test binary uses its own part of this module")]
+
+use std::io::Write;
+
+/// Reports that the calling test checks less than it should. Fails the test if `CI` is `true`. Otherwise, adds it to the
+/// file `$KONTIKI_SKIPPED`, which `tests/run` prints at its end.
+pub fn skip(reason: &str) {
+    let thread = std::thread::current();
+    let line = format!("{}::{}: {reason}\n", env!("CARGO_CRATE_NAME"), thread.name().unwrap_or_default());
+    assert!(!std::env::var("CI").is_ok_and(|value| value == "true"), "nothing may be skipped with CI=true: {line}");
+    eprint!("SKIPPED {line}");
+    if let Some(path) = std::env::var_os("KONTIKI_SKIPPED") {
+        let list = std::fs::File::options().create(true).append(true).open(path);
+        // A single write, because other tests append at the same time.
+        list.and_then(|mut list| list.write_all(line.as_bytes())).expect("$KONTIKI_SKIPPED is writable");
+    }
+}
+
+/// The path that `tests/tools.sh` puts into this variable. Without it, the test is skipped.
+pub fn tool(variable: &str) -> Option<String> {
+    let path = std::env::var(variable).ok().filter(|path| !path.is_empty());
+    if path.is_none() {
+        skip(&format!("${variable} is not set (tests/tools.sh sets it)"));
+    }
+    path
+}
