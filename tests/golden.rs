@@ -20,25 +20,14 @@ fn transcripts_are_answered_as_recorded() {
     let nodes = ["--authorization-mode=Node,RBAC", "--enable-admission-plugins=NodeRestriction"];
     let cluster = Cluster::start(1, &[&flag, nodes[0], nodes[1]]);
     let results = dir.path().join("results.json");
-    // Replays all scenarios, or only these, and returns the names of those that fail.
-    let replay = |only: &[String]| -> Vec<String> {
-        let mut command = Command::new("python3");
-        command.arg(&program).args(["--server", &cluster.server, "--admin-token", "admin-token"]);
-        command.args(["--user-token", "usertoken", "-q", "-v", "--retry-cap", "5", "--json"]).arg(&results);
-        command.args(only.iter().flat_map(|name| ["--only", name.as_str()]));
-        let output = command.output().expect("python3");
-        println!("{}", String::from_utf8_lossy(&output.stdout));
-        let text = std::fs::read(&results).unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)));
-        let found: Value = serde_json::from_slice(&text).expect("results");
-        let scenarios = found["scenarios"].as_array().expect("scenarios").iter();
-        let failed = scenarios.filter(|scenario| scenario["passed"] != true);
-        failed.map(|scenario| scenario["name"].as_str().expect("a name").to_owned()).collect()
-    };
-    let mut failed = replay(&[]);
-    // `managedFields` is sorted by timestamps in seconds, so the order can differ when a second ends within a scenario.
-    // A retry rules this out.
-    if !failed.is_empty() {
-        failed = replay(&failed);
-    }
+    let mut command = Command::new("python3");
+    command.arg(&program).args(["--server", &cluster.server, "--admin-token", "admin-token"]);
+    let output =
+        command.args(["--user-token", "usertoken", "-q", "-v", "--json"]).arg(&results).output().expect("python3");
+    println!("{}", String::from_utf8_lossy(&output.stdout));
+    let text = std::fs::read(&results).unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)));
+    let found: Value = serde_json::from_slice(&text).expect("results");
+    let scenarios = found["scenarios"].as_array().expect("scenarios").iter();
+    let failed: Vec<&Value> = scenarios.filter(|one| one["passed"] != true).map(|one| &one["name"]).collect();
     assert!(failed.is_empty(), "these scenarios are not answered as recorded: {failed:#?}");
 }

@@ -270,12 +270,21 @@ fn idle_connections_leave_file_descriptors_to_the_store_and_to_others() {
     let idle: Vec<_> = (0..2 * HARD_LIMIT).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
     // The server accepts in order, so it has seen all idle connections when it answers.
     let mut stream = connect(port, &admin.certificate_authority.unwrap(), admin.client.as_ref());
-    // Less than the timeout of handshakes, after which idle connections are closed in any case.
-    stream.sock.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let create = "POST /api/v1/namespaces HTTP/1.1\r\nContent-Type: application/json";
     assert_eq!(code(&send(&mut stream, create, r#"{"metadata":{"name":"a"}}"#)), "201");
-    let open = std::fs::read_dir(format!("/proc/{}/fd", replica.process.id())).unwrap().count();
-    assert!((64..HARD_LIMIT * 2 / 3).contains(&open), "{open} file descriptors are in use");
+    let process = Path::new("/proc").join(replica.process.id().to_string());
+    let open = std::fs::read_dir(process.join("fd")).unwrap().count();
+    assert!(open < HARD_LIMIT * 2 / 3, "{open} file descriptors are in use");
+    let limits = std::fs::read_to_string(process.join("limits")).unwrap();
+    let soft = limits.lines().find_map(|line| line.strip_prefix("Max open files")?.split_whitespace().next());
+    assert_eq!(soft, Some(HARD_LIMIT.to_string().as_str()), "the soft limit is raised");
+    // The server has made room. It has not just waited for the timeout of handshakes, which closes idle connections too.
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
+    let mut metrics = String::new();
+    stream.read_to_string(&mut metrics).unwrap();
+    let closed =
+        metrics.lines().find_map(|line| line.strip_prefix("kontiki_connections_ended_total{reason=\"places\"} "));
+    assert!(closed.unwrap().parse::<usize>().unwrap() > HARD_LIMIT, "{closed:?} connections were closed");
     drop(idle);
     assert_eq!(replica.stop(), Some(0));
 }
