@@ -2,8 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
+#[path = "../chaos/src/ports.rs"]
+mod ports;
+
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -145,7 +148,7 @@ fn wait_for(port: u16, authority: &str, client: &(String, String), expected: &st
 #[test]
 fn cluster_ca_is_rotated_without_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserve().unwrap();
     let replica = Replica::start(dir.path(), port);
     let hang_up = || {
         let told = Command::new("kill").args(["-HUP", &replica.process.id().to_string()]).status();
@@ -222,7 +225,7 @@ fn flags_of_kubeadm_and_k3s_work_except_for_etcd() {
     assert!(told.starts_with(etcd), "{told}");
 
     let flags: Vec<String> = flags.into_iter().filter(|flag| !flag.starts_with("--etcd-")).collect();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserve().unwrap();
     let data = dir.path().join("data");
     let replica = Replica::start_with(&data, port, &flags);
     let admin = Kubeconfig::read(&data.join("admin.kubeconfig")).unwrap().client.unwrap();
@@ -245,7 +248,7 @@ fn flags_of_kubeadm_and_k3s_work_except_for_etcd() {
 #[test]
 fn refused_request_leaves_its_connection_usable() {
     let dir = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserve().unwrap();
     let replica = Replica::start(dir.path(), port);
     let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
     let mut stream = connect(port, &admin.certificate_authority.unwrap(), None);
@@ -261,7 +264,7 @@ fn refused_request_leaves_its_connection_usable() {
 fn idle_connections_leave_file_descriptors_to_the_store_and_to_others() {
     const HARD_LIMIT: usize = 400;
     let dir = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserve().unwrap();
     let mut limited = Command::new("prlimit");
     limited.args([&format!("--nofile=32:{HARD_LIMIT}"), env!("CARGO_BIN_EXE_kontiki")]);
     let replica = Replica::spawn_by(&mut limited, dir.path(), port, &[]).ready();
@@ -310,7 +313,7 @@ fn get(uri: &str) -> Request<Full<Bytes>> {
 fn shutdown_loses_no_request() {
     const CLIENTS: usize = 48;
     let dir = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserve().unwrap();
     let replica = Replica::start(dir.path(), port);
     let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
     let config = client_config(&admin.certificate_authority.unwrap(), admin.client.as_ref());
@@ -371,10 +374,7 @@ fn requests_wait_for_a_starting_replica() {
     pki.ensure_admin(&pki.admin_kubeconfig(), Some("https://localhost")).unwrap();
     let admin = Kubeconfig::read(&pki.admin_kubeconfig()).unwrap();
     let authority = admin.certificate_authority.unwrap();
-    // All ports are bound at the same time, so that they are distinct.
-    let listeners = [(); 6].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let ports = listeners.each_ref().map(|listener| listener.local_addr().unwrap().port());
-    drop(listeners);
+    let ports = [(); 6].map(|()| ports::reserve().unwrap());
     let members: Vec<_> = (0..3).map(|n| format!("n{n}=127.0.0.1:{}", ports[n + 3])).collect();
     let spawn = |n: usize| {
         let pki = dir.path().join("pki").display().to_string();
@@ -429,7 +429,7 @@ fn requests_wait_for_a_starting_replica() {
 #[test]
 fn http2_head_responses_have_no_body() {
     let dir = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserve().unwrap();
     let replica = Replica::start(dir.path(), port);
     let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
     let config = client_config(&admin.certificate_authority.unwrap(), admin.client.as_ref());
@@ -461,7 +461,7 @@ fn http2_head_responses_have_no_body() {
 #[test]
 fn replica_starts_checks_credentials_and_stops_cleanly() {
     let dir = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserve().unwrap();
     let replica = Replica::start(dir.path(), port);
     assert!(replica.lines[0].contains("is ready"), "{:?}", replica.lines);
     assert!(replica.lines[1].ends_with("/admin.kubeconfig"), "{:?}", replica.lines);

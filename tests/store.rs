@@ -3,12 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
 mod common;
+#[path = "../chaos/src/ports.rs"]
+mod ports;
 #[allow(dead_code, reason = "the rest is for drills")]
 #[path = "../chaos/src/rig/shim.rs"]
 mod shim;
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -40,7 +42,7 @@ impl Replica {
     }
 
     fn start_in(dir: &Path, flags: &[&str], environment: Vec<(String, String)>) -> Replica {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = ports::reserve().unwrap();
         let mut process = Command::new(env!("CARGO_BIN_EXE_kontiki"))
             .args(["serve", "--secure-port", &port.to_string(), "--bind-address", "127.0.0.1", "--data-dir"])
             .arg(dir)

@@ -13,6 +13,8 @@ use tokio_rustls::client::TlsStream;
 
 #[path = "common/benchmark.rs"]
 mod benchmark;
+#[path = "../chaos/src/ports.rs"]
+mod ports;
 #[path = "common/tls.rs"]
 mod tls;
 use tls::{acceptor, connect};
@@ -118,7 +120,7 @@ impl Replica {
         let dir = tempfile::tempdir().unwrap();
         let tokens = dir.path().join("tokens.csv");
         fs::write(&tokens, "admin-token,admin,admin-uid,system:masters\n").unwrap();
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let free = std::net::SocketAddr::from(([127, 0, 0, 1], ports::reserve().unwrap()));
         let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
         command.args(["serve", "--bind-address", "127.0.0.1", "--secure-port", &free.port().to_string()]);
         command.arg("--data-dir").arg(dir.path().join("data")).arg("--token-auth-file").arg(tokens);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use tokio::net::TcpStream;
 
-use crate::cluster::free_ports;
+use crate::ports;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,7 +28,7 @@ impl Balancer {
         log: &Path,
     ) -> anyhow::Result<Balancer> {
         if listen.port() == 0 {
-            listen.set_port(free_ports(1)?[0]);
+            listen.set_port(ports::reserve()?);
         }
         let urls: Vec<String> = replicas.iter().map(|replica| format!("https://{replica}")).collect();
         let process = Command::new(binary)

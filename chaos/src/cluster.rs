@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use rand::Rng;
 use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::Value;
@@ -93,18 +92,6 @@ pub struct Cluster {
     rig: Rig,
     dir: PathBuf,
     _temporary: Option<tempfile::TempDir>,
-}
-
-/// Finds free ports. All are bound at the same time, so that they are distinct. They are below the ephemeral range,
-/// because an outgoing connection could otherwise occupy the port of a stopped replica.
-pub fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
-    let random = std::iter::repeat_with(|| rand::rng().random_range(10_000..32_000u16)).take(10_000);
-    let listeners = random.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
-    let listeners: Vec<_> = listeners.take(count).collect();
-    if listeners.len() < count {
-        bail!("no free ports found");
-    }
-    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
 impl Cluster {

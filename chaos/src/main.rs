@@ -9,6 +9,7 @@ mod history;
 mod journal;
 mod load;
 mod measure;
+mod ports;
 mod process;
 mod rig;
 

@@ -2,8 +2,10 @@
 
 #![allow(dead_code, reason = "each test binary uses its own part of this module")]
 
+#[path = "../../chaos/src/ports.rs"]
+mod ports;
+
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -22,8 +24,7 @@ impl Drop for Running {
 }
 
 pub fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("an address").port()
+    ports::reserve().expect("a free port")
 }
 
 /// Starts a cluster of one replica.

@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 
 use super::Place;
 use super::proxy::Proxies;
-use crate::cluster::free_ports;
+use crate::ports;
 
 pub enum Network {
     /// The network of this machine, without faults.
@@ -38,7 +38,7 @@ impl Network {
         if let Network::Namespaces(namespaces) = self {
             return namespaces.attach(index);
         }
-        let ports = free_ports(2)?;
+        let ports = [ports::reserve()?, ports::reserve()?];
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let mut place = Place {
             ip: Ipv4Addr::LOCALHOST.into(),
