@@ -1,0 +1,188 @@
+//! An unpacked fixture, and processes and clients that share its clock.
+
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{Method, Response};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use kontiki::credentials::client::{self, Failed};
+use kontiki::credentials::kubeconfig::Kubeconfig;
+use rustls::pki_types::UnixTime;
+use rustls::time_provider::TimeProvider;
+use serde_json::Value;
+
+use crate::shim::{Faults, Shim};
+use crate::{ENCRYPTION, ports};
+
+/// The age at which a fixture is opened: less than the lifetime of events.
+const INITIAL_AGE_SECONDS: i64 = 60;
+
+pub struct Fixture {
+    /// What the generator has recorded.
+    pub contents: Value,
+    /// The admin kubeconfig as the fixture has it. A replica may replace the file.
+    admin: Kubeconfig,
+    shim: Shim,
+    faults: Faults,
+    clock: Clock,
+    dir: tempfile::TempDir,
+}
+
+/// The wall clock, shifted by a number of seconds.
+#[derive(Debug, Clone, Copy)]
+struct Clock(i64);
+
+impl TimeProvider for Clock {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs().checked_add_signed(self.0)?)))
+    }
+}
+
+/// A process that is killed on drop.
+pub struct Replica {
+    process: Child,
+    dir: PathBuf,
+    port: u16,
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+impl Replica {
+    pub fn ready(mut self) -> Replica {
+        let mut lines = BufReader::new(self.process.stdout.as_mut().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap().contains("is ready")), "{} has exited", self.dir.display());
+        self
+    }
+}
+
+impl Fixture {
+    pub fn unpack(archive: &Path) -> Fixture {
+        println!("{}", archive.display());
+        let dir = tempfile::tempdir().unwrap();
+        assert!(Command::new("tar").arg("-xmf").arg(archive).arg("-C").arg(dir.path()).status().unwrap().success());
+        let contents = serde_json::from_slice(&std::fs::read(dir.path().join("contents.json")).unwrap()).unwrap();
+        let admin = Kubeconfig::read(&dir.path().join("n1/admin.kubeconfig")).unwrap();
+        let shim = Shim::build(dir.path()).unwrap();
+        let faults = shim.faults("all").unwrap();
+        let mut fixture = Fixture { contents, admin, shim, faults, clock: Clock(0), dir };
+        fixture.set_age(INITIAL_AGE_SECONDS);
+        fixture
+    }
+
+    /// Sets the clock to this many seconds after the fixture was written.
+    pub fn set_age(&mut self, seconds: i64) {
+        self.clock = Clock(self.contents["writtenAt"].as_i64().unwrap() + seconds - UnixTime::now().as_secs() as i64);
+        self.faults.shift_clock(self.clock.0).unwrap();
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// The names of the members, which are also those of their data directories.
+    pub fn members(&self) -> Vec<String> {
+        self.contents["members"].as_object().unwrap().keys().cloned().collect()
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+        command.current_dir(self.dir.path()).envs(self.shim.environment(&self.faults));
+        command
+    }
+
+    /// Runs a command that must succeed.
+    pub fn kontiki(&self, arguments: &[&str]) {
+        assert!(self.command().args(arguments).status().unwrap().success(), "kontiki {}", arguments.join(" "));
+    }
+
+    pub fn spawn(&self, dir: &str, flags: &[&str]) -> Replica {
+        let port = ports::reserve().unwrap();
+        let mut command = self.command();
+        command.args(["serve", "--bind-address=127.0.0.1", "--secure-port", &port.to_string(), "--data-dir", dir]);
+        Replica { process: command.args(flags).stdout(Stdio::piped()).spawn().unwrap(), dir: self.path(dir), port }
+    }
+
+    /// Starts the first member at its old peer address, where the others find it, and the others at new ones.
+    pub fn start_members(&self) -> Vec<Replica> {
+        let names = self.members();
+        let spawn = |(index, name): (usize, &String)| {
+            let old = self.contents["members"][name].as_str().unwrap().to_owned();
+            let address = if index == 0 { old } else { format!("127.0.0.1:{}", ports::reserve().unwrap()) };
+            self.spawn(name, &["--name", name, "--peer-address", &address, ENCRYPTION])
+        };
+        // No member is ready before a quorum runs.
+        let members: Vec<Replica> = names.iter().enumerate().map(spawn).collect();
+        members.into_iter().map(Replica::ready).collect()
+    }
+
+    /// A client with the CA and the certificate that the fixture contains.
+    pub fn old_admin(&self, replica: &Replica) -> Client {
+        let server = format!("https://127.0.0.1:{}", replica.port);
+        Client { kubeconfig: Kubeconfig { server, ..self.admin.clone() }, clock: self.clock }
+    }
+
+    /// A client with the CA of the fixture, and the certificate that the replica has issued last.
+    pub fn renewed_admin(&self, replica: &Replica) -> Client {
+        let mut admin = self.old_admin(replica);
+        admin.kubeconfig.client = Kubeconfig::read(&replica.dir.join("admin.kubeconfig")).unwrap().client;
+        admin
+    }
+}
+
+pub struct Client {
+    kubeconfig: Kubeconfig,
+    clock: Clock,
+}
+
+impl Client {
+    pub fn with_token(&self, token: &str) -> Client {
+        let kubeconfig = Kubeconfig { client: None, token: Some(token.into()), ..self.kubeconfig.clone() };
+        Client { kubeconfig, clock: self.clock }
+    }
+
+    async fn send(&self, method: Method, path: &str, body: String) -> anyhow::Result<Response<Incoming>> {
+        let mut tls = client::tls(&self.kubeconfig)?;
+        tls.time_provider = Arc::new(self.clock);
+        let Kubeconfig { server, token, .. } = &self.kubeconfig;
+        client::exchange(server, tls, "localhost".try_into()?, method, path, token.as_deref(), body).await
+    }
+
+    /// Returns the response, or the status code and the message of an error.
+    #[tokio::main(flavor = "current_thread")]
+    pub async fn ask(&self, method: Method, path: &str, body: &Value) -> Result<Value, (u16, String)> {
+        match self.send(method, path, if body.is_null() { String::new() } else { body.to_string() }).await {
+            Ok(response) => Ok(serde_json::from_slice(&client::body(response).await.unwrap()).unwrap()),
+            Err(error) => match error.downcast_ref::<Failed>() {
+                Some(failed) => Err((failed.code.as_u16(), failed.to_string())),
+                None => panic!("{path}: {error:#}"),
+            },
+        }
+    }
+
+    pub fn get(&self, path: &str) -> Value {
+        self.ask(Method::GET, path, &Value::Null).unwrap_or_else(|error| panic!("{path}: {error:?}"))
+    }
+
+    /// The first events of a watch, or fewer if it ends.
+    #[tokio::main(flavor = "current_thread")]
+    pub async fn watch(&self, path: &str, count: usize) -> Vec<Value> {
+        let path = format!("{path}&timeoutSeconds=60");
+        let mut body = self.send(Method::GET, &path, String::new()).await.unwrap().into_body();
+        let mut bytes = Vec::new();
+        while bytes.iter().filter(|byte| **byte == b'\n').count() < count
+            && let Some(frame) = body.frame().await
+        {
+            bytes.extend(frame.unwrap().into_data().unwrap());
+        }
+        serde_json::Deserializer::from_slice(&bytes).into_iter().take(count).map(Result::unwrap).collect()
+    }
+}

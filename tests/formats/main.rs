@@ -1,0 +1,191 @@
+//! The data directories, PKI and snapshots of earlier releases open whole (`docs/formats.md`).
+//!
+//! Certificates, CAs, tokens and events expire. So all processes and clients here run with a clock that is set relative to
+//! the time at which the fixture was written, and today's date doesn't matter.
+
+#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
+
+mod fixture;
+#[path = "../../chaos/src/ports.rs"]
+mod ports;
+#[allow(dead_code, reason = "the rest is for drills")]
+#[path = "../../chaos/src/rig/shim.rs"]
+mod shim;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use fixture::{Client, Fixture};
+use http::Method;
+use serde_json::{Value, json};
+
+const NAMESPACE: &str = "fixture";
+const CORE: &str = "/api/v1/namespaces/fixture";
+const ENCRYPTION: &str = "--encryption-provider-config=encryption.yaml";
+/// After this time, all certificates but those of the CAs have expired.
+const TWO_YEARS_SECONDS: i64 = 2 * 365 * 24 * 3600;
+
+fn here() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats")
+}
+
+fn archives(dir: &Path) -> Vec<PathBuf> {
+    let mut archives: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert!(!archives.is_empty(), "no fixtures in {}", dir.display());
+    archives.sort();
+    archives
+}
+
+#[test]
+fn members_of_earlier_releases_open_whole() {
+    archives(&here().join("fixtures")).iter().for_each(|archive| open_members(archive));
+}
+
+#[test]
+fn snapshots_of_earlier_releases_are_restored_whole() {
+    archives(&here().join("fixtures")).iter().for_each(|archive| restore_snapshots(archive));
+}
+
+/// The generator is rarely needed, and must work then.
+#[test]
+fn fixture_of_this_release_opens_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut generate = Command::new(here().join("generate.py"));
+    assert!(generate.args([env!("CARGO_BIN_EXE_kontiki"), "new", "--dir"]).arg(dir.path()).status().unwrap().success());
+    let archive = dir.path().join("new.tar.xz");
+    open_members(&archive);
+    restore_snapshots(&archive);
+}
+
+fn open_members(archive: &Path) {
+    let mut fixture = Fixture::unpack(archive);
+    let verify = |fixture: &Fixture| {
+        for name in fixture.members() {
+            fixture.kontiki(&["verify", "--data-dir", &name, ENCRYPTION]);
+        }
+    };
+    verify(&fixture);
+    let members = fixture.start_members();
+    for member in &members {
+        let client = fixture.old_admin(member);
+        assert_objects(&client, &fixture.contents["late"]);
+        let history = &fixture.contents["history"];
+        let events = history["events"].as_array().unwrap();
+        assert_eq!(client.watch(history["path"].as_str().unwrap(), events.len()), *events);
+        assert_token_is_valid(&fixture, &client);
+    }
+    let [first, last] = [&members[0], &members[members.len() - 1]].map(|member| fixture.old_admin(member));
+    assert_writable(&first, &last, &fixture.contents["late"]);
+    let written = first.get(&format!("{CORE}/secrets"))["items"].take();
+    drop(members);
+    verify(&fixture);
+
+    // The old CAs sign new certificates.
+    fixture.set_age(TWO_YEARS_SECONDS);
+    for member in &fixture.start_members() {
+        assert_eq!(fixture.renewed_admin(member).get(&format!("{CORE}/secrets"))["items"], written);
+    }
+}
+
+/// As in "Backup and restore" of the operations manual.
+fn restore_snapshots(archive: &Path) {
+    let fixture = Fixture::unpack(archive);
+    let snapshots: [(&str, &str, &[&str], &[&str]); 2] = [
+        ("plain.snapshot", "early", &[], &[]),
+        ("encrypted.snapshot", "late", &["--encryption-key-file=snapshot.key"], &[ENCRYPTION]),
+    ];
+    for (file, recorded, key, encryption) in snapshots {
+        println!("{file}");
+        let dir = format!("restored-{recorded}");
+        std::fs::create_dir(fixture.path(&dir)).unwrap();
+        let copied = [fixture.path("n1/pki"), fixture.path("n1/admin.kubeconfig"), fixture.path(&dir)];
+        assert!(Command::new("cp").arg("-r").args(copied).status().unwrap().success());
+        fixture.kontiki(&[&["snapshot", "status", file], key, encryption].concat());
+        fixture.kontiki(&[&["snapshot", "restore", file, "--data-dir", &dir], key, encryption].concat());
+        fixture.kontiki(&[&["verify", "--data-dir", &dir], encryption].concat());
+        let replica = fixture.spawn(&dir, encryption).ready();
+        let client = fixture.old_admin(&replica);
+        assert_objects(&client, &fixture.contents[recorded]);
+        assert_token_is_valid(&fixture, &client);
+        assert_writable(&client, &client, &fixture.contents[recorded]);
+    }
+}
+
+fn revision(object: &Value) -> u64 {
+    object["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
+}
+
+/// Whether the generator has written the object. The server maintains all others, such as roles and its endpoints.
+fn is_of_generator(object: &Value) -> bool {
+    object["metadata"]["labels"]["app"] == NAMESPACE || object["metadata"]["namespace"] == NAMESPACE
+}
+
+/// Whether the object ends with the process of a replica: its lease, and the endpoint slice with its port.
+fn is_of_process(object: &Value) -> bool {
+    let labels = &object["metadata"]["labels"];
+    labels["apiserver.kubernetes.io/identity"].is_string() || labels["kubernetes.io/service-name"] == "kubernetes"
+}
+
+/// Every recorded object is served as it was, and no deleted one has returned. The server may have written its own objects
+/// again since then, and created more of them.
+fn assert_objects(client: &Client, recorded: &Value) {
+    let is_new = |object: &Value| !is_of_generator(object) && revision(object) > recorded["revision"].as_u64().unwrap();
+    let mut generated = BTreeSet::new();
+    for (path, expected) in recorded["collections"].as_object().unwrap() {
+        let list = client.get(path);
+        let key = |object: &Value| {
+            let text = |field| object["metadata"][field].as_str().unwrap_or_default();
+            format!("{}/{}", text("namespace"), text("name"))
+        };
+        let mut served: BTreeMap<_, _> = list["items"].as_array().unwrap().iter().map(|one| (key(one), one)).collect();
+        for (key, expected) in expected.as_object().unwrap() {
+            let object = served.remove(key);
+            if is_of_process(expected) {
+                continue;
+            }
+            let object = object.unwrap_or_else(|| panic!("{path}: {key} is missing"));
+            if is_new(object) {
+                assert_eq!(object["metadata"]["uid"], expected["metadata"]["uid"], "{path}: {key} was made anew");
+            } else {
+                assert_eq!(object, expected, "{path}: {key}");
+            }
+            generated.extend(is_of_generator(object).then_some(path));
+        }
+        served.retain(|_, object| !is_new(object));
+        assert!(served.is_empty(), "{path}: {:?} were not recorded", served.keys());
+    }
+    assert!(generated.len() >= 20, "the fixture has objects only in {generated:?}");
+}
+
+/// The token of a service account that may get secrets, and nothing else.
+fn assert_token_is_valid(fixture: &Fixture, admin: &Client) {
+    let reader = admin.with_token(fixture.contents["token"].as_str().unwrap());
+    let secret = format!("{CORE}/secrets/early");
+    assert_eq!(reader.get(&secret), admin.get(&secret));
+    assert_eq!(reader.ask(Method::GET, &format!("{CORE}/pods"), &Value::Null).unwrap_err().0, 403);
+}
+
+/// Old objects can be changed, new ones get new revisions, and allocated values stay allocated.
+fn assert_writable(writer: &Client, reader: &Client, recorded: &Value) {
+    let secret = json!({"metadata": {"name": "new"}, "stringData": {"a": "b"}});
+    let created = writer.ask(Method::POST, &format!("{CORE}/secrets"), &secret).unwrap();
+    assert!(revision(&created) > recorded["revision"].as_u64().unwrap());
+    assert_eq!(reader.get(&format!("{CORE}/secrets/new")), created);
+
+    let path = "/apis/example.com/v1/namespaces/fixture/widgets/early";
+    let mut widget = reader.get(path);
+    widget["spec"]["color"] = "blue".into();
+    writer.ask(Method::PUT, path, &widget).unwrap();
+    assert_eq!(reader.get(path)["spec"], widget["spec"]);
+
+    let old = &recorded["collections"]["/api/v1/services"]["fixture/web"]["spec"];
+    for spec in [
+        json!({"clusterIP": old["clusterIP"], "ports": [{"port": 80}]}),
+        json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": old["ports"][0]["nodePort"]}]}),
+    ] {
+        let service = json!({"metadata": {"name": "second"}, "spec": spec});
+        let (code, message) = writer.ask(Method::POST, &format!("{CORE}/services"), &service).unwrap_err();
+        assert!(code == 422 && message.contains("already allocated"), "{code}: {message}");
+    }
+}
