@@ -6,6 +6,8 @@
 
 mod architecture;
 mod audit;
+#[path = "../../../tests/common/benchmark.rs"]
+mod benchmark;
 mod catch_up;
 mod certificates;
 mod cluster;
