@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, HOST};
+use http::header::{AUTHORIZATION, DATE, HOST};
 use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -12,14 +12,17 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use kontiki_api::kinds::certificates::subject;
 use kontiki_api::object::Fields;
-use rustls::ClientConfig;
+use kontiki_api::time::Time;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{CertificateError, ClientConfig};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use crate::credentials::dates::each_out_of_date;
 use crate::credentials::kubeconfig::Kubeconfig;
 use crate::credentials::tls::trusting;
 
@@ -32,7 +35,15 @@ pub const API_SERVER_DNS_NAME: &str = "kubernetes.default.svc";
 pub struct Failed {
     pub code: StatusCode,
     message: String,
+    /// The time on the server's clock, in Unix seconds.
+    date: Option<i64>,
 }
+
+/// The certificate of a server, or that of its CA, is not valid now. This is not a [`tls_error`], whose usual cause is
+/// another CA: it ends when a clock is set or a certificate is renewed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}. Check the clocks of this machine and of the server, and the server's log")]
+struct OutOfDate(String);
 
 /// Sends a request with the credentials of a kubeconfig. A response with an error status becomes [`Failed`].
 pub async fn send(
@@ -45,13 +56,60 @@ pub async fn send(
     let host = uri.host().context("the server's URL has no host")?.trim_matches(['[', ']']).to_owned();
     let (name, token) = (ServerName::try_from(host)?, kubeconfig.token.as_deref());
     let sent = exchange(&kubeconfig.server, tls(kubeconfig)?, name, method, path, token, body).await;
-    sent.map_err(|error| match tls_error(&error) {
+    sent.map_err(|error| explain(kubeconfig, error))
+}
+
+/// Adds what a kubeconfig shows about the cause of a refused certificate.
+pub fn explain(kubeconfig: &Kubeconfig, mut error: anyhow::Error) -> anyhow::Error {
+    let authority = |now| each_out_of_date(kubeconfig.certificate_authority.as_ref()?, now).flatten().next();
+    if let Some(OutOfDate(text)) = error.downcast_mut()
+        && let Some(dates) = authority(Time::now().seconds)
+    {
+        *text = format!("the cluster's CA {dates}");
+    }
+    // The server doesn't say why it refuses a certificate.
+    if let Some(Failed { code: StatusCode::UNAUTHORIZED, message, date: Some(now) }) = error.downcast_mut()
+        && let Some((certificate, _)) = &kubeconfig.client
+    {
+        if let Some(dates) = each_out_of_date(certificate, *now).flatten().next() {
+            *message += &format!(": by the server's clock, the client certificate {dates}");
+        } else if let Some(dates) = authority(*now) {
+            *message += &format!(": by the server's clock, the cluster's CA {dates}");
+        }
+    }
+    match tls_error(&error) {
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+        )) => error.context("the server's certificate lacks this name or address; replicas add others with --tls-san"),
         Some(rustls::Error::InvalidCertificate(_)) => error.context(
             "the server's certificate is not signed by the certificate-authority of the kubeconfig; use the kubeconfig of \
              this cluster (admin.kubeconfig in --data-dir or --pki-dir)",
         ),
         _ => error,
-    })
+    }
+}
+
+/// Performs the TLS handshake with a server whose certificate must be valid for `name`.
+pub async fn handshake(
+    tls: ClientConfig,
+    name: ServerName<'static>,
+    stream: TcpStream,
+) -> anyhow::Result<TlsStream<TcpStream>> {
+    let error = match TlsConnector::from(Arc::new(tls)).connect(name, stream).await {
+        Ok(stream) => return Ok(stream),
+        Err(error) => anyhow::Error::new(error),
+    };
+    let date = |time: &UnixTime| Time::from_unix(i64::try_from(time.as_secs()).unwrap_or(i64::MAX));
+    let (state, now) = match tls_error(&error) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after })) => {
+            (format!("has expired: it is valid until {}", date(not_after)), date(time))
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext { time, not_before })) => {
+            (format!("is not valid yet: it is valid from {}", date(not_before)), date(time))
+        }
+        _ => return Err(error),
+    };
+    Err(OutOfDate(format!("the certificate of the server or of its CA {state}, and the clock shows {now}")).into())
 }
 
 /// Returns the TLS error behind an error, if there is one. `std::io::Error` doesn't expose it as its source.
@@ -72,7 +130,7 @@ pub async fn exchange(
     let uri: http::Uri = server.parse().context("the server's URL")?;
     let host = uri.host().context("the server's URL has no host")?.trim_matches(['[', ']']);
     let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
-    let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await?;
+    let stream = handshake(tls, name, stream).await?;
     if stream.get_ref().1.peer_certificates().and_then(<[_]>::first).is_some_and(is_of_node) {
         bail!("the server's certificate belongs to a node, not to an API server");
     }
@@ -88,11 +146,13 @@ pub async fn exchange(
     if code.is_success() {
         return Ok(response);
     }
+    let date = response.headers().get(DATE);
+    let date = date.and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
     let message = match serde_json::from_slice::<Value>(&self::body(response).await?) {
         Ok(status) if !status.text_at(&["message"]).is_empty() => status.text_at(&["message"]).to_owned(),
         _ => format!("{code}; is this a Kontiki server?"),
     };
-    Err(Failed { code, message }.into())
+    Err(Failed { code, message, date: date.map(jiff::Timestamp::as_second) }.into())
 }
 
 pub async fn body(response: Response<Incoming>) -> anyhow::Result<Bytes> {

@@ -44,6 +44,16 @@ impl Issuers {
         self.0.iter().map(|(_, validity)| *validity.end()).filter(|end| *end >= now).min()
     }
 
+    /// The validity period of a CA that has signed a certificate, but is not valid now.
+    pub fn out_of_date(&self, certificate: &X509Certificate<'_>, now: UnixTime) -> Option<&RangeInclusive<UnixTime>> {
+        let has_signed = |issuer: &CertificateDer<'_>| {
+            X509Certificate::from_der(issuer)
+                .is_ok_and(|(_, issuer)| certificate.verify_signature(Some(issuer.public_key())).is_ok())
+        };
+        let found = self.0.iter().find(|(issuer, validity)| !validity.contains(&now) && has_signed(issuer));
+        found.map(|(_, validity)| validity)
+    }
+
     /// Whether one of the CAs has signed a certificate directly. This is for certificates that webpki can't verify.
     pub fn have_signed(&self, certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
         // SHA-1 signatures can be forged.

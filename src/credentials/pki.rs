@@ -11,7 +11,7 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use kontiki_api::kinds::certificates::subject;
 use kontiki_api::time::Time;
@@ -22,15 +22,8 @@ use rcgen::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, Pem, X509Certificate};
 
+use crate::credentials::dates::{self, LEAF_LIFETIME};
 use crate::credentials::kubeconfig::Kubeconfig;
-
-const DAY: Duration = Duration::from_secs(24 * 3600);
-const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
-const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Certificates are renewed when their remaining lifetime is shorter than this.
-const RENEW_BEFORE: Duration = Duration::from_secs(60 * 24 * 3600);
-/// Certificates are valid from this time before their creation, because the clocks of clients may be slow.
-const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
 const FRONT_PROXY_AUTHORITY: &str = "front-proxy-ca";
 /// The common name of the certificate that identifies a replica to aggregated API servers.
@@ -160,8 +153,8 @@ impl ClusterPki {
 }
 
 impl ReplicaPki {
-    /// Reads the certificates of the replica `name` from `dir`. Creates those that are missing, have other contents or
-    /// expire soon.
+    /// Reads the certificates of the replica `name` from `dir`. Creates those that are missing, have other contents, are
+    /// not valid now or expire soon. Warns of CAs that are not valid now.
     pub fn ensure(dir: &Path, cluster: &ClusterPki, name: &str, hosts: &[String]) -> Result<ReplicaPki, Error> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         create_private_dir(dir).map_err(|e| fail(dir, e))?;
@@ -176,6 +169,11 @@ impl ReplicaPki {
             Leaf { name: KUBELET_CLIENT, organization: Some("system:masters"), hosts: &[], uses: &[ClientAuth] };
         let front_proxy = Leaf { name: FRONT_PROXY_CLIENT, organization: None, hosts: &[], uses: &[ClientAuth] };
         let front_proxy_authority = front_proxy_authority(&cluster.dir, dir)?;
+        for authority in [&cluster.authority, &cluster.peer_authority, &front_proxy_authority] {
+            if let Err(error) = authority.check_dates() {
+                tracing::warn!("{error}");
+            }
+        }
         Ok(ReplicaPki {
             serving: cluster.authority.ensure(dir, "apiserver", &serving)?,
             peer: cluster.peer_authority.ensure(dir, "peer", &peer)?,
@@ -244,7 +242,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages =
             vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        set_lifetime(&mut params, AUTHORITY_LIFETIME);
+        dates::set_for_authority(&mut params);
         let certificate = params.self_signed(&key).map_err(|e| fail(&path, e))?;
         write(&path, &certificate.pem(), 0o644)
     }
@@ -268,6 +266,15 @@ impl Authority {
             Err(e) => return Err(fail(&key_path, e)),
         };
         Ok(Authority { path, certificate, issuer })
+    }
+
+    /// Fails if the certificate that signs is not valid now.
+    pub fn check_dates(&self) -> Result<(), Error> {
+        let Some(dates) = dates::each_out_of_date(&self.certificate, Time::now().seconds).next().flatten() else {
+            return Ok(());
+        };
+        let fix = "If the clock is right, the CA needs a new certificate: see \"Certificates\" in OPERATIONS.md";
+        Err(fail(&self.path, format!("the CA {dates}. {fix}")))
     }
 
     /// Returns the certificate with this name, and issues a new one if necessary.
@@ -319,7 +326,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = leaf.uses.to_vec();
-        set_lifetime(&mut params, lifetime);
+        dates::set_for_leaf(&mut params, lifetime);
         let certificate = params.signed_by(&key, issuer).map_err(wrong)?;
         Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
     }
@@ -335,8 +342,10 @@ impl Authority {
             let Ok(own) = own else { return false };
             // Old CAs of kubeadm have no key identifier, nor do their certificates.
             own.parse_x509().is_ok_and(|own| {
-                signer.is_some() && key_id(&own, false) == signer
-                    || theirs.verify_signature(Some(own.public_key())).is_ok()
+                let has_key = signer.is_some() && key_id(&own, false) == signer
+                    || theirs.verify_signature(Some(own.public_key())).is_ok();
+                // A new certificate for the key of a CA may have another name.
+                has_key && theirs.issuer().to_string() == own.subject().to_string()
             })
         });
         if !signed {
@@ -349,18 +358,14 @@ impl Authority {
         if *theirs.public_key().subject_public_key.data != *key.public_key_raw() {
             return Err("does not match its private key".into());
         }
-        let left = theirs.validity().not_after.timestamp() - Time::now().seconds;
-        let least = if self.issuer.is_some() { RENEW_BEFORE } else { Duration::ZERO };
-        if left < least.as_secs() as i64 {
-            return Err(format!("expires in {} days", left / DAY.as_secs() as i64));
-        }
-        let own = first_der(&self.certificate)?;
-        let own = X509Certificate::from_der(&own).map_err(|e| e.to_string())?.1;
-        let has_begun =
-            |certificate: &X509Certificate<'_>| certificate.validity().not_before.timestamp() <= Time::now().seconds;
-        // If the CA isn't valid either, the clock is behind now, and was right then.
-        if self.issuer.is_some() && !has_begun(&theirs) && has_begun(&own) {
-            return Err("is not valid yet, because the clock was ahead when it was issued".into());
+        let now = Time::now().seconds;
+        let why = match self.issuer {
+            Some(_) => dates::reason_to_renew(&theirs, now),
+            // One that is not valid yet will be when the clock is set.
+            None => dates::out_of_date(&theirs, now).filter(|_| theirs.validity().not_after.timestamp() < now),
+        };
+        if let Some(why) = why {
+            return Err(why);
         }
         let names = theirs.subject_alternative_name().ok().flatten();
         let names = names.map(|names| names.value.general_names.as_slice()).unwrap_or_default();
@@ -378,12 +383,6 @@ impl Authority {
             None => Ok(()),
         }
     }
-}
-
-fn set_lifetime(params: &mut CertificateParams, lifetime: Duration) {
-    let now = SystemTime::now();
-    params.not_before = (now - CLOCK_SKEW).into();
-    params.not_after = (now + lifetime).into();
 }
 
 /// The time at which the first certificate in a PEM file expires, in seconds since 1970.
@@ -463,8 +462,10 @@ pub fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+    use std::time::SystemTime;
 
     use super::*;
+    use crate::credentials::dates::{DAY, RENEW_BEFORE};
 
     #[test]
     fn file_in_the_working_directory_can_be_written() {

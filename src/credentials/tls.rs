@@ -1,5 +1,6 @@
 //! TLS for clients: which certificates of servers are accepted.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -74,10 +75,8 @@ impl Verifier {
     fn new(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Verifier {
         Verifier { issuers: Issuers::among(&trusted), trusted, provider }
     }
-}
 
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+    fn verify(
         &self,
         certificate: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
@@ -96,13 +95,7 @@ impl ServerCertVerifier for Verifier {
             if uses.is_some_and(|uses| !uses.value.any && !uses.value.server_auth) {
                 return Err(CertificateError::InvalidPurpose.into());
             }
-            let (begin, end) = validity(&parsed).into_inner();
-            if now > end {
-                return Err(CertificateError::ExpiredContext { time: now, not_after: end }.into());
-            }
-            if now < begin {
-                return Err(CertificateError::NotValidYetContext { time: now, not_before: begin }.into());
-            }
+            check_dates(&validity(&parsed), now)?;
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
             return Ok(ServerCertVerified::assertion());
         }
@@ -114,6 +107,35 @@ impl ServerCertVerifier for Verifier {
             ocsp,
             now,
         )
+    }
+}
+
+fn check_dates(validity: &RangeInclusive<UnixTime>, time: UnixTime) -> Result<(), CertificateError> {
+    match (*validity.start(), *validity.end()) {
+        (_, not_after) if time > not_after => Err(CertificateError::ExpiredContext { time, not_after }),
+        (not_before, _) if time < not_before => Err(CertificateError::NotValidYetContext { time, not_before }),
+        _ => Ok(()),
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let verified = self.verify(certificate, issuers, name, ocsp, now);
+        // A CA that is not valid now is not among the roots, but it is not unknown.
+        if matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
+            && let Ok((_, last)) = X509Certificate::from_der(issuers.last().unwrap_or(certificate))
+            && let Some(validity) = self.issuers.out_of_date(&last, now)
+        {
+            check_dates(validity, now)?;
+        }
+        verified
     }
 
     fn verify_tls12_signature(

@@ -4,15 +4,23 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, ServerConfig,
+    SignatureScheme,
+};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio::time::Instant;
+use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 use crate::config::{PeerTls, StartError};
 
@@ -21,6 +29,8 @@ pub const MEMBER_ORGANIZATION: &str = "kontiki:members";
 pub const MEMBER_DNS_NAME: &str = "member.kontiki";
 const COMMON_NAME_PREFIX: &str = "kontiki:member:";
 const PROTOCOL: &[u8] = b"h2";
+/// The minimum time between warnings about the dates of certificates. Peers connect again several times a second.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The common name in the certificate of a member.
 pub fn member_common_name(name: &str) -> String {
@@ -75,7 +85,8 @@ impl Ends {
         let mut client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| wrong("TLS", &error))?
-            .with_webpki_verifier(verifier)
+            .dangerous()
+            .with_custom_certificate_verifier(Dated::new(verifier))
             .with_client_auth_cert(chain.clone(), key.clone_key())
             .map_err(|error| wrong("the member's certificate", &error))?;
         client.alpn_protocols = vec![PROTOCOL.to_vec()];
@@ -85,11 +96,146 @@ impl Ends {
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| wrong("TLS", &error))?
-            .with_client_cert_verifier(verifier)
+            .with_client_cert_verifier(Dated::new(verifier))
             .with_single_cert(chain, key)
             .map_err(|error| wrong("the member's certificate", &error))?;
         server.alpn_protocols = vec![PROTOCOL.to_vec()];
         Ok(Ends { client: Arc::new(client), server: Arc::new(server) })
+    }
+}
+
+/// Accepts what its verifier accepts. If a member's certificate is refused for its dates, it names them and the clock.
+#[derive(Debug)]
+struct Dated<V: ?Sized> {
+    verifier: Arc<V>,
+    warned: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the certificate of replica {name} is valid from {begin} to {end}, and the clock of this machine shows {now}: check the \
+     clocks of both machines"
+)]
+struct OutOfDate {
+    name: String,
+    begin: String,
+    end: String,
+    now: String,
+}
+
+impl<V: ?Sized> Dated<V> {
+    fn new(verifier: Arc<V>) -> Arc<Dated<V>> {
+        Arc::new(Dated { verifier, warned: Mutex::new(None) })
+    }
+
+    /// `verify_at` verifies the certificate at a given time.
+    fn verify<T>(
+        &self,
+        certificate: &CertificateDer<'_>,
+        now: UnixTime,
+        verify_at: impl Fn(UnixTime) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        verify_at(now).map_err(|error| {
+            let Some(dates) = out_of_date(certificate, now, |time| verify_at(time).is_ok()) else { return error };
+            let mut warned = self.warned.lock();
+            if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                *warned = Some(Instant::now());
+                tracing::warn!(error = %dates, "refused the certificate of a peer");
+            }
+            Error::Other(OtherError(Arc::new(dates)))
+        })
+    }
+}
+
+/// `None` unless the dates are the only fault: anybody can show a certificate with any name and dates.
+fn out_of_date(
+    certificate: &CertificateDer<'_>,
+    now: UnixTime,
+    is_valid_at: impl Fn(UnixTime) -> bool,
+) -> Option<OutOfDate> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let (begin, end) = (parsed.validity().not_before, parsed.validity().not_after);
+    let now = ASN1Time::from_timestamp(now.as_secs().try_into().ok()?).ok()?;
+    let nearest = u64::try_from(now.timestamp().max(begin.timestamp()).min(end.timestamp())).ok()?;
+    if parsed.validity().is_valid_at(now) || !is_valid_at(UnixTime::since_unix_epoch(Duration::from_secs(nearest))) {
+        return None;
+    }
+    let [begin, end, now] = [begin, end, now].map(|time| {
+        let time = time.to_datetime();
+        format!("{}T{:02}:{:02}:{:02}Z", time.date(), time.hour(), time.minute(), time.second())
+    });
+    Some(OutOfDate { name: member_name(certificate).ok()?, begin, end, now })
+}
+
+impl ServerCertVerifier for Dated<WebPkiServerVerifier> {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify(certificate, now, |time| self.verifier.verify_server_cert(certificate, issuers, name, ocsp, time))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.verifier.supported_verify_schemes()
+    }
+}
+
+impl ClientCertVerifier for Dated<dyn ClientCertVerifier> {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.verifier.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.verify(certificate, now, |time| self.verifier.verify_client_cert(certificate, issuers, time))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.verifier.supported_verify_schemes()
     }
 }
 

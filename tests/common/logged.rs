@@ -1,0 +1,146 @@
+//! Processes of `kontiki` whose output goes to a file, and replicas that can be started again on the same ports.
+
+#![allow(dead_code, reason = "each test binary uses its own part of this module")]
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use http::Method;
+use kontiki::credentials::client;
+use kontiki::credentials::kubeconfig::Kubeconfig;
+
+pub fn kontiki() -> Command {
+    Command::new(env!("CARGO_BIN_EXE_kontiki"))
+}
+
+pub fn free_port() -> u16 {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+}
+
+/// Runs a command to its end. Returns stdout if it succeeds, otherwise stderr.
+pub fn run(command: &mut Command) -> Result<String, String> {
+    let output = command.output().unwrap();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+#[track_caller]
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_secs(100), "timed out: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// The value of a metric, given with its labels.
+pub fn metric(text: &str, series: &str) -> Option<f64> {
+    text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
+}
+
+/// A process that is killed at the end. A test that fails prints its output.
+pub struct Logged {
+    process: Child,
+    log: PathBuf,
+}
+
+impl Logged {
+    pub fn start(command: &mut Command, log: PathBuf) -> Logged {
+        let file = File::create(&log).unwrap();
+        Logged { process: command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(), log }
+    }
+
+    pub fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Waits for a line that has all these parts.
+    #[track_caller]
+    pub fn wait_for(&mut self, parts: &[&str]) {
+        wait_until(&format!("{parts:?} in {}", self.log.display()), || {
+            let has_ended = self.process.try_wait().unwrap().is_some();
+            let is_there = self.log().lines().any(|line| parts.iter().all(|part| line.contains(part)));
+            assert!(is_there || !has_ended, "the process has ended without {parts:?}");
+            is_there
+        });
+    }
+
+    pub fn hang_up(&self) {
+        run(Command::new("kill").args(["-HUP", &self.process.id().to_string()])).unwrap();
+    }
+}
+
+impl Drop for Logged {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        if std::thread::panicking() {
+            eprintln!("{}:\n{}", self.log.display(), self.log());
+        }
+    }
+}
+
+pub struct Replica {
+    pub name: String,
+    pub dir: PathBuf,
+    pub port: u16,
+    pub peer_address: String,
+    pub environment: Vec<(&'static str, PathBuf)>,
+}
+
+impl Replica {
+    pub fn new(parent: &Path, name: &str) -> Replica {
+        let peer_address = format!("127.0.0.1:{}", free_port());
+        Replica { name: name.into(), dir: parent.join(name), port: free_port(), peer_address, environment: Vec::new() }
+    }
+
+    pub fn url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.port)
+    }
+
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.dir.join("admin.kubeconfig")
+    }
+
+    pub fn spawn(&self, flags: &[&str]) -> Logged {
+        let mut command = kontiki();
+        command.args(["serve", "--name", &self.name, "--bind-address=127.0.0.1", "--peer-address", &self.peer_address]);
+        command.args(["--secure-port", &self.port.to_string(), "--data-dir"]).arg(&self.dir).args(flags);
+        Logged::start(command.envs(self.environment.clone()), self.dir.with_extension("log"))
+    }
+
+    /// Starts the replica and waits until it is ready.
+    pub fn start(&self, flags: &[&str]) -> Logged {
+        let mut process = self.spawn(flags);
+        process.wait_for(&["is ready:"]);
+        process
+    }
+
+    /// Starts the replica as a new member of the cluster of `member`, and waits until it is a voter.
+    pub fn join(&self, member: &Replica, flags: &[&str]) -> Logged {
+        let mut process = self.start(&[&["--join", &member.url(), "--token", &member.token()], flags].concat());
+        process.wait_for(&["promoted to a voter"]);
+        process
+    }
+
+    pub fn token(&self) -> String {
+        let printed = self.admin(&["token", "create"]).unwrap();
+        let is_token = |word: &&str| word.parse::<kontiki::credentials::join_token::Token>().is_ok();
+        printed.split([' ', '=', '\n']).find(is_token).unwrap().to_owned()
+    }
+
+    /// Runs a command with the admin kubeconfig and the true clock.
+    pub fn admin(&self, arguments: &[&str]) -> Result<String, String> {
+        run(kontiki().args(arguments).arg("--kubeconfig").arg(self.kubeconfig()))
+    }
+
+    #[tokio::main(flavor = "current_thread")]
+    pub async fn metric(&self, series: &str) -> Option<f64> {
+        let kubeconfig = Kubeconfig::read(&self.kubeconfig()).unwrap();
+        let response = client::send(&kubeconfig, Method::GET, "/metrics", Default::default()).await.unwrap();
+        metric(&String::from_utf8_lossy(&client::body(response).await.unwrap()), series)
+    }
+}
