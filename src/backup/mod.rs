@@ -2,6 +2,7 @@
 
 mod bucket;
 pub mod cipher;
+pub mod marker;
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};

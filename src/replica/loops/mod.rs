@@ -9,6 +9,7 @@ mod endpoints;
 mod flow_schemas;
 mod identity;
 pub mod legacy_tokens;
+mod snapshot_directory;
 mod snapshots;
 
 use std::collections::VecDeque;

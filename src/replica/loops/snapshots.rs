@@ -18,8 +18,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::snapshot_directory::Directory;
 use super::{TICK, WRITE_TIMEOUT};
-use crate::backup::Location;
+use crate::backup::{Location, marker};
 use crate::config::Snapshots;
 use crate::metrics::add;
 use crate::store;
@@ -34,6 +35,8 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 const YIELD_DELAY: Duration = Duration::from_secs(3);
 /// The delay after a failure. In the meantime, other replicas try.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The interval at which every replica checks its directory, unless snapshots are more frequent.
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const EXTENSION: &str = ".snapshot";
 
 /// Registered when it is first used, so that alerts can tell whether snapshots are scheduled.
@@ -84,7 +87,26 @@ pub async fn keep(replica: Replica, config: Snapshots) {
     let mut last_change = (0, Instant::now());
     let mut due_since = None;
     let mut not_before = Instant::now();
+    let mut directory = match &config.location {
+        Location::Local(path) => Some(Directory::new(path)),
+        Location::S3(_) => None,
+    };
+    let (mut next_check, mut is_usable) = (Instant::now(), true);
     loop {
+        if let Some(directory) = &mut directory
+            && Instant::now() >= next_check
+            && replica.has_quorum()
+        {
+            let checked = directory.check(&replica, read(&replica.store().view()).0.last_success > 0).await;
+            match (&checked, is_usable) {
+                (Err(error), true) => {
+                    tracing::warn!(error = format!("{error:#}"), "can't use the directory for snapshots")
+                }
+                (Ok(_), false) => tracing::info!("the directory for snapshots is usable again"),
+                _ => {}
+            }
+            (next_check, is_usable) = (Instant::now() + DIRECTORY_CHECK_INTERVAL.min(config.interval), checked.is_ok());
+        }
         sleep(TICK).await;
         let (schedule, revision) = read(&replica.store().view());
         LAST_SUCCESS.set(i64::try_from(schedule.last_success).unwrap_or_default());
@@ -102,7 +124,7 @@ pub async fn keep(replica: Replica, config: Snapshots) {
             continue;
         }
         due_since = None;
-        if let Err(error) = take(&replica, &config, schedule, revision).await {
+        if let Err(error) = take(&replica, &config, directory.as_mut(), schedule, revision).await {
             FAILURES.inc();
             not_before = Instant::now() + RETRY_DELAY.min(config.interval);
             tracing::warn!(error = format!("{error:#}"), "failed to take a scheduled snapshot");
@@ -120,7 +142,18 @@ fn yield_delay(replica: &Replica, schedule: &Schedule) -> Duration {
 }
 
 /// Claims the snapshot, takes it and records the result. Does nothing if another replica was faster.
-async fn take(replica: &Replica, config: &Snapshots, before: Schedule, revision: Revision) -> anyhow::Result<()> {
+async fn take(
+    replica: &Replica,
+    config: &Snapshots,
+    directory: Option<&mut Directory>,
+    before: Schedule,
+    revision: Revision,
+) -> anyhow::Result<()> {
+    // Before the claim, so that a replica without the share doesn't hold up the others.
+    let directory_id = match directory {
+        Some(directory) => Some(directory.check(replica, before.last_success > 0).await?),
+        None => None,
+    };
     let claim = Schedule { is_running: true, replica: replica.name().to_owned(), ..before };
     let Some(mut revision) = write(replica, &claim, revision).await? else { return Ok(()) };
     // With the claim applied, this replica is up to date.
@@ -137,7 +170,7 @@ async fn take(replica: &Replica, config: &Snapshots, before: Schedule, revision:
         let (config, name, cancelled) = (config.clone(), name.clone(), cancelled.clone());
         let encryption = replica.store().encryption().clone();
         move || {
-            save(&config, &name, archive, &encryption, &cancelled)?;
+            save(&config, directory_id, &name, archive, &encryption, &cancelled)?;
             if let Err(error) = prune(&config.location, &prefix, &name, config.keep) {
                 tracing::warn!(error = format!("{error:#}"), "failed to delete old snapshots");
             }
@@ -166,6 +199,7 @@ async fn take(replica: &Replica, config: &Snapshots, before: Schedule, revision:
 
 fn save(
     config: &Snapshots,
+    directory_id: Option<String>,
     name: &str,
     mut archive: Archive,
     encryption: &Encryption,
@@ -182,8 +216,12 @@ fn save(
         Ok(())
     })?;
     // S3 has verified the hash of what it received.
-    if let Location::Local(_) = file {
+    if let Location::Local(directory) = &config.location {
         let checked = check_archive(file.open(key)?, Some(encryption)).with_context(|| file.to_string());
+        let checked = checked.and_then(|_| match marker::read(directory)? == directory_id {
+            true => Ok(()),
+            false => bail!("{} was unmounted or replaced during the snapshot", directory.display()),
+        });
         checked.inspect_err(|_| {
             // Nobody should take it for a good one. The first error is the one to report.
             let _ = file.remove();
