@@ -18,7 +18,7 @@ use crate::metrics::Counted;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that a client waits for a replica if none accepts connections, for example while the only one restarts.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// During shutdown, a connection is closed when nothing was sent for this time.
 const QUIET_TIME: Duration = Duration::from_millis(500);
 /// Buffer for each direction: the maximum size of a TLS record.
@@ -28,7 +28,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 pub async fn forward(client: TcpStream, pool: &Pool, stopping: &CancellationToken) {
     let Some((replica, server, _counted)) = connect(pool, stopping).await else {
         pool.metrics.refused.inc();
-        return tracing::warn!("closed a client's connection: no replica accepts connections");
+        return tracing::warn!("closed a client's connection: no replica of the cluster accepts connections");
     };
     pool.metrics.forwarded.with_label_values(&[&replica.address]).inc();
     tokio::select! {
@@ -59,6 +59,7 @@ async fn connect(pool: &Pool, stopping: &CancellationToken) -> Option<(Arc<Repli
         if stopping.is_cancelled() || Instant::now() >= end {
             return None;
         }
+        pool.client_waits.notify_waiters();
         sleep(RETRY_INTERVAL).await;
     }
 }

@@ -21,12 +21,13 @@ use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_rustls::TlsConnector;
 
 use super::Access;
-use super::forward::CONNECT_TIMEOUT;
+use super::choice::{ClusterId, Status};
+use super::forward::{CONNECT_TIMEOUT, RETRY_INTERVAL};
 use super::pool::{Pool, Replica};
 use crate::credentials::client::{self, API_SERVER_DNS_NAME};
+use crate::server::health::CLUSTER_HEADER;
 
 /// A machine that acknowledges no data for this time is considered dead.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -43,87 +44,143 @@ const READINESS: &str = "/readyz?verbose";
 /// The endpoints of the `kubernetes` service are the replicas that serve. Kubelets may read this object.
 const REPLICAS: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
 
-/// Why a replica should get no new connections.
+/// Why a health check got no answer.
 #[derive(Debug)]
 enum Unready {
-    /// Its connections end by themselves: the process has ended, or it finishes its requests.
+    /// The process has ended, and its connections with it.
     Stopped(String),
-    /// It can't serve all requests. If this lasts, its connections have to be closed.
-    NotReady(String),
+    /// It hangs, or its certificate is refused. If this lasts, its connections have to be closed.
+    Unverified(String),
     /// Its machine doesn't respond, so its connections have to be closed at once.
     Dead(String),
 }
 
 /// Checks the replica until it has left the pool and its last connection is closed.
 pub async fn follow(pool: Arc<Pool>, replica: Weak<Replica>) {
-    let mut unready_since = None;
+    let mut checks = Checks { pool: &pool, unready_since: None, logged: None };
     while let Some(replica) = replica.upgrade() {
-        let next = Instant::now() + pool.config.health_check_interval;
-        match check_until_unready(&pool, &replica).await {
-            Ok(()) => unready_since = None,
-            Err(unready) => {
-                let since = *unready_since.get_or_insert_with(Instant::now);
-                let (reason, failed) = match unready {
-                    Unready::Stopped(reason) => (reason, false),
-                    Unready::NotReady(reason) => (reason, since.elapsed() >= READINESS_TIMEOUT),
-                    Unready::Dead(reason) => (reason, true),
-                };
-                if pool.set_ready(&replica, false) {
-                    tracing::warn!(replica = replica.address, reason, "replica is not ready");
-                }
-                if failed {
+        let began = Instant::now();
+        match checks.repeat(&replica).await {
+            Ok(()) => {}
+            Err(Unready::Stopped(reason)) => {
+                checks.not_ready(&replica, Status::Gone, None, &reason);
+            }
+            Err(Unready::Dead(reason)) => {
+                checks.not_ready(&replica, Status::Gone, None, &reason);
+                pool.cut(&replica);
+            }
+            Err(Unready::Unverified(reason)) => {
+                if checks.not_ready(&replica, Status::Unverified, None, &reason) >= READINESS_TIMEOUT {
                     pool.cut(&replica);
                 }
             }
         }
         drop(replica);
-        sleep_until(next).await;
+        // A replica that has restarted gets no connections before it has named its cluster.
+        let needed = async {
+            sleep_until(began + RETRY_INTERVAL).await;
+            pool.client_waits.notified().await;
+        };
+        tokio::select! {
+            () = sleep_until(began + pool.config.health_check_interval) => {}
+            () = needed => {}
+        }
     }
 }
 
-/// Returns `Ok` if the replica has closed the connection, which is no failure by itself.
-async fn check_until_unready(pool: &Arc<Pool>, replica: &Arc<Replica>) -> Result<(), Unready> {
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*replica.address)).await;
-    let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| unready(&error))?;
-    let started = timeout(RESPONSE_TIMEOUT, Session::start(&pool.config.access, &replica.address, stream)).await;
-    let mut session = started.map_err(|_| silent())?.map_err(|error| match error.downcast_ref::<io::Error>() {
-        // Other than an invalid certificate.
-        Some(broken) if broken.kind() != io::ErrorKind::InvalidData => unready(broken),
-        _ => Unready::NotReady(format!("{error:#}")),
-    })?;
-    let began = Instant::now();
-    // The pool and each connection hold a reference, too.
-    while began.elapsed() < SESSION_LIFETIME && Arc::strong_count(replica) > 1 {
-        let Some((status, text)) = session.get(READINESS).await? else { return Ok(()) };
-        let failed = || text.lines().find_map(|line| line.strip_prefix("[-]")).unwrap_or(&text).to_owned();
+/// The health checks of one address.
+struct Checks<'p> {
+    pool: &'p Arc<Pool>,
+    unready_since: Option<Instant>,
+    /// The status that the log has reported last.
+    logged: Option<Status>,
+}
+
+impl Checks<'_> {
+    /// Checks the replica over one connection. It stays open while the replica is not ready, because its end is the sign that
+    /// another process may take the address. Returns `Ok` if the replica has closed it, which is no failure by itself.
+    async fn repeat(&mut self, replica: &Arc<Replica>) -> Result<(), Unready> {
+        let pool = self.pool;
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*replica.address)).await;
+        let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| unready(&error))?;
+        let started = timeout(RESPONSE_TIMEOUT, Session::start(&pool.config.access, &replica.address, stream)).await;
+        let mut session = started.map_err(|_| silent())?.map_err(|error| match error.downcast_ref::<io::Error>() {
+            // Other than an invalid certificate.
+            Some(broken) if broken.kind() != io::ErrorKind::InvalidData => unready(broken),
+            _ => Unready::Unverified(format!("{error:#}")),
+        })?;
+        let began = Instant::now();
+        // The pool and each connection hold a reference, too.
+        while began.elapsed() < SESSION_LIFETIME && Arc::strong_count(replica) > 1 {
+            if self.check(replica, &mut session).await?.is_some() {
+                tokio::select! {
+                    () = sleep(pool.config.health_check_interval) => continue,
+                    _ = &mut session.connection => {}
+                }
+            }
+            pool.record(replica, Status::Gone, None);
+            break;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the replica has closed the connection.
+    async fn check(&mut self, replica: &Arc<Replica>, session: &mut Session) -> Result<Option<()>, Unready> {
+        let pool = self.pool;
+        let Some(Answer { status, cluster, text }) = session.get(READINESS).await? else { return Ok(None) };
         match status {
-            StatusCode::OK => {}
-            // The replica responds. Whether it is ready, only clients with permissions can find out.
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {}
-            _ if text.contains("[-]shutdown ") => return Err(Unready::Stopped("it is shutting down".into())),
-            _ => return Err(Unready::NotReady(failed())),
-        }
-        if pool.set_ready(replica, true) {
-            tracing::info!(replica = replica.address, "replica is ready");
-        }
-        if pool.takes_list() {
-            match session.get(REPLICAS).await? {
-                None => return Ok(()),
-                Some((StatusCode::OK, text)) => pool.publish(addresses(&text)),
-                Some((StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => pool.refused_list(),
-                Some((status, _)) => tracing::debug!(%status, "the list of replicas is not available"),
+            // With 401 and 403, the replica responds. Whether it is ready, only clients with permissions can find out.
+            StatusCode::OK | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {}
+            // Its connections end when it has finished their requests.
+            _ if text.contains("[-]shutdown ") => {
+                self.not_ready(replica, Status::NotReady, cluster, "it is shutting down");
+                return Ok(Some(()));
+            }
+            _ => {
+                let failed = text.lines().find_map(|line| line.strip_prefix("[-]")).unwrap_or(&text);
+                if self.not_ready(replica, Status::NotReady, cluster, failed) >= READINESS_TIMEOUT {
+                    pool.cut(replica);
+                }
+                return Ok(Some(()));
             }
         }
-        tokio::select! {
-            () = sleep(pool.config.health_check_interval) => {}
-            _ = &mut session.connection => return Ok(()),
+        self.unready_since = None;
+        pool.record(replica, Status::Ready, cluster);
+        if self.logged.replace(Status::Ready) != Some(Status::Ready) {
+            let cluster = cluster.map(tracing::field::display);
+            tracing::info!(replica = replica.address, cluster, "replica is ready");
         }
+        if pool.takes_list(replica) {
+            let Some(Answer { status, text, .. }) = session.get(REPLICAS).await? else { return Ok(None) };
+            match status {
+                StatusCode::OK => pool.publish(replica, addresses(&text)),
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => pool.refused_list(),
+                _ => tracing::debug!(%status, "the list of replicas is not available"),
+            }
+        }
+        Ok(Some(()))
     }
-    Ok(())
+
+    /// Records a failed check, and returns for how long the replica has not been ready.
+    fn not_ready(
+        &mut self,
+        replica: &Arc<Replica>,
+        status: Status,
+        cluster: Option<ClusterId>,
+        reason: &str,
+    ) -> Duration {
+        self.pool.record(replica, status, cluster);
+        // A refused certificate needs the operator, even if the replica has never been ready.
+        let before = self.logged.replace(status);
+        if before == Some(Status::Ready) || status == Status::Unverified && before != Some(status) {
+            tracing::warn!(replica = replica.address, reason, "replica is not ready");
+        }
+        self.unready_since.get_or_insert_with(Instant::now).elapsed()
+    }
 }
 
 fn silent() -> Unready {
-    Unready::NotReady(format!("no response in {} seconds", RESPONSE_TIMEOUT.as_secs()))
+    Unready::Unverified(format!("no response in {} seconds", RESPONSE_TIMEOUT.as_secs()))
 }
 
 fn unready(error: &io::Error) -> Unready {
@@ -133,6 +190,12 @@ fn unready(error: &io::Error) -> Unready {
         }
         _ => Unready::Stopped(error.to_string()),
     }
+}
+
+struct Answer {
+    status: StatusCode,
+    cluster: Option<ClusterId>,
+    text: String,
 }
 
 /// An HTTP/1.1 connection to a replica.
@@ -152,19 +215,19 @@ impl Drop for Session {
 impl Session {
     async fn start(access: &Access, address: &str, stream: TcpStream) -> anyhow::Result<Session> {
         let kubeconfig = access.read()?;
-        let tls = Arc::new(client::tls(&kubeconfig)?);
+        let tls = client::tls(&kubeconfig)?;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT))?;
         // All replicas have this name in their certificates, whatever their addresses are.
         let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
-        let stream = TlsConnector::from(tls).connect(name, stream).await?;
+        let stream = client::handshake(tls, name, stream).await.map_err(|error| client::explain(&kubeconfig, error))?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         let connection = tokio::spawn(connection);
         Ok(Session { sender, connection, address: address.to_owned(), token: kubeconfig.token })
     }
 
     /// Returns `None` if the replica has closed the connection.
-    async fn get(&mut self, path: &str) -> Result<Option<(StatusCode, String)>, Unready> {
+    async fn get(&mut self, path: &str) -> Result<Option<Answer>, Unready> {
         let mut request = Request::get(path).header(HOST, &self.address);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
@@ -172,8 +235,10 @@ impl Session {
         let answered = async {
             let response = self.sender.send_request(request.body(Empty::new()).ok()?).await.ok()?;
             let status = response.status();
+            let cluster = response.headers().get(CLUSTER_HEADER).and_then(|id| id.to_str().ok());
+            let cluster = cluster.and_then(|id| u64::from_str_radix(id, 16).ok()).map(ClusterId);
             let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?;
-            Some((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
+            Some(Answer { status, cluster, text: String::from_utf8_lossy(&body.to_bytes()).into_owned() })
         };
         match timeout(RESPONSE_TIMEOUT, answered).await {
             Err(_) => Err(silent()),

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, TextEncoder};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
@@ -38,6 +38,9 @@ pub struct Metrics {
     pub limit_reached: IntCounter,
     /// Connections that were closed because no replica accepted them.
     pub refused: IntCounter,
+    pub other_clusters: IntGauge,
+    pub cluster_conflicts: IntCounter,
+    pub cluster_changes: IntCounter,
 }
 
 impl Metrics {
@@ -48,7 +51,10 @@ impl Metrics {
         let counter = |name, help| register(&registry, IntCounter::new(name, help));
         Metrics {
             connections: gauge("kontiki_balancer_connections", "Open connections to each replica."),
-            ready: gauge("kontiki_balancer_replica_ready", "1 if the replica passes its health check."),
+            ready: gauge(
+                "kontiki_balancer_replica_ready",
+                "1 if the replica passes its health check and belongs to the cluster in use.",
+            ),
             forwarded: by_replica(
                 "kontiki_balancer_connections_total",
                 "Connections that were forwarded to each replica.",
@@ -68,6 +74,18 @@ impl Metrics {
                 "How often new connections had to wait because of the limit of connections.",
             ),
             refused: counter("kontiki_balancer_connections_refused_total", "Connections that no replica accepted."),
+            other_clusters: register(
+                &registry,
+                IntGauge::new("kontiki_balancer_other_clusters", "Clusters that are ready, but not used."),
+            ),
+            cluster_conflicts: counter(
+                "kontiki_balancer_cluster_conflicts_total",
+                "How often different clusters were found to be ready at the same time.",
+            ),
+            cluster_changes: counter(
+                "kontiki_balancer_cluster_changes_total",
+                "How often the balancer has switched to another cluster.",
+            ),
             registry,
         }
     }

@@ -2,8 +2,10 @@
 //! machine connect to it, and it forwards each connection to a ready replica. TLS passes through, so clients and
 //! replicas authenticate each other as without it.
 //!
-//! `pool` knows the replicas and selects one, `health` checks each of them, and `forward` copies the bytes.
+//! `pool` knows the replicas and selects one, `health` checks each of them, `choice` keeps to one cluster, and `forward`
+//! copies the bytes.
 
+mod choice;
 mod forward;
 mod health;
 mod metrics;
@@ -45,6 +47,8 @@ pub struct Config {
     /// The file that keeps the list of replicas for the next start.
     pub cache_file: Option<PathBuf>,
     pub health_check_interval: Duration,
+    /// How long the cluster must be silent before one that was ready at the same time is used.
+    pub cluster_switch_delay: Duration,
     pub metrics_address: Option<SocketAddr>,
 }
 

@@ -9,6 +9,7 @@ use prometheus::IntGauge;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::choice::{Choice, ClusterId, Seen, Status};
 use super::metrics::Metrics;
 use super::{Access, Config, health};
 use crate::credentials::pki;
@@ -19,7 +20,11 @@ const LIST_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Replica {
     /// `host:port`.
     pub address: String,
-    /// 1 if the replica is ready.
+    /// An address of `--server` that is not needed. It gets no connections, but it is checked: if it belongs to another
+    /// cluster, this must be known before the replicas in use are down.
+    is_spare: bool,
+    seen: Mutex<Seen>,
+    /// 1 if the replica is ready and belongs to the chosen cluster.
     ready: IntGauge,
     /// The number of open connections.
     pub connections: IntGauge,
@@ -36,12 +41,16 @@ impl Replica {
 pub struct Pool {
     pub config: Config,
     pub metrics: Metrics,
+    /// Notified when a client has found no replica, so that the next health checks begin early.
+    pub client_waits: Notify,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
+    /// In the order in which their status has last changed.
     replicas: Vec<Arc<Replica>>,
+    choice: Choice,
     /// The list of the cluster.
     published: BTreeSet<String>,
     /// The time of the last request for the list.
@@ -50,21 +59,34 @@ struct State {
     refused: bool,
 }
 
+impl State {
+    /// Whether the list of this replica counts. One that names no cluster may belong to another one than those that do, so
+    /// the list comes from the sort that has been ready for longer.
+    fn may_list(&self, replica: &Replica) -> bool {
+        let oldest = self.replicas.iter().find(|replica| replica.is_ready()).map(|oldest| oldest.seen.lock().cluster);
+        replica.is_ready() && oldest == Some(replica.seen.lock().cluster)
+    }
+}
+
 impl Pool {
     /// Starts the health checks. They run as long as the process.
     pub fn start(config: Config) -> Arc<Pool> {
         let cached = config.cache_file.as_deref().and_then(|file| std::fs::read_to_string(file).ok());
         let published = cached.iter().flat_map(|text| text.lines()).map(str::to_owned).collect();
         let state = Mutex::new(State { published, ..State::default() });
-        let pool = Arc::new(Pool { config, metrics: Metrics::new(), state });
+        let pool = Arc::new(Pool { config, metrics: Metrics::new(), client_waits: Notify::new(), state });
         pool.update(&mut pool.state.lock());
         pool
     }
 
-    /// All replicas in the order in which they should be tried: ready ones first, then those with the fewest connections.
-    /// The order of equal ones is random, so that the balancers of many machines don't select the same replica.
+    /// The replicas of the chosen cluster in the order in which they should be tried: ready ones first, then those with the
+    /// fewest connections. The order of equal ones is random, so that the balancers of many machines don't select the same
+    /// replica.
     pub fn by_preference(&self) -> Vec<Arc<Replica>> {
-        let mut replicas = self.state.lock().replicas.clone();
+        let state = self.state.lock();
+        let mut replicas = state.replicas.clone();
+        replicas.retain(|replica| !replica.is_spare && state.choice.allows(*replica.seen.lock()));
+        drop(state);
         replicas.sort_by_cached_key(|replica| (!replica.is_ready(), replica.connections.get(), rand::random::<u32>()));
         replicas
     }
@@ -73,14 +95,27 @@ impl Pool {
         self.state.lock().replicas.iter().any(|replica| replica.is_ready())
     }
 
-    /// Records the result of a health check. Returns whether it has changed.
-    pub fn set_ready(self: &Arc<Self>, replica: &Replica, ready: bool) -> bool {
-        let changed = replica.is_ready() != ready;
-        if changed {
-            replica.ready.set(ready.into());
-            self.update(&mut self.state.lock());
+    /// Records the outcome of a health check. `cluster` is what an answer has named.
+    pub fn record(self: &Arc<Self>, replica: &Arc<Replica>, status: Status, cluster: Option<ClusterId>) {
+        let state = &mut *self.state.lock();
+        let before = *replica.seen.lock();
+        let cluster = if matches!(status, Status::Ready | Status::NotReady) { cluster } else { before.cluster };
+        let seen = Seen { status, cluster };
+        *replica.seen.lock() = seen;
+        if status != before.status {
+            state.replicas.sort_by_key(|other| Arc::ptr_eq(other, replica));
         }
-        changed
+        let all: Vec<_> = state.replicas.iter().map(|replica| (&*replica.address, *replica.seen.lock())).collect();
+        state.choice.revise(seen, &all, &state.published, self.config.cluster_switch_delay, &self.metrics);
+        // A replica that has left the pool may still have connections.
+        for replica in state.replicas.iter().chain([replica]) {
+            let seen = *replica.seen.lock();
+            replica.ready.set((!replica.is_spare && seen.status == Status::Ready && state.choice.allows(seen)).into());
+            if state.choice.is_foreign(seen) {
+                replica.cut.notify_waiters();
+            }
+        }
+        self.update(state);
     }
 
     /// Closes the connections to a replica that has failed, if clients can continue with another one.
@@ -95,10 +130,10 @@ impl Pool {
         }
     }
 
-    /// Whether the caller should request the list of replicas now.
-    pub fn takes_list(&self) -> bool {
+    /// Whether the caller should request the list of replicas from this one now.
+    pub fn takes_list(&self, replica: &Replica) -> bool {
         let mut state = self.state.lock();
-        let due = state.listed.is_none_or(|at| at.elapsed() >= LIST_INTERVAL);
+        let due = state.listed.is_none_or(|at| at.elapsed() >= LIST_INTERVAL) && state.may_list(replica);
         if due {
             state.listed = Some(Instant::now());
         }
@@ -118,9 +153,9 @@ impl Pool {
     }
 
     /// Adopts the list of the cluster, and keeps it for the next start.
-    pub fn publish(self: &Arc<Self>, published: BTreeSet<String>) {
+    pub fn publish(self: &Arc<Self>, from: &Replica, published: BTreeSet<String>) {
         let mut state = self.state.lock();
-        if published.is_empty() || published == state.published {
+        if published.is_empty() || published == state.published || !state.may_list(from) {
             return;
         }
         let text: String = published.iter().map(|address| format!("{address}\n")).collect();
@@ -140,29 +175,40 @@ impl Pool {
     fn update(self: &Arc<Self>, state: &mut State) {
         let published = |replica: &Arc<Replica>| state.published.contains(&replica.address);
         let known = state.replicas.iter().any(|replica| published(replica) && replica.is_ready());
-        let given = self.config.servers.iter().filter(|_| !known);
-        let wanted: BTreeSet<&String> = state.published.iter().chain(given).collect();
+        let given = self.config.servers.iter().filter(|address| !state.published.contains(*address));
+        // Each address, and whether it is spare.
+        let wanted =
+            state.published.iter().map(|address| (address, false)).chain(given.map(|address| (address, known)));
+        let wanted: BTreeSet<(&String, bool)> = wanted.collect();
+        let before = state.replicas.clone();
         state.replicas.retain(|replica| {
-            let stays = wanted.contains(&replica.address);
+            let stays = wanted.contains(&(&replica.address, replica.is_spare));
             if !stays {
                 self.metrics.forget(&replica.address);
             }
             stays
         });
-        for address in wanted {
+        for (address, is_spare) in wanted {
             if !state.replicas.iter().any(|replica| replica.address == *address) {
-                state.replicas.push(self.add(address.clone()));
+                let previous = before.iter().find(|replica| replica.address == *address);
+                let cluster = previous.and_then(|replica| replica.seen.lock().cluster);
+                state.replicas.push(self.add(address.clone(), is_spare, cluster));
             }
         }
     }
 
-    fn add(self: &Arc<Self>, address: String) -> Arc<Replica> {
+    fn add(self: &Arc<Self>, address: String, is_spare: bool, cluster: Option<ClusterId>) -> Arc<Replica> {
         let replica = Arc::new(Replica {
             ready: self.metrics.ready.with_label_values(&[&address]),
             connections: self.metrics.connections.with_label_values(&[&address]),
             cut: Notify::new(),
+            seen: Mutex::new(Seen { status: Status::Unchecked, cluster }),
+            is_spare,
             address,
         });
+        if is_spare {
+            self.metrics.forget(&replica.address);
+        }
         tokio::spawn(health::follow(self.clone(), Arc::downgrade(&replica)));
         replica
     }

@@ -41,6 +41,10 @@ pub struct BalancerFlags {
     /// Interval between health checks of a replica. Use a longer one if hundreds of machines have balancers
     #[arg(long, value_name = "duration", default_value = "500ms", value_parser = interval)]
     health_check_interval: Duration,
+    /// Time for which no replica of the cluster must respond before the balancer switches to another cluster that was
+    /// ready at the same time. It should be longer than a restart of all replicas
+    #[arg(long, value_name = "duration", default_value = "5m", value_parser = duration)]
+    cluster_switch_delay: Duration,
     /// Address on which to serve /metrics, /livez and /readyz over HTTP. Default: none
     #[arg(long, value_name = "ip:port")]
     metrics_bind_address: Option<SocketAddr>,
@@ -87,6 +91,7 @@ pub fn run(flags: BalancerFlags) -> anyhow::Result<()> {
         access,
         cache_file: flags.cache_file,
         health_check_interval: flags.health_check_interval,
+        cluster_switch_delay: flags.cluster_switch_delay,
         metrics_address: flags.metrics_bind_address,
     };
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(balancer::run(config))

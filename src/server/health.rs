@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use http::{HeaderMap, HeaderName, HeaderValue};
 use prometheus::core::Collector;
 use prometheus::{IntCounterVec, Opts, TextEncoder};
 use tokio::sync::SetOnce;
@@ -107,6 +108,19 @@ pub fn paths() -> impl Iterator<Item = String> {
 /// Whether a path belongs to the health endpoints, even if there is no such check.
 pub fn is_check(path: &str) -> bool {
     matches!(path.split('/').nth(1), Some("healthz" | "livez" | "readyz"))
+}
+
+/// The header of `/readyz` with the id of the replica's cluster, in 16 hex digits. Load balancers use it to tell apart
+/// clusters that have the same CA.
+pub const CLUSTER_HEADER: HeaderName = HeaderName::from_static("kontiki-cluster");
+
+/// Adds [`CLUSTER_HEADER`] to a response of `/readyz`, whatever its status: a balancer may have no credentials.
+pub fn name_cluster(path: &str, cluster: u64, headers: &mut HeaderMap) {
+    if path == "/readyz"
+        && let Ok(id) = HeaderValue::try_from(format!("{cluster:016x}"))
+    {
+        headers.insert(CLUSTER_HEADER, id);
+    }
 }
 
 /// A plain text response.
