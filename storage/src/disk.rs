@@ -5,16 +5,14 @@
 use std::collections::HashMap;
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
 
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
-    DBCompressionType, Direction, FlushOptions, IngestExternalFileOptions, IteratorMode, LogLevel, ReadOptions,
-    WriteBatch, WriteBufferManager, WriteOptions,
+    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, Direction, FlushOptions,
+    IngestExternalFileOptions, IteratorMode, LogLevel, ReadOptions, WriteBatch, WriteBufferManager, WriteOptions,
 };
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +22,7 @@ use crate::dedup::{Client, ClientHead, DedupChanges};
 use crate::encryption::{Content, Encryption};
 use crate::error::{Fatal, OpenError};
 use crate::event::{Event, History};
+use crate::files::{Presence, create_private_dir, rewrite_files, sync_dir};
 use crate::key::{Key, Revision, table_of};
 use crate::meter::{self, DatabaseStats, Meter};
 use crate::record::Record;
@@ -140,11 +139,6 @@ impl Resources {
     }
 }
 
-/// Creates a directory and its parents, accessible only by the owner, because the data includes keys and secrets.
-pub fn create_private_dir(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
 impl Disk {
     pub(crate) fn open(root: &Path, options: &Options) -> Result<(Disk, State), OpenError> {
         let cannot = |source| OpenError::Io { path: root.to_owned(), source };
@@ -170,6 +164,7 @@ impl Disk {
     pub(crate) fn open_read_only(root: &Path, options: &Options) -> Result<Disk, OpenError> {
         let generation = read_generation(root)?.unwrap_or(1);
         let path = path_of(root, generation);
+        check_files(&path)?;
         let resources = Resources::new(options);
         let (db_options, families) = options_of(&resources);
         let db = DB::open_cf_descriptors_read_only(&db_options, &path, families, false)
@@ -189,6 +184,8 @@ impl Disk {
         let path = path_of(root, generation);
         let db = Arc::new(open_db(&path, &resources)?);
         let directory = Directory { path, kept };
+        // RocksDB creates the directory, but doesn't sync its parent.
+        sync_dir(root).map_err(|source| OpenError::Io { path: root.to_owned(), source })?;
         Ok(Disk { root: root.to_owned(), generation, db, resources, pending: Pending::default(), directory })
     }
 
@@ -677,12 +674,8 @@ impl Flusher {
     }
 
     /// Removes all overwritten and deleted rows from the files.
-    pub(crate) fn compact(&self) {
-        let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        for family in FAMILIES.iter().filter_map(|name| self.0.cf_handle(name)) {
-            self.0.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
-        }
+    pub(crate) fn compact(&self) -> Result<(), Fatal> {
+        Ok(rewrite_files(&self.0, &FAMILIES)?)
     }
 }
 
@@ -741,7 +734,7 @@ fn write_generation(root: &Path, generation: u64) -> Result<(), Fatal> {
     file.write_all(&bytes)?;
     file.sync_all()?;
     fs::rename(&fresh, root.join(GENERATION))?;
-    Ok(fs::File::open(root)?.sync_all()?)
+    Ok(sync_dir(root)?)
 }
 
 /// Deletes the databases of interrupted or completed installations.
@@ -750,7 +743,18 @@ fn remove_others(root: &Path, current: u64) -> io::Result<()> {
     others.into_iter().try_for_each(|generation| fs::remove_dir_all(path_of(root, generation)))
 }
 
+fn check_files(path: &Path) -> Result<(), OpenError> {
+    match Presence::of(path).map_err(|source| OpenError::Io { path: path.to_owned(), source })? {
+        Presence::Absent | Presence::Present => Ok(()),
+        Presence::Lacks(file) => {
+            let detail = format!("its file {file} is missing");
+            Err(OpenError::Corrupt { path: path.to_owned(), what: "the state's database".into(), detail })
+        }
+    }
+}
+
 fn open_db(path: &Path, resources: &Resources) -> Result<DB, OpenError> {
+    check_files(path)?;
     let (options, families) = options_of(resources);
     DB::open_cf_descriptors(&options, path, families).map_err(|error| broken(path, error))
 }

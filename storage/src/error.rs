@@ -11,8 +11,8 @@ pub enum OpenError {
     #[error("{path}: {detail}", path = path.display())]
     Database { path: PathBuf, detail: String },
     #[error(
-        "{path}: {what} is damaged: {detail}. This replica's state can't be trusted: remove it from the cluster, empty \
-         its data directory and let it join again, or restore a snapshot",
+        "{path}: {what} is damaged: {detail}. This replica's state can't be trusted: move its data directory aside, \
+         remove it from the cluster and let it join again, or restore a snapshot",
         path = path.display()
     )]
     Corrupt { path: PathBuf, what: String, detail: String },

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 
 use rocksdb::SstFileWriter;
 
-use crate::disk::{Disk, Row, SST_OPTIONS, create_private_dir};
+use crate::disk::{Disk, Row, SST_OPTIONS};
 use crate::error::Fatal;
+use crate::files::create_private_dir;
 
 /// The size of an SST file in bytes. The writer already passes each MiB to the disk, so little is left to sync at the
 /// end.

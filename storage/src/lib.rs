@@ -8,6 +8,7 @@
 //!   replayed from the last flush.
 //! - `encryption` encrypts rows on their way to the disk, and `reseal` those that were written with other keys.
 //! - `snapshot` and `staged` copy a state to another replica, `archive` to a file. `scrub` looks for damage.
+//! - `files` creates directories durably, and checks the files of a database.
 #![forbid(unsafe_code)]
 
 mod archive;
@@ -18,6 +19,7 @@ mod disk;
 mod encryption;
 mod error;
 mod event;
+mod files;
 mod fill;
 #[doc(hidden)]
 pub mod fuzz;
@@ -40,10 +42,11 @@ pub use archive::{
     Archive, ArchiveError, Beginning, SnapshotHeader, check_archive, create_state, read_archive, restore_archive,
 };
 pub use command::{Command, Condition, LogPosition, Outcome, Proposal, Transaction, Write};
-pub use disk::{Options, create_private_dir};
+pub use disk::Options;
 pub use encryption::{Content, DATA_KEY_BYTES, DataKey, Encryption, KeyId, Keyring, Unwrap};
 pub use error::{Fatal, OpenError};
 pub use event::{Compacted, Cursor, Event, News};
+pub use files::{Presence, create_private_dir, rewrite_files, sync_dir};
 pub use key::{Key, Revision};
 pub use meter::{DatabaseStats, Meter};
 pub use record::Record;

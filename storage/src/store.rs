@@ -212,9 +212,8 @@ impl Store {
             flusher.flush()?;
             flusher
         };
-        // If a snapshot replaces the database, its files are deleted in any case.
-        flusher.compact();
-        Ok(())
+        // This may fail if a snapshot replaces the database meanwhile.
+        flusher.compact()
     }
 
     fn switch(&self, disk: &mut Disk, staged: Disk) -> Result<(), Fatal> {
