@@ -78,7 +78,10 @@ fn read_log(
     encryption: &Encryption,
     verified: &mut Verified,
 ) -> Result<(Notes, Option<LogId>), StartError> {
-    let db = log::open_read_only(path)?;
+    let (db, loss) = log::open_remains(path)?;
+    if let Some(loss) = loss {
+        verified.defect(loss);
+    }
     match db.get(IDENTITY) {
         Ok(Some(row)) => match codec::unseal::<Identity>(IDENTITY, &row) {
             Ok(identity) => verified.identity = Some((identity.name, identity.cluster, identity.node)),

@@ -64,7 +64,7 @@ fn lines(verified: &Verified) -> String {
             state.records, state.revision, state.hash, state.events, state.compacted
         );
     }
-    if verified.state_is_ahead {
+    if verified.state_is_ahead && verified.is_sound() {
         text += "the state is ahead of the log, which a crash can cause: the next start repairs this\n";
     }
     if verified.is_sound() {

@@ -1,6 +1,7 @@
 //! The Raft log, the vote and the replica's identity in RocksDB. One thread (`writer`) syncs all pending writes
 //! together. Recent entries are cached in memory, so that applying and replicating them needs no reads.
 
+mod marker;
 mod preallocate;
 mod rows;
 mod wal;
@@ -19,19 +20,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt, stream};
 use kontiki_storage::codec;
-use kontiki_storage::{DatabaseStats, Encryption, Meter};
+use kontiki_storage::{DatabaseStats, Encryption, Meter, rewrite_files};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::{Mutex, RwLock};
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, DEFAULT_COLUMN_FAMILY_NAME};
+use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
 
+use self::marker::Marker;
 pub(crate) use self::rows::{
-    DIVERGENCE, IDENTITY, MEMBERS, Notes, REMOVED, begin, note, open_read_only, read_entry, scan, take_over,
+    DIVERGENCE, IDENTITY, MEMBERS, Notes, REMOVED, begin, note, open_read_only, open_remains, read_entry, scan,
+    take_over,
 };
-use self::rows::{PURGED, VOTE, open_db, options, row_key};
+use self::rows::{PURGED, VOTE, exists, inspect, open_db, options, row_key};
 #[cfg(test)]
 pub(crate) use self::wal::{SECTOR, files, written};
 use self::writer::{Done, Job, Writer};
@@ -101,20 +104,27 @@ impl Log {
     ) -> Result<Log, StartError> {
         let mut options = options(path, memory_budget)?;
         let meter = Meter::of(&mut options);
-        let db = Arc::new(open_db(path, &options)?);
         let mut recent = Recent::default();
         let mut sizes = Sizes::default();
-        let notes = scan(&db, path, &encryption, &mut Err, |entry, bytes| {
-            sizes.add(entry.log_id.index, bytes);
-            recent.durable = Some(entry.log_id.index);
-            recent.push(entry);
-            recent.shrink();
-        })?;
+        let mut notes = Notes::default();
+        // Checked before it is opened for writing, which deletes files and would ignore those that are put back.
+        if exists(path)? {
+            let (db, loss) = inspect(path, &options)?;
+            loss.map_or(Ok(()), Err)?;
+            notes = scan(&db, path, &encryption, &mut Err, |entry, bytes| {
+                sizes.add(entry.log_id.index, bytes);
+                recent.durable = Some(entry.log_id.index);
+                recent.push(entry);
+                recent.shrink();
+            })?;
+        }
+        let db = Arc::new(open_db(path, &options)?);
+        let marker = Marker::open(path, &db)?;
         let Notes { vote, committed, purged } = notes;
         recent.purged = purged;
         recent.last = recent.last.max(purged);
-        let writer =
-            Writer::start(db.clone(), path, encryption.clone(), committed, metrics).map_err(StartError::Thread)?;
+        let writer = Writer::start(db.clone(), path, marker, encryption.clone(), committed, metrics)
+            .map_err(StartError::Thread)?;
         let log = Log(Arc::new(Shared {
             path: path.to_owned(),
             db,
@@ -216,10 +226,7 @@ impl Log {
     pub(crate) fn compact_files(&self) -> io::Result<()> {
         // This also starts a new write-ahead log.
         self.0.db.flush().map_err(io::Error::other)?;
-        let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.0.db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
-        Ok(())
+        rewrite_files(&self.0.db, &[DEFAULT_COLUMN_FAMILY_NAME])
     }
 
     /// The reason why the log can't be written, once there is one.
@@ -634,6 +641,30 @@ mod tests {
         }
         stop.store(true, Ordering::Relaxed);
         reading.await.unwrap();
+    }
+
+    /// A crash during a flush leaves two files of the write-ahead log. The rows of the older one need not be entries.
+    #[test]
+    fn loss_of_an_older_file_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = options(dir.path(), READ_ONLY_MEMORY).unwrap();
+        // Nothing is flushed.
+        options.set_max_write_buffer_number(9);
+        options.set_min_write_buffer_number_to_merge(8);
+        options.set_write_buffer_size(1 << 20);
+        let db = open_db(dir.path(), &options).unwrap();
+        while files(dir.path()).unwrap().len() < 2 {
+            db.put_opt(b"m/row", vec![1; 100_000], &rows::write_options(true)).unwrap();
+        }
+        Marker::replace(dir.path(), &db).unwrap();
+        drop(db);
+        drop(open_read_only(dir.path()).unwrap());
+        let older = files(dir.path()).unwrap().remove(0);
+        let is_refused = || matches!(open_read_only(dir.path()), Err(StartError::Corrupt { .. }));
+        std::fs::write(&older, "").unwrap();
+        assert!(is_refused());
+        std::fs::remove_file(&older).unwrap();
+        assert!(is_refused());
     }
 
     #[tokio::test]

@@ -45,6 +45,11 @@ impl Preallocator {
         Preallocator { dir, left: 0 }
     }
 
+    /// Call after RocksDB has begun a new file.
+    pub(super) fn restart(&mut self) {
+        self.left = 0;
+    }
+
     /// Call before a batch of `bytes` is written.
     pub(super) fn reserve(&mut self, bytes: usize) {
         // Includes the headers of RocksDB's record fragments.

@@ -4,13 +4,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kontiki_storage::codec::{self, CodecError};
-use kontiki_storage::{Content, Encryption, LogPosition};
+use kontiki_storage::{Content, Encryption, LogPosition, Presence};
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, Direction, IteratorMode, LogLevel, ReadOptions, WriteBatch,
     WriteOptions,
 };
 use serde::de::DeserializeOwned;
 
+use super::marker::{self, Marker};
 use super::wal;
 use crate::config::StartError;
 use crate::format::{EntryForm, VoteForm};
@@ -118,9 +119,34 @@ pub(crate) fn note<T: DeserializeOwned>(db: &DB, key: &[u8]) -> Result<Option<T>
     row.map(|row| codec::unseal(key, &row)).transpose()
 }
 
-/// Opens a log without changing it.
+/// Whether `path` contains a log. Fails if it contains only the remains of one.
+pub(crate) fn exists(path: &Path) -> Result<bool, StartError> {
+    let file = match Presence::of(path).map_err(|source| StartError::Io { path: path.to_owned(), source })? {
+        Presence::Present => return Ok(true),
+        Presence::Absent if !marker::exists(path) => return Ok(false),
+        Presence::Absent => "CURRENT".to_owned(),
+        Presence::Lacks(file) => file,
+    };
+    let detail = format!("its file {file} is missing");
+    Err(StartError::Corrupt { path: path.to_owned(), what: "the log's database".into(), detail })
+}
+
+/// Opens a log without changing it. Fails if synced writes are missing.
 pub(crate) fn open_read_only(path: &Path) -> Result<DB, StartError> {
-    DB::open_for_read_only(&options(path, READ_ONLY_MEMORY)?, path, false).map_err(|error| broken(path, error))
+    let (db, loss) = open_remains(path)?;
+    loss.map_or(Ok(db), Err)
+}
+
+/// Like [`open_read_only`], but if only the latest writes are missing, returns the log together with that error.
+pub(crate) fn open_remains(path: &Path) -> Result<(DB, Option<StartError>), StartError> {
+    if !exists(path)? {
+        return Err(StartError::Foreign { path: path.to_owned(), detail: "there is no log".into() });
+    }
+    inspect(path, &options(path, READ_ONLY_MEMORY)?)
+}
+
+pub(super) fn inspect(path: &Path, options: &rocksdb::Options) -> Result<(DB, Option<StartError>), StartError> {
+    marker::check(path, || DB::open_for_read_only(options, path, false).map_err(|error| broken(path, error)))
 }
 
 /// Creates the log of a replica that starts with a state and no entries.
@@ -136,9 +162,13 @@ pub(crate) fn begin(path: &Path, identity: &Identity, vote: &Vote, purged: LogPo
     ];
     let mut batch = WriteBatch::default();
     rows.iter().for_each(|(key, row)| batch.put(key, row));
-    open_db(path, &options(path, READ_ONLY_MEMORY)?)?
-        .write_opt(batch, &write_options(true))
-        .map_err(|error| broken(path, error))
+    write_end(&open_db(path, &options(path, READ_ONLY_MEMORY)?)?, path, batch)
+}
+
+/// Durably writes a batch as the end of the log, whatever was synced before.
+fn write_end(db: &DB, path: &Path, batch: WriteBatch) -> Result<(), StartError> {
+    db.write_opt(batch, &write_options(true)).map_err(|error| broken(path, error))?;
+    Marker::replace(path, db).map(drop)
 }
 
 /// Rewrites the log for a new cluster of one, and appends `entries`. If the state is ahead of the log, the log starts
@@ -169,7 +199,7 @@ pub(crate) fn take_over(
             batch.delete(key);
         }
     }
-    db.write_opt(batch, &write_options(true)).map_err(|error| broken(path, error))
+    write_end(&db, path, batch)
 }
 
 /// All rows whose key has this prefix, in key order.
@@ -224,6 +254,8 @@ pub(super) fn options(path: &Path, memory_budget: usize) -> Result<rocksdb::Opti
     options.create_if_missing(true);
     options.set_block_based_table_factory(&table);
     options.set_wal_recovery_mode(wal::recovery_mode(path)?);
+    // Detects the loss of an older file of the write-ahead log. `marker` covers the newest one.
+    options.set_track_and_verify_wals_in_manifest(true);
     // One buffer to write to while the other is flushed.
     options.set_write_buffer_size(memory_budget * 7 / 16);
     options.set_max_write_buffer_number(2);

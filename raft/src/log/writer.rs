@@ -17,8 +17,9 @@ use parking_lot::{Condvar, Mutex};
 use rocksdb::{DB, Direction, IteratorMode, ReadOptions, WriteBatch};
 use tokio::sync::oneshot;
 
+use super::marker::Marker;
 use super::preallocate::Preallocator;
-use super::rows::{COMMITTED, ENTRY, PURGED, row_key, write_options};
+use super::rows::{COMMITTED, ENTRY, IDENTITY, PURGED, row_key, write_options};
 use crate::format::EntryForm;
 use crate::metrics::Metrics;
 #[cfg(test)]
@@ -116,6 +117,7 @@ impl Writer {
     pub(super) fn start(
         db: Arc<DB>,
         dir: &Path,
+        marker: Marker,
         encryption: Encryption,
         committed: Option<LogId>,
         metrics: Metrics,
@@ -129,6 +131,8 @@ impl Writer {
             db,
             encryption,
             preallocator: Preallocator::new(dir.to_owned()),
+            marker,
+            marker_fails: false,
             known: known.clone(),
             metrics,
             saved: committed,
@@ -201,6 +205,9 @@ struct Run {
     db: Arc<DB>,
     encryption: Encryption,
     preallocator: Preallocator,
+    marker: Marker,
+    /// Whether the last write to the marker has failed.
+    marker_fails: bool,
     known: Arc<Known>,
     metrics: Metrics,
     saved: Option<LogId>,
@@ -216,6 +223,7 @@ struct Round {
     waiting: Vec<Done>,
     durable: u64,
     entries: usize,
+    has_identity: bool,
     /// These read the database, so they wait until the round is written.
     reseals: Vec<Job>,
     traces: Vec<Trace>,
@@ -254,19 +262,24 @@ impl Run {
             let mut round = self.gather(jobs);
             let began = Instant::now();
             round.result = round.result.and_then(|()| self.write(std::mem::take(&mut round.batch), true));
+            if round.has_identity {
+                // Without its identity, a replica that has lost its write-ahead log could not be recovered.
+                round.result = round.result.and_then(|()| self.db.flush().map_err(io::Error::other));
+                self.preallocator.restart();
+            }
             round.traces.iter().for_each(|trace| trace.step("sync log", began, None));
             self.settle(round);
         }
         let mut batch = WriteBatch::default();
         // A failure only costs the next start some work.
-        let _ = self.add_committed(&mut batch).and_then(|()| self.write(batch, true));
+        let _ = self.add_committed(&mut batch).and_then(|()| self.write(batch, true)).and_then(|()| self.marker.sync());
     }
 
     fn gather(&mut self, jobs: Vec<Job>) -> Round {
         let mut batch = WriteBatch::default();
         let mut waiting = Vec::with_capacity(jobs.len());
         let mut durable = self.known.durable.load(Ordering::Acquire);
-        let mut entries = 0;
+        let (mut entries, mut has_identity) = (0, false);
         let mut reseals = Vec::new();
         let mut traces = Vec::new();
         let mut result = self.check();
@@ -279,6 +292,7 @@ impl Run {
                     (new.iter().try_for_each(|entry| self.put_entry(&mut batch, entry)), Some(done))
                 }
                 Job::Put { key, row, done } => {
+                    has_identity |= key == IDENTITY;
                     batch.put(key, row);
                     (Ok(()), Some(done))
                 }
@@ -301,7 +315,7 @@ impl Run {
             waiting.extend(done);
         }
         result = result.and_then(|()| self.add_committed(&mut batch));
-        Round { batch, waiting, durable, entries, reseals, traces, result }
+        Round { batch, waiting, durable, entries, has_identity, reseals, traces, result }
     }
 
     fn settle(&mut self, round: Round) {
@@ -384,6 +398,16 @@ impl Run {
         Ok(())
     }
 
+    /// A failure loses no write, so the replica continues. The marker keeps an earlier number.
+    fn mark_synced(&mut self) {
+        let result = self.marker.record(&self.db);
+        if !std::mem::replace(&mut self.marker_fails, result.is_err())
+            && let Err(error) = result
+        {
+            tracing::warn!(%error, "can't record how far the log is synced: a truncation of its files may go undetected");
+        }
+    }
+
     /// Only the simulated disk writes without a sync, because it syncs separately.
     fn write(&mut self, batch: WriteBatch, sync: bool) -> io::Result<()> {
         self.check()?;
@@ -396,6 +420,7 @@ impl Run {
             io::Error::new(if full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other }, text)
         })?;
         if sync {
+            self.mark_synced();
             let took = start.elapsed();
             self.metrics.append_seconds.observe(took.as_secs_f64());
             if took > SLOW_WRITE && self.logged_at.is_none_or(|logged_at| logged_at.elapsed() > SLOW_WRITE_LOG_INTERVAL)
@@ -446,6 +471,7 @@ impl Run {
                 round.result = round.result.and_then(|()| disk.check()).and_then(|()| sync());
                 if round.result.is_ok() {
                     disk.synced();
+                    self.mark_synced();
                 }
             }
             let has_reseals = !round.reseals.is_empty();

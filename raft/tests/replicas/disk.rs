@@ -168,6 +168,7 @@ async fn torn_write_is_dropped_and_damage_is_refused() {
         file
     };
     let synced = written(&newest_wal(&crashed));
+    let marker = std::fs::read(crashed.join("log/SYNCED")).unwrap();
     let length = std::fs::metadata(newest_wal(&crashed)).unwrap().len() as usize;
     assert!(length > synced.len() + SECTOR, "it is longer than what was written");
     let noise: String = (0..9000u64).map(|n| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect();
@@ -175,6 +176,8 @@ async fn torn_write_is_dropped_and_damage_is_refused() {
     std::fs::remove_dir_all(&crashed).unwrap();
     copy_dir(&live, &crashed);
     replica.shutdown().await;
+    // The power fails before the last write is synced.
+    std::fs::write(crashed.join("log/SYNCED"), marker).unwrap();
     let wal = newest_wal(&crashed);
     let whole = written(&wal);
     assert!(whole.starts_with(&synced) && whole.len() > synced.len() + 100_000, "{} {}", whole.len(), synced.len());

@@ -13,6 +13,7 @@ mod certificates;
 mod cluster;
 mod common;
 mod disk;
+mod files;
 mod install;
 mod membership;
 #[path = "../../../tests/common/mount.rs"]
