@@ -1,10 +1,12 @@
 //! Encrypts stored data again after the keys of [`kontiki_storage::Encryption`] have changed: the state and the log.
 //! Afterwards no file contains data in clear, or encrypted with earlier keys, unless it should.
+//!
+//! Old files keep the previous rows until they are compacted. No row shows that this is still due, so the log records it.
 
 use std::io;
 use std::time::Duration;
 
-use kontiki_storage::{Reseal, Store};
+use kontiki_storage::{KeyId, Keyring, Reseal, Store, codec};
 use tokio::time::sleep;
 
 use crate::host;
@@ -17,6 +19,8 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The pause between two pieces.
 const PAUSE: Duration = Duration::from_millis(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The row of the log with the current keys of the last pass, or with `None` until that pass has compacted the files.
+const RESEALED: &[u8] = b"m/resealed";
 
 pub(crate) struct Resealer {
     pub(crate) store: Store,
@@ -29,8 +33,9 @@ impl Resealer {
         let encryption = self.store.encryption().clone();
         let mut is_due = !encryption.outdated().is_empty();
         loop {
+            let keyring = encryption.keyring();
             // Without keys, nothing is or was encrypted.
-            if is_due && !encryption.keyring().keys.is_empty() {
+            if is_due && !keyring.keys.is_empty() || !self.is_compacted(&keyring) {
                 self.metrics.reencrypting.set(1);
                 while let Err(error) = self.pass().await {
                     tracing::warn!(%error, "failed to encrypt stored data with the current keys; retrying");
@@ -43,7 +48,37 @@ impl Resealer {
         }
     }
 
+    /// Whether the files were compacted since these keys are in use, and since the last row was written again.
+    fn is_compacted(&self, keyring: &Keyring) -> bool {
+        match self.log.row::<Option<Vec<KeyId>>>(RESEALED, "the progress of the encryption") {
+            Ok(Some(keys)) => keys.as_ref() == Some(&keyring.current),
+            Ok(None) => keyring.keys.is_empty(),
+            // A pass writes the row again.
+            Err(_) => false,
+        }
+    }
+
+    async fn record(&self, keys: Option<&[KeyId]>) -> io::Result<()> {
+        self.log.put(RESEALED, codec::seal(RESEALED, &keys).map_err(io::Error::other)?).await
+    }
+
     async fn pass(&self) -> io::Result<()> {
+        let keyring = self.store.encryption().keyring();
+        let was_compacted = self.is_compacted(&keyring);
+        let (rows, entries) = self.rewrite().await?;
+        if rows + entries > 0 || !was_compacted {
+            let (store, log) = (self.store.clone(), self.log.clone());
+            let compacted =
+                host::blocking(move || store.compact_files().map_err(fatal).and_then(|()| log.compact_files()));
+            compacted.await.map_err(io::Error::other)??;
+            tracing::info!(rows, entries, "stored data is encrypted with the current keys");
+        }
+        self.record(Some(&keyring.current)).await
+    }
+
+    /// Writes outdated rows of the state and entries of the log again, and returns their numbers.
+    async fn rewrite(&self) -> io::Result<(u64, u64)> {
+        self.record(None).await?;
         let mut progress = Reseal::default();
         loop {
             let store = self.store.clone();
@@ -59,13 +94,91 @@ impl Resealer {
         }
         let entries = self.log.reseal().await?;
         self.metrics.reencrypted_rows.inc_by(entries);
-        if progress.rows + entries > 0 {
-            let (store, log) = (self.store.clone(), self.log.clone());
-            let compacted =
-                host::blocking(move || store.compact_files().map_err(fatal).and_then(|()| log.compact_files()));
-            compacted.await.map_err(io::Error::other)??;
-            tracing::info!(rows = progress.rows, entries, "stored data is encrypted with the current keys");
+        Ok((progress.rows, entries))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use kontiki_storage::{
+        Command, DATA_KEY_BYTES, DataKey, Encryption, LogPosition, Options, Proposal, Transaction, Write,
+    };
+    use openraft::storage::{IOFlushed, RaftLogStorage};
+
+    use super::*;
+    use crate::types::{Batch, Entry, Payload, log_id};
+
+    /// Has no repetition that a compression would replace.
+    const SECRET: &[u8] = b"0q1w2e3r4t5y6u7i8o9pAsDfGhJkLzXcVbNm";
+    /// Encrypted rows contain the id of their key.
+    const OLD: KeyId = 0x1122_3344_5566_7788;
+    const NEW: KeyId = 9;
+
+    /// Opens a log and a state. The last key encrypts.
+    fn open(dir: &Path, ids: &[KeyId]) -> Resealer {
+        let key = |id: &KeyId| (*id, Arc::new(DataKey::new(*id, &[*id as u8; DATA_KEY_BYTES], Vec::new()).unwrap()));
+        let current = ids.last().copied();
+        let encryption = Encryption::new(Keyring {
+            keys: ids.iter().map(key).collect(),
+            choice: Some(Arc::new(move |_| current)),
+            current: current.into_iter().collect(),
+            unwrap: None,
+        });
+        let metrics = Metrics::new().unwrap();
+        let store = Store::open(&dir.join("state"), Options::with(&encryption)).unwrap();
+        Resealer { store, log: Log::open(&dir.join("log"), 1 << 20, encryption, metrics.clone()).unwrap(), metrics }
+    }
+
+    /// Whether a file of the state, and whether one of the log contains these bytes.
+    fn found(dir: &Path, bytes: &[u8]) -> [bool; 2] {
+        ["state/state-1", "log"].map(|part| {
+            let mut files = std::fs::read_dir(dir.join(part)).unwrap().map(|file| file.unwrap().path());
+            files.any(|file| std::fs::read(file).unwrap().windows(bytes.len()).any(|window| window == bytes))
+        })
+    }
+
+    #[tokio::test]
+    async fn compaction_follows_after_a_crash() {
+        for (before, after, trace) in [(&[][..], &[NEW][..], SECRET), (&[OLD], &[OLD, NEW], &OLD.to_be_bytes())] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut first = open(dir.path(), before);
+            let put = Write::Put { key: "s/a".into(), value: SECRET.into(), revision_at: None, expires_at: None };
+            let command = Command::Transact(Transaction { conditions: Vec::new(), writes: vec![put] });
+            let proposals = vec![Proposal { client: 0, sequence: 0, acknowledged: 0, command }];
+            let at = LogPosition::default();
+            first.store.apply(at, &proposals).unwrap();
+            first.store.flush().unwrap();
+            let entry = Entry { log_id: log_id(at), payload: Payload::Normal(Batch::new(proposals, None).unwrap()) };
+            first.log.append([entry], IOFlushed::noop()).await.unwrap();
+            // Waits for the entry, and leaves the files in a level where nothing else compacts them.
+            first.pass().await.unwrap();
+            drop(first);
+
+            let crashing = open(dir.path(), after);
+            assert_eq!(crashing.rewrite().await.unwrap(), (2, 1));
+            crashing.store.flush().unwrap();
+            drop(crashing);
+
+            // The old key was deleted, because no row needs it.
+            let restarted = open(dir.path(), &[NEW]);
+            assert!(restarted.store.encryption().outdated().is_empty());
+            assert_eq!(found(dir.path(), trace), [true; 2]);
+            let Resealer { store, log, metrics } = &restarted;
+            let running = Resealer { store: store.clone(), log: log.clone(), metrics: metrics.clone() }.run();
+            let compacted = async {
+                while !restarted.is_compacted(&store.encryption().keyring()) {
+                    sleep(PAUSE).await;
+                }
+            };
+            tokio::select! {
+                () = running => unreachable!("it never ends"),
+                done = tokio::time::timeout(RETRY_INTERVAL, compacted) => done.unwrap(),
+            }
+            assert_eq!(found(dir.path(), trace), [false; 2]);
+            assert_eq!(store.view().get("s/a").unwrap().value, SECRET);
         }
-        Ok(())
     }
 }
