@@ -214,3 +214,12 @@ fn digest(entry: &Entry) -> u64 {
     }
     hasher.finish()
 }
+
+#[test]
+fn shared_revision_is_detected_from_its_feature_level_on() {
+    let pair = |value| vec![("a/1".into(), Some(value)), ("a/2".into(), Some(value))];
+    let mut witness = Witness::default();
+    witness.note(1, pair(1)).expect("the first level");
+    witness.note(2, vec![(level::KEY.into(), Some(level::DISTINCT_REVISIONS.into()))]).expect("a new level");
+    assert!(witness.note(3, pair(2)).is_err_and(|error| error.contains("can't resume")));
+}
