@@ -72,7 +72,9 @@ impl Barrier {
 
     /// A view that contains every write acknowledged before the call, and its log index.
     pub(crate) async fn wait(&self, deadline: Instant) -> Result<(u64, View), BarrierError> {
-        if let Some(index) = self.0.route.log.alone().filter(|index| *self.0.applied.borrow() >= Some(*index)) {
+        if let Some(index) = self.0.route.log.alone().filter(|index| *self.0.applied.borrow() >= Some(*index))
+            && self.0.route.horizon().is_reached()
+        {
             return Ok((index, self.0.store.view()));
         }
         self.0.metrics.read_barriers.inc();

@@ -118,6 +118,13 @@ pub struct Timing {
     pub scrub: Duration,
 }
 
+impl Timing {
+    /// How long the only voter listens for peers before it elects itself. Members that miss it call within this time.
+    pub(crate) fn listening(&self) -> Duration {
+        3 * self.election_max
+    }
+}
+
 impl Default for Timing {
     fn default() -> Timing {
         Timing {
@@ -209,8 +216,8 @@ pub enum StartError {
     #[error("{path}: {detail}", path = path.display())]
     Database { path: PathBuf, detail: String },
     #[error(
-        "{path}: {what} is damaged: {detail}. This replica's log can't be trusted: remove it from the cluster, empty its \
-         data directory and let it join again, or restore a snapshot",
+        "{path}: {what} is damaged: {detail}. This replica's log can't be trusted: move its data directory aside and \
+         keep it. Then remove the replica from the cluster and let it join again, or restore a snapshot",
         path = path.display()
     )]
     Corrupt { path: PathBuf, what: String, detail: String },
@@ -241,10 +248,13 @@ pub enum StartError {
     Wiped { name: String, peer: String },
     /// The cluster has removed this replica.
     #[error(
-        "replica {0} was removed from the cluster. To take part again it must join as a new member: empty its data \
-         directory and start it with --join and --token"
+        "replica {0} was removed from the cluster. To take part again it must join as a new member: move its data \
+         directory aside and start it with --join and --token"
     )]
     Removed(String),
+    /// The replica is a copy of a running one, is on the wrong side of a fork, or its cluster was replaced.
+    #[error("{0}")]
+    Excluded(String),
     #[error("can't listen on the peer address {address}: {source}")]
     Listen { address: SocketAddr, source: io::Error },
     #[error("the peers' certificates: {0}")]

@@ -9,6 +9,8 @@ use crate::config::{Config, StartError};
 use crate::host;
 use crate::identity::{Identity, Invitation, hash, joined_id, node_id};
 use crate::log::{IDENTITY, Log};
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
 use crate::types::{Member, NodeId};
 
 /// The initial members, which determine the cluster's id, or the members of the cluster to join.
@@ -36,7 +38,7 @@ impl Founders {
         if let Some(twice) = named.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             return Err(StartError::Config(format!("the initial cluster names {} twice", twice[0].0)));
         }
-        if !named.iter().any(|(name, _)| *name == config.name) {
+        if config.may_found && !named.iter().any(|(name, _)| *name == config.name) {
             let names: Vec<_> = named.iter().map(|(name, _)| name.as_str()).collect();
             let names = names.join(", ");
             return Err(StartError::Config(format!("{} is not in the initial cluster, which is {names}", config.name)));
@@ -68,21 +70,39 @@ pub(crate) fn read(config: &Config, founders: &Founders, log: &Log) -> Result<Op
         return Err(StartError::Foreign { path: path.clone(), detail });
     }
     if config.invitation.is_some() && identity.cluster != founders.cluster {
-        let detail = "this data directory belongs to another cluster than the one to join; use another directory";
-        return Err(StartError::Foreign { path: path.clone(), detail: detail.into() });
-    }
-    if !config.initial_cluster.is_empty() && identity.cluster != founders.cluster {
-        let detail = "this data directory belongs to a cluster with other initial members; give the initial cluster that \
-                      it was started with, none if it was restored, imported or recovered, or another data directory";
-        return Err(StartError::Foreign { path: path.clone(), detail: detail.into() });
+        let (own, other) = (identity.cluster, founders.cluster);
+        let detail = format!("this data directory belongs to cluster {own:016x}, and the one to join is {other:016x}");
+        return Err(StartError::Foreign { path: path.clone(), detail });
     }
     Ok(Some(identity))
+}
+
+/// Refuses an initial cluster of several replicas for the data of a cluster of one. If a backup is restored on each of
+/// them, each would be a cluster of its own. Otherwise another id only means that addresses have changed.
+pub(crate) fn check(
+    config: &Config,
+    founders: &Founders,
+    identity: &Identity,
+    members: usize,
+) -> Result<(), StartError> {
+    if config.initial_cluster.len() < 2 || identity.cluster == founders.cluster || members > 1 {
+        return Ok(());
+    }
+    Err(other_members(config))
+}
+
+pub(crate) fn other_members(config: &Config) -> StartError {
+    let detail = "this data directory belongs to a cluster with other initial members. If it was restored, imported or \
+                  recovered, start only one replica with that data, without an initial cluster, and let the others join";
+    StartError::Foreign { path: config.data_dir.clone(), detail: detail.into() }
 }
 
 /// Writes a new identity durably.
 pub(crate) async fn found(config: &Config, founders: &Founders, log: &Log) -> Result<Identity, StartError> {
     let (node, incarnation) = match &config.invitation {
         Some(Invitation { incarnation, .. }) => (joined_id(&config.name, *incarnation), *incarnation),
+        #[cfg(test)]
+        None if Host::has_bug(Bug::FoundsAgain) => (node_id(&config.name), host::rng().random()),
         None if config.may_found => (node_id(&config.name), host::rng().random()),
         None => return Err(StartError::NoData { path: config.data_dir.clone() }),
     };

@@ -13,14 +13,21 @@
 //! `barrier` asks the leader for its commit index and waits until the local store has applied it. All waiting readers
 //! share one such round.
 //!
+//! # A meeting
+//!
+//! Raft assumes that a member is one process that never forgets. Copies of disks and backups break that, so replicas
+//! introduce themselves before they exchange anything else (`peer::meeting`). They compare their committed histories
+//! (`history`, `terms`, `former`), note entries that they lack (`horizon`), and weigh another cluster with the same CA (`tenure`). A replica
+//! stops only on such evidence (`exclusion`).
+//!
 //! # Modules
 //!
 //! Modules import only from those below them, which a test checks:
 //!
 //! - `replica` starts everything else. `repair` replaces a damaged state before that. `recover`, `restore` and `verify`
 //!   work on stopped replicas.
-//! - `service` answers peers. `monitor`, `upkeep`, `space`, `audit`, `scrub`, `reseal` and `raise` are background tasks:
-//!   leadership and quorum, flushes and purges, free disk space, comparison of states, the search for damage, encryption
+//! - `service` answers peers. `monitor`, `contact`, `upkeep`, `space`, `audit`, `scrub`, `reseal` and `raise` are background tasks:
+//!   leadership and quorum, meetings and addresses, flushes and purges, free disk space, comparison of states, the search for damage, encryption
 //!   with new keys, and feature levels.
 //! - `membership`, `proposer`, `barrier` and `observer` execute the requests of callers through `route`.
 //! - `peer` has the connections to other replicas, `machine` the store, `log` the Raft log.
@@ -33,10 +40,15 @@
 mod audit;
 mod barrier;
 mod config;
+mod contact;
+mod exclusion;
 mod format;
+mod former;
 mod founders;
 #[doc(hidden)]
 pub mod fuzz;
+mod history;
+mod horizon;
 mod host;
 mod identity;
 mod level;
@@ -70,6 +82,8 @@ mod standing;
 mod status;
 mod strand;
 mod tasks;
+mod tenure;
+mod terms;
 mod trace;
 mod types;
 mod upkeep;

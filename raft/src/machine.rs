@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use kontiki_storage::codec::CodecError;
 use kontiki_storage::{Export, Fatal, Proposal, Ready, Store};
@@ -13,10 +14,12 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapsh
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use crate::format::{decode_membership, encode_membership};
+use crate::former::Former;
 use crate::host;
 use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::standing::Standing;
+use crate::terms::Terms;
 use crate::trace::Trace;
 use crate::types::{
     Batch, LeaderId, LogId, Member, NodeId, Payload, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
@@ -45,6 +48,8 @@ pub(crate) struct Machine {
     /// The index of the last entry that the store's view contains.
     applied: watch::Sender<Option<u64>>,
     standing: Standing,
+    terms: Terms,
+    former: Former,
     metrics: Metrics,
 }
 
@@ -62,12 +67,24 @@ impl Machine {
         log: Log,
         applied: watch::Sender<Option<u64>>,
         standing: Standing,
+        terms: Terms,
+        former: Former,
         metrics: Metrics,
     ) -> Machine {
-        Machine { store, log, applied, standing, metrics }
+        // A repair may have replaced the state.
+        terms.continue_at(store.applied());
+        Machine { store, log, applied, standing, terms, former, metrics }
+    }
+
+    /// Call before the state gets this membership.
+    fn note_members(&self, membership: &StoredMembership, encoded: &Bytes) -> io::Result<()> {
+        self.former.note(&decode_membership(&self.store.membership()).map_err(io::Error::other)?, membership);
+        self.log.note_members(encoded);
+        Ok(())
     }
 
     fn shows(&self, index: u64) {
+        assert!(Some(index) > *self.applied.borrow(), "entry {index} was applied twice");
         self.applied.set(Some(index));
     }
 
@@ -101,6 +118,7 @@ impl Machine {
                 with_space(&self.store, apply).await?.map_err(undecoded)?
             }
         };
+        assert_eq!(outcomes.len(), counts.iter().sum::<usize>(), "each proposal has one outcome");
         self.metrics.applied_proposals.inc_by(outcomes.len() as u64);
         self.shows(last.index);
         traces.iter().for_each(|trace| trace.step("apply", began, None));
@@ -131,6 +149,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut run = Run::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
+            self.terms.note(&entry);
             match entry.payload {
                 Payload::Normal(batch) => {
                     run.bytes += batch.unpacked();
@@ -142,7 +161,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     let stored = StoredMembership::new(Some(entry.log_id), membership);
                     let bytes = encode_membership(&stored).map_err(io::Error::other)?;
                     let at = position(&entry.log_id);
-                    self.log.note_members(&bytes);
+                    self.note_members(&stored, &bytes)?;
                     let apply = move |store: &Store| store.apply_membership(at, bytes.clone());
                     with_space(&self.store, apply).await?;
                     self.shows(entry.log_id.index);
@@ -168,7 +187,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let Image::In(ready) = snapshot else {
             return Err(io::Error::other("can't install a snapshot that was exported"));
         };
-        self.log.note_members(ready.membership());
+        self.note_members(&meta.last_membership, ready.membership())?;
+        self.terms.continue_at(Some(ready.position()));
         let store = self.store.clone();
         host::blocking(move || store.install(*ready)).await.map_err(io::Error::other)?.map_err(fatal)?;
         if let Some(id) = &meta.last_log_id {

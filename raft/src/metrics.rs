@@ -64,6 +64,7 @@ metrics! {
     peer_connected: IntGaugeVec = gauges("peer_connected", "1 if this replica is connected to the peer.", &["peer"]);
     peer_seconds: Histogram = histogram("peer_round_trip_seconds", "The round-trip time of small requests to peers.", 5e-5, 18);
     peer_connections_dropped: IntCounter = counter("peer_connections_dropped_total", "Connections to the peer port that were closed because all slots were taken.");
+    peers_refused: IntCounterVec = counters("peers_refused_total", "Replicas with a valid certificate that were refused: other_cluster, wiped, duplicate or fork.", &["reason"]);
     peer_requests_rejected: IntCounter = counter("peer_requests_rejected_total", "Peer requests that exceeded the limit on concurrent requests.");
     state_comparisons: IntCounter = counter("state_comparisons_total", "Comparisons of the state hash with other replicas.");
     state_mismatches: IntCounter = counter("state_mismatches_total", "Comparisons that found a difference. Alert on any increase.");

@@ -1,5 +1,4 @@
-//! Background tasks that watch the replica's condition: the leader, the quorum, Raft's core, the log and the replica's
-//! membership.
+//! Background tasks that watch the replica's condition: the leader, the quorum, Raft's core and the log.
 
 use std::time::Duration;
 
@@ -9,12 +8,11 @@ use openraft::{Instant as _, ServerState};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::config::Timing;
-use crate::log::REMOVED;
 use crate::machine::Raft;
 use crate::membership::{HANDOVER_RETRY_INTERVAL, Manager};
-use crate::operation::{Operation, Step, TransferError};
-use crate::peer::{Exclusion, Peers};
+use crate::operation::TransferError;
 use crate::route::Route;
+use crate::standing::Standing;
 use crate::status::{Leader, Leadership};
 use crate::types::NodeId;
 use crate::watch;
@@ -27,8 +25,6 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often Raft's core must answer, and how long it may take. It waits for the disk when it votes.
 const CORE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a replica without a leader asks its peers whether it is still a member.
-const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a leader checks that it applies committed entries, and after how many checks without progress it is stuck.
 /// Checks are counted instead of time, so that a suspended process draws no wrong conclusion.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -108,19 +104,29 @@ pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadershi
 
 /// Replaces openraft's ticks, which would wake the process 66 times a second. A leader needs them only to send
 /// heartbeats, which this task does. Other replicas need them only to start an election after their leader was silent.
-pub(crate) async fn keep_time(raft: Raft, timing: Timing) {
+///
+/// Also decides whether this replica may start an election. The only voter waits until `listens_until`. It may be an old
+/// image or a restored backup, and the living cluster calls it before then.
+pub(crate) async fn keep_time(route: Route, standing: Standing, timing: Timing, listens_until: Instant) {
+    let raft = &route.raft;
     // An election begins after the leader's lease and an election timeout.
     let patience = timing.election_max + timing.election_min - timing.heartbeat;
     let mut changes = raft.server_metrics();
     loop {
-        let (leads, members) = {
+        let (leads, members, voters) = {
             let server = changes.borrow_and_update();
-            (server.state == ServerState::Leader, server.membership_config.nodes().count())
+            let membership = &server.membership_config;
+            (server.state == ServerState::Leader, membership.nodes().count(), membership.voter_ids().count())
         };
+        let listens = voters == 1 && Instant::now() < listens_until;
+        let is_whole = route.horizon().is_reached();
+        raft.runtime_config().elect(is_whole && !listens && !standing.has_diverged());
         // Errors mean that Raft has stopped, which ends the wait below.
         let pause = if leads {
             raft.runtime_config().tick(false);
-            drop(raft.trigger().heartbeat().await);
+            if is_whole {
+                drop(raft.trigger().heartbeat().await);
+            }
             if members == 1 { Duration::MAX } else { timing.heartbeat }
         } else {
             let heard = raft.with_raft_state(|state| state.vote_last_modified().filter(|_| state.vote_ref().committed));
@@ -151,86 +157,23 @@ pub(crate) async fn watch_log(route: Route) {
     }
 }
 
-/// Stops the replica when a peer reports that it was removed from the cluster or has lost its data.
-pub(crate) async fn watch_for_exclusion(route: Route) {
-    let Route { raft, log, peers, leadership, tasks, .. } = route;
-    let mut excluded = peers.excluded();
-    let why = loop {
-        if let Ok(why) = timeout(MEMBERSHIP_CHECK_INTERVAL, excluded.wait_for(Option::is_some)).await {
-            match why {
-                Ok(why) => break why.clone(),
-                Err(_) => return,
-            }
-        }
-        let lost = leadership.borrow().leader.is_none();
-        if lost {
-            peers.greet(MEMBERSHIP_CHECK_INTERVAL).await;
-        }
-    };
-    let reason = match why {
-        Some(Exclusion::Removed(peer)) => {
-            // Recorded, so that a restart fails with the same reason while no peer can be reached.
-            if let Err(error) = log.put(REMOVED, REMOVED.to_vec()).await {
-                tracing::warn!(%error, "can't record that this replica was removed from the cluster");
-            }
-            format!("it was removed from the cluster, according to {peer}")
-        }
-        Some(Exclusion::Wiped(peer)) => {
-            format!("{peer} knows this replica with another data directory: it must not come back under its name")
-        }
-        None => return,
-    };
-    tasks.fail(reason);
-    stop(&raft).await;
-}
-
-/// Updates this replica's peer address in the membership if it has changed.
-pub(crate) async fn announce_address(raft: Raft, manager: Manager, peers: Peers, address: String) {
-    let mut changes = raft.server_metrics();
-    loop {
-        let known = {
-            let server = changes.borrow_watched();
-            server.membership_config.get_node(&server.id).map(|member| (server.id, member.address.clone()))
-        };
-        match known {
-            Some((_, known)) if known == address => return,
-            Some((id, known)) => {
-                let operation = Operation::Move { id, address: address.clone() };
-                // The leader can't reach this replica, so it may not know the leader. All peers are asked.
-                let step = match manager.here(&operation).await {
-                    Step::Again => peers.manage_anywhere(&operation).await,
-                    step => step,
-                };
-                match step {
-                    Step::Done => tracing::info!(from = known, to = address, "changed this replica's peer address"),
-                    Step::Refused(refusal) => {
-                        tracing::error!(%refusal, address, "can't change this replica's peer address");
-                        return;
-                    }
-                    Step::Again | Step::Unclear => {}
-                }
-            }
-            None => {}
-        }
-        if timeout(MEMBERSHIP_CHECK_INTERVAL, changes.changed()).await.is_ok_and(|changed| changed.is_err()) {
-            return;
-        }
-    }
-}
-
 /// Proves every second that a quorum answers, unless a read has done so. Logs when the quorum is lost or returns.
 pub(crate) async fn watch_quorum(route: Route) {
-    let quorum = route.quorum.clone();
+    let (quorum, tenure) = (&route.quorum, &route.peers.local().tenure);
     let mut lost = false;
     loop {
         let until = Instant::now() + QUORUM_CHECK_INTERVAL;
         let proved = quorum.was_proved() || route.read_index(until).await.is_some();
         quorum.begin_interval();
+        if proved {
+            tenure.proved_quorum();
+        }
         if proved && std::mem::take(&mut lost) {
             tracing::info!("a quorum of the replicas answers again");
         }
         if !proved && quorum.miss() {
             lost = true;
+            tenure.lost_quorum();
             tracing::warn!("no quorum of the replicas answers: writes and linearizable reads fail");
         }
         sleep_until(until).await;

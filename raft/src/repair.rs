@@ -16,7 +16,7 @@ use crate::config::StartError;
 use crate::format::decode_membership;
 use crate::host;
 use crate::log::{Log, MEMBERS};
-use crate::peer::{Exclusion, Peers};
+use crate::peer::Peers;
 use crate::receive::{Failure, receive};
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
@@ -92,9 +92,8 @@ async fn fetch(purged: u64, store: &Store, peers: &Peers) -> Result<(), StartErr
             };
             errors.push(format!("{}: {error}", peers.name_of(id)));
         }
-        if let Some(Exclusion::Removed(_)) = &*peers.excluded().borrow() {
-            return Err(StartError::Removed(peers.local().hello.name.clone()));
-        }
+        peers.search().await;
+        peers.local().check_exclusion().await?;
         if logged.is_none_or(|at| at.elapsed() >= WAITING_LOG_INTERVAL) {
             tracing::warn!(errors = errors.join("; "), "no other replica provides the state; retrying");
             logged = Some(Instant::now());

@@ -20,12 +20,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::audit::Audit;
 use crate::barrier::{Barrier, BarrierError};
 use crate::config::{Config, PeerTls, StartError};
+use crate::contact;
+use crate::exclusion::Exclusion;
 use crate::format::decode_membership;
 use crate::founders::{self, Founders};
 use crate::host;
 use crate::identity::Invitation;
 use crate::level;
-use crate::log::{Log, REMOVED};
+use crate::log::Log;
 use crate::machine::{Machine, Raft};
 use crate::membership::{self, HANDOVER_TIMEOUT, Manager};
 use crate::metrics::{Metrics, Scrape};
@@ -34,7 +36,7 @@ use crate::observer::{Observer, index};
 use crate::operation::{ManageError, MemberInfo, Operation, TransferError};
 use crate::peer::message::Hello;
 use crate::peer::transport::Transport;
-use crate::peer::{Exclusion, Http, Network, Peers};
+use crate::peer::{Http, Network, Peers};
 use crate::proposer::{ProposeError, Proposer};
 use crate::quorum::Quorum;
 use crate::raise::Raise;
@@ -54,8 +56,6 @@ use crate::types::{NodeId, log_id};
 use crate::upkeep::Upkeep;
 use crate::watch;
 
-/// How long a replica without data waits for its peers to report whether they know it.
-const GREETING_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long Raft may take to stop, and the state to be flushed afterwards. Both may wait for a disk that hangs.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,9 +117,7 @@ impl Replica {
             }
             None => founders::found(&config, &founders, &log).await?,
         };
-        if log.get(REMOVED)?.is_some() {
-            return Err(StartError::Removed(config.name));
-        }
+        Exclusion::check(&log, &config.name)?;
         let announced = Announced {
             address: config.peer_address.clone(),
             version: config.version.clone(),
@@ -133,7 +131,9 @@ impl Replica {
             store.clone(),
             config.limits.catch_up_bytes,
             metrics.clone(),
-        );
+        )?;
+        let founding = config.initial_cluster.iter().map(|(_, address)| address);
+        config.hints.iter().chain(founding).for_each(|address| peers.local().book.hint(address.clone()));
         if let Some(damage) = damage.or_else(|| gap(&config, &log, &store)) {
             repair::repair(damage, &log, &store, &peers).await?;
         }
@@ -151,20 +151,22 @@ impl Replica {
             repair::align(&mut log, log_id(applied)).await.map_err(|error| StartError::Raft(error.to_string()))?;
             log.note_members(&store.membership());
         }
-        if config.invitation.is_some() || identity.is_founder() {
-            peers.update(founders.members.iter().map(|(id, member)| (id, member)));
-        }
         if log.is_pristine() {
-            peers.greet(GREETING_TIMEOUT).await;
-            match peers.excluded().borrow().clone() {
-                Some(Exclusion::Wiped(peer)) => return Err(StartError::Wiped { name: config.name, peer }),
-                Some(Exclusion::Removed(_)) => return Err(StartError::Removed(config.name)),
-                None => {}
+            if identity.is_founder() && identity.cluster != founders.cluster && !config.initial_cluster.is_empty() {
+                return Err(founders::other_members(&config));
             }
+            peers.update(founders.members.iter().map(|(id, member)| (id, member)));
+            // Those that know this replica with a log report it.
+            peers.meet(true).await;
+            peers.local().check_exclusion().await?;
+        } else if config.invitation.is_some() {
+            peers.update(founders.members.iter().map(|(id, member)| (id, member)));
         }
         let (applied, applied_seen) = watch::channel(store.applied().map(|position| position.index));
         let standing = Standing::read(&log)?;
-        let machine = Machine::new(store.clone(), log.clone(), applied, standing.clone(), metrics.clone());
+        let (terms, former) = (peers.local().terms.clone(), peers.local().former.clone());
+        let machine =
+            Machine::new(store.clone(), log.clone(), applied, standing.clone(), terms, former, metrics.clone());
         let network = Network::new(peers.clone());
         if config.peer_listen.is_some() && log.vote().is_some() {
             // The replica may have promised a lease to a leader before it stopped. It must not vote until that lease
@@ -175,7 +177,15 @@ impl Replica {
         let raft: Raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
         let tasks = Tasks::new();
         let ((), strand) = tasks.enter(|| strand::make(|| raft.run()));
-        if log.is_pristine() && identity.is_founder() {
+        if !log.is_pristine() {
+            let members = raft.with_raft_state(|state| state.membership_state.effective().nodes().count()).await;
+            let members = members.map_err(|error| StartError::Raft(error.to_string()))?;
+            if let Err(error) = founders::check(&config, &founders, &identity, members) {
+                tasks.stop();
+                monitor::stop(&raft).await;
+                return Err(error);
+            }
+        } else if identity.is_founder() {
             let members: BTreeMap<_, _> = founders.members.into_iter().collect();
             match raft.initialize(members).await {
                 // Another initial member was faster and is the leader.
@@ -232,11 +242,13 @@ impl Replica {
             every: config.timing.scrub,
         };
         let resealer = Resealer { store: store.clone(), log: log.clone(), metrics: metrics.clone() };
+        let listens = if config.peer_listen.is_some() { config.timing.listening() } else { Duration::ZERO };
+        let listens_until = Instant::now() + listens;
         let mut running = vec![
             tasks.spawn(monitor::watch_leadership(route.clone(), lead, config.timing.election_max)),
-            tasks.spawn(monitor::keep_time(raft.clone(), config.timing)),
+            tasks.spawn(monitor::keep_time(route.clone(), standing.clone(), config.timing, listens_until)),
             tasks.spawn(monitor::watch_log(route.clone())),
-            tasks.spawn(monitor::watch_for_exclusion(route.clone())),
+            tasks.spawn(contact::watch_for_exclusion(route.clone())),
             tasks.spawn_endless(monitor::check_core(route.clone())),
             tasks.spawn_endless(upkeep.run()),
             tasks.spawn_endless(space_monitor.run()),
@@ -270,7 +282,8 @@ impl Replica {
         let barrier = Barrier::new(route.clone(), store.clone(), applied_seen, metrics.clone());
         if config.peer_listen.is_some() {
             let address = config.peer_address.clone();
-            running.push(tasks.spawn(monitor::announce_address(raft.clone(), manager.clone(), peers.clone(), address)));
+            running.push(tasks.spawn_endless(contact::keep_in_touch(route.clone())));
+            running.push(tasks.spawn(contact::announce_address(raft.clone(), manager.clone(), peers.clone(), address)));
         }
         let service =
             Service::new(route, store.clone(), barrier.clone(), observer.clone(), manager.clone(), space.clone());
@@ -313,6 +326,11 @@ impl Replica {
     #[cfg(test)]
     pub(crate) fn log(&self) -> &Log {
         &self.0.log
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.0.peers.excluded().borrow().is_some()
     }
 
     #[cfg(test)]
@@ -426,7 +444,7 @@ impl Replica {
 
     /// Adds a peer address at which a member may answer, like [`Config::hints`].
     pub fn hint(&self, address: String) {
-        self.0.peers.local().hints.lock().push(address);
+        self.0.peers.local().book.hint(address);
     }
 
     /// Replaces the certificates for new connections to peers. Returns whether they have changed.
@@ -571,6 +589,8 @@ fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
         election_timeout_max: millis(timing.election_max),
         install_snapshot_timeout: millis(timing.snapshot),
         enable_pre_vote: Some(true),
+        // `monitor::keep_time` decides.
+        enable_elect: config.peer_listen.is_none(),
         // The state may lack entries that this leader had applied. An election determines what is committed.
         enable_leader_restore: Some(false),
         // A member may return with an older copy of its data directory. It receives again what it lacks.

@@ -10,6 +10,7 @@ use openraft::{LinearizerOption, ReadPolicy, ServerState};
 use tokio::time::{Instant, sleep_until};
 
 use crate::format::VoteForm;
+use crate::horizon::Horizon;
 use crate::log::Log;
 use crate::machine::Raft;
 use crate::metrics::Metrics;
@@ -49,6 +50,10 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    pub(crate) fn horizon(&self) -> &Horizon {
+        &self.peers.local().horizon
+    }
+
     /// Proposes the batch until a leader answers or the time is over.
     pub(crate) async fn deliver(&self, batch: &Batch, until: Instant) -> Delivery {
         let mut unclear = 0;
@@ -76,8 +81,9 @@ impl Route {
     pub(crate) async fn read_index(&self, until: Instant) -> Option<u64> {
         let mut leadership = self.leadership.clone();
         loop {
+            let least = self.horizon().least_read_index();
             let index = self.at_leader(&mut leadership, until, || None, |leader| self.confirm(leader)).await;
-            if let Some(Some(index)) = index {
+            if let Some(index) = index.flatten().filter(|index| *index >= least) {
                 self.quorum.prove();
                 return Some(index);
             }
@@ -133,6 +139,9 @@ impl Route {
     /// so every acknowledged write is committed here. The request serves as the answer to a heartbeat (Raft
     /// dissertation, section 6.4, step 2).
     pub(crate) async fn vouched(&self, voter: NodeId, vote: Vote) -> Option<u64> {
+        if !self.horizon().is_reached() {
+            return None;
+        }
         let index = self.raft.with_raft_state(move |state| {
             let own = state.vote_ref();
             let membership = state.membership_state.effective().membership();
@@ -150,6 +159,7 @@ impl Route {
 
     async fn confirm(&self, leader: Option<NodeId>) -> Option<u64> {
         match leader {
+            None if !self.horizon().is_reached() => None,
             None => {
                 if let Some(index) = self.log.alone() {
                     return Some(index);
@@ -204,6 +214,9 @@ pub(crate) async fn pause(leadership: &mut watch::Receiver<Leadership>, until: I
 
 /// Proposes to the local Raft.
 pub(crate) async fn propose_here(raft: &Raft, peers: &Peers, batch: Batch) -> ProposeAnswer {
+    if !peers.local().horizon.is_reached() {
+        return ProposeAnswer::NotTaken;
+    }
     let (start, trace) = (Instant::now(), batch.trace());
     let written = raft.client_write(batch).await;
     if let Some(trace) = trace {

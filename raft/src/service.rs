@@ -1,6 +1,5 @@
 //! Answers the requests of peers.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use hyper::body::Frame;
 use hyper::{Response, StatusCode};
 use kontiki_storage::{Basis, Ready, Revision, Staged, Store, Witness, codec};
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::Snapshot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -23,21 +22,23 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
 use crate::barrier::Barrier;
+use crate::exclusion::Exclusion;
 use crate::format::{VoteForm, decode_membership};
+use crate::history::contradicts;
 use crate::host;
-use crate::identity;
+use crate::log::Log;
 use crate::machine::{Image, Raft};
 use crate::membership::Manager;
 use crate::observer::Observer;
 use crate::operation::Operation;
 use crate::peer::message::{
-    APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, MANAGE,
-    MAX_MESSAGE_BYTES, PRE_VOTE, PROPOSE, ProposeAnswer, READ_INDEX, SNAPSHOT, SNAPSHOT_BASIS, STATE, STATUS,
-    StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WITNESS, Welcome,
-    frame,
+    APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
+    MANAGE, MEET, Objection, PRE_VOTE, PROPOSE, ProposeAnswer, READ_INDEX, Reply, SNAPSHOT, SNAPSHOT_BASIS, STATE,
+    STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WHO, WITNESS,
+    Welcome, frame,
 };
-use crate::peer::transport::{Body, Caller, Handler, full};
-use crate::peer::{Exclusion, Local, Peers, Refusal, chunks};
+use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, full};
+use crate::peer::{Local, Peers, Refusal, chunks};
 use crate::receive::{Failure, receive};
 use crate::route::{Route, propose_here};
 #[cfg(test)]
@@ -45,7 +46,7 @@ use crate::simulation::{Bug, Host};
 use crate::space::Space;
 use crate::tasks::{Tasks, message_of};
 use crate::trace::Trace;
-use crate::types::{Batch, NodeId, SnapshotMeta, Vote, log_id};
+use crate::types::{Batch, LogId, NodeId, SnapshotMeta, TypeConfig, Vote, log_id};
 
 /// Concurrent requests of all peers, except streams of appends.
 const MAX_REQUESTS: usize = 512;
@@ -54,13 +55,14 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long a peer may take to send a single message. Afterwards it has given up itself.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first message of a connection comes from a peer that may not be a member.
-const MAX_HELLO_BYTES: usize = 4 << 10;
+const MAX_HELLO_BYTES: usize = 16 << 10;
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles the requests of peers.
 pub(crate) struct Service {
     raft: Raft,
+    log: Log,
     peers: Peers,
     tasks: Tasks,
     store: Store,
@@ -69,8 +71,6 @@ pub(crate) struct Service {
     manager: Manager,
     space: Arc<Space>,
     requests: Semaphore,
-    /// The members that have sent requests.
-    met: Mutex<BTreeSet<NodeId>>,
     /// Only one snapshot is received at a time.
     snapshots: Semaphore,
     /// The received part of an interrupted snapshot, which the next one can leave out.
@@ -88,11 +88,12 @@ impl Service {
         manager: Manager,
         space: Arc<Space>,
     ) -> Service {
-        let Route { raft, peers, tasks, .. } = route;
+        let Route { raft, log, peers, tasks, .. } = route;
         let (requests, snapshots) = (Semaphore::new(MAX_REQUESTS), Semaphore::new(1));
-        let (met, staged, needs_full_snapshot) = (Mutex::default(), Mutex::default(), AtomicBool::new(false));
+        let (staged, needs_full_snapshot) = (Mutex::default(), AtomicBool::new(false));
         Service {
             raft,
+            log,
             peers,
             tasks,
             store,
@@ -101,7 +102,6 @@ impl Service {
             manager,
             space,
             requests,
-            met,
             snapshots,
             staged,
             needs_full_snapshot,
@@ -118,6 +118,10 @@ struct Rejected(StatusCode, String);
 
 fn malformed(error: impl ToString) -> Rejected {
     Rejected(StatusCode::BAD_REQUEST, error.to_string())
+}
+
+fn forbidden(reason: impl ToString) -> Rejected {
+    Rejected(StatusCode::FORBIDDEN, reason.to_string())
 }
 
 fn no_space() -> Rejected {
@@ -165,18 +169,26 @@ impl Service {
         trace: Option<Trace>,
         body: Body,
     ) -> Result<Body, Rejected> {
-        if path == HELLO {
+        if matches!(path, MEET | HELLO | WHO) {
             // Without a place among the requests, because a removed member could take all of them.
-            let bytes = whole(body, MAX_HELLO_BYTES).await?;
-            return encoded(&Box::pin(self.hello(caller, decoded(&bytes)?)).await?);
+            let (bytes, local) = (whole(body, MAX_HELLO_BYTES).await?, self.local());
+            return match path {
+                MEET => encoded(&Box::pin(self.meet(caller, decoded(&bytes)?)).await?),
+                HELLO => encoded(&Box::pin(self.hello(caller, decoded(&bytes)?)).await?),
+                _ => encoded(&(local.hello.cluster, local.hello.node, local.process)),
+            };
         }
-        let Some(&node) = caller.greeted.get() else {
-            return Err(Rejected(StatusCode::FORBIDDEN, "hello comes first".into()));
-        };
+        let Some(&node) = caller.greeted.get() else { return Err(forbidden("hello comes first")) };
+        if self.local().former.contains(node) {
+            return Err(Rejected(StatusCode::GONE, "the caller was removed from the cluster".into()));
+        }
+        if caller.process.get().is_some_and(|process| !self.local().still_accepts(node, *process)) {
+            return Err(forbidden("the caller is no longer accepted as this member"));
+        }
         // A replica that lags may not know its leader, and can't ask anybody else. It judges the leader by its vote.
         let can_wait = matches!(path, VOTE | PRE_VOTE | PROPOSE | READ_INDEX | STATUS | MANAGE | STATE);
-        if self.has_left(node) || can_wait && self.is_removed(node).await {
-            return Err(Rejected(StatusCode::GONE, "the caller was removed from the cluster".into()));
+        if can_wait && self.is_no_member(node).await {
+            return Err(forbidden(Refusal::Removed));
         }
         if matches!(path, APPEND_STREAM | SNAPSHOT) && !self.space.accepts_entries() {
             return Err(no_space());
@@ -185,7 +197,7 @@ impl Service {
             return Ok(self.clone().append_stream(node, body));
         }
         if path == SNAPSHOT {
-            return self.snapshot(body).await;
+            return self.snapshot(node, body).await;
         }
         if path == STATE {
             return self.state(body).await;
@@ -198,11 +210,11 @@ impl Service {
         match path {
             READ_INDEX => encoded(&self.read_index(caller, &bytes).await?),
             // Boxed, because every request's task is as large as its largest future.
-            _ => Box::pin(self.other(caller, path, trace, bytes)).await,
+            _ => Box::pin(self.other(node, path, trace, bytes)).await,
         }
     }
 
-    async fn other(&self, caller: &Caller, path: &str, trace: Option<Trace>, bytes: Bytes) -> Result<Body, Rejected> {
+    async fn other(&self, node: NodeId, path: &str, trace: Option<Trace>, bytes: Bytes) -> Result<Body, Rejected> {
         match path {
             PROPOSE => encoded(&self.propose(bytes, trace).await?),
             VOTE => {
@@ -218,6 +230,7 @@ impl Service {
                 if !append.entries.is_empty() && !self.space.accepts_entries() {
                     return Err(no_space());
                 }
+                self.check_append(node, &append)?;
                 let answer = self.raft.append_entries(append).await.map_err(stopped)?;
                 // A heartbeat refers to the last entry that this replica has acknowledged.
                 if let AppendEntriesResponse::Conflict = answer {
@@ -240,34 +253,52 @@ impl Service {
             STATUS => encoded(&self.observer.status()),
             MANAGE => encoded(&self.manager.here(&decoded::<Operation>(&bytes)?).await),
             DISMISS => {
-                self.local().exclude(Exclusion::Removed(caller.name.clone()));
+                // Only earlier releases send it, right after the removal. Others show their membership in the meeting.
+                if !self.local().knows_history_of(node) {
+                    self.local().exclude(Exclusion::Removed { peer: self.peers.name_of(node) });
+                }
                 encoded(&())
             }
             _ => Err(Rejected(StatusCode::NOT_FOUND, "unknown request".into())),
         }
     }
 
-    async fn hello(&self, caller: &Caller, hello: Hello) -> Result<Welcome, Rejected> {
-        if hello.name != caller.name || !identity::fits(&hello.name, hello.incarnation, hello.node) {
-            let text = format!("the certificate is for {}, but the hello is from {}", caller.name, hello.name);
-            return Err(Rejected(StatusCode::FORBIDDEN, text));
-        }
-        if hello.cluster == self.local().hello.cluster
-            && (self.has_left(hello.node) || self.is_removed(hello.node).await)
-        {
-            return Ok(Welcome::Removed(self.local().hello.clone()));
-        }
-        match self.local().admit(&hello).await {
+    async fn meet(&self, caller: &Caller, peer: Introduction) -> Result<Reply, Rejected> {
+        let (local, node) = (self.local(), peer.hello.node);
+        peer.hello.check(&caller.name).map_err(forbidden)?;
+        // First, because this replica may be the one that is out of date.
+        let objection = match local.receive(&peer, None).await {
+            Ok(()) if self.is_no_member(node).await => Some(Objection::Other(Refusal::Removed.to_string())),
             Ok(()) => {
-                // A repeated hello changes nothing.
-                let _ = caller.greeted.set(hello.node);
-                self.peers.retry(hello.node);
-                // A heartbeat has time for one round trip, and a new connection takes three.
-                let (peers, node) = (self.peers.clone(), hello.node);
-                self.tasks.spawn(async move { peers.connect(node).await });
-                // An error means that Raft has stopped.
-                let _ = self.raft.trigger().reset_backoff([hello.node]).await;
-                Ok(Welcome::Hello(self.local().hello.clone()))
+                // A repeated meeting changes nothing.
+                let _ = caller.process.set(peer.process);
+                self.welcome(caller, node).await;
+                None
+            }
+            Err(Refusal::Wiped) => Some(Objection::Wiped),
+            Err(Refusal::Duplicate { address }) => Some(Objection::Duplicate { address }),
+            Err(refusal) => Some(Objection::Other(refusal.to_string())),
+        };
+        Ok(Reply { introduction: local.introduction().map_err(stopped)?, objection })
+    }
+
+    /// The meeting with an earlier release, which believes any report of its removal.
+    async fn hello(&self, caller: &Caller, hello: Hello) -> Result<Welcome, Rejected> {
+        let local = self.local();
+        hello.check(&caller.name).map_err(forbidden)?;
+        if hello.cluster == local.hello.cluster {
+            if local.former.contains(hello.node) {
+                return Ok(Welcome::Removed(local.hello.clone()));
+            }
+            if self.is_no_member(hello.node).await {
+                return Err(forbidden(Refusal::Removed));
+            }
+        }
+        match local.admit(&hello).await {
+            Ok(()) => {
+                local.seat(&hello, None, None).await.map_err(stopped)?;
+                self.welcome(caller, hello.node).await;
+                Ok(Welcome::Hello(local.hello.clone()))
             }
             Err(Refusal::Stranger) => Ok(Welcome::Stranger),
             Err(Refusal::Wiped) => Ok(Welcome::Wiped),
@@ -275,35 +306,57 @@ impl Service {
         }
     }
 
-    /// Whether the replica has sent requests as a member and was removed since. Needs no leader. Ids don't return.
-    fn has_left(&self, node: NodeId) -> bool {
-        let is_member = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.committed_membership_config.get_node(&node).is_some()
-        };
-        let mut met = self.met.lock();
-        match is_member {
-            true => {
-                met.insert(node);
-                false
-            }
-            false => met.contains(&node),
+    /// Accepts further requests on this connection.
+    async fn welcome(&self, caller: &Caller, node: NodeId) {
+        if caller.greeted.set(node).is_err() {
+            return;
         }
+        self.peers.retry(node);
+        // A heartbeat has time for one round trip, and a new connection takes three.
+        let peers = self.peers.clone();
+        self.tasks.spawn(async move { peers.connect(node).await });
+        // An error means that Raft has stopped.
+        let _ = self.raft.trigger().reset_backoff([node]).await;
     }
 
-    /// Whether the replica was certainly removed from the cluster. One that this replica doesn't know may be new.
-    async fn is_removed(&self, node: NodeId) -> bool {
+    /// Whether the replica is certainly not a member. One that this replica doesn't know may be new.
+    async fn is_no_member(&self, node: NodeId) -> bool {
         let known = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.log_id().is_none() || metrics.membership_config.get_node(&node).is_some()
         };
-        if known || self.barrier.wait(Instant::now() + REMOVAL_CHECK_TIMEOUT).await.is_err() {
+        // A replica that lacks committed entries may need them from this peer.
+        if known
+            || !self.local().horizon.is_reached()
+            || self.barrier.wait(Instant::now() + REMOVAL_CHECK_TIMEOUT).await.is_err()
+        {
             return false;
         }
         let applied = decode_membership(&self.store.membership());
         applied.is_ok_and(|membership| membership.log_id().is_some() && membership.get_node(&node).is_none())
+    }
+
+    fn check_append(&self, leader: NodeId, append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Rejected> {
+        let entries = append.prev_log_id.into_iter().chain(append.entries.iter().map(|entry| entry.log_id));
+        self.check_entries(leader, &append.vote, entries)
+    }
+
+    /// Refuses a leader whose log has other entries in the place of applied ones. openraft would overwrite them.
+    fn check_entries(
+        &self,
+        leader: NodeId,
+        vote: &Vote,
+        mut entries: impl Iterator<Item = LogId>,
+    ) -> Result<(), Rejected> {
+        let (applied, terms) = (self.store.applied(), &self.local().terms);
+        // A former leader may have entries that were never committed. Raft refuses it by its vote.
+        let is_current = self.log.vote().is_none_or(|own| own.leader_id <= vote.leader_id);
+        if is_current && terms.with(|terms| entries.any(|entry| contradicts(applied, terms, entry))) {
+            self.local().fork(leader, &self.peers.name_of(leader));
+            return Err(forbidden(Refusal::Forked));
+        }
+        Ok(())
     }
 
     fn append_stream(self: Arc<Service>, leader: NodeId, body: Body) -> Body {
@@ -325,7 +378,8 @@ impl Service {
             let request =
                 request.inspect_err(|error| tracing::warn!(error, "can't decode log entries from the leader")).ok()?;
             let taken = request.entries.is_empty() || service.space.accepts_entries();
-            (taken && !service.has_left(leader)).then_some((request, (frames, service)))
+            let is_sound = !service.local().former.contains(leader) && service.check_append(leader, &request).is_ok();
+            (taken && is_sound).then_some((request, (frames, service)))
         });
         let answers = self.tasks.enter(|| self.raft.stream_append(requests)).map(|result| {
             let answer = result.map(StreamAnswer::from).map_err(io::Error::other)?;
@@ -381,17 +435,17 @@ impl Service {
 
     /// Runs in a separate task. If the connection breaks, the received part is retained, and a complete snapshot is
     /// installed.
-    async fn snapshot(self: &Arc<Service>, body: Body) -> Result<Body, Rejected> {
+    async fn snapshot(self: &Arc<Service>, leader: NodeId, body: Body) -> Result<Body, Rejected> {
         let (reply, answer) = oneshot::channel();
         let service = self.clone();
         self.tasks.spawn(async move {
             // An error means that the leader is gone.
-            let _ = reply.send(service.take_snapshot(body).await);
+            let _ = reply.send(service.take_snapshot(leader, body).await);
         });
         answer.await.map_err(stopped)?
     }
 
-    async fn take_snapshot(&self, body: Body) -> Result<Body, Rejected> {
+    async fn take_snapshot(&self, leader: NodeId, body: Body) -> Result<Body, Rejected> {
         let Ok(_only) = self.snapshots.try_acquire() else {
             return Err(Rejected(StatusCode::TOO_MANY_REQUESTS, "another snapshot is being received".into()));
         };
@@ -404,6 +458,7 @@ impl Service {
         }
         let ready = self.take(&mut frames).await?;
         let position = ready.position();
+        self.check_entries(leader, &vote, [log_id(position)].into_iter())?;
         let last_membership = decode_membership(ready.membership()).map_err(malformed)?;
         let meta = SnapshotMeta { last_log_id: Some(log_id(position)), last_membership };
         tracing::info!(revision = ready.revision(), index = position.index, "installing a snapshot");

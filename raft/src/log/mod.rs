@@ -181,11 +181,6 @@ impl Log {
         self.0.db.get(key).map_err(error)
     }
 
-    /// All rows whose key has this prefix, in key order.
-    pub(crate) fn rows(&self, prefix: &[u8]) -> Result<Vec<rows::Row>, StartError> {
-        rows::with_prefix(&self.0.db, &self.0.path, prefix)
-    }
-
     /// A decoded row. `what` names it in errors.
     pub(crate) fn row<T: DeserializeOwned>(&self, key: &[u8], what: &str) -> Result<Option<T>, StartError> {
         let Some(row) = self.get(key)? else { return Ok(None) };

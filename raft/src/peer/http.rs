@@ -27,11 +27,10 @@ use super::coalesce::Coalesced;
 use super::group::Group;
 use super::slots::{Slot, Slots};
 use super::tls;
-use super::transport::{Body, Caller, Connection, Ended, Handler, PeerError, Transport};
+use super::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Transport};
 use crate::config::{Config, PeerTls, StartError};
 use crate::metrics::Metrics;
 use crate::trace::Trace;
-use crate::types::Member;
 
 /// How often a peer that owes an answer is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,9 +76,8 @@ impl Http {
         Ok(Http { ends, listener: Mutex::new(listener), runtime: Handle::current() })
     }
 
-    async fn dial(&self, member: &Member, patience: Duration, ended: Ended) -> Result<Arc<dyn Connection>, String> {
+    async fn dial(&self, address: &str, patience: Duration, ended: Ended) -> Result<Dialed, String> {
         let Some(ends) = &self.ends else { return Err("this replica has no certificate for peers".into()) };
-        let address = &member.address;
         let at = |error: io::Error| format!("{address}: {error}");
         let socket = TcpStream::connect(address).await.map_err(at)?;
         set_options(&socket).map_err(at)?;
@@ -87,11 +85,8 @@ impl Http {
         let client = ends.lock().ends.client.clone();
         let stream = TlsConnector::from(client).connect(name, socket).await.map_err(at)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let name = certificate.map(tls::member_name).transpose().map_err(|error| format!("{address}: {error}"))?;
-        if name.as_deref() != Some(&member.name) {
-            let name = name.unwrap_or_default();
-            return Err(format!("{address} is replica {name}, not {}", member.name));
-        }
+        let certificate = certificate.ok_or_else(|| format!("{address} has no certificate"))?;
+        let name = tls::member_name(certificate).map_err(|error| format!("{address}: {error}"))?;
         let (group, stream) = (Group::new(), Coalesced::new(stream));
         let (sender, connection) = hyper::client::conn::http2::Builder::new(group.clone())
             .timer(TokioTimer::new())
@@ -104,18 +99,18 @@ impl Http {
             .await
             .map_err(|error| format!("{address}: {error}"))?;
         tokio::spawn(async move { ended(group.run(connection, stream).await.err()) });
-        Ok(Arc::new(sender))
+        Ok(Dialed { address: address.to_owned(), name, connection: Arc::new(sender) })
     }
 }
 
 impl Transport for Http {
     fn connect<'a>(
         &'a self,
-        member: &'a Member,
+        address: &'a str,
         patience: Duration,
         ended: Ended,
-    ) -> BoxFuture<'a, Result<Arc<dyn Connection>, String>> {
-        let mut dial = self.dial(member, patience, ended).boxed();
+    ) -> BoxFuture<'a, Result<Dialed, String>> {
+        let mut dial = self.dial(address, patience, ended).boxed();
         Box::pin(std::future::poll_fn(move |context| {
             let _runtime = self.runtime.enter();
             dial.poll_unpin(context)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::Stream;
-use http_body_util::{BodyExt, Limited, StreamBody};
+use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use hyper::{Response, StatusCode};
 use kontiki_storage::codec;
@@ -15,9 +15,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::local::{Exclusion, Local};
-use super::message::{HELLO, Hello, MAX_MESSAGE_BYTES, Welcome};
-use super::transport::{Body, Connection, Ended, PeerError, full};
+use super::local::Local;
+use super::meeting::Unmet;
+use super::message::Hello;
+use super::transport::{Body, Connection, Dialed, Ended, PeerError, collect, full};
 use crate::host;
 use crate::trace::Trace;
 use crate::types::{Member, NodeId};
@@ -26,7 +27,7 @@ use crate::types::{Member, NodeId};
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for the connection with long messages, where a ping may wait behind megabytes.
 const BULK_PING_TIMEOUT: Duration = Duration::from_secs(15);
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -41,7 +42,7 @@ pub(super) struct Link {
 
 #[derive(Default)]
 struct State {
-    connection: Option<Arc<dyn Connection>>,
+    dialed: Option<Arc<Dialed>>,
     failed: Option<Failed>,
 }
 
@@ -76,8 +77,9 @@ impl Link {
         let sent = timeout_at(deadline, self.send(path, trace, full(message)));
         let response = sent.await.map_err(|_| PeerError::Timeout)??;
         let answer = timeout_at(deadline, collect(response)).await.map_err(|_| PeerError::Timeout)?;
-        if let Err(PeerError::Refused { status: StatusCode::GONE, .. }) = &answer {
-            self.local.exclude(Exclusion::Removed(self.member.name.clone()));
+        if let Err(PeerError::Refused { status: StatusCode::GONE | StatusCode::FORBIDDEN, .. }) = &answer {
+            // The meeting on the next connection shows why.
+            self.close();
         }
         answer
     }
@@ -114,12 +116,40 @@ impl Link {
         drop(self.connection().await);
     }
 
-    /// Resets the backoff. An attempt in progress continues.
+    /// Repeats the meeting, or connects.
+    pub(super) async fn meet(&self) {
+        let Some(dialed) = self.current() else { return self.open().await };
+        if let Ok(Err(Unmet::Refused(_))) = timeout(CONNECT_TIMEOUT, self.local.meet(&dialed)).await {
+            self.close();
+        }
+    }
+
+    /// Where the member is expected.
+    pub(super) fn address(&self) -> String {
+        self.local.book.address_of(self.id).unwrap_or_else(|| self.member.address.clone())
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.current().is_some()
+    }
+
+    /// Resets the backoff, and gives up a connection to an earlier address. An attempt in progress continues.
     pub(super) fn retry(&self) {
-        if let Ok(mut state) = self.state.try_lock()
-            && let Some(failed) = &mut state.failed
-        {
+        let Ok(mut state) = self.state.try_lock() else { return };
+        state.dialed.take_if(|dialed| dialed.address != self.address());
+        if let Some(failed) = &mut state.failed {
             (failed.pause, failed.until) = (MIN_RETRY_DELAY, Instant::now());
+        }
+    }
+
+    /// The open connection. None while one is being opened.
+    fn current(&self) -> Option<Arc<Dialed>> {
+        self.state.try_lock().ok()?.dialed.clone().filter(|dialed| !dialed.connection.is_closed())
+    }
+
+    fn close(&self) {
+        if let Ok(mut state) = self.state.try_lock() {
+            state.dialed = None;
         }
     }
 
@@ -129,78 +159,54 @@ impl Link {
 
     async fn connection(&self) -> Result<Arc<dyn Connection>, PeerError> {
         let mut state = self.state.lock().await;
-        if let Some(connection) = state.connection.as_ref().filter(|connection| !connection.is_closed()) {
-            return Ok(connection.clone());
+        if let Some(dialed) = state.dialed.as_ref().filter(|dialed| !dialed.connection.is_closed()) {
+            return Ok(dialed.connection.clone());
         }
         if let Some(failed) = state.failed.as_ref().filter(|failed| Instant::now() < failed.until) {
             return Err(PeerError::Unreachable(failed.error.clone()));
         }
-        let error = match timeout(CONNECT_TIMEOUT, self.connect()).await {
-            Ok(Ok((connection, hello))) => {
+        let address = self.address();
+        let error = match timeout(CONNECT_TIMEOUT, self.connect(&address)).await {
+            Ok(Ok((dialed, hello))) => {
                 if self.announces {
                     tracing::info!(peer = hello.name, version = hello.announced.version, "connected to a peer");
                 }
-                *state = State { connection: Some(connection.clone()), failed: None };
+                let connection = dialed.connection.clone();
+                *state = State { dialed: Some(Arc::new(dialed)), failed: None };
                 return Ok(connection);
             }
             Ok(Err(error)) => error,
-            Err(_) => format!("no connection to {} in time", self.member.address),
+            Err(_) => format!("no connection to {address} in time"),
         };
         let pause = match &state.failed {
             Some(failed) => (failed.pause * 2).min(MAX_RETRY_DELAY),
             None => {
                 if self.announces {
-                    tracing::warn!(
-                        peer = self.member.name,
-                        address = self.member.address,
-                        error,
-                        "can't connect to a peer"
-                    );
+                    tracing::warn!(peer = self.member.name, address, error, "can't connect to a peer");
                 }
                 MIN_RETRY_DELAY
             }
         };
         let until = Instant::now() + pause.mul_f64(host::rng().random_range(0.75..1.25));
-        *state = State { connection: None, failed: Some(Failed { pause, until, error: error.clone() }) };
+        *state = State { dialed: None, failed: Some(Failed { pause, until, error: error.clone() }) };
         Err(PeerError::Unreachable(error))
     }
 
-    async fn connect(&self) -> Result<(Arc<dyn Connection>, Hello), String> {
-        let address = &self.member.address;
+    /// Whoever answers is met, because members may have swapped their addresses.
+    async fn connect(&self, address: &str) -> Result<(Dialed, Hello), String> {
         let patience = if self.announces { PING_TIMEOUT } else { BULK_PING_TIMEOUT };
-        let connection = self.local.transport.connect(&self.member, patience, self.ended()).await?;
+        let dialed = self.local.transport.connect(address, patience, self.ended()).await?;
         if self.announces {
             self.local.metrics.peer_connected.with_label_values(&[&self.member.name]).set(1);
         }
-        let hello = codec::encode(&self.local.hello).map_err(|error| error.to_string())?;
-        let response =
-            connection.send(HELLO, None, full(hello)).await.map_err(|error| format!("{address}: {error}"))?;
-        let answer = collect(response).await.map_err(|error| format!("{address}: {error}"))?;
-        match codec::decode(&answer).map_err(|error| format!("{address}: {error}"))? {
-            Welcome::Hello(hello) => {
-                self.admit(&hello).await?;
-                Ok((connection, hello))
+        let hello = self.local.meet(&dialed).await.map_err(|error| format!("{address}: {error}"))?;
+        match hello.node == self.id {
+            true => Ok((dialed, hello)),
+            false if hello.name == self.member.name => {
+                Err(format!("{address} is replica {} with another id", hello.name))
             }
-            Welcome::Stranger => Err(format!("{address} belongs to another cluster")),
-            Welcome::Wiped => {
-                self.local.exclude(Exclusion::Wiped(self.member.name.clone()));
-                Err(format!("{address} knows this replica with another data directory"))
-            }
-            Welcome::Removed(hello) => {
-                // A replica that has lost its data may lead a new cluster by now, and has removed nobody.
-                self.admit(&hello).await?;
-                self.local.exclude(Exclusion::Removed(self.member.name.clone()));
-                Err(format!("{address} reports that this replica was removed from the cluster"))
-            }
+            false => Err(format!("{address} is replica {}, not {}", hello.name, self.member.name)),
         }
-    }
-
-    async fn admit(&self, hello: &Hello) -> Result<(), String> {
-        let address = &self.member.address;
-        if hello.node != self.id {
-            return Err(format!("{address} is replica {} with another id", hello.name));
-        }
-        self.local.admit(hello).await.map_err(|refusal| format!("{address}: {refusal}"))
     }
 
     fn ended(&self) -> Ended {
@@ -213,14 +219,4 @@ impl Link {
             }
         })
     }
-}
-
-async fn collect(response: Response<Body>) -> Result<Bytes, PeerError> {
-    let status = response.status();
-    let body = Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect().await;
-    let body = body.map_err(|error| PeerError::Lost(error.to_string()))?.to_bytes();
-    if status == StatusCode::OK {
-        return Ok(body);
-    }
-    Err(PeerError::Refused { status, text: String::from_utf8_lossy(&body[..body.len().min(512)]).into_owned() })
 }

@@ -1,30 +1,46 @@
-//! State that all connections to peers share: this replica's hello, and the peers that it accepts.
+//! State that all connections to peers share: what this replica tells about itself, and what it knows of others.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use kontiki_storage::{Store, codec};
 use parking_lot::Mutex;
+use rand::Rng;
 
+use super::book::Book;
 use super::message::Hello;
 use super::transport::Transport;
+use crate::config::StartError;
+use crate::exclusion::Exclusion;
+use crate::former::Former;
+use crate::horizon::Horizon;
+use crate::host;
 use crate::level;
 use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::pace::Pace;
+use crate::tenure::Tenure;
+use crate::terms::Terms;
 use crate::types::NodeId;
 use crate::watch;
 
 /// This replica as its peers see it, and the peers that it has met.
 pub(crate) struct Local {
     pub(crate) hello: Hello,
+    pub(crate) process: u64,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) log: Log,
+    pub(super) store: Store,
+    /// The incarnations of peers.
     known: Mutex<BTreeMap<NodeId, u64>>,
     pub(super) levels: Mutex<BTreeMap<NodeId, u32>>,
-    pub(crate) hints: Mutex<Vec<String>>,
-    store: Store,
+    /// The processes of peers whose history contradicts this replica's.
+    pub(super) forked: Mutex<BTreeMap<NodeId, u64>>,
+    pub(crate) book: Book,
+    pub(crate) terms: Terms,
+    pub(crate) former: Former,
+    pub(crate) horizon: Horizon,
+    pub(crate) tenure: Tenure,
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
     /// The rate limit for all snapshots.
     pub(super) pace: Arc<Pace>,
@@ -33,34 +49,25 @@ pub(crate) struct Local {
     pub(crate) metrics: Metrics,
 }
 
-/// Why the cluster doesn't accept this replica, and the peer that reported it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Exclusion {
-    /// The peer knows this replica with another data directory.
-    Wiped(String),
-    Removed(String),
-}
-
 /// Why a peer is not accepted.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
+    #[error("it belongs to another cluster")]
     Stranger,
+    #[error("it has the identity of this replica")]
+    Itself,
+    #[error("it is not a member of the cluster")]
+    Removed,
+    #[error("its data directory was replaced")]
     Wiped,
+    #[error("it is running already, at {address}")]
+    Duplicate { address: String },
+    #[error("its log contradicts committed entries")]
+    Forked,
+    #[error("its release knows feature levels up to {own}, and the cluster is at {has}")]
     TooOld { has: u32, own: u32 },
+    #[error("can't use the data directory: {0}")]
     Log(String),
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refusal::Stranger => f.write_str("it belongs to another cluster"),
-            Refusal::Wiped => f.write_str("its data directory was replaced"),
-            Refusal::TooOld { has, own } => {
-                write!(f, "its release knows feature levels up to {own}, and the cluster is at {has}")
-            }
-            Refusal::Log(error) => write!(f, "can't record its identity: {error}"),
-        }
-    }
 }
 
 impl Local {
@@ -72,28 +79,55 @@ impl Local {
         store: Store,
         catch_up_bytes: u64,
         metrics: Metrics,
-    ) -> Local {
-        Local {
+    ) -> Result<Local, StartError> {
+        Ok(Local {
             hello,
+            process: host::rng().random(),
             transport,
-            log,
             known: Mutex::default(),
             levels: Mutex::default(),
-            hints: Mutex::default(),
+            forked: Mutex::default(),
+            book: Book::default(),
+            terms: Terms::read(&log, store.applied())?,
+            former: Former::read(&log)?,
+            horizon: Horizon::read(&log, &store)?,
+            tenure: Tenure::begin(),
+            log,
             store,
             excluded: watch::Sender::new(None),
             pace: Arc::new(Pace::new(metrics.snapshot_pace.clone())),
             catch_up_bytes,
             metrics,
-        }
+        })
     }
 
-    pub(crate) fn exclude(&self, why: Exclusion) {
+    /// Stops serving at once, and has the replica stopped. Returns the reason. Only the first one is kept.
+    pub(crate) fn exclude(&self, why: Exclusion) -> String {
+        self.horizon.close();
+        let reason = why.reason(&self.hello.name);
         self.excluded.send_if_modified(|known| {
             let first = known.is_none();
             known.get_or_insert(why);
             first
         });
+        reason
+    }
+
+    /// Fails a start if a meeting has excluded this replica.
+    pub(crate) async fn check_exclusion(&self) -> Result<(), StartError> {
+        let Some(why) = self.excluded.borrow().clone() else { return Ok(()) };
+        why.record(&self.log, &self.hello.name).await;
+        Err(why.error(&self.hello.name))
+    }
+
+    /// Whether a process that was accepted has since been replaced by another one, or was found to be forked.
+    pub(crate) fn still_accepts(&self, node: NodeId, process: u64) -> bool {
+        !self.book.is_displaced(node, process) && self.forked.lock().get(&node) != Some(&process)
+    }
+
+    /// Whether the peer has introduced itself with its history. Earlier releases don't.
+    pub(crate) fn knows_history_of(&self, node: NodeId) -> bool {
+        self.book.seat(node).is_some_and(|seat| seat.history.is_some())
     }
 
     /// Whether to accept a peer. The incarnation of its data directory is recorded before the first exchange. So a peer
@@ -115,6 +149,7 @@ impl Local {
         }
         match known {
             Some(incarnation) if incarnation != peer.incarnation => {
+                self.metrics.peers_refused.with_label_values(&["wiped"]).inc();
                 tracing::error!(
                     peer = peer.name,
                     "refused a replica that has lost its data: remove it from the cluster and let it join again"

@@ -1,6 +1,8 @@
 //! Messages between peers. Each message is encoded by `kontiki_storage::codec`, and starts with a format version. In
 //! streams, each message follows its length.
 
+use std::time::Duration;
+
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use kontiki_storage::codec::{self, CodecError};
@@ -12,17 +14,20 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::transport::Body;
+use super::transport::{Body, MAX_MESSAGE_BYTES};
 use crate::format::{EntryForm, VoteForm};
-use crate::identity::Identity;
+use crate::history::History;
+use crate::identity::{self, Identity};
 use crate::status::Announced;
+use crate::tenure::Claim;
 use crate::types::{LogId, NodeId, TypeConfig, log_id, position};
 
-/// The maximum size of a message. An append holds a few entries, each of a bounded batch. Chunks of snapshots are
-/// smaller.
-pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 20;
-
+/// Exchanges introductions.
+pub(crate) const MEET: &str = "/meet";
+/// Takes the place of a meeting for releases before feature level 2.
 pub(crate) const HELLO: &str = "/hello";
+/// Asks for the ids of the cluster, the member and the process. It needs no meeting.
+pub(crate) const WHO: &str = "/who";
 pub(crate) const VOTE: &str = "/vote";
 pub(crate) const PRE_VOTE: &str = "/pre-vote";
 pub(crate) const APPEND: &str = "/append";
@@ -43,7 +48,7 @@ pub(crate) const CAN_LEAD: &str = "/can-lead";
 pub(crate) const MANAGE: &str = "/manage";
 pub(crate) const DISMISS: &str = "/dismiss";
 
-/// The first message on each connection, and the answer to it.
+/// The identity of a replica.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) cluster: u64,
@@ -60,8 +65,49 @@ impl Hello {
         let Identity { cluster, node, incarnation, .. } = *identity;
         Hello { cluster, node, name: identity.name.clone(), incarnation, level, announced }
     }
+
+    /// Whether the holder of a certificate for `name` may send this.
+    pub(crate) fn check(&self, name: &str) -> Result<(), String> {
+        match self.name == name && identity::fits(name, self.incarnation, self.node) {
+            true => Ok(()),
+            false => Err(format!("the certificate is for {name}, but the hello is from {}", self.name)),
+        }
+    }
 }
 
+/// What replicas tell each other when they meet.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Introduction {
+    pub(crate) hello: Hello,
+    /// Random at each start. It tells a replica from a running copy of its data directory.
+    pub(crate) process: u64,
+    pub(crate) uptime: Duration,
+    pub(crate) history: History,
+    pub(crate) claim: Claim,
+    /// Where the sender has met members.
+    pub(crate) addresses: Vec<String>,
+}
+
+/// The answer to an introduction.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Reply {
+    pub(crate) introduction: Introduction,
+    pub(crate) objection: Option<Objection>,
+}
+
+/// Why the caller is not accepted.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Objection {
+    /// It was known with another data directory.
+    Wiped,
+    /// Another process answers with its identity.
+    Duplicate {
+        address: String,
+    },
+    Other(String),
+}
+
+/// The answer to a hello.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Welcome {
     Hello(Hello),
@@ -431,6 +477,7 @@ mod tests {
                 // Some inputs are valid messages. Decoding must not panic.
                 let _ = AppendCall::decode(&Bytes::from(part.clone()));
                 let _ = codec::decode::<Hello>(part);
+                let _ = codec::decode::<Reply>(part);
             }
             let whole: Vec<u8> = parts.iter().flat_map(|part| frame(part)).collect();
             let mut buffer = BytesMut::new();

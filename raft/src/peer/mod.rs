@@ -1,5 +1,6 @@
 //! Communication with the other replicas: connections, requests and the listener.
 
+mod book;
 mod chunks;
 mod coalesce;
 pub(crate) mod fuzz;
@@ -7,6 +8,7 @@ mod group;
 mod http;
 mod link;
 mod local;
+mod meeting;
 pub(crate) mod message;
 mod network;
 mod peers;
@@ -16,7 +18,7 @@ pub(crate) mod transport;
 
 pub(crate) use self::chunks::chunks;
 pub(crate) use self::http::Http;
-pub(crate) use self::local::{Exclusion, Local, Refusal};
+pub(crate) use self::local::{Local, Refusal};
 pub(crate) use self::network::Network;
 pub(crate) use self::peers::Peers;
 pub use self::tls::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, member_common_name, member_name};

@@ -1,6 +1,6 @@
 //! The known members, and the requests that this replica sends to them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,15 +10,16 @@ use futures_util::stream;
 use hyper::StatusCode;
 use kontiki_storage::{Basis, Revision, Store, Witness, codec};
 use parking_lot::RwLock;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::link::Link;
-use super::local::{Exclusion, Local};
+use super::link::{CONNECT_TIMEOUT, Link};
+use super::local::Local;
 use super::message::{
-    CAN_LEAD, DISMISS, Frames, Hello, MANAGE, PROPOSE, ProposeAnswer, READ_INDEX, STATE, STATUS, StateCall, WITNESS,
-    frame,
+    CAN_LEAD, Frames, Hello, MANAGE, PROPOSE, ProposeAnswer, READ_INDEX, STATE, STATUS, StateCall, WITNESS, frame,
 };
 use super::transport::{PeerError, Transport};
+use crate::config::StartError;
+use crate::exclusion::Exclusion;
 use crate::format::VoteForm;
 use crate::log::Log;
 use crate::metrics::Metrics;
@@ -66,9 +67,9 @@ impl Peers {
         store: Store,
         catch_up_bytes: u64,
         metrics: Metrics,
-    ) -> Peers {
-        let local = Local::new(hello, transport, log, store, catch_up_bytes, metrics);
-        Peers(Arc::new(Shared { local: Arc::new(local), all: RwLock::default() }))
+    ) -> Result<Peers, StartError> {
+        let local = Local::new(hello, transport, log, store, catch_up_bytes, metrics)?;
+        Ok(Peers(Arc::new(Shared { local: Arc::new(local), all: RwLock::default() })))
     }
 
     pub(crate) fn local(&self) -> &Arc<Local> {
@@ -77,27 +78,56 @@ impl Peers {
 
     /// Updates the known members. Former members are forgotten, unless `members` is empty.
     pub(crate) fn update<'a>(&self, members: impl Iterator<Item = (&'a NodeId, &'a Member)>) {
-        let mut ids = BTreeSet::new();
-        for (id, member) in members {
-            ids.insert(*id);
-            if *id != self.0.local.hello.node {
-                self.peer(*id, member);
-            }
+        let members: BTreeMap<_, _> = members.collect();
+        if members.is_empty() {
+            return;
         }
-        if !ids.is_empty() {
-            self.0.all.write().retain(|id, _| ids.contains(id));
+        self.0.local.book.record(members.iter().map(|(id, member)| (*id, *member)));
+        for (id, member) in members.iter().filter(|(id, _)| ***id != self.0.local.hello.node) {
+            self.peer(**id, member);
         }
+        self.0.all.write().retain(|id, _| members.contains_key(id));
     }
 
-    /// Set once a peer reports that this replica is excluded.
+    /// Set once a meeting has shown that this replica is excluded.
     pub(crate) fn excluded(&self) -> watch::Receiver<Option<Exclusion>> {
         self.0.local.excluded.subscribe()
     }
 
-    /// Connects to all peers. Each one reports whether it accepts this replica.
-    pub(crate) async fn greet(&self, within: Duration) {
-        // A peer that can't be reached now is greeted when it is needed.
-        let _ = tokio::time::timeout(within, self.statuses()).await;
+    /// Meets the members without a connection, and the others too if `again` is set.
+    pub(crate) async fn meet(&self, again: bool) {
+        let all: Vec<_> = self.0.all.read().values().cloned().collect();
+        let links = all.iter().map(|peer| &peer.control).filter(|link| again || !link.is_open());
+        join_all(links.map(Link::meet)).await;
+    }
+
+    /// Meets whoever answers at the addresses where no member is expected.
+    pub(crate) async fn search(&self) {
+        let local = &self.0.local;
+        let mut candidates = local.book.candidates();
+        candidates.remove(&local.hello.announced.address);
+        for peer in self.0.all.read().values() {
+            candidates.remove(&peer.control.address());
+        }
+        let meet = async |address: &String| {
+            let dialed = local.transport.connect(address, CONNECT_TIMEOUT, Box::new(drop)).await?;
+            local.meet(&dialed).await.map_err(|error| error.to_string())
+        };
+        let look = candidates.iter().map(|address| async move {
+            match timeout(CONNECT_TIMEOUT, meet(address)).await {
+                Ok(Ok(hello)) => self.retry(hello.node),
+                Ok(Err(error)) => tracing::debug!(address, error, "no member answers at an address"),
+                Err(_) => {}
+            }
+        });
+        join_all(look).await;
+    }
+
+    /// The members without a connection, as their names with the addresses at which they are expected.
+    pub(crate) fn missing(&self) -> Vec<String> {
+        let all = self.0.all.read();
+        let missing = all.values().map(|peer| &peer.control).filter(|link| !link.is_open());
+        missing.map(|link| format!("{} at {}", link.member.name, link.address())).collect()
     }
 
     /// The feature level that the peer supports. None if it has not said hello yet.
@@ -166,11 +196,14 @@ impl Peers {
         steps.into_iter().find(|step| matches!(step, Step::Done | Step::Refused(_))).unwrap_or(Step::Again)
     }
 
-    /// Tells a replica that it was removed. If it can't be reached, it learns this from its next request.
+    /// Tells a replica that it was removed. If it can't be reached, it learns this at its next meeting.
     pub(crate) async fn dismiss(&self, id: NodeId, member: &Member) {
-        let link = Link::new(self.0.local.clone(), id, member.clone(), false);
-        if let Err(error) = link.call(DISMISS, Vec::new(), Instant::now() + STATUS_TIMEOUT).await {
-            tracing::info!(peer = member.name, %error, "can't notify a removed replica");
+        let local = &self.0.local;
+        let address = local.book.address_of(id).unwrap_or_else(|| member.address.clone());
+        match timeout(CONNECT_TIMEOUT, local.dismiss(id, &address)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::info!(peer = member.name, error, "can't notify a removed replica"),
+            Err(_) => tracing::info!(peer = member.name, "can't notify a removed replica in time"),
         }
     }
 
@@ -181,8 +214,7 @@ impl Peers {
             let answer = peer.control.call(STATUS, Vec::new(), deadline).await;
             let answer = answer.map_err(|error| error.to_string());
             answer.and_then(|bytes| codec::decode(&bytes).map_err(|error| error.to_string())).map_err(|error| {
-                let Member { name, address } = peer.control.member.clone();
-                Unreachable { name, address, error }
+                Unreachable { name: peer.control.member.name.clone(), address: peer.control.address(), error }
             })
         });
         join_all(ask).await
@@ -218,7 +250,7 @@ impl Peers {
         }
     }
 
-    /// Resets the backoff, because the peer has connected.
+    /// Resets the backoff, because the peer was met.
     pub(crate) fn retry(&self, id: NodeId) {
         if let Some(peer) = self.get(id) {
             peer.control.retry();

@@ -7,13 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Response, StatusCode};
 
 use crate::config::{PeerTls, StartError};
 use crate::metrics::Metrics;
 use crate::trace::Trace;
-use crate::types::{Member, NodeId};
+use crate::types::NodeId;
+
+/// The maximum size of a message. An append holds a few entries, each of a bounded batch. Chunks of snapshots are
+/// smaller.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// A single message, or a stream of messages with length prefixes.
 pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
@@ -22,13 +26,13 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
 pub(crate) type Ended = Box<dyn FnOnce(Option<String>) + Send>;
 
 pub(crate) trait Transport: Send + Sync {
-    /// Connects to a member and verifies its identity. The connection is closed if a ping takes longer than `patience`.
+    /// Connects to a member of any name. The connection is closed if a ping takes longer than `patience`.
     fn connect<'a>(
         &'a self,
-        member: &'a Member,
+        address: &'a str,
         patience: Duration,
         ended: Ended,
-    ) -> BoxFuture<'a, Result<Arc<dyn Connection>, String>>;
+    ) -> BoxFuture<'a, Result<Dialed, String>>;
 
     /// Replaces the certificates for new connections. Returns whether they have changed.
     fn renew(&self, _tls: &PeerTls, _name: &str) -> Result<bool, StartError> {
@@ -37,6 +41,14 @@ pub(crate) trait Transport: Send + Sync {
 
     /// Accepts connections and passes requests to `handler`. Dropping the future closes all connections.
     fn serve(&self, handler: Arc<dyn Handler>, metrics: &Metrics) -> BoxFuture<'static, ()>;
+}
+
+/// A connection that this replica has opened.
+pub(crate) struct Dialed {
+    pub(crate) address: String,
+    /// The member name in the certificate at the other end.
+    pub(crate) name: String,
+    pub(crate) connection: Arc<dyn Connection>,
 }
 
 /// Answers the requests of peers.
@@ -56,11 +68,13 @@ pub(crate) struct Caller {
     pub(crate) name: String,
     /// The id in its hello, once it was accepted.
     pub(crate) greeted: OnceLock<NodeId>,
+    /// The process in its introduction, once it was accepted. Earlier releases have none.
+    pub(crate) process: OnceLock<u64>,
 }
 
 impl Caller {
     pub(crate) fn new(name: String) -> Caller {
-        Caller { name, greeted: OnceLock::new() }
+        Caller { name, greeted: OnceLock::new(), process: OnceLock::new() }
     }
 }
 
@@ -92,4 +106,15 @@ pub(crate) enum PeerError {
 
 pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+}
+
+/// Reads an answer that is a single message.
+pub(super) async fn collect(response: Response<Body>) -> Result<Bytes, PeerError> {
+    let status = response.status();
+    let body = Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect().await;
+    let body = body.map_err(|error| PeerError::Lost(error.to_string()))?.to_bytes();
+    if status == StatusCode::OK {
+        return Ok(body);
+    }
+    Err(PeerError::Refused { status, text: String::from_utf8_lossy(&body[..body.len().min(512)]).into_owned() })
 }

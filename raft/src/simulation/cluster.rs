@@ -2,13 +2,15 @@
 //! replica for a millisecond in turn, delivers messages, and checks the invariants.
 
 mod epilogue;
+mod mishaps;
+mod operator;
+mod plan;
 mod replacement;
 mod scenarios;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::num::ParseIntError;
-use std::ops::Range;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,14 +26,16 @@ use tokio::time::Instant;
 
 use kontiki_chaos::linearizability::check_all;
 
+use self::mishaps::Mishaps;
+use self::plan::{Epilogue, Latecomer, Plan, calm};
 use self::replacement::Replacement;
-use super::Bug;
 use super::client::{Book, Client, Doors};
 use super::disk::{Disk, encryption};
 use super::host::Host;
 use super::network::{Network, Weather};
 use super::witness::Witness;
-use crate::config::{Config, Limits, PeerTls, Reads, StartError};
+use super::{Bug, MISHAP_BUGS};
+use crate::config::{Config, PeerTls, Reads, StartError};
 use crate::identity::Invitation;
 use crate::operation::Operation;
 use crate::replica::Replica;
@@ -42,6 +46,8 @@ pub(super) const CALM: Weather = Weather { delay: (1, 2), long_delay: (1, 2), de
 const RECOVERY_MILLIS: u64 = 30_000;
 /// One in this many seeds simulates a single replica.
 const SINGLE_REPLICA_EVERY: u64 = 10;
+/// One in this many seeds has mishaps.
+const MISHAPS_EVERY: u64 = 5;
 /// How long a replica may take to catch up under load, in milliseconds, and how many entries it may lack afterwards.
 const CATCH_UP_MILLIS: u64 = 15_000;
 const MAX_LAG_ENTRIES: u64 = 30;
@@ -55,122 +61,6 @@ const ISOLATE: u64 = 35;
 const TRANSFER: u64 = 88;
 /// The number of reads at each replica of which one must succeed.
 const FINAL_READS: usize = 2;
-
-/// The parameters of a run, drawn from the seed. Times are in milliseconds.
-#[derive(Debug)]
-struct Plan {
-    replicas: usize,
-    clients: usize,
-    keys: usize,
-    /// The longest pause between two requests of a client.
-    pause: u64,
-    length: u64,
-    weather: Weather,
-    /// The longest pause between two faults, and the probability that a fault starts before the last one has ended.
-    quiet: u64,
-    piled: f64,
-    limits: Limits,
-    /// How far a replica's clock advances in a millisecond, in microseconds.
-    clocks: Range<u64>,
-    reads: Reads,
-    /// The replica that must catch up under load at the end.
-    latecomer: Latecomer,
-    /// The number of replicas that can replace others during the run.
-    spares: usize,
-    /// Whether stored data is encrypted. Each start of a replica then uses a new key.
-    encrypted: bool,
-    epilogue: Epilogue,
-}
-
-/// What happens to the data after the run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Epilogue {
-    None,
-    /// All replicas but one are lost.
-    Recover,
-    /// A new cluster is created from a snapshot file.
-    Restore,
-}
-
-/// A replica that lacks log entries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Latecomer {
-    Nobody,
-    /// A follower that was down for this time.
-    Returns(u64),
-    /// A new member.
-    Joins,
-}
-
-impl Plan {
-    fn draw(rng: &mut StdRng) -> Plan {
-        let slow = rng.random_bool(0.2);
-        let delay = if slow { (5, 30) } else { (1, rng.random_range(1..6)) };
-        let entries = rng.random_range(10..100);
-        let clocks = if rng.random_bool(0.3) { 900..1100 } else { 1000..1001 };
-        // The lease has a margin for clocks that differ this much.
-        let reads = if rng.random_bool(0.4) { Reads::Lease } else { Reads::Quorum };
-        Plan {
-            replicas: if rng.random_bool(0.35) { 5 } else { 3 },
-            clients: rng.random_range(2..8),
-            keys: rng.random_range(1..5),
-            pause: [5, 20, 100][rng.random_range(0..3)],
-            length: rng.random_range(4_000..12_000),
-            weather: Weather {
-                delay,
-                long_delay: (20, rng.random_range(30..400)),
-                delayed: [0.0, 0.01, 0.1][rng.random_range(0..3)],
-                lost: [0.0, 0.005, 0.05][rng.random_range(0..3)],
-                repeated: [0.0, 0.01, 0.1][rng.random_range(0..3)],
-            },
-            quiet: [200, 500, 1500][rng.random_range(0..3)],
-            piled: [0.0, 0.3, 0.6][rng.random_range(0..3)],
-            limits: Limits {
-                batch: rng.random_range(1..64),
-                checkpoint_entries: entries,
-                trailing_entries: rng.random_range(1..entries),
-                catch_up_bytes: [0, 100_000, 1 << 30][rng.random_range(0..3)],
-                reserve_bytes: 0,
-                ..Limits::default()
-            },
-            clocks,
-            reads,
-            latecomer: match rng.random_range(0..8) {
-                0 => Latecomer::Returns(rng.random_range(300..1000)),
-                1 => Latecomer::Joins,
-                _ => Latecomer::Nobody,
-            },
-            spares: rng.random_range(0..3),
-            encrypted: false,
-            epilogue: match rng.random_range(0..10) {
-                0 => Epilogue::Recover,
-                1 => Epilogue::Restore,
-                _ => Epilogue::None,
-            },
-        }
-    }
-}
-
-/// A plan without faults, with one proposal in each log entry.
-fn calm() -> Plan {
-    Plan {
-        replicas: 3,
-        clients: 0,
-        keys: 1,
-        pause: 0,
-        length: 0,
-        weather: CALM,
-        quiet: 0,
-        piled: 0.0,
-        limits: Limits { batch: 1, reserve_bytes: 0, ..Limits::default() },
-        clocks: 1000..1001,
-        reads: Reads::Quorum,
-        latecomer: Latecomer::Nobody,
-        spares: 0,
-        encrypted: false,
-        epilogue: Epilogue::None,
-    }
-}
 
 /// The statistics of a successful run.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -220,6 +110,8 @@ pub(super) struct Cluster {
     /// Replicas that may join later, in the order of their places in the network.
     spares: VecDeque<Node>,
     replacement: Option<Replacement>,
+    /// Set in runs with mishaps, in which replicas may stop, and `witness` would rightly find contradictions.
+    mishaps: Option<Mishaps>,
     doors: Doors,
     clients: Runtime,
     book: Arc<Mutex<Book>>,
@@ -229,7 +121,7 @@ pub(super) struct Cluster {
     /// The next leader crashes immediately.
     ambush: bool,
     bug: Option<Bug>,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 struct Node {
@@ -270,6 +162,9 @@ impl Cluster {
     pub(super) fn new(seed: u64, bug: Option<Bug>) -> Cluster {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut plan = Plan::draw(&mut rng);
+        if bug.map_or(seed % MISHAPS_EVERY == 2, |bug| MISHAP_BUGS.contains(&bug)) {
+            return Cluster::with_mishaps(plan, rng, bug);
+        }
         if plan.latecomer != Latecomer::Nobody {
             // Without a budget, clients may write more during a snapshot than the log retains, so that no replica ever
             // catches up.
@@ -335,6 +230,7 @@ impl Cluster {
             nodes,
             spares,
             replacement: None,
+            mishaps: None,
             clients: runtime(),
             book: Arc::default(),
             witness: Witness::default(),
@@ -345,7 +241,7 @@ impl Cluster {
             network,
             plan,
             rng,
-            _dir: dir,
+            dir,
         }
     }
 
@@ -363,7 +259,7 @@ impl Cluster {
 
     pub(super) fn run(&mut self) -> Result<Report, String> {
         tracing::info!(plan = ?self.plan, "starting");
-        let result = self.play();
+        let result = if self.mishaps.is_some() { self.play_mishaps() } else { self.play() };
         self.nodes.iter_mut().for_each(|node| node.end());
         result.map_err(|error| format!("{error} (after {} ms; {:?})", self.network.now(), self.plan))
     }
@@ -566,6 +462,10 @@ impl Cluster {
                         self.leave(at);
                         continue;
                     }
+                    Err(reason) if self.mishaps.is_some() => {
+                        self.has_stopped(at, reason)?;
+                        continue;
+                    }
                     Err(error) => return Err(error),
                 },
             }
@@ -582,15 +482,23 @@ impl Cluster {
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return Ok(()) };
         let Some(replica) = &life.replica else { return Ok(()) };
-        if life.stopping.is_none() {
-            let door = || (replica.clone(), life.runtime.handle().clone());
-            self.doors.lock()[at].get_or_insert_with(door);
+        if life.stopping.is_none() && self.doors.lock()[at].is_none() {
+            self.doors.lock()[at] = Some((replica.clone(), life.runtime.handle().clone()));
+            if let Some(mishaps) = &self.mishaps {
+                life.runtime.spawn(mishaps.agreement.probe(at, replica.clone()));
+            }
         }
-        self.witness.look(at, replica)?;
+        match &self.mishaps {
+            Some(mishaps) => mishaps.agreement.check()?,
+            None => self.witness.look(at, replica)?,
+        }
         let failure = node.host.run(|| futures_util::FutureExt::now_or_never(replica.failed()));
         if failure.is_some() && self.is_leaving(at) {
             self.leave(at);
         } else if let Some(reason) = failure {
+            if self.mishaps.is_some() && replica.is_excluded() {
+                return self.has_stopped(at, reason);
+            }
             if !node.host.disk.fails.load(Ordering::Relaxed) {
                 return Err(format!("replica {at} has stopped: {reason}"));
             }
@@ -784,7 +692,7 @@ impl Cluster {
 
     fn describe(&self) -> String {
         let node = |node: &Node| match (&node.life, node.replica()) {
-            _ if node.gone => format!("{}: removed", node.config.name),
+            _ if node.gone => format!("{}: removed or off", node.config.name),
             (None, _) => format!("{}: down until {}", node.config.name, node.wakes),
             (Some(_), None) => format!("{}: starting", node.config.name),
             (Some(_), Some(replica)) => format!("{:?}", replica.status()),

@@ -2,9 +2,10 @@
 //! network, all driven by a seed, so that every failure can be reproduced. The replicas run their real code, including
 //! RocksDB.
 //!
-//! `cargo test -p kontiki-raft simulation` runs 200 seeds. `SEEDS=1000..3000` runs others on all cores. `SEED=7`
+//! `cargo test -p kontiki-raft simulation` runs 250 seeds. `SEEDS=1000..3000` runs others on all cores. `SEED=7`
 //! repeats a single one, and with `RUST_LOG=kontiki_raft=info` and `-- --nocapture` it prints the replicas' logs.
 
+mod agreement;
 mod client;
 mod cluster;
 mod disk;
@@ -32,7 +33,7 @@ use crate::config::Config;
 use crate::replica::Replica;
 
 /// The default seeds.
-const SEEDS: Range<u64> = 0..200;
+const SEEDS: Range<u64> = 0..250;
 /// The number of seeds within which each planted bug must be detected.
 const MAX_SEEDS_PER_BUG: u64 = 400;
 
@@ -63,7 +64,32 @@ pub(crate) enum Bug {
     SkipsRepair,
     /// A recovered replica loses the entries that were not flushed to its state.
     RecoversWithoutLog,
+    /// A replica without data founds a cluster, although its credentials belong to one.
+    FoundsAgain,
+    /// A replica stops if any peer's membership lacks it.
+    BelievesAnyRemoval,
+    /// A replica leads although it knows that its log lacks committed entries.
+    IgnoresMissingEntries,
+    /// A replica follows a leader that contradicts its committed entries.
+    IgnoresForks,
+    /// A second process with a member's identity is accepted.
+    AdmitsClones,
+    /// Members are only sought at their addresses in the membership.
+    KeepsOldAddresses,
+    /// Two clusters with one CA both continue after they have met.
+    ToleratesOtherClusters,
 }
+
+/// The bugs that only mishaps reveal (`cluster::mishaps`).
+const MISHAP_BUGS: [Bug; 7] = [
+    Bug::FoundsAgain,
+    Bug::BelievesAnyRemoval,
+    Bug::IgnoresMissingEntries,
+    Bug::IgnoresForks,
+    Bug::AdmitsClones,
+    Bug::KeepsOldAddresses,
+    Bug::ToleratesOtherClusters,
+];
 
 const BUGS: [Bug; 9] = [
     Bug::AcknowledgesBeforeSync,
@@ -103,7 +129,7 @@ fn run_here(seed: u64) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
     tracing_subscriber::fmt().without_time().with_writer(std::io::stderr).with_env_filter(filter).init();
     let bug = std::env::var("BUG").ok();
-    let bug = bug.and_then(|name| BUGS.into_iter().find(|bug| format!("{bug:?}") == name));
+    let bug = bug.and_then(|name| BUGS.into_iter().chain(MISHAP_BUGS).find(|bug| format!("{bug:?}") == name));
     let mut cluster = Cluster::new(seed, bug);
     match cluster.run() {
         Ok(report) => {
@@ -180,7 +206,16 @@ fn seeds_are_reproducible() {
 /// A simulator that detects nothing must be able to detect something.
 #[test]
 fn planted_bugs_are_detected() {
-    for bug in BUGS {
+    detect(&BUGS);
+}
+
+#[test]
+fn planted_bugs_in_the_handling_of_mishaps_are_detected() {
+    detect(&MISHAP_BUGS);
+}
+
+fn detect(bugs: &[Bug]) {
+    for &bug in bugs {
         let found = Mutex::new(None);
         run_all(0..MAX_SEEDS_PER_BUG, Some(bug), |seed, result| match result {
             Ok(_) => true,

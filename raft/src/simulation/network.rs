@@ -25,9 +25,9 @@ use tokio::task::AbortHandle;
 use super::Bug;
 use crate::metrics::Metrics;
 use crate::peer::message::{APPEND_STREAM, PROPOSE, SNAPSHOT, STATE};
-use crate::peer::transport::{Body, Caller, Connection, Ended, Handler, PeerError, Transport, full};
+use crate::peer::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Transport, full};
 use crate::trace::Trace;
-use crate::types::{Batch, Member};
+use crate::types::Batch;
 
 type Action = Box<dyn FnOnce() + Send>;
 type Reply<T> = Arc<Mutex<Option<oneshot::Sender<T>>>>;
@@ -55,7 +55,9 @@ struct State {
     now: u64,
     rng: StdRng,
     weather: Weather,
+    /// The names in the replicas' certificates.
     names: Vec<String>,
+    addresses: Vec<String>,
     /// Whether messages from one replica to another are dropped.
     cut: Vec<Vec<bool>>,
     places: Vec<Place>,
@@ -115,6 +117,7 @@ impl Network {
             weather,
             cut: vec![vec![false; ends]; ends],
             places: names.iter().map(|_| Place::default()).collect(),
+            addresses: names.clone(),
             names,
             parcels: BTreeMap::new(),
             sent: 0,
@@ -129,6 +132,13 @@ impl Network {
     /// The transport of a replica.
     pub(crate) fn of(&self, at: usize) -> Arc<dyn Transport> {
         Arc::new(End { network: self.clone(), at })
+    }
+
+    /// Sets the name and the address of a replica that is about to start. Another machine loses this address.
+    pub(crate) fn assign(&self, at: usize, name: &str, address: &str) {
+        let mut state = self.0.lock();
+        state.addresses.iter_mut().filter(|other| *other == address).for_each(String::clear);
+        (state.names[at], state.addresses[at]) = (name.to_owned(), address.to_owned());
     }
 
     pub(crate) fn outside(&self) -> usize {
@@ -302,15 +312,15 @@ struct End {
 impl Transport for End {
     fn connect<'a>(
         &'a self,
-        member: &'a Member,
+        address: &'a str,
         _patience: Duration,
         ended: Ended,
-    ) -> BoxFuture<'a, Result<Arc<dyn Connection>, String>> {
+    ) -> BoxFuture<'a, Result<Dialed, String>> {
         async move {
             let (network, from) = (&self.network, self.at);
             let (to, name) = {
                 let state = network.0.lock();
-                let to = state.names.iter().position(|name| *name == member.address);
+                let to = state.addresses.iter().position(|other| other == address);
                 (to.ok_or("there is no such address")?, state.names[from].clone())
             };
             let (reply, answer) = oneshot::channel();
@@ -318,15 +328,16 @@ impl Transport for End {
             network.send(from, to, "connect", 0, move || {
                 let life = back.life(to);
                 let listens = back.listener(to, life).is_some();
+                let name = back.0.lock().names[to].clone();
                 back.send(to, from, "accept", listens.into(), move || {
                     // An error means that the caller has given up.
-                    let _ = reply.send(listens.then_some(life));
+                    let _ = reply.send(listens.then_some((life, name)));
                 });
             });
-            let life = answer.await.ok().flatten().ok_or_else(|| format!("{} refuses", member.address))?;
+            let (life, callee) = answer.await.ok().flatten().ok_or_else(|| format!("{address} refuses"))?;
             let caller = Arc::new(Caller::new(name));
             let link = Link { network: network.clone(), from, to, life, caller, ended: Mutex::new(Some(ended)) };
-            Ok(Arc::new(link) as Arc<dyn Connection>)
+            Ok(Dialed { address: address.to_owned(), name: callee, connection: Arc::new(link) })
         }
         .boxed()
     }

@@ -1,0 +1,110 @@
+//! Background tasks that keep a replica in touch with its cluster: they meet the other members, look for those that have
+//! moved, record this replica's address, and stop the replica if it is excluded.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::machine::Raft;
+use crate::membership::Manager;
+use crate::monitor::stop;
+use crate::operation::{Operation, Step};
+use crate::peer::Peers;
+use crate::route::Route;
+
+/// How often members that don't answer are looked for, and all are met while there is no leader.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// How often members that answer are met.
+const MEETING_INTERVAL: Duration = Duration::from_secs(5);
+/// How often advice is repeated while there is no quorum.
+const ADVICE_INTERVAL: Duration = Duration::from_secs(60);
+/// How often a changed address is announced until the membership has it.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) async fn keep_in_touch(route: Route) {
+    let Route { peers, leadership, quorum, .. } = route;
+    let (mut next_meeting, mut next_advice) = (Instant::now(), Instant::now());
+    loop {
+        let is_due = Instant::now() >= next_meeting;
+        if is_due {
+            next_meeting = Instant::now() + MEETING_INTERVAL;
+        }
+        let has_leader = leadership.borrow().leader.is_some();
+        // A cluster of one may have been restored, and looks for a living one at its hints.
+        let looks = !has_leader || !peers.missing().is_empty() || is_due && peers.ids().is_empty();
+        let search = async {
+            if looks {
+                peers.search().await;
+            }
+        };
+        tokio::join!(peers.meet(is_due || !has_leader), search, sleep(SEARCH_INTERVAL));
+        if !quorum.is_lost() {
+            next_advice = Instant::now();
+        } else if Instant::now() >= next_advice {
+            next_advice = Instant::now() + ADVICE_INTERVAL;
+            advise(&peers);
+        }
+    }
+}
+
+/// Says why there is no quorum, if the operator can do something about it.
+fn advise(peers: &Peers) {
+    if let Some(heard) = peers.local().horizon.lacks() {
+        tracing::error!(
+            peer = heard.peer,
+            index = heard.entry.index,
+            "a peer has committed entries that this replica lacks, so this one serves nothing until a leader has sent \
+             them. Start the other members. If they are lost, run `kontiki recover` on the replica with the newest log"
+        );
+    }
+    let missing = peers.missing();
+    if !missing.is_empty() {
+        tracing::warn!(
+            members = missing.join(", "),
+            "these members don't answer. If they have moved, start them with their new --peer-address, and give this \
+             replica the address of any of them with --peer-hint"
+        );
+    }
+}
+
+/// Stops the replica when a meeting shows that it must not take part any more.
+pub(crate) async fn watch_for_exclusion(route: Route) {
+    let Route { raft, log, peers, tasks, .. } = route;
+    let why = peers.excluded().wait_for(Option::is_some).await.map(|why| why.clone());
+    let Ok(Some(why)) = why else { return };
+    let name = &peers.local().hello.name;
+    why.record(&log, name).await;
+    tasks.fail(why.reason(name));
+    stop(&raft).await;
+}
+
+/// Keeps this replica's peer address in the membership, where restarted members look for it first.
+pub(crate) async fn announce_address(raft: Raft, manager: Manager, peers: Peers, address: String) {
+    let (mut changes, mut was_refused) = (raft.server_metrics(), false);
+    loop {
+        let known = {
+            let server = changes.borrow_and_update();
+            server.membership_config.get_node(&server.id).map(|member| (server.id, member.address.clone()))
+        };
+        let mut pause = Duration::MAX;
+        if let Some((id, known)) = known.filter(|(_, known)| *known != address) {
+            pause = ANNOUNCE_INTERVAL;
+            let operation = Operation::Move { id, address: address.clone() };
+            // An earlier release can't reach this replica, which then doesn't know the leader. All peers are asked.
+            let step = match manager.here(&operation).await {
+                Step::Again => peers.manage_anywhere(&operation).await,
+                step => step,
+            };
+            match step {
+                Step::Done => tracing::info!(from = known, to = address, "changed this replica's peer address"),
+                Step::Refused(refusal) if !std::mem::replace(&mut was_refused, true) => {
+                    tracing::warn!(%refusal, address, "can't change this replica's peer address; retrying");
+                }
+                Step::Refused(_) | Step::Again | Step::Unclear => {}
+            }
+        }
+        if timeout(pause, changes.changed()).await.is_ok_and(|changed| changed.is_err()) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The reasons for which a sound replica must stop taking part in its cluster.
+
+use crate::config::StartError;
+use crate::log::{Log, REMOVED};
+
+/// The text of an exclusion other than a removal that a restart must not undo.
+pub(crate) const ROW: &[u8] = b"m/excluded";
+
+/// `peer` is the replica whose report showed it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Exclusion {
+    /// The peer knows this replica with another data directory.
+    Wiped {
+        peer: String,
+    },
+    Removed {
+        peer: String,
+    },
+    /// Another process has this replica's identity.
+    Duplicate {
+        address: String,
+    },
+    /// This replica has committed other entries than the side that continues.
+    Forked {
+        peer: String,
+    },
+    /// Another cluster with the same CA continues.
+    Replaced {
+        peer: String,
+        address: String,
+        own: u64,
+        other: u64,
+    },
+}
+
+impl Exclusion {
+    /// The exclusion that an earlier run has recorded.
+    pub(crate) fn check(log: &Log, name: &str) -> Result<(), StartError> {
+        if log.get(REMOVED)?.is_some() {
+            return Err(StartError::Removed(name.to_owned()));
+        }
+        log.row(ROW, "the recorded exclusion")?.map_or(Ok(()), |reason| Err(StartError::Excluded(reason)))
+    }
+
+    /// Makes later starts fail with the same reason while no peer can be reached.
+    pub(crate) async fn record(&self, log: &Log, name: &str) {
+        let written = match self {
+            // Peers refuse it for as long as the cause lasts.
+            Exclusion::Wiped { .. } | Exclusion::Duplicate { .. } => return,
+            Exclusion::Removed { .. } => log.put(REMOVED, REMOVED.to_vec()).await,
+            Exclusion::Forked { .. } | Exclusion::Replaced { .. } => {
+                match kontiki_storage::codec::seal(ROW, &self.reason(name)) {
+                    Ok(row) => log.put(ROW, row).await,
+                    Err(error) => Err(std::io::Error::other(error)),
+                }
+            }
+        };
+        if let Err(error) = written {
+            tracing::warn!(%error, "can't record that this replica is excluded from the cluster");
+        }
+    }
+
+    /// The error of a start.
+    pub(crate) fn error(&self, name: &str) -> StartError {
+        match self {
+            Exclusion::Wiped { peer } => StartError::Wiped { name: name.to_owned(), peer: peer.clone() },
+            Exclusion::Removed { .. } => StartError::Removed(name.to_owned()),
+            _ => StartError::Excluded(self.reason(name)),
+        }
+    }
+
+    /// What has happened, and what to do.
+    pub(crate) fn reason(&self, name: &str) -> String {
+        match self {
+            Exclusion::Wiped { peer } => {
+                format!("{peer} knows this replica with another data directory: it must not come back under its name")
+            }
+            Exclusion::Removed { peer } => format!("it was removed from the cluster, according to {peer}"),
+            Exclusion::Duplicate { address } => format!(
+                "replica {name} is running already, at {address}: one of the two was started from a copy of the other's \
+                 data directory. To move a replica, stop it first. To add one, let it join with a name and a data \
+                 directory of its own"
+            ),
+            Exclusion::Forked { peer } => format!(
+                "the log of replica {name} contradicts committed entries of {peer}, whose side continues. The data \
+                 directory of a voter was replaced with an older copy, or its disk has lost synced data. This directory \
+                 may hold acknowledged writes that the cluster lacks, so keep it: move it aside, run `kontiki member \
+                 remove {name}`, and let the replica join again. To continue with this data instead, stop all other \
+                 replicas and run `kontiki recover`"
+            ),
+            Exclusion::Replaced { peer, address, own, other } => format!(
+                "replica {name} belongs to cluster {own:016x}, and {peer} at {address} to cluster {other:016x}. Both have \
+                 the same CA, so clients can't tell them apart: one was restored or recovered from the other, or both \
+                 from one backup. Cluster {other:016x} continues. Move this data directory aside, keep it, and let the \
+                 replica join that cluster. To continue with this data instead, stop all replicas of that cluster and \
+                 run `kontiki recover`"
+            ),
+        }
+    }
+}

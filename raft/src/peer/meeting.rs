@@ -1,0 +1,276 @@
+//! The meeting of two replicas: the first request on each connection, which is repeated now and then. Both introduce
+//! themselves, and both run the same checks on the other's introduction ([`Local::receive`]). No other request is sent or
+//! answered on a connection before it has passed them.
+//!
+//! Releases before feature level 2 know only the hello, which has no history. They are accepted on that alone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use kontiki_storage::codec;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use super::book::Seat;
+use super::local::{Local, Refusal};
+use super::message::{DISMISS, HELLO, Hello, Introduction, MEET, Objection, Reply, WHO, Welcome};
+use super::transport::{Connection, Dialed, PeerError, collect, full};
+use crate::exclusion::Exclusion;
+use crate::history::History;
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
+use crate::types::NodeId;
+
+/// How long the process that is known as a member may take to answer before another one gets its place. The other one
+/// waits for the result, within its timeout for a connection.
+const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(600);
+
+impl Local {
+    pub(crate) fn introduction(&self) -> Result<Introduction, Refusal> {
+        let history = self.history()?;
+        Ok(Introduction {
+            hello: self.hello.clone(),
+            process: self.process,
+            uptime: self.tenure.uptime(),
+            claim: self.tenure.claim(self.store.applied_revision(), history.members.len()),
+            history,
+            addresses: self.book.met_at(),
+        })
+    }
+
+    fn history(&self) -> Result<History, Refusal> {
+        History::of(&self.store, &self.terms, &self.former, self.tenure.has_quorum())
+            .map_err(|error| Refusal::Log(error.to_string()))
+    }
+
+    /// Meets whoever is at the other end. Succeeds if both accept each other.
+    pub(super) async fn meet(&self, dialed: &Dialed) -> Result<Hello, Unmet> {
+        let Reply { introduction, objection } = match ask(&*dialed.connection, MEET, &self.introduction()?).await {
+            Err(PeerError::Refused { status: StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, .. }) => {
+                return self.greet(dialed).await;
+            }
+            reply => reply?,
+        };
+        introduction.hello.check(&dialed.name).map_err(Unmet::Refused)?;
+        self.receive(&introduction, Some(dialed)).await?;
+        let peer = introduction.hello.name.clone();
+        let text = match objection {
+            None => return Ok(introduction.hello),
+            Some(Objection::Wiped) => self.exclude(Exclusion::Wiped { peer }),
+            Some(Objection::Duplicate { address }) => self.exclude(Exclusion::Duplicate { address }),
+            Some(Objection::Other(text)) => text,
+        };
+        Err(Unmet::Refused(format!("it refuses this replica: {text}")))
+    }
+
+    /// Shows a removed member the membership without it.
+    pub(super) async fn dismiss(&self, node: NodeId, address: &str) -> Result<(), String> {
+        let dialed = self.transport.connect(address, INCUMBENT_TIMEOUT, Box::new(drop)).await?;
+        match self.meet(&dialed).await {
+            // Only an earlier release is accepted. It has not seen the membership, and needs a request of its own.
+            Ok(hello) if hello.node == node => {
+                let answer = dialed.connection.send(DISMISS, None, full(Vec::new())).await;
+                answer.map(drop).map_err(|error| error.to_string())
+            }
+            Ok(hello) => Err(format!("{address} is replica {}", hello.name)),
+            Err(Unmet::Refused(_)) => Ok(()),
+            Err(Unmet::Silent(error)) => Err(error.to_string()),
+        }
+    }
+
+    /// The meeting with an earlier release.
+    async fn greet(&self, dialed: &Dialed) -> Result<Hello, Unmet> {
+        let text = match ask(&*dialed.connection, HELLO, &self.hello).await? {
+            Welcome::Hello(hello) => {
+                hello.check(&dialed.name).map_err(Unmet::Refused)?;
+                self.admit(&hello).await?;
+                self.seat(&hello, None, Some(dialed)).await?;
+                return Ok(hello);
+            }
+            Welcome::Stranger => Refusal::Stranger.to_string(),
+            Welcome::Wiped => self.exclude(Exclusion::Wiped { peer: dialed.name.clone() }),
+            // It may be an image from before this replica joined.
+            Welcome::Removed(_) => "it does not count this replica as a member".into(),
+        };
+        Err(Unmet::Refused(text))
+    }
+
+    /// Whether to accept a peer. Draws the conclusions for this replica from its introduction. `dialed` is None if the
+    /// peer has called.
+    pub(crate) async fn receive(&self, peer: &Introduction, dialed: Option<&Dialed>) -> Result<(), Refusal> {
+        let hello = &peer.hello;
+        let address = dialed.map_or(&hello.announced.address, |dialed| &dialed.address).clone();
+        if hello.cluster != self.hello.cluster {
+            self.weigh_other_cluster(peer, address)?;
+            return Err(Refusal::Stranger);
+        }
+        if hello.node == self.hello.node {
+            if peer.process != self.process && peer.uptime > self.tenure.uptime() && !admits_clones() {
+                self.exclude(Exclusion::Duplicate { address });
+            }
+            return Err(Refusal::Itself);
+        }
+        if self.former.contains(hello.node) {
+            return Err(Refusal::Removed);
+        }
+        self.admit(hello).await?;
+        self.seat(hello, Some(peer), dialed).await?;
+        self.compare_histories(peer)?;
+        self.book.hear(&peer.addresses);
+        self.tenure.inherit(&peer.claim);
+        Ok(())
+    }
+
+    /// Stops this replica if the other cluster prevails.
+    fn weigh_other_cluster(&self, peer: &Introduction, address: String) -> Result<(), Refusal> {
+        #[cfg(test)]
+        if Host::has_bug(Bug::ToleratesOtherClusters) {
+            return Ok(());
+        }
+        self.metrics.peers_refused.with_label_values(&["other_cluster"]).inc();
+        let own = self.introduction()?;
+        if self.heeds(&peer.hello.name, &own.history) && peer.claim.prevails_over(&own.claim) {
+            let (peer, own, other) = (peer.hello.name.clone(), self.hello.cluster, peer.hello.cluster);
+            self.exclude(Exclusion::Replaced { peer, address, own, other });
+        }
+        Ok(())
+    }
+
+    /// A removed member still has its certificate, and could claim anything under a new id. But its name may have joined
+    /// again. Fewer than three voters may be an old image that hears this from nobody else.
+    fn heeds(&self, name: &str, own: &History) -> bool {
+        !self.former.had_name(name) || self.book.has_member(name) || own.voters.len() < 3
+    }
+
+    fn compare_histories(&self, peer: &Introduction) -> Result<(), Refusal> {
+        let (Hello { node, name, .. }, theirs) = (&peer.hello, &peer.history);
+        let own = self.history()?;
+        if !self.heeds(name, &own) {
+            return Ok(());
+        }
+        if theirs.removes(self.hello.node, &own) {
+            self.exclude(Exclusion::Removed { peer: name.clone() });
+            return Ok(());
+        }
+        if self.forked.lock().get(node) == Some(&peer.process) || own.forks_from(theirs) {
+            self.fork(*node, name);
+            return Err(Refusal::Forked);
+        }
+        // A history that never had this replica says nothing about what it must have.
+        if let Some(entry) = theirs.applied.filter(|_| theirs.members.contains(&self.hello.node)) {
+            let could_go_on = theirs.has_newer_membership(&own) || own.voters.len() == 1;
+            self.horizon.hear(*node, name, entry, could_go_on && own.applied.is_some());
+        }
+        Ok(())
+    }
+
+    /// The history of a peer contradicts that of this replica. Stops this replica if the peer prevails.
+    pub(crate) fn fork(&self, node: NodeId, name: &str) {
+        let seat = self.book.seat(node).and_then(|seat| seat.process.zip(seat.history));
+        let (Some((process, theirs)), Ok(own)) = (seat, self.history()) else { return };
+        let is_new = self.forked.lock().insert(node, process) != Some(process);
+        if theirs.prevails_over(&own) {
+            self.exclude(Exclusion::Forked { peer: name.to_owned() });
+            return;
+        }
+        self.horizon.retract(node);
+        if is_new {
+            self.metrics.peers_refused.with_label_values(&["fork"]).inc();
+            tracing::error!(
+                peer = name,
+                "refused a replica whose log contradicts committed entries: the data directory of a voter was replaced \
+                 with an older copy. Keep that replica's directory, because it may hold acknowledged writes"
+            );
+        }
+    }
+
+    /// Accepts the peer's process as the member, at its address, unless another process answers as that member.
+    pub(crate) async fn seat(
+        &self,
+        hello: &Hello,
+        peer: Option<&Introduction>,
+        dialed: Option<&Dialed>,
+    ) -> Result<(), Refusal> {
+        let process = peer.map(|peer| peer.process);
+        let claimed = dialed.map_or(&hello.announced.address, |dialed| &dialed.address);
+        let known = |seat: &Seat| process.is_some() && seat.process == process;
+        if let Some(process) = process
+            && !self.book.seat(hello.node).is_some_and(|seat| known(&seat))
+            && !admits_clones()
+            && let Ok(Some(address)) = timeout(INCUMBENT_TIMEOUT, self.incumbent(hello.node, process, claimed)).await
+        {
+            self.metrics.peers_refused.with_label_values(&["duplicate"]).inc();
+            tracing::error!(
+                peer = hello.name,
+                first = address,
+                second = claimed,
+                "refused a second process with the identity of a running replica"
+            );
+            return Err(Refusal::Duplicate { address });
+        }
+        let before = self.book.address_of(hello.node);
+        let same = self.book.seat(hello.node).filter(known);
+        let (address, connection) = match (same, dialed) {
+            // A process may be reachable at several addresses. One that works is kept.
+            (Some(seat), _) if seat.open_connection().is_some() => (seat.address, seat.connection),
+            (_, Some(dialed)) => (claimed.clone(), Some(Arc::downgrade(&dialed.connection))),
+            (_, None) => (claimed.clone(), None),
+        };
+        #[cfg(test)]
+        let address = before.clone().filter(|_| Host::has_bug(Bug::KeepsOldAddresses)).unwrap_or(address);
+        if let Some(before) = before.filter(|before| *before != address) {
+            tracing::info!(peer = hello.name, from = before, to = address, "found a peer at another address");
+        }
+        let history = peer.map(|peer| peer.history.clone());
+        self.book.set_seat(hello.node, Seat { process, address, connection, history });
+        Ok(())
+    }
+
+    /// The address of another process that answers as this member.
+    async fn incumbent(&self, node: NodeId, newcomer: u64, claimed: &str) -> Option<String> {
+        let address = self.book.address_of(node)?;
+        let connection = match self.book.seat(node).and_then(|seat| seat.open_connection()) {
+            Some(connection) => connection,
+            None if address == claimed => return None,
+            None => self.transport.connect(&address, INCUMBENT_TIMEOUT, Box::new(drop)).await.ok()?.connection,
+        };
+        let (cluster, id, process): (u64, NodeId, u64) = ask(&*connection, WHO, &()).await.ok()?;
+        ((cluster, id) == (self.hello.cluster, node) && process != newcomer).then_some(address)
+    }
+}
+
+/// Why a meeting has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unmet {
+    #[error(transparent)]
+    Silent(#[from] PeerError),
+    /// One of the two does not accept the other.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl From<Refusal> for Unmet {
+    fn from(refusal: Refusal) -> Unmet {
+        Unmet::Refused(refusal.to_string())
+    }
+}
+
+fn admits_clones() -> bool {
+    #[cfg(test)]
+    if Host::has_bug(Bug::AdmitsClones) {
+        return true;
+    }
+    false
+}
+
+async fn ask<A: DeserializeOwned>(
+    connection: &dyn Connection,
+    path: &'static str,
+    message: &impl Serialize,
+) -> Result<A, PeerError> {
+    let message = codec::encode(message).map_err(|error| PeerError::Unreachable(error.to_string()))?;
+    let answer = collect(connection.send(path, None, full(message)).await?).await?;
+    codec::decode(&answer).map_err(|error| PeerError::Lost(error.to_string()))
+}

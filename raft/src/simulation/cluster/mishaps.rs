@@ -1,0 +1,392 @@
+//! Runs with faults that Raft's model excludes: old images, wiped directories, clones, restores beside a living cluster,
+//! and new addresses. No two ready replicas may disagree (`agreement`), except after a loss that Raft can't prevent, and
+//! then not after they have met.
+//!
+//! A run begins with mishaps one at a time. After each, exactly the right replicas must have stopped, and the operator
+//! can make the cluster whole again. It ends with mishaps in any combination, mixed with all other faults.
+
+use std::collections::BTreeMap;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+
+use super::operator::Image;
+use super::{Cluster, Fault, Plan, Report, calm};
+use crate::replica::Replica;
+use crate::simulation::Bug;
+use crate::simulation::agreement::Agreement;
+use crate::simulation::network::Weather;
+
+/// The numbers of mishaps that happen one at a time, and in combination.
+const SINGLE_MISHAPS: usize = 3;
+const COMBINED_MISHAPS: usize = 6;
+/// How long replicas that can reach each other take to meet and to compare their hashes, in milliseconds.
+const MEETING_MILLIS: u64 = 7_000;
+/// A replica is ready if it has answered a read within this time, in milliseconds.
+const READY_MILLIS: u64 = 1_500;
+
+pub(super) struct Mishaps {
+    pub(super) agreement: Agreement,
+    /// The replicas that have refused to start or were excluded, with the reasons.
+    pub(super) stopped: BTreeMap<usize, String>,
+    /// Counts fresh names.
+    pub(super) names: u64,
+    images: Vec<Image>,
+    /// The weather of the combined mishaps.
+    weather: Weather,
+}
+
+impl Cluster {
+    /// The last machine is a spare one, for clones and restores.
+    pub(super) fn with_mishaps(drawn: Plan, rng: StdRng, bug: Option<Bug>) -> Cluster {
+        let weather = Weather { delayed: 0.0, lost: 0.0, ..drawn.weather };
+        let Plan { limits, reads, clocks, .. } = drawn;
+        let plan = Plan { replicas: drawn.replicas + 1, weather, limits, reads, clocks, ..calm() };
+        let mut cluster = Cluster::with(plan, rng, bug);
+        cluster.nodes.iter_mut().for_each(|node| node.gone = true);
+        cluster.mishaps = Some(Mishaps {
+            agreement: Agreement::new(cluster.network.clone()),
+            stopped: BTreeMap::new(),
+            names: 0,
+            images: Vec::new(),
+            weather: drawn.weather,
+        });
+        cluster
+    }
+
+    pub(super) fn mishaps(&mut self) -> &mut Mishaps {
+        self.mishaps.as_mut().expect("a run with mishaps")
+    }
+
+    fn agreement(&self) -> &Agreement {
+        &self.mishaps.as_ref().expect("a run with mishaps").agreement
+    }
+
+    /// The replica stays off until the operator acts.
+    pub(super) fn has_stopped(&mut self, at: usize, reason: String) -> Result<(), String> {
+        if reason.contains("panic") {
+            return Err(reason);
+        }
+        tracing::info!(at, reason, "a replica has stopped");
+        self.end(at, false);
+        self.nodes[at].gone = true;
+        self.mishaps().stopped.insert(at, reason);
+        Ok(())
+    }
+
+    pub(super) fn play_mishaps(&mut self) -> Result<Report, String> {
+        self.found()?;
+        for _ in 0..SINGLE_MISHAPS {
+            self.single_mishap()?;
+        }
+        self.combined_mishaps()?;
+        let ((acknowledged, reads), network) = (self.agreement().counts(), &self.network);
+        let counts =
+            [network.now(), network.delivered(), self.crashes, network.snapshots(), 0, acknowledged, 0, reads, 0];
+        Ok(Report { trace: network.trace(), counts })
+    }
+
+    fn spare(&self) -> usize {
+        self.nodes.len() - 1
+    }
+
+    fn machines(&self) -> Vec<usize> {
+        (0..self.spare()).collect()
+    }
+
+    fn others(&self, at: usize) -> Vec<usize> {
+        (0..self.spare()).filter(|other| *other != at).collect()
+    }
+
+    /// Founds the cluster with all machines, or with the first one, which the others join.
+    fn found(&mut self) -> Result<(), String> {
+        let founders = if self.rng.random_bool(0.3) { self.machines() } else { vec![0] };
+        let initial = if founders.len() > 1 { founders.len() } else { 0 };
+        self.nodes.iter_mut().for_each(|node| node.config.initial_cluster.truncate(initial));
+        founders.iter().for_each(|at| self.switch_on(*at));
+        self.until_ready(&founders)?;
+        self.nodes.iter_mut().for_each(|node| node.config.may_found = false);
+        for at in founders.len()..self.spare() {
+            self.keep_image(0);
+            self.until_ready(&(0..at).collect::<Vec<_>>())?;
+            self.rejoin(at, 0)?;
+        }
+        for at in self.machines() {
+            self.until_ready(&self.machines())?;
+            self.keep_image(at);
+        }
+        self.until_ready(&self.machines())
+    }
+
+    fn keep_image(&mut self, at: usize) {
+        let image = self.take_image(at);
+        self.mishaps().images.push(image);
+    }
+
+    fn any_image(&mut self) -> Image {
+        // The first one is the most dangerous: it may be from before anybody joined.
+        let count = if self.rng.random_bool(0.4) { 1 } else { self.mishaps().images.len() };
+        let which = self.rng.random_range(0..count);
+        self.mishaps().images[which].clone()
+    }
+
+    /// Waits until each of the replicas has answered a read. None of them may stop.
+    fn until_ready(&mut self, replicas: &[usize]) -> Result<(), String> {
+        self.until_ready_or_stopped(replicas)?;
+        match replicas.iter().find_map(|at| self.mishaps().stopped.remove_entry(at)) {
+            Some((at, reason)) => Err(format!("replica {at} has stopped without need: {reason}")),
+            None => Ok(()),
+        }
+    }
+
+    fn until_ready_or_stopped(&mut self, replicas: &[usize]) -> Result<(), String> {
+        let since = self.network.now() + 1;
+        self.until(&format!("the replicas {replicas:?} are ready"), |cluster| {
+            replicas.iter().all(|at| cluster.nodes[*at].gone || cluster.agreement().was_ready(*at, since))
+        })
+    }
+
+    fn until_stopped(&mut self, at: usize) -> Result<(), String> {
+        self.until(&format!("replica {at} stops"), |cluster| cluster.nodes[at].gone)
+    }
+
+    /// Requires agreement again, on all that these replicas have.
+    fn resume_agreement(&self, replicas: &[usize]) {
+        let running = replicas.iter().filter_map(|at| self.nodes[*at].replica());
+        self.agreement().resume(running.map(|replica| replica.store().view()));
+    }
+
+    /// Switches a machine off, and waits until the others have all that it has acknowledged.
+    fn take_out(&mut self, at: usize) -> Result<(), String> {
+        self.switch_off(at);
+        self.until_ready(&self.others(at))
+    }
+
+    fn single_mishap(&mut self) -> Result<(), String> {
+        let (at, kind) = (self.rng.random_range(0..self.spare()), self.rng.random_range(0..9));
+        self.network.note(("mishap", kind, at));
+        tracing::info!(now = self.network.now(), kind, at, "mishap");
+        let intact = match kind {
+            0 => self.old_image_returns(false)?,
+            1 => self.old_image_returns(true)?,
+            2 => self.old_image_runs_alone()?,
+            3 => self.quorum_forgets_writes(at)?,
+            4 => {
+                self.take_out(at)?;
+                self.wipe(at);
+                self.switch_on(at);
+                self.others(at)
+            }
+            5 => self.clone_starts(at)?,
+            6 => self.backup_is_restored(at)?,
+            7 => self.lost_members_return(at)?,
+            _ => {
+                self.renumber();
+                self.until("the membership has the new addresses", Cluster::has_current_addresses)?;
+                self.machines()
+            }
+        };
+        self.until_ready_or_stopped(&self.machines())?;
+        self.until_ready(&intact)?;
+        for stopped in self.machines() {
+            if self.nodes[stopped].gone {
+                self.rejoin(stopped, intact[0])?;
+            }
+        }
+        self.until_ready(&self.machines())?;
+        if self.rng.random() {
+            self.keep_image(at);
+            self.until_ready(&self.machines())?;
+        }
+        Ok(())
+    }
+
+    /// The replica catches up or stops, and never serves its old state. With `needed`, the others have no quorum without
+    /// it at first. Like the next functions, it returns the replicas that must continue.
+    fn old_image_returns(&mut self, needed: bool) -> Result<Vec<usize>, String> {
+        let image = self.any_image();
+        let others = self.others(image.at);
+        self.take_out(image.at)?;
+        let away = if needed { &others[others.len() / 2..] } else { &[] };
+        away.iter().for_each(|at| self.switch_off(*at));
+        self.install(image.at, &image);
+        self.switch_on(image.at);
+        self.wait(3000)?;
+        away.iter().for_each(|at| self.switch_on(*at));
+        Ok(others)
+    }
+
+    /// An image that is a quorum by itself serves while nobody reaches it, but not afterwards.
+    fn old_image_runs_alone(&mut self) -> Result<Vec<usize>, String> {
+        let image = self.any_image();
+        let (at, others) = (image.at, self.others(image.at));
+        self.take_out(at)?;
+        self.agreement().suspend();
+        let alone = self.rng.random_range(1500..5000);
+        for other in &others {
+            self.begin(self.network.now() + alone, Fault::Cut(at, *other));
+            self.begin(self.network.now() + alone, Fault::Cut(*other, at));
+        }
+        self.install(at, &image);
+        self.switch_on(at);
+        self.wait(alone + 3000)?;
+        self.resume_agreement(&others);
+        Ok(others)
+    }
+
+    /// A bare quorum acknowledges writes, and all of it but `holder` is rolled back. The rest goes on without the writes.
+    fn quorum_forgets_writes(&mut self, holder: usize) -> Result<Vec<usize>, String> {
+        let others = self.others(holder);
+        let (rolled_back, away) = others.split_at(others.len() / 2);
+        let images: Vec<_> = rolled_back.iter().map(|at| self.take_image(*at)).collect();
+        away.iter().for_each(|at| self.switch_off(*at));
+        self.until_ready(&[rolled_back, &[holder]].concat())?;
+        let writing = self.rng.random_range(200..2000);
+        self.wait(writing)?;
+        self.agreement().suspend();
+        self.switch_off(holder);
+        images.iter().for_each(|image| self.install(image.at, image));
+        others.iter().for_each(|at| self.switch_on(*at));
+        self.until_ready(&others)?;
+        self.resume_agreement(&others);
+        self.switch_on(holder);
+        Ok(others)
+    }
+
+    fn clone_starts(&mut self, at: usize) -> Result<Vec<usize>, String> {
+        let (image, spare) = (self.take_image(at), self.spare());
+        self.until_ready(&self.machines())?;
+        self.install(spare, &image);
+        self.switch_on(spare);
+        self.until_stopped(spare)?;
+        Ok(self.machines())
+    }
+
+    /// A backup is restored on a member's machine, or on another one with the addresses of the members as hints.
+    fn backup_is_restored(&mut self, at: usize) -> Result<Vec<usize>, String> {
+        let target = if self.rng.random() { at } else { self.spare() };
+        // Every replica learns for how long the cluster has had its quorum.
+        self.wait(1000)?;
+        self.restore_beside(at, target)?;
+        self.until_stopped(target)?;
+        Ok(self.others(target))
+    }
+
+    fn restore_beside(&mut self, source: usize, target: usize) -> Result<(), String> {
+        let Some(replica) = self.nodes[source].replica().cloned() else { return Ok(()) };
+        self.restore_backup(target, replica)?;
+        if target == self.spare() {
+            self.nodes[target].config.hints = self.addresses();
+        }
+        self.switch_on(target);
+        Ok(())
+    }
+
+    /// One replica is recovered, and then the others return, with a quorum of the old cluster.
+    fn lost_members_return(&mut self, survivor: usize) -> Result<Vec<usize>, String> {
+        self.agreement().suspend();
+        self.machines().into_iter().for_each(|at| self.switch_off(at));
+        self.recover(survivor)?;
+        self.switch_on(survivor);
+        self.until_ready(&[survivor])?;
+        self.resume_agreement(&[survivor]);
+        self.others(survivor).into_iter().for_each(|at| self.switch_on(at));
+        self.others(survivor).into_iter().try_for_each(|at| self.until_stopped(at))?;
+        // They belong to the old cluster, and would only be refused.
+        self.mishaps().images.clear();
+        self.keep_image(survivor);
+        Ok(vec![survivor])
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        self.machines().into_iter().map(|at| self.nodes[at].config.peer_address.clone()).collect()
+    }
+
+    /// Some or all machines get new addresses or swap them. Each is told the address of one machine.
+    fn renumber(&mut self) {
+        let mut moving = self.machines();
+        moving.shuffle(&mut self.rng);
+        moving.truncate(self.rng.random_range(1..=self.spare() + 2));
+        let was_on: Vec<_> = moving.iter().copied().filter(|at| !self.nodes[*at].gone).collect();
+        moving.iter().for_each(|at| self.switch_off(*at));
+        let mut addresses: Vec<_> = moving.iter().map(|at| self.nodes[*at].config.peer_address.clone()).collect();
+        addresses.rotate_left(1);
+        let swaps = self.rng.random_bool(0.4);
+        for (at, address) in moving.iter().zip(addresses) {
+            self.nodes[*at].config.peer_address = if swaps { address } else { self.fresh_name() };
+        }
+        let hint: Vec<_> = self.addresses().choose(&mut self.rng).cloned().into_iter().collect();
+        let all_move = moving.len() == self.spare();
+        moving.iter().for_each(|at| self.nodes[*at].config.hints = if all_move { hint.clone() } else { Vec::new() });
+        was_on.into_iter().for_each(|at| self.switch_on(at));
+    }
+
+    fn has_current_addresses(&self) -> bool {
+        let members = self.nodes[0].replica().map(Replica::members).unwrap_or_default();
+        members.into_iter().map(|info| info.member.address).eq(self.addresses())
+    }
+
+    fn combined_mishaps(&mut self) -> Result<(), String> {
+        self.plan.weather = self.mishaps().weather;
+        self.network.weather(self.plan.weather);
+        // In some runs nothing forgets, so agreement is required throughout.
+        let kinds = if self.rng.random_bool(0.25) { 2 } else { 6 };
+        for _ in 0..COMBINED_MISHAPS {
+            let (at, kind) = (self.rng.random_range(0..self.spare()), self.rng.random_range(0..kinds));
+            self.network.note(("combined mishap", kind, at));
+            tracing::info!(now = self.network.now(), kind, at, "combined mishap");
+            if kind >= 2 {
+                self.agreement().suspend();
+            }
+            match kind {
+                0 => self.renumber(),
+                1 => {
+                    self.wipe(at);
+                    self.switch_on(at);
+                }
+                2 => {
+                    let target = if self.rng.random() { at } else { self.spare() };
+                    self.restore_beside(at, target)?;
+                }
+                _ => {
+                    let image = if self.rng.random_bool(0.2) { self.take_image(at) } else { self.any_image() };
+                    let target = if kind == 3 { self.spare() } else { image.at };
+                    self.install(target, &image);
+                    self.switch_on(target);
+                }
+            }
+            if self.rng.random_bool(0.7) {
+                self.fault();
+            }
+            let pause = self.rng.random_range(0..2500);
+            self.wait(pause)?;
+        }
+        self.let_all_meet()
+    }
+
+    /// Ends all faults and gives every replica all addresses. Then the ready ones must agree.
+    fn let_all_meet(&mut self) -> Result<(), String> {
+        self.heal();
+        let all: Vec<_> = (0..self.nodes.len()).collect();
+        let addresses: Vec<_> = self.nodes.iter().map(|node| node.config.peer_address.clone()).collect();
+        for node in &mut self.nodes {
+            node.config.hints = addresses.clone();
+        }
+        for _ in 0..MEETING_MILLIS / 500 {
+            for replica in self.nodes.iter().filter_map(super::Node::replica) {
+                addresses.iter().for_each(|address| replica.hint(address.clone()));
+            }
+            self.wait(500)?;
+        }
+        if self.agreement().is_suspended() {
+            let since = self.network.now() - READY_MILLIS;
+            let ready: Vec<_> = all.into_iter().filter(|at| self.agreement().was_ready(*at, since)).collect();
+            self.resume_agreement(&ready);
+            return self.wait(READY_MILLIS);
+        }
+        // Only wiped replicas have stopped. The others continue if they are a quorum.
+        let running: Vec<_> = all.into_iter().filter(|at| self.nodes[*at].replica().is_some()).collect();
+        if running.len() > self.spare() / 2 { self.until_ready(&running) } else { Ok(()) }
+    }
+}

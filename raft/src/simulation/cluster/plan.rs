@@ -1,0 +1,126 @@
+//! The parameters of a run.
+
+use std::ops::Range;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use super::CALM;
+use crate::config::{Limits, Reads};
+use crate::simulation::network::Weather;
+
+/// Drawn from the seed. Times are in milliseconds.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) replicas: usize,
+    pub(super) clients: usize,
+    pub(super) keys: usize,
+    /// The longest pause between two requests of a client.
+    pub(super) pause: u64,
+    pub(super) length: u64,
+    pub(super) weather: Weather,
+    /// The longest pause between two faults, and the probability that a fault starts before the last one has ended.
+    pub(super) quiet: u64,
+    pub(super) piled: f64,
+    pub(super) limits: Limits,
+    /// How far a replica's clock advances in a millisecond, in microseconds.
+    pub(super) clocks: Range<u64>,
+    pub(super) reads: Reads,
+    /// The replica that must catch up under load at the end.
+    pub(super) latecomer: Latecomer,
+    /// The number of replicas that can replace others during the run.
+    pub(super) spares: usize,
+    /// Whether stored data is encrypted. Each start of a replica then uses a new key.
+    pub(super) encrypted: bool,
+    pub(super) epilogue: Epilogue,
+}
+
+/// What happens to the data after the run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Epilogue {
+    None,
+    /// All replicas but one are lost.
+    Recover,
+    /// A new cluster is created from a snapshot file.
+    Restore,
+}
+
+/// A replica that lacks log entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Latecomer {
+    Nobody,
+    /// A follower that was down for this time.
+    Returns(u64),
+    /// A new member.
+    Joins,
+}
+
+impl Plan {
+    pub(super) fn draw(rng: &mut StdRng) -> Plan {
+        let slow = rng.random_bool(0.2);
+        let delay = if slow { (5, 30) } else { (1, rng.random_range(1..6)) };
+        let entries = rng.random_range(10..100);
+        let clocks = if rng.random_bool(0.3) { 900..1100 } else { 1000..1001 };
+        // The lease has a margin for clocks that differ this much.
+        let reads = if rng.random_bool(0.4) { Reads::Lease } else { Reads::Quorum };
+        Plan {
+            replicas: if rng.random_bool(0.35) { 5 } else { 3 },
+            clients: rng.random_range(2..8),
+            keys: rng.random_range(1..5),
+            pause: [5, 20, 100][rng.random_range(0..3)],
+            length: rng.random_range(4_000..12_000),
+            weather: Weather {
+                delay,
+                long_delay: (20, rng.random_range(30..400)),
+                delayed: [0.0, 0.01, 0.1][rng.random_range(0..3)],
+                lost: [0.0, 0.005, 0.05][rng.random_range(0..3)],
+                repeated: [0.0, 0.01, 0.1][rng.random_range(0..3)],
+            },
+            quiet: [200, 500, 1500][rng.random_range(0..3)],
+            piled: [0.0, 0.3, 0.6][rng.random_range(0..3)],
+            limits: Limits {
+                batch: rng.random_range(1..64),
+                checkpoint_entries: entries,
+                trailing_entries: rng.random_range(1..entries),
+                catch_up_bytes: [0, 100_000, 1 << 30][rng.random_range(0..3)],
+                reserve_bytes: 0,
+                ..Limits::default()
+            },
+            clocks,
+            reads,
+            latecomer: match rng.random_range(0..8) {
+                0 => Latecomer::Returns(rng.random_range(300..1000)),
+                1 => Latecomer::Joins,
+                _ => Latecomer::Nobody,
+            },
+            spares: rng.random_range(0..3),
+            encrypted: false,
+            epilogue: match rng.random_range(0..10) {
+                0 => Epilogue::Recover,
+                1 => Epilogue::Restore,
+                _ => Epilogue::None,
+            },
+        }
+    }
+}
+
+/// A plan without faults, with one proposal in each log entry.
+pub(super) fn calm() -> Plan {
+    Plan {
+        replicas: 3,
+        clients: 0,
+        keys: 1,
+        pause: 0,
+        length: 0,
+        weather: CALM,
+        quiet: 0,
+        piled: 0.0,
+        limits: Limits { batch: 1, reserve_bytes: 0, ..Limits::default() },
+        clocks: 1000..1001,
+        reads: Reads::Quorum,
+        latecomer: Latecomer::Nobody,
+        spares: 0,
+        encrypted: false,
+        epilogue: Epilogue::None,
+    }
+}

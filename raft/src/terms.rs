@@ -1,0 +1,93 @@
+//! The last terms whose entries this replica has applied. They outlast a purge of the log, so that histories can be
+//! compared long after they have forked.
+
+use std::sync::Arc;
+
+use kontiki_storage::{LogPosition, codec};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::config::StartError;
+use crate::log::Log;
+use crate::types::{Entry, Payload, log_id, position};
+
+const ROW: &[u8] = b"m/terms";
+/// Earlier ones are forgotten.
+const MAX_TERMS: usize = 64;
+
+/// The entries of one leader. They end where the next term begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Term {
+    /// The first entry that is known. A snapshot hides earlier ones.
+    pub(crate) first: LogPosition,
+    pub(crate) opening: Opening,
+}
+
+/// The first batch of a term. A quorum that has forgotten a term can elect its leader again, whose entries then have the
+/// same ids. But proposals contain a random number of their process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Opening {
+    Awaited,
+    Unknown,
+    Batch { index: u64, checksum: u32 },
+}
+
+/// A handle; clones share the list.
+#[derive(Clone)]
+pub(crate) struct Terms {
+    log: Log,
+    /// Without gaps, the latest last.
+    all: Arc<Mutex<Vec<Term>>>,
+}
+
+impl Terms {
+    pub(crate) fn read(log: &Log, applied: Option<LogPosition>) -> Result<Terms, StartError> {
+        let all = log.row(ROW, "the list of terms")?.unwrap_or_default();
+        let terms = Terms { log: log.clone(), all: Arc::new(Mutex::new(all)) };
+        terms.continue_at(applied);
+        Ok(terms)
+    }
+
+    pub(crate) fn with<T>(&self, read: impl FnOnce(&[Term]) -> T) -> T {
+        read(&self.all.lock())
+    }
+
+    /// Call when the state is at `applied` without having applied each entry here: at a start, and for a snapshot. The
+    /// list is written without waiting, so after a crash it may be ahead of the state or behind it.
+    pub(crate) fn continue_at(&self, applied: Option<LogPosition>) {
+        let mut all = self.all.lock();
+        let Some(applied) = applied else { return all.clear() };
+        all.retain(|term| term.first.index <= applied.index);
+        match all.last_mut().filter(|last| log_id(last.first).leader_id == log_id(applied).leader_id) {
+            Some(last) if last.opening == Opening::Awaited && applied != last.first => last.opening = Opening::Unknown,
+            Some(_) => {}
+            None => *all = vec![Term { first: applied, opening: Opening::Unknown }],
+        }
+    }
+
+    /// Call for each entry before it is applied.
+    pub(crate) fn note(&self, entry: &Entry) {
+        let mut all = self.all.lock();
+        let before = all.last().copied();
+        let leader = before.map(|last| log_id(last.first).leader_id);
+        assert!(leader <= Some(entry.log_id.leader_id), "entry {} follows one of a later leader", entry.log_id);
+        if leader != Some(entry.log_id.leader_id) {
+            all.push(Term { first: position(&entry.log_id), opening: Opening::Awaited });
+            let surplus = all.len().saturating_sub(MAX_TERMS);
+            all.drain(..surplus);
+        }
+        if let (Some(last @ Term { opening: Opening::Awaited, .. }), Payload::Normal(batch)) =
+            (all.last_mut(), &entry.payload)
+        {
+            last.opening = Opening::Batch { index: entry.log_id.index, checksum: crc32c::crc32c(batch.bytes()) };
+        }
+        if all.last() == before.as_ref() {
+            return;
+        }
+        match codec::seal(ROW, &*all) {
+            // Nobody waits for the result. A failure to write also fails the next entry.
+            Ok(row) => drop(self.log.put(ROW, row)),
+            Err(error) => tracing::warn!(%error, "can't store the list of terms"),
+        }
+    }
+}
