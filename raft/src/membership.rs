@@ -105,6 +105,7 @@ impl Manager {
         let raft = &self.0.route.raft;
         let metrics = raft.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader
+            || !self.0.route.horizon().is_reached()
             || metrics.membership_config.log_id() != metrics.committed_membership_config.log_id()
         {
             return Step::Again;
@@ -238,16 +239,23 @@ impl Situation<'_> {
         match operation {
             Operation::Add { name, address, incarnation } => {
                 let id = joined_id(name, *incarnation);
-                if self.nodes.contains_key(&id) {
-                    return Ok(Change::None);
+                let learner = Member { name: name.clone(), address: address.clone() };
+                match self.nodes.get(&id) {
+                    Some(member) if **member == learner || voters.contains(&id) => return Ok(Change::None),
+                    Some(_) => return address_is_free(self.all(), id, address).map(|()| Change::Address(id, learner)),
+                    None => {}
                 }
-                if self.named(name).is_some() {
+                // What an earlier attempt has left: with this data directory under another name, or with this name.
+                let is_left_over = |(node, member): &(NodeId, Member)| {
+                    let is_same = *node == joined_id(&member.name, *incarnation);
+                    !voters.contains(node) && (is_same || member.name == *name && !self.reaches(*node))
+                };
+                let others: Vec<_> = self.all().filter(|other| !is_left_over(other)).collect();
+                if others.iter().any(|(_, member)| member.name == *name) {
                     return Err(Refusal::NameTaken(name.clone()));
                 }
-                self.address_is_free(id, address)?;
-                let learner = Member { name: name.clone(), address: address.clone() };
-                let nodes = self.all().chain([(id, learner)]).collect();
-                self.change(voters, nodes)
+                address_is_free(others.iter().cloned(), id, address)?;
+                self.change(voters, others.into_iter().chain([(id, learner)]).collect())
             }
             Operation::Promote { name } => {
                 let (id, _) = self.named(name).ok_or_else(|| Refusal::NotFound(name.clone()))?;
@@ -285,7 +293,7 @@ impl Situation<'_> {
                 if member.address == *address {
                     return Ok(Change::None);
                 }
-                self.address_is_free(*id, address)?;
+                // Another member may still have it, if they have swapped their addresses.
                 Ok(Change::Address(*id, Member { address: address.clone(), ..(*member).clone() }))
             }
             Operation::Lead { name: None } => Ok(Change::HandOver { to: None, then: Step::Done }),
@@ -306,6 +314,9 @@ impl Situation<'_> {
     }
 
     fn change(&self, voters: BTreeSet<NodeId>, nodes: BTreeMap<NodeId, Member>) -> Result<Change, Refusal> {
+        let before: BTreeSet<NodeId> = self.metrics.membership_config.voter_ids().collect();
+        assert!(before.symmetric_difference(&voters).count() <= 1, "voters change one at a time");
+        assert!(voters.contains(&self.metrics.id), "a leader hands over before it is removed");
         // Every voter is also a node, so this can't fail.
         Membership::new(vec![voters], nodes).map(Change::To).map_err(|error| Refusal::NotFound(error.to_string()))
     }
@@ -316,13 +327,6 @@ impl Situation<'_> {
 
     fn named(&self, name: &str) -> Option<(&NodeId, &Member)> {
         self.nodes.iter().find(|(_, member)| member.name == name).map(|(id, member)| (*id, *member))
-    }
-
-    fn address_is_free(&self, id: NodeId, address: &str) -> Result<(), Refusal> {
-        match self.nodes.iter().find(|(node, member)| ***node != id && member.address == address) {
-            Some((_, member)) => Err(Refusal::AddressTaken { name: member.name.clone(), address: address.to_owned() }),
-            None => Ok(()),
-        }
     }
 
     fn check_quorum(&self, voters: &BTreeSet<NodeId>) -> Result<(), Refusal> {
@@ -343,6 +347,17 @@ impl Situation<'_> {
     /// The last entry that a member is known to have.
     fn matching(&self, id: NodeId) -> Option<u64> {
         self.metrics.replication.as_ref().and_then(|all| all.get(&id).copied().flatten()).map(|id| id.index)
+    }
+}
+
+fn address_is_free(
+    mut members: impl Iterator<Item = (NodeId, Member)>,
+    id: NodeId,
+    address: &str,
+) -> Result<(), Refusal> {
+    match members.find(|(node, member)| *node != id && member.address == address) {
+        Some((_, Member { name, address })) => Err(Refusal::AddressTaken { name, address }),
+        None => Ok(()),
     }
 }
 

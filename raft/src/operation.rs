@@ -8,7 +8,8 @@ use crate::types::{Member, NodeId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     /// Adds a learner. Its id depends on its name and the incarnation of its data directory. A name that returns with
-    /// another data directory is therefore another member.
+    /// another data directory is therefore another member. A repetition corrects the learner's address or name. It
+    /// replaces a learner of this name that doesn't answer.
     Add {
         name: String,
         address: String,

@@ -64,7 +64,7 @@ async fn single_replica_reads_without_a_round_until_another_joins() {
     cluster.grow("n2").await;
     assert!(write_and_read(20).await >= 20.0);
     // Without the other member, there is no quorum to confirm reads.
-    cluster.nodes[1].crash();
+    cluster.nodes[1].crash_whole().await;
     let read = replica.read_barrier(Instant::now() + Duration::from_secs(2)).await;
     assert!(read.is_err(), "it read {:?}", read.map(|view| view.revision()));
     cluster.nodes[1].start().await;
@@ -103,7 +103,11 @@ async fn membership_change_that_loses_the_quorum_is_refused() {
 
     // An unreachable learner can't be promoted, and a name can't be used twice.
     let replica = cluster.nodes[left].replica();
-    let add = |name: &str, address: &str| Operation::Add { name: name.into(), address: address.into(), incarnation: 1 };
+    let add = |name: &str, address: &str| Operation::Add {
+        name: name.into(),
+        address: address.into(),
+        incarnation: rand::random(),
+    };
     replica.manage(add("n4", "127.0.0.1:1"), soon()).await.unwrap();
     let promoted = replica.manage(Operation::Promote { name: "n4".into() }, soon()).await;
     assert_eq!(refusal(promoted), Refusal::Unreachable("n4".into()));
@@ -116,6 +120,24 @@ async fn membership_change_that_loses_the_quorum_is_refused() {
     // Removing the failed member reduces the quorum.
     cluster.remove(left, &away_name).await.unwrap();
     replica.propose(put("a/1", "x"), soon()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_join_corrects_or_replaces_its_learner() {
+    let cluster = Cluster::found(&["n1"], Limits::default()).await;
+    let replica = cluster.nodes[0].replica();
+    for (name, address, incarnation) in
+        [("n2", "127.0.0.1:1", 1), ("n2", "127.0.0.1:2", 1), ("n3", "127.0.0.1:2", 1), ("n3", "127.0.0.1:2", 2)]
+    {
+        replica
+            .manage(Operation::Add { name: name.into(), address: address.into(), incarnation }, soon())
+            .await
+            .unwrap();
+        replica.read_barrier(soon()).await.unwrap();
+        let learners = replica.members().into_iter().filter(|info| !info.voter);
+        let learners: Vec<_> = learners.map(|info| (info.member.name, info.member.address)).collect();
+        assert_eq!(learners, [(name.to_owned(), address.to_owned())]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,7 +197,8 @@ async fn initial_member_without_data_excludes_nobody() {
     cluster.nodes[0].stop().await;
     std::fs::remove_dir_all(cluster.path(0)).unwrap();
     cluster.nodes[0].start().await;
-    assert_eq!(cluster.nodes[0].replica().read_barrier(soon()).await.unwrap().count("a/"), 0, "it is alone");
+    let reason = timeout(Duration::from_secs(30), cluster.nodes[0].replica().failed()).await.unwrap();
+    assert!(reason.contains("contradicts committed entries") || reason.contains("another data directory"), "{reason}");
     for node in [1, 2] {
         let other = cluster.nodes[node].replica();
         assert!(timeout(Duration::from_secs(3), other.failed()).await.is_err(), "it was sent away");
