@@ -1,12 +1,12 @@
 //! Compares the states of the replicas. Each replica regularly asks its peers for the hash of their state at its own
-//! revision. If a majority of the members agrees on another hash, the replica has diverged. It then logs an error,
+//! revision, or at theirs if they don't reach it. If a majority of the members agrees on another hash, the replica has diverged. It then logs an error,
 //! records the divergence, transfers the leadership and starts no elections. It serves no requests until a snapshot
 //! replaces its state. Its log is not affected, so it continues to store entries and to vote.
 //!
 //! The oldest retained revision is compared too. A difference there is only reported, because reads are correct and the
 //! next compaction resolves it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kontiki_storage::{Revision, Store, Witness};
@@ -31,63 +31,74 @@ impl Audit {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let diverged = self.standing.has_diverged();
-            self.route.raft.runtime_config().elect(!diverged);
             let revision = self.store.applied_revision();
-            let Some(own) = self.store.witness_at(revision) else { continue };
-            let witnesses = self.route.peers.witnesses(revision, self.every).await;
-            if witnesses.is_empty() {
+            if self.compare(revision).await == self.route.peers.ids().len() {
                 continue;
             }
-            self.route.metrics.state_comparisons.inc();
-            if let Some((compacted, other)) = retains_otherwise(&own, witnesses.values()) {
-                self.route.metrics.state_mismatches.inc();
-                tracing::error!(
-                    revision,
-                    compacted,
-                    other,
-                    "the oldest retained revisions of the replicas differ; the next compaction resolves this"
-                );
-            }
-            let hash = own.hash;
-            let others: BTreeMap<_, _> = witnesses.into_iter().map(|(id, witness)| (id, witness.hash)).collect();
-            let members = self.route.raft.metrics().borrow_watched().membership_config.nodes().count();
-            let hashes: Vec<_> = others.values().copied().collect();
-            match judge(hash, &hashes, members) {
-                Verdict::Agreed => {}
-                Verdict::Unclear => {
-                    self.route.metrics.state_mismatches.inc();
-                    let hashes = format!("{hashes:016x?}");
-                    tracing::error!(
-                        revision,
-                        hash = format!("{hash:016x}"),
-                        hashes,
-                        "the states of the replicas differ, and no majority shows which one is correct"
-                    );
-                }
-                // A snapshot was installed during the comparison.
-                Verdict::Contradicted(_) if self.store.witness_at(revision) != Some(own) => {}
-                Verdict::Contradicted(expected) => {
-                    self.route.metrics.state_mismatches.inc();
-                    if !diverged {
-                        tracing::error!(
-                            revision,
-                            hash = format!("{hash:016x}"),
-                            expected = format!("{expected:016x}"),
-                            "this replica's state differs from most replicas, so it stops serving requests. \
-                             Remove it from the cluster, empty its data directory and let it join again"
-                        );
-                        self.standing.set(Some(Divergence { revision, hash, expected })).await;
-                    }
-                    self.give_up_leadership(&others, expected).await;
-                }
+            // A peer may never reach this revision, if this replica has writes that the cluster has lost.
+            let statuses = self.route.peers.statuses().await;
+            let lower: BTreeSet<_> = statuses.into_iter().flatten().map(|status| status.revision).collect();
+            for revision in lower.into_iter().filter(|lower| *lower < revision) {
+                self.compare(revision).await;
             }
         }
     }
 
+    /// Compares the states at a revision, and returns the number of peers that have it.
+    async fn compare(&self, revision: Revision) -> usize {
+        let Some(own) = self.store.witness_at(revision) else { return 0 };
+        let witnesses = self.route.peers.witnesses(revision, self.every).await;
+        if witnesses.is_empty() {
+            return 0;
+        }
+        self.route.metrics.state_comparisons.inc();
+        if let Some((compacted, other)) = retains_otherwise(&own, witnesses.values()) {
+            self.route.metrics.state_mismatches.inc();
+            tracing::error!(
+                revision,
+                compacted,
+                other,
+                "the oldest retained revisions of the replicas differ; the next compaction resolves this"
+            );
+        }
+        let hash = own.hash;
+        let others: BTreeMap<_, _> = witnesses.into_iter().map(|(id, witness)| (id, witness.hash)).collect();
+        let members = self.route.raft.metrics().borrow_watched().membership_config.nodes().count();
+        let hashes: Vec<_> = others.values().copied().collect();
+        match judge(hash, &hashes, members) {
+            Verdict::Agreed => {}
+            Verdict::Unclear => {
+                self.route.metrics.state_mismatches.inc();
+                let hashes = format!("{hashes:016x?}");
+                tracing::error!(
+                    revision,
+                    hash = format!("{hash:016x}"),
+                    hashes,
+                    "the states of the replicas differ, and no majority shows which one is correct"
+                );
+            }
+            // A snapshot was installed during the comparison.
+            Verdict::Contradicted(_) if self.store.witness_at(revision) != Some(own) => {}
+            Verdict::Contradicted(expected) => {
+                self.route.metrics.state_mismatches.inc();
+                if !self.standing.has_diverged() {
+                    tracing::error!(
+                        revision,
+                        hash = format!("{hash:016x}"),
+                        expected = format!("{expected:016x}"),
+                        "this replica's state differs from most replicas, so it stops serving requests. \
+                         Remove it from the cluster, move its data directory aside and let it join again"
+                    );
+                    self.standing.set(Some(Divergence { revision, hash, expected })).await;
+                }
+                self.give_up_leadership(&others, expected).await;
+            }
+        }
+        others.len()
+    }
+
     /// Transfers the leadership to a voter with the correct state.
     async fn give_up_leadership(&self, others: &BTreeMap<NodeId, u64>, expected: u64) {
-        self.route.raft.runtime_config().elect(false);
         let raft = self.route.raft.metrics().borrow_watched().clone();
         if raft.state != ServerState::Leader {
             return;
