@@ -1,17 +1,21 @@
 //! Disaster recovery after a permanent loss of the quorum. The data directory of one replica becomes a new cluster with
 //! all of its log entries, committed or not. The cluster gets a new id, so that members of the old cluster are refused
-//! if they return. Revisions skip a range, because clients may have seen revisions that this replica lacks.
+//! if they return. Revisions skip a range, because clients may have seen revisions that this replica lacks. A copy of
+//! the directory is kept, because nothing else can undo a recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::path::Path;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
 
-use kontiki_storage::{Command, Encryption, Options, Proposal, Revision, Store};
+use kontiki_storage::{Command, Encryption, Options, Proposal, Revision, Store, create_private_dir};
 use openraft::vote::RaftLeaderId;
 use rand::Rng;
 
 use crate::config::StartError;
+use crate::exclusion;
 use crate::format::decode_membership;
+use crate::horizon::{self, Recorded};
 use crate::host;
 use crate::identity::{Identity, node_id};
 use crate::lock::{idle, lock};
@@ -20,6 +24,8 @@ use crate::log::{self, DIVERGENCE, IDENTITY};
 use crate::simulation::{Bug, Host};
 use crate::standing::Divergence;
 use crate::types::{Batch, Entry, LeaderId, LogId, Member, Membership, NodeId, Payload, StoredMembership, Vote};
+
+const COPY_PREFIX: &str = "before-recovery-";
 
 /// A stopped replica, read from its data directory.
 #[derive(Debug)]
@@ -40,6 +46,8 @@ pub struct Survivor {
     vote: Option<Vote>,
     /// Set if the state had diverged from most replicas.
     pub divergence: Option<Divergence>,
+    /// The replica refuses to serve, because it has met a newer history or another cluster.
+    pub is_held_back: bool,
 }
 
 impl Survivor {
@@ -78,6 +86,8 @@ impl Survivor {
         let last = last.max(notes.purged);
         let divergence =
             log::note::<Option<Divergence>>(&db, DIVERGENCE).map_err(unreadable("the recorded divergence"))?;
+        let excluded = log::note::<String>(&db, exclusion::ROW).map_err(unreadable("the recorded exclusion"))?;
+        let lacking = log::note::<Recorded>(&db, horizon::ROW).map_err(unreadable("the record of missing entries"))?;
         let own = membership
             .get_node(&identity.node)
             .cloned()
@@ -96,6 +106,7 @@ impl Survivor {
             ahead: applied.filter(|_| applied > last),
             vote: notes.vote,
             divergence: divergence.flatten(),
+            is_held_back: excluded.is_some() || lacking.is_some_and(|lacking| !lacking.is_empty()),
         })
     }
 
@@ -112,9 +123,16 @@ impl Survivor {
         self.voters.len() / 2 + 1 - usize::from(self.voters.contains(&self.identity.node))
     }
 
+    /// Where [`Survivor::recover`] keeps the data directory as it was.
+    pub fn copy_path(&self, data_dir: &Path) -> PathBuf {
+        data_dir.join(format!("{COPY_PREFIX}{:016x}", self.identity.cluster))
+    }
+
     /// Atomically makes this replica the only member of a new cluster, and returns the cluster's id. `skip` is the
     /// number of revisions to leave out.
     pub fn recover(self, data_dir: &Path, address: Option<&str>, skip: Revision) -> Result<u64, StartError> {
+        let copy = self.copy_path(data_dir);
+        keep_copy(data_dir, &copy).map_err(|source| StartError::Io { path: copy, source })?;
         // The id of an initial member.
         let node = node_id(&self.identity.name);
         let identity = Identity {
@@ -145,4 +163,34 @@ impl Survivor {
         log::take_over(&data_dir.join("log"), &identity, &vote, ahead, &entries)?;
         Ok(identity.cluster)
     }
+}
+
+/// Replaces what an interrupted recovery of the same cluster has left.
+fn keep_copy(data_dir: &Path, copy: &Path) -> io::Result<()> {
+    if copy.exists() {
+        fs::remove_dir_all(copy)?;
+    }
+    copy_dir(data_dir, copy)
+}
+
+fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
+    create_private_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let name = entry?.file_name();
+        let (from, to) = (from.join(&name), to.join(&name));
+        // Only root can read lost+found, if the data directory is a mount point.
+        if name.to_string_lossy().starts_with(COPY_PREFIX) || name == "lost+found" {
+            continue;
+        }
+        if from.is_dir() {
+            copy_dir(&from, &to)?;
+        } else if from.is_file() {
+            // RocksDB never changes a table file, so a link needs no space and is as good.
+            if from.extension().is_none_or(|extension| extension != "sst") || fs::hard_link(&from, &to).is_err() {
+                fs::copy(&from, &to)?;
+            }
+            File::open(&to)?.sync_all()?;
+        }
+    }
+    File::open(to)?.sync_all()
 }

@@ -64,7 +64,8 @@ pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
         answering += usize::from(there);
         println!("{}\t{}\t{}", other.name, other.address, if there { "answers" } else { "does not answer" });
     }
-    if answering >= quorum && !flags.abandon_quorum {
+    // Starting it again would not help if it is its own quorum and refuses to serve.
+    if answering >= quorum && !flags.abandon_quorum && !(survivor.is_held_back && answering == 0) {
         let others = match answering {
             0 => "it is a quorum by itself".to_owned(),
             _ => format!("{answering} of the other voters answer, and {quorum} of them are a quorum with {name}"),
@@ -90,12 +91,14 @@ pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
     let address = flags.peer_address.as_deref().unwrap_or(survivor.address()).to_owned();
     let later = || unseen_revision(survivor.revision, unix_micros()) - survivor.revision;
     let skip = flags.bump_revision.unwrap_or_else(later);
+    let copy = survivor.copy_path(&flags.data_dir);
     let cluster = survivor.recover(&flags.data_dir, flags.peer_address.as_deref(), skip)?;
     println!(
         "{name} is now the only member of the new cluster {cluster:016x}. Start it as before, but without --initial-cluster:"
     );
     let peers = if address.is_empty() { String::new() } else { format!(" --peer-address {address}") };
     println!("  kontiki serve --data-dir {} --name {name}{peers} …", flags.data_dir.display());
+    println!("The data directory as it was is in {}. Delete that when the new cluster works.", copy.display());
     Ok(())
 }
 

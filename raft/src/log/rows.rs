@@ -38,7 +38,7 @@ const METADATA: &[u8] = b"m/";
 const OWN: [&[u8]; 4] = [IDENTITY, VOTE, COMMITTED, PURGED];
 
 /// A key and its row.
-pub(crate) type Row = (Vec<u8>, Vec<u8>);
+type Row = (Vec<u8>, Vec<u8>);
 
 /// The log's metadata.
 #[derive(Default)]
@@ -192,6 +192,10 @@ pub(crate) fn take_over(
         let key = row_key(entry.log_id.index);
         batch.put(key, codec::seal(&key, &EntryForm::of(entry)).map_err(unencoded)?);
     }
+    // The next start then has the new cluster's revision before it meets a replica of the old one.
+    if let Some(last) = entries.last() {
+        batch.put(COMMITTED, codec::seal(COMMITTED, &position(&last.log_id)).map_err(unencoded)?);
+    }
     let db = open_db(path, &options(path, READ_ONLY_MEMORY)?)?;
     // Statements of the old cluster don't hold in the new one.
     for (key, _) in with_prefix(&db, path, METADATA)? {
@@ -203,7 +207,7 @@ pub(crate) fn take_over(
 }
 
 /// All rows whose key has this prefix, in key order.
-pub(super) fn with_prefix(db: &DB, path: &Path, prefix: &[u8]) -> Result<Vec<Row>, StartError> {
+fn with_prefix(db: &DB, path: &Path, prefix: &[u8]) -> Result<Vec<Row>, StartError> {
     let mut rows = Vec::new();
     for row in db.iterator(IteratorMode::From(prefix, Direction::Forward)) {
         let (key, row) = row.map_err(|error| broken(path, error))?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::{Cluster, put, soon};
-use kontiki_raft::{Limits, StartError, Survivor};
+use kontiki_raft::{Limits, StartError, Survivor, verify};
 use kontiki_storage::Encryption;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,6 +23,7 @@ async fn last_replica_recovers_with_all_its_data() {
     let path = cluster.path(survivor);
     let found = Survivor::read(&path, &Encryption::default()).unwrap();
     assert_eq!((found.name(), found.others.len(), found.quorum_with()), (&*cluster.nodes[survivor].config.name, 2, 1));
+    let copy = found.copy_path(&path);
     found.recover(&path, None, 1000).unwrap();
     // It can't start with the configuration of the old cluster.
     let refused = cluster.nodes[survivor].try_start().await;
@@ -35,12 +36,12 @@ async fn last_replica_recovers_with_all_its_data() {
     assert_eq!(replica.store().compacted_revision(), view.revision());
     assert_eq!(replica.members().len(), 1);
 
-    // A member of the old cluster that returns is refused, and reports no leader.
+    // A member of the old cluster that returns stops.
     for old in (0..3).filter(|node| *node != survivor) {
         cluster.nodes[old].start().await;
-        let mut leadership = cluster.nodes[old].replica().leadership();
-        let alone = leadership.wait_for(|now| now.leader.is_none());
-        drop(tokio::time::timeout(Duration::from_secs(10), alone).await.unwrap().unwrap());
+        let reason =
+            tokio::time::timeout(Duration::from_secs(20), cluster.nodes[old].replica().failed()).await.unwrap();
+        assert!(reason.contains(&format!("Cluster {:016x} continues", replica.cluster())), "{reason}");
         replica.propose(put(&format!("a/{}", 100 + old), "x"), soon()).await.unwrap();
         cluster.nodes[old].crash();
     }
@@ -48,4 +49,9 @@ async fn last_replica_recovers_with_all_its_data() {
     cluster.grow("n4").await;
     cluster.grow("n5").await;
     cluster.agree().await;
+
+    // The copy is still a whole member of the old cluster.
+    assert!(verify(&copy, &Encryption::default()).unwrap().is_sound());
+    let kept = Survivor::read(&copy, &Encryption::default()).unwrap();
+    assert_eq!((kept.others.len(), kept.revision), (2, revision));
 }
