@@ -48,11 +48,22 @@ pub struct Survivor {
     pub divergence: Option<Divergence>,
     /// The replica refuses to serve, because it has met a newer history or another cluster.
     pub is_held_back: bool,
+    /// The latest writes of the log are missing.
+    pub has_lost_writes: bool,
 }
 
 impl Survivor {
     /// Reads and checks the whole log. Fails if it is damaged.
     pub fn read(data_dir: &Path, encryption: &Encryption) -> Result<Survivor, StartError> {
+        Survivor::open(data_dir, encryption, false)
+    }
+
+    /// Like [`Survivor::read`], but accepts a log whose latest writes are missing.
+    pub fn read_remains(data_dir: &Path, encryption: &Encryption) -> Result<Survivor, StartError> {
+        Survivor::open(data_dir, encryption, true)
+    }
+
+    fn open(data_dir: &Path, encryption: &Encryption, accept_loss: bool) -> Result<Survivor, StartError> {
         let (log_dir, state_dir) = (data_dir.join("log"), data_dir.join("state"));
         let foreign = |detail: &str| StartError::Foreign { path: data_dir.to_owned(), detail: detail.into() };
         if !log_dir.exists() {
@@ -64,7 +75,9 @@ impl Survivor {
             let what = what.to_owned();
             move |error| StartError::unreadable(data_dir, what, error)
         };
-        let db = log::open_read_only(&log_dir)?;
+        let (db, loss) = log::open_remains(&log_dir)?;
+        let has_lost_writes = loss.is_some();
+        loss.filter(|_| !accept_loss).map_or(Ok(()), Err)?;
         let identity = log::note::<Identity>(&db, IDENTITY).map_err(unreadable("the replica's identity"))?;
         let identity = identity.ok_or_else(|| foreign("there is no identity"))?;
         let mut damaged = None;
@@ -107,6 +120,7 @@ impl Survivor {
             vote: notes.vote,
             divergence: divergence.flatten(),
             is_held_back: excluded.is_some() || lacking.is_some_and(|lacking| !lacking.is_empty()),
+            has_lost_writes,
         })
     }
 

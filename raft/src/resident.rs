@@ -19,7 +19,7 @@ pub struct Resident {
 pub fn resident(data_dir: &Path) -> Result<Option<Resident>, StartError> {
     check_whole(data_dir)?;
     let log_dir = data_dir.join("log");
-    if !has_entries(&log_dir) {
+    if !log::exists(&log_dir)? {
         return Ok(None);
     }
     let identity = log::note::<Identity>(&log::open_read_only(&log_dir)?, IDENTITY);

@@ -48,6 +48,9 @@ pub struct RecoverFlags {
     /// Recover even though the state of this replica had diverged from that of most replicas
     #[arg(long)]
     accept_divergence: bool,
+    /// Recover even though the latest writes of this replica's log are missing, because a file was deleted or truncated
+    #[arg(long)]
+    accept_loss: bool,
     #[command(flatten)]
     encryption: EncryptionFlags,
 }
@@ -56,7 +59,8 @@ pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let _context = runtime.enter();
     let encryption = flags.encryption.existing(&flags.data_dir)?;
-    let survivor = Survivor::read(&flags.data_dir, &encryption).context("--data-dir")?;
+    let read = if flags.accept_loss { Survivor::read_remains } else { Survivor::read };
+    let survivor = read(&flags.data_dir, &encryption).context("--data-dir")?;
     let (name, quorum) = (survivor.name().to_owned(), survivor.quorum_with());
     let mut answering = 0;
     for other in &survivor.others {
@@ -64,8 +68,9 @@ pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
         answering += usize::from(there);
         println!("{}\t{}\t{}", other.name, other.address, if there { "answers" } else { "does not answer" });
     }
-    // Starting it again would not help if it is its own quorum and refuses to serve.
-    if answering >= quorum && !flags.abandon_quorum && !(survivor.is_held_back && answering == 0) {
+    // The only voter can't simply start again if it refuses to serve.
+    let is_stuck = quorum == 0 && (survivor.has_lost_writes || survivor.is_held_back);
+    if answering >= quorum && !is_stuck && !flags.abandon_quorum {
         let others = match answering {
             0 => "it is a quorum by itself".to_owned(),
             _ => format!("{answering} of the other voters answer, and {quorum} of them are a quorum with {name}"),

@@ -31,10 +31,10 @@ use tokio::sync::{Notify, oneshot};
 
 use self::marker::Marker;
 pub(crate) use self::rows::{
-    DIVERGENCE, IDENTITY, MEMBERS, Notes, REMOVED, begin, note, open_read_only, open_remains, read_entry, scan,
+    DIVERGENCE, IDENTITY, MEMBERS, Notes, REMOVED, begin, exists, note, open_read_only, open_remains, read_entry, scan,
     take_over,
 };
-use self::rows::{PURGED, VOTE, exists, inspect, open_db, options, row_key};
+use self::rows::{PURGED, VOTE, inspect, open_db, options, row_key};
 #[cfg(test)]
 pub(crate) use self::wal::{SECTOR, files, written};
 use self::writer::{Done, Job, Writer};
