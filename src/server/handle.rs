@@ -114,6 +114,7 @@ pub async fn handle(
     let headers = response.headers_mut();
     headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
     headers.insert(AUDIT_ID, audit_id);
+    health::name_cluster(&exchange.info.path, exchange.server.context.replica.cluster(), headers);
     if let Some(schema) = &exchange.schema {
         schema.add_headers(headers);
     }
