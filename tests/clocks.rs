@@ -190,6 +190,7 @@ fn ca_that_is_not_valid_is_named_and_can_get_a_new_certificate() {
         let dates = format!("CA {state}: it is valid from {begin}-01-01T00:00:00Z to {end}-01-01T00:00:00Z");
         let mut process = replica.start(&[]);
         process.wait_for(&["WARN", "pki/ca.crt", &dates, &clock_shows(0)]);
+        assert_has(&String::from_utf8_lossy(&init().stderr), &["warning", "pki/ca.crt", &dates]);
         let said = replica.admin(&["status"]).unwrap_err();
         assert_has(&said, &[&dates, &clock_shows(0)]);
         assert!(!said.contains("kubeconfig"), "{said}");

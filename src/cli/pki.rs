@@ -47,6 +47,9 @@ fn server(text: &str) -> Result<String, String> {
 pub fn run(command: PkiCommand) -> anyhow::Result<()> {
     let Command::Init(flags) = command.command;
     let pki = ClusterPki::create(&flags.pki_dir).context("--pki-dir")?;
+    for error in [&pki.authority, &pki.peer_authority].into_iter().filter_map(|ca| ca.check_dates().err()) {
+        eprintln!("warning: {error}");
+    }
     let admin = pki.admin_kubeconfig();
     let server = flags.server.as_deref().or((!admin.exists()).then_some(DEFAULT_SERVER));
     pki.ensure_admin(&admin, server)?;
