@@ -2,8 +2,10 @@
 
 #![allow(dead_code, reason = "each test binary uses its own part of this module")]
 
+#[path = "../../chaos/src/ports.rs"]
+mod ports;
+
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -17,7 +19,7 @@ pub fn kontiki() -> Command {
 }
 
 pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    ports::reserve().unwrap()
 }
 
 /// Runs a command to its end. Returns stdout if it succeeds, otherwise stderr.
