@@ -111,13 +111,13 @@ impl Fixture {
         Replica { process: command.args(flags).stdout(Stdio::piped()).spawn().unwrap(), dir: self.path(dir), port }
     }
 
-    /// Starts the first member at its old peer address, where the others find it, and the others at new ones.
+    /// Starts all members at new peer addresses, because the old ones may be in use on this machine.
     pub fn start_members(&self) -> Vec<Replica> {
         let names = self.members();
+        let addresses: Vec<String> = names.iter().map(|_| format!("127.0.0.1:{}", ports::reserve().unwrap())).collect();
         let spawn = |(index, name): (usize, &String)| {
-            let old = self.contents["members"][name].as_str().unwrap().to_owned();
-            let address = if index == 0 { old } else { format!("127.0.0.1:{}", ports::reserve().unwrap()) };
-            self.spawn(name, &["--name", name, "--peer-address", &address, ENCRYPTION])
+            let hint = &addresses[(index + 1) % names.len()];
+            self.spawn(name, &["--name", name, "--peer-address", &addresses[index], "--peer-hint", hint, ENCRYPTION])
         };
         // No member is ready before a quorum runs.
         let members: Vec<Replica> = names.iter().enumerate().map(spawn).collect();
