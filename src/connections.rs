@@ -309,7 +309,8 @@ struct Candidate {
 
 /// Selects `excess` connections to close: the idlest ones of the owners with most connections.
 fn to_end(mut all: Vec<Candidate>, excess: usize) -> Vec<u64> {
-    all.sort_unstable_by_key(|one| (one.owner, !one.is_busy, u64::MAX - one.used));
+    // Many connections can arrive within one millisecond of `used`. The newest of them must not be closed first.
+    all.sort_unstable_by_key(|one| (one.owner, !one.is_busy, u64::MAX - one.used, u64::MAX - one.id));
     // The number of connections that the owner would have left if this one were closed last.
     let mut rank = 0;
     let mut owner = None;
@@ -560,6 +561,12 @@ mod tests {
         assert_eq!(to_end(all(), 2), [1, 2]);
         assert_eq!(to_end(all(), 4), [1, 2, 3, 4]);
         assert_eq!(to_end(all(), 100).len(), owners.len());
+    }
+
+    #[test]
+    fn oldest_of_the_connections_of_one_millisecond_are_closed_first() {
+        let all = (0..10).map(|id| Candidate { id, owner: 1, is_busy: false, used: 7 });
+        assert_eq!(to_end(all.collect(), 2), [0, 1]);
     }
 
     #[test]
