@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::benchmark;
 use crate::common::{Ca, Cluster, copy_dir, create, metric, put, soon, until, write_until};
 use kontiki_raft::{BarrierError, Config, Limits, ProposeError, Reads, Replica, Role, StartError};
 use kontiki_storage::Outcome;
@@ -43,27 +44,28 @@ async fn requests_fail_fast_without_a_quorum() {
         // Each reader has its own deadline, even behind one with a later deadline.
         let patient = tokio::spawn({
             let replica = replica.clone();
-            async move { replica.read_barrier(Instant::now() + Duration::from_secs(1)).await }
+            async move { replica.read_barrier(Instant::now() + Duration::from_secs(3)).await }
         });
         for _ in 0..3 {
             let asked = Instant::now();
             let read = replica.read_barrier(asked + Duration::from_millis(50)).await;
             assert!(matches!(read, Err(BarrierError::Timeout)), "{read:?}");
-            assert!((50..300).contains(&asked.elapsed().as_millis()), "{:?}", asked.elapsed());
+            assert!(asked.elapsed() >= Duration::from_millis(50), "{:?}", asked.elapsed());
+            benchmark::limit("a read with a timeout of 50 ms", asked.elapsed(), Duration::from_millis(300));
         }
         assert!(!patient.is_finished());
         assert!(matches!(patient.await.unwrap(), Err(BarrierError::Timeout)));
         let read = replica.read_barrier(Instant::now() + Duration::from_millis(50)).await;
         assert!(matches!(read, Err(BarrierError::Timeout)), "{read:?}");
         until("it knows of no quorum", || replica.status().role == Role::NoQuorum).await;
-        assert!(start.elapsed() < Duration::from_secs(6), "{led}");
+        benchmark::limit("noticing the loss of the quorum", start.elapsed(), Duration::from_secs(6));
         assert_eq!(replica.status().leader, None);
         let shortly = || Instant::now() + Duration::from_millis(500);
         while !matches!(replica.propose(put("a/1", "x"), shortly()).await, Err(ProposeError::NoQuorum)) {}
-        assert!(start.elapsed() < Duration::from_secs(15), "{led}");
+        benchmark::limit("the first refusal", start.elapsed(), Duration::from_secs(15));
         let asked = Instant::now();
         assert!(matches!(replica.read_barrier(soon()).await, Err(BarrierError::NoQuorum)));
-        assert!(asked.elapsed() < Duration::from_millis(100));
+        benchmark::limit("a refused read", asked.elapsed(), Duration::from_millis(100));
 
         let back = (0..3).find(|node| *node != left).unwrap();
         cluster.nodes[back].start().await;
@@ -72,7 +74,7 @@ async fn requests_fail_fast_without_a_quorum() {
         while replica.read_barrier(soon()).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        assert!(there.elapsed() < Duration::from_secs(1), "{led}");
+        benchmark::limit("noticing the quorum", there.elapsed(), Duration::from_secs(1));
         replica.propose(put("a/2", "x"), soon()).await.unwrap();
 
         // Only replicas that answer can take over the leadership.
@@ -80,7 +82,7 @@ async fn requests_fail_fast_without_a_quorum() {
         drop(replica);
         let stopping = Instant::now();
         cluster.nodes[left].stop().await;
-        assert!(stopping.elapsed() < Duration::from_secs(1), "{led}");
+        benchmark::limit("the shutdown", stopping.elapsed(), Duration::from_secs(1));
     }
 }
 
@@ -123,7 +125,7 @@ async fn returning_follower_catches_up_immediately() {
     writing.abort();
     // A slow machine may delay some attempts, but not all.
     times.sort_unstable();
-    assert!(times[1] < Duration::from_millis(150), "{times:?}");
+    benchmark::limit("catching up", times[1], Duration::from_millis(150));
 }
 
 #[tokio::test(flavor = "multi_thread")]

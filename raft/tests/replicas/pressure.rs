@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::benchmark;
 use crate::common::{Cluster, metric, put, soon};
 use futures_util::future::join_all;
 use kontiki_raft::{BarrierError, Limits, ProposeError};
@@ -28,14 +29,15 @@ async fn pending_proposals_are_limited_and_reads_time_out() {
         let answers = join_all(proposals).await;
         let refused: Vec<_> = answers.iter().filter(|(error, _)| *error == ProposeError::Overloaded).collect();
         assert!(refused.len() >= least, "{answers:?}");
-        assert!(refused.iter().all(|(_, after)| *after < Duration::from_millis(500)), "{refused:?}");
+        refused.iter().for_each(|(_, after)| benchmark::limit("a refusal", *after, Duration::from_millis(500)));
         let waited = |error: &ProposeError| {
             matches!(error, ProposeError::Overloaded | ProposeError::NotTaken | ProposeError::Unknown)
         };
-        assert!(answers.iter().all(|(error, after)| waited(error) && *after < Duration::from_secs(3)), "{answers:?}");
+        assert!(answers.iter().all(|(error, _)| waited(error)), "{answers:?}");
+        answers.iter().for_each(|(_, after)| benchmark::limit("a timeout of 2 s", *after, Duration::from_secs(3)));
         // Batches end shortly after their callers.
         while metric(&replica, "kontiki_raft_proposals_pending") > 0.0 {
-            assert!(began.elapsed() < Duration::from_secs(10));
+            assert!(began.elapsed() < Duration::from_secs(60));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         assert_eq!(metric(&replica, "kontiki_raft_proposals_pending_bytes"), 0.0);

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::benchmark;
 use crate::common::{Cluster, metric, put, soon};
 use kontiki_raft::Limits;
 use tokio::net::{TcpSocket, TcpStream};
@@ -39,7 +40,7 @@ async fn flood_of_unknown_clients_does_not_block_members() {
         let returned = Instant::now();
         let replica = cluster.nodes[node].replica();
         replica.propose(put("a/1", "x"), soon()).await.unwrap();
-        assert!(returned.elapsed() < Duration::from_secs(3), "{:?}", returned.elapsed());
+        benchmark::limit("the first write after a restart", returned.elapsed(), Duration::from_secs(3));
     }
     assert!(
         cluster.nodes.iter().any(|node| metric(&node.replica(), "kontiki_raft_peer_connections_dropped_total") > 0.0)
