@@ -88,6 +88,9 @@ impl Runbook {
 
 #[test]
 fn runbook_works_on_fresh_machines() {
+    if !rustix::process::geteuid().is_root() {
+        return common::skip::skip("containers need root");
+    }
     let dir = tempfile::tempdir().unwrap();
     let package = build("package", dir.path());
     let system = std::env::var_os("DEBIAN_ROOT").expect("set by tests/tools.sh if it runs as root");
@@ -196,6 +199,9 @@ fn manifest_of_kubeadm_starts_a_replica() {
 
 #[test]
 fn image_contains_all_that_the_binary_needs() {
+    if !rustix::process::geteuid().is_root() {
+        return common::skip::skip("chroot needs root");
+    }
     let dir = tempfile::tempdir().unwrap();
     let archive = build("image", dir.path());
     // The formats of containerd and podman, and of Docker.
