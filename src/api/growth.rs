@@ -13,7 +13,7 @@ const MAX_GROWTH: f64 = 24.0;
 const ATTEMPTS: usize = 5;
 
 /// The CPU time of this thread.
-fn cpu_time() -> Duration {
+pub fn cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }

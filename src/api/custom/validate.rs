@@ -497,11 +497,11 @@ mod tests {
         let choices: Vec<String> = (0..5000).map(|i| format!("a{i}")).collect();
         let items = json!({"type": "array", "items": {"type": "string", "enum": choices}});
         let shape = Shape::of(&json!({"type": "object", "properties": {"x": items}}));
-        let begun = std::time::Instant::now();
+        let begun = crate::growth::cpu_time();
         let errors = validate(&shape, &json!({"x": vec!["b"; 50_000]}), None, "");
         assert_eq!(errors.count(), 50_000);
         // Formatting the list for each item takes minutes.
-        assert!(begun.elapsed().as_secs() < 20);
+        assert!((crate::growth::cpu_time() - begun).as_secs() < 20);
     }
 
     #[test]
