@@ -1,11 +1,11 @@
 //! The members whose removal this replica has applied. Only these are told that they were removed. A membership alone
 //! can't tell them from members that joined after it.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kontiki_storage::codec;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::config::StartError;
 use crate::log::Log;
@@ -19,8 +19,15 @@ const MAX_FORMER_MEMBERS: usize = 256;
 #[derive(Clone)]
 pub(crate) struct Former {
     log: Log,
-    /// Ids and names, the latest last.
-    all: Arc<Mutex<Vec<(NodeId, String)>>>,
+    /// The latest last.
+    all: Arc<Mutex<Vec<Removed>>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Removed {
+    id: NodeId,
+    name: String,
+    was_voter: bool,
 }
 
 impl Former {
@@ -29,34 +36,44 @@ impl Former {
         Ok(Former { log: log.clone(), all: Arc::new(Mutex::new(all)) })
     }
 
-    pub(crate) fn ids(&self) -> BTreeSet<NodeId> {
-        self.all.lock().iter().map(|(id, _)| *id).collect()
+    /// The ids, and whether each was a voter.
+    pub(crate) fn ids(&self) -> BTreeMap<NodeId, bool> {
+        self.all.lock().iter().map(|removed| (removed.id, removed.was_voter)).collect()
     }
 
     pub(crate) fn contains(&self, node: NodeId) -> bool {
-        self.all.lock().iter().any(|(id, _)| *id == node)
+        self.all.lock().iter().any(|removed| removed.id == node)
     }
 
     pub(crate) fn had_name(&self, name: &str) -> bool {
-        self.all.lock().iter().any(|(_, former)| former == name)
+        self.all.lock().iter().any(|removed| removed.name == name)
     }
 
     /// Call before `after` replaces `before` in the state.
     pub(crate) fn note(&self, before: &StoredMembership, after: &StoredMembership) {
+        self.change(|all| {
+            all.retain(|removed| before.get_node(&removed.id).is_none() && after.get_node(&removed.id).is_none());
+            for (&id, member) in before.nodes().filter(|(id, _)| after.get_node(id).is_none()) {
+                let was_voter = before.voter_ids().any(|voter| voter == id);
+                all.push(Removed { id, name: member.name.clone(), was_voter });
+            }
+            all.drain(..all.len().saturating_sub(MAX_FORMER_MEMBERS));
+        });
+    }
+
+    /// The member has returned, in an entry that this replica has yet to apply.
+    pub(crate) fn forget(&self, node: NodeId) {
+        if self.contains(node) {
+            self.change(|all| all.retain(|removed| removed.id != node));
+        }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Vec<Removed>)) {
         let mut all = self.all.lock();
         let earlier = all.clone();
-        all.retain(|(id, _)| before.get_node(id).is_none() && after.get_node(id).is_none());
-        let removed = before.nodes().filter(|(id, _)| after.get_node(id).is_none());
-        all.extend(removed.map(|(id, member)| (*id, member.name.clone())));
-        let surplus = all.len().saturating_sub(MAX_FORMER_MEMBERS);
-        all.drain(..surplus);
-        if *all == earlier {
-            return;
-        }
-        match codec::seal(ROW, &*all) {
-            // Nobody waits for the result. A failure to write also fails the next entry.
-            Ok(row) => drop(self.log.put(ROW, row)),
-            Err(error) => tracing::warn!(%error, "can't store the list of former members"),
+        change(&mut all);
+        if *all != earlier {
+            self.log.note(ROW, &*all);
         }
     }
 }

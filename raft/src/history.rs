@@ -5,7 +5,7 @@
 //! openraft does not notice, and would overwrite the committed entries of either side. So replicas compare their
 //! histories before they exchange any message of Raft, and act only on what the comparison proves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_storage::codec::CodecError;
 use kontiki_storage::{LogPosition, Store};
@@ -28,8 +28,8 @@ pub(crate) struct History {
     pub(crate) membership: Option<LogPosition>,
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) voters: BTreeSet<NodeId>,
-    /// The members whose removal this replica has applied.
-    pub(crate) former: BTreeSet<NodeId>,
+    /// The members whose removal this replica has applied, and whether each was a voter.
+    pub(crate) former: BTreeMap<NodeId, bool>,
     /// Whether a quorum continues this history now.
     pub(crate) has_quorum: bool,
 }
@@ -58,7 +58,7 @@ impl History {
         if Host::has_bug(Bug::BelievesAnyRemoval) {
             return is_absent && own.members.contains(&node);
         }
-        is_absent && self.former.contains(&node) && index(self.membership) >= index(own.membership)
+        is_absent && self.former.contains_key(&node) && index(self.membership) >= index(own.membership)
     }
 
     /// Whether this history has a membership that `other` has not reached.
@@ -105,16 +105,18 @@ impl History {
         }
     }
 
-    /// After a fork, whether this side continues and `other` stops. Both sides come to the same result.
+    /// After a fork, whether `other` must stop. Never true for both.
     ///
     /// With different voters, each side may have a quorum, and the one that has missed a change of the voters gives way,
-    /// however much it has written since. With the same voters, the side with the quorum continues, or else the one that
-    /// would win an election.
+    /// however much it has written since. With the same voters, the side with the quorum continues. While neither has
+    /// one, neither serves, and a later meeting decides.
     pub(crate) fn prevails_over(&self, other: &History) -> bool {
+        if self.voters == other.voters {
+            return self.has_quorum && (!other.has_quorum || self.applied.map(log_id) > other.applied.map(log_id));
+        }
         let rank = |one: &History, another: &History| {
-            let has_removed_one = !one.former.is_disjoint(&another.voters);
-            let voters = (has_removed_one, one.voters.len(), index(one.membership));
-            ((one.voters != another.voters).then_some(voters), one.has_quorum, one.applied.map(log_id))
+            let has_removed_one = another.voters.iter().any(|voter| one.former.get(voter) == Some(&true));
+            (has_removed_one, one.voters.len(), index(one.membership), one.applied.map(log_id))
         };
         rank(self, other) > rank(other, self)
     }
@@ -160,7 +162,7 @@ mod tests {
     #[test]
     fn removal_needs_a_newer_membership_that_has_dropped_the_member() {
         let own = history((2, 50), (2, 20), &[1, 2, 3], &[]);
-        let removed = |history| History { former: BTreeSet::from([3]), ..history };
+        let removed = |history| History { former: BTreeMap::from([(3, true)]), ..history };
         assert!(removed(history((2, 70), (2, 60), &[1, 2], &[])).removes(3, &own));
         assert!(removed(history((2, 70), (2, 60), &[1, 2], &[])).removes(3, &History::default()));
         assert!(!removed(history((2, 70), (2, 10), &[1, 2], &[])).removes(3, &own));
@@ -207,16 +209,18 @@ mod tests {
     }
 
     #[test]
-    fn exactly_one_side_of_a_fork_prevails() {
+    fn at_most_one_side_of_a_fork_prevails() {
         let three = history((3, 12), (0, 0), &[1, 2, 3], &[]);
-        let shrunk = History { former: BTreeSet::from([3]), ..history((2, 9), (2, 8), &[1, 2], &[]) };
+        let shrunk = History { former: BTreeMap::from([(3, true)]), ..history((2, 9), (2, 8), &[1, 2], &[]) };
         for (winner, loser) in [
-            (&three, &history((2, 160), (2, 100), &[1, 2, 3], &[])),
+            (&three, &History { former: BTreeMap::from([(2, false)]), ..history((9, 9000), (9, 8000), &[1], &[]) }),
             (&three, &history((9, 9000), (9, 8000), &[1], &[2])),
             (&shrunk, &three),
             (&History { has_quorum: true, ..three.clone() }, &history((4, 160), (0, 0), &[1, 2, 3], &[])),
         ] {
             assert!(winner.prevails_over(loser) && !loser.prevails_over(winner), "{winner:?} {loser:?}");
         }
+        let holder = history((4, 160), (0, 0), &[1, 2, 3], &[]);
+        assert!(!holder.prevails_over(&three) && !three.prevails_over(&holder));
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kontiki_storage::{LogPosition, Store, codec};
+use kontiki_storage::{LogPosition, Store};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ use crate::config::StartError;
 use crate::log::Log;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::types::{NodeId, log_id};
+use crate::types::log_id;
 
 /// The entries that must not be forgotten in a restart.
 pub(crate) const ROW: &[u8] = b"m/horizon";
@@ -31,7 +31,8 @@ pub(crate) struct Heard {
     durable: bool,
 }
 
-pub(crate) type Recorded = BTreeMap<NodeId, Heard>;
+/// By the name of the peer.
+pub(crate) type Recorded = BTreeMap<String, Heard>;
 
 /// A handle; clones share the state.
 #[derive(Clone)]
@@ -54,7 +55,7 @@ impl Horizon {
     }
 
     /// Notes that a peer has applied `entry`. If `durable` is set, this also holds after a restart.
-    pub(crate) fn hear(&self, node: NodeId, peer: &str, entry: LogPosition, durable: bool) {
+    pub(crate) fn hear(&self, peer: &str, entry: LogPosition, durable: bool) {
         #[cfg(test)]
         if Host::has_bug(Bug::IgnoresMissingEntries) {
             return;
@@ -62,10 +63,10 @@ impl Horizon {
         self.lacks();
         let mut heard = self.0.heard.lock();
         // One durable entry is enough, and later ones would be written every second.
-        if self.has(entry) || heard.get(&node).is_some_and(|earlier| earlier.durable) {
+        if self.has(entry) || heard.get(peer).is_some_and(|earlier| earlier.durable) {
             return;
         }
-        heard.insert(node, Heard { peer: peer.to_owned(), entry, durable });
+        heard.insert(peer.to_owned(), Heard { peer: peer.to_owned(), entry, durable });
         self.0.any.store(true, Ordering::Release);
         if durable {
             self.record(&heard);
@@ -73,9 +74,9 @@ impl Horizon {
     }
 
     /// Forgets what a peer has applied, because it is on the wrong side of a fork.
-    pub(crate) fn retract(&self, node: NodeId) {
+    pub(crate) fn retract(&self, peer: &str) {
         let mut heard = self.0.heard.lock();
-        if heard.remove(&node).is_some_and(|retracted| retracted.durable) {
+        if heard.remove(peer).is_some_and(|retracted| retracted.durable) {
             self.record(&heard);
         }
     }
@@ -114,20 +115,16 @@ impl Horizon {
         heard.values().max_by_key(|heard| heard.entry.index).cloned()
     }
 
-    /// If another entry was applied in its place, there is a fork, which `history` decides.
+    /// Also true if it can't arrive any more, because the state has gone another way. `history` decides that fork.
     fn has(&self, entry: LogPosition) -> bool {
         // If the log can't be read, Raft fails with that error.
         let read = || self.0.log.read(entry.index, entry.index.saturating_add(1), usize::MAX).unwrap_or_default();
-        self.0.store.applied().is_some_and(|applied| applied.index >= entry.index)
+        self.0.store.applied().is_some_and(|applied| applied.index >= entry.index || log_id(applied) > log_id(entry))
             || read().first().is_some_and(|own| own.log_id == log_id(entry))
     }
 
     fn record(&self, heard: &Recorded) {
         let durable: BTreeMap<_, _> = heard.iter().filter(|(_, heard)| heard.durable).collect();
-        match codec::seal(ROW, &durable) {
-            // Nobody waits for the result. A failure to write stops the replica.
-            Ok(row) => drop(self.0.log.put(ROW, row)),
-            Err(error) => tracing::warn!(%error, "can't record that the log lacks committed entries"),
-        }
+        self.0.log.note(ROW, &durable);
     }
 }

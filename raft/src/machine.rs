@@ -16,7 +16,7 @@ use openraft::{OptionalSend, RaftSnapshotBuilder};
 use crate::format::{decode_membership, encode_membership};
 use crate::former::Former;
 use crate::host;
-use crate::log::Log;
+use crate::log::{Log, MEMBERS};
 use crate::metrics::Metrics;
 use crate::standing::Standing;
 use crate::terms::Terms;
@@ -79,7 +79,7 @@ impl Machine {
     /// Call before the state gets this membership.
     fn note_members(&self, membership: &StoredMembership, encoded: &Bytes) -> io::Result<()> {
         self.former.note(&decode_membership(&self.store.membership()).map_err(io::Error::other)?, membership);
-        self.log.note_members(encoded);
+        self.log.note(MEMBERS, encoded);
         Ok(())
     }
 

@@ -27,7 +27,7 @@ use crate::founders::{self, Founders};
 use crate::host;
 use crate::identity::Invitation;
 use crate::level;
-use crate::log::Log;
+use crate::log::{Log, MEMBERS};
 use crate::machine::{Machine, Raft};
 use crate::membership::{self, HANDOVER_TIMEOUT, Manager};
 use crate::metrics::{Metrics, Scrape};
@@ -149,7 +149,7 @@ impl Replica {
         if let Some(applied) = store.applied() {
             log.checkpointed(applied.index);
             repair::align(&mut log, log_id(applied)).await.map_err(|error| StartError::Raft(error.to_string()))?;
-            log.note_members(&store.membership());
+            log.note(MEMBERS, &store.membership());
         }
         if log.is_pristine() {
             if identity.is_founder() && identity.cluster != founders.cluster && !config.initial_cluster.is_empty() {

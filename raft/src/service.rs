@@ -182,7 +182,7 @@ impl Service {
         if self.local().former.contains(node) {
             return Err(Rejected(StatusCode::GONE, "the caller was removed from the cluster".into()));
         }
-        if caller.process.get().is_some_and(|process| !self.local().still_accepts(node, *process)) {
+        if caller.process.get().is_some_and(|process| !self.local().still_accepts(node, &caller.name, *process)) {
             return Err(forbidden("the caller is no longer accepted as this member"));
         }
         // A replica that lags may not know its leader, and can't ask anybody else. It judges the leader by its vote.
@@ -197,7 +197,7 @@ impl Service {
             return Ok(self.clone().append_stream(node, body));
         }
         if path == SNAPSHOT {
-            return self.snapshot(node, body).await;
+            return self.snapshot(body).await;
         }
         if path == STATE {
             return self.state(body).await;
@@ -230,7 +230,7 @@ impl Service {
                 if !append.entries.is_empty() && !self.space.accepts_entries() {
                     return Err(no_space());
                 }
-                self.check_append(node, &append)?;
+                self.check_append(&append)?;
                 let answer = self.raft.append_entries(append).await.map_err(stopped)?;
                 // A heartbeat refers to the last entry that this replica has acknowledged.
                 if let AppendEntriesResponse::Conflict = answer {
@@ -266,10 +266,17 @@ impl Service {
     async fn meet(&self, caller: &Caller, peer: Introduction) -> Result<Reply, Rejected> {
         let (local, node) = (self.local(), peer.hello.node);
         peer.hello.check(&caller.name).map_err(forbidden)?;
-        // First, because this replica may be the one that is out of date.
-        let objection = match local.receive(&peer, None).await {
-            Ok(()) if self.is_no_member(node).await => Some(Objection::Other(Refusal::Removed.to_string())),
+        let accepted = async {
+            // First, because this replica may be the one that is out of date.
+            local.weigh(&peer, &peer.hello.announced.address)?;
+            if self.is_no_member(node).await {
+                return Err(Refusal::Removed);
+            }
+            local.accept(&peer, None).await
+        };
+        let objection = match accepted.await {
             Ok(()) => {
+                local.former.forget(node);
                 // A repeated meeting changes nothing.
                 let _ = caller.process.set(peer.process);
                 self.welcome(caller, node).await;
@@ -337,23 +344,18 @@ impl Service {
         applied.is_ok_and(|membership| membership.log_id().is_some() && membership.get_node(&node).is_none())
     }
 
-    fn check_append(&self, leader: NodeId, append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Rejected> {
+    fn check_append(&self, append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Rejected> {
         let entries = append.prev_log_id.into_iter().chain(append.entries.iter().map(|entry| entry.log_id));
-        self.check_entries(leader, &append.vote, entries)
+        self.check_entries(&append.vote, entries)
     }
 
-    /// Refuses a leader whose log has other entries in the place of applied ones. openraft would overwrite them.
-    fn check_entries(
-        &self,
-        leader: NodeId,
-        vote: &Vote,
-        mut entries: impl Iterator<Item = LogId>,
-    ) -> Result<(), Rejected> {
+    /// Refuses a leader whose log has other entries in the place of applied ones. openraft would overwrite them. The next
+    /// meeting decides who stops, because these entries may not be committed.
+    fn check_entries(&self, vote: &Vote, mut entries: impl Iterator<Item = LogId>) -> Result<(), Rejected> {
         let (applied, terms) = (self.store.applied(), &self.local().terms);
         // A former leader may have entries that were never committed. Raft refuses it by its vote.
         let is_current = self.log.vote().is_none_or(|own| own.leader_id <= vote.leader_id);
         if is_current && terms.with(|terms| entries.any(|entry| contradicts(applied, terms, entry))) {
-            self.local().fork(leader, &self.peers.name_of(leader));
             return Err(forbidden(Refusal::Forked));
         }
         Ok(())
@@ -378,7 +380,7 @@ impl Service {
             let request =
                 request.inspect_err(|error| tracing::warn!(error, "can't decode log entries from the leader")).ok()?;
             let taken = request.entries.is_empty() || service.space.accepts_entries();
-            let is_sound = !service.local().former.contains(leader) && service.check_append(leader, &request).is_ok();
+            let is_sound = !service.local().former.contains(leader) && service.check_append(&request).is_ok();
             (taken && is_sound).then_some((request, (frames, service)))
         });
         let answers = self.tasks.enter(|| self.raft.stream_append(requests)).map(|result| {
@@ -435,17 +437,17 @@ impl Service {
 
     /// Runs in a separate task. If the connection breaks, the received part is retained, and a complete snapshot is
     /// installed.
-    async fn snapshot(self: &Arc<Service>, leader: NodeId, body: Body) -> Result<Body, Rejected> {
+    async fn snapshot(self: &Arc<Service>, body: Body) -> Result<Body, Rejected> {
         let (reply, answer) = oneshot::channel();
         let service = self.clone();
         self.tasks.spawn(async move {
             // An error means that the leader is gone.
-            let _ = reply.send(service.take_snapshot(leader, body).await);
+            let _ = reply.send(service.take_snapshot(body).await);
         });
         answer.await.map_err(stopped)?
     }
 
-    async fn take_snapshot(&self, leader: NodeId, body: Body) -> Result<Body, Rejected> {
+    async fn take_snapshot(&self, body: Body) -> Result<Body, Rejected> {
         let Ok(_only) = self.snapshots.try_acquire() else {
             return Err(Rejected(StatusCode::TOO_MANY_REQUESTS, "another snapshot is being received".into()));
         };
@@ -458,7 +460,7 @@ impl Service {
         }
         let ready = self.take(&mut frames).await?;
         let position = ready.position();
-        self.check_entries(leader, &vote, [log_id(position)].into_iter())?;
+        self.check_entries(&vote, [log_id(position)].into_iter())?;
         let last_membership = decode_membership(ready.membership()).map_err(malformed)?;
         let meta = SnapshotMeta { last_log_id: Some(log_id(position)), last_membership };
         tracing::info!(revision = ready.revision(), index = position.index, "installing a snapshot");

@@ -1,8 +1,8 @@
 //! Decides which of two clusters with the same CA stops when their replicas meet. Clients can't tell them apart.
 //!
 //! A restored or recovered cluster replaces its predecessor, and is known by its higher revision. The exception is a
-//! cluster of one replica that starts beside a cluster that has had a quorum since before: it was not needed. Only
-//! durations are compared, so wrong clocks don't matter.
+//! cluster of one replica whose whole life is shorter than the other one has had a quorum: it was started beside a living
+//! cluster, and was not needed. Only durations are compared, so wrong clocks don't matter.
 
 use std::time::Duration;
 
@@ -11,13 +11,20 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::config::StartError;
+use crate::log::Log;
+
+/// For how long the replica has served, in all its runs. It is written again whenever that has doubled.
+const ROW: &[u8] = b"m/served";
+const MIN_RECORDED: Duration = Duration::from_secs(10);
+
 /// The grounds on which a cluster continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claim {
     pub(crate) revision: Revision,
     /// For how long the cluster has had a quorum without interruption.
     pub(crate) quorum_for: Option<Duration>,
-    /// For how long the replica has run, if it is the only member.
+    /// For how long the replica has run, also before its last start, if it is the only member.
     pub(crate) alone_for: Option<Duration>,
 }
 
@@ -39,7 +46,11 @@ impl Claim {
 
 /// How long this replica and its cluster have run.
 pub(crate) struct Tenure {
+    log: Log,
     started: Instant,
+    /// The time in earlier runs, and the time that is recorded now.
+    served_before: Duration,
+    recorded: Mutex<Duration>,
     quorum: Mutex<Option<Period>>,
 }
 
@@ -57,8 +68,10 @@ impl Period {
 }
 
 impl Tenure {
-    pub(crate) fn begin() -> Tenure {
-        Tenure { started: Instant::now(), quorum: Mutex::default() }
+    pub(crate) fn read(log: &Log) -> Result<Tenure, StartError> {
+        let served_before = log.row(ROW, "the time for which the replica has served")?.unwrap_or_default();
+        let (started, recorded) = (Instant::now(), Mutex::new(served_before));
+        Ok(Tenure { log: log.clone(), started, served_before, recorded, quorum: Mutex::default() })
     }
 
     pub(crate) fn uptime(&self) -> Duration {
@@ -66,7 +79,7 @@ impl Tenure {
     }
 
     pub(crate) fn claim(&self, revision: Revision, members: usize) -> Claim {
-        let alone_for = (members == 1).then(|| self.uptime());
+        let alone_for = (members == 1).then(|| self.served_before + self.uptime());
         Claim { revision, quorum_for: self.quorum.lock().map(Period::length), alone_for }
     }
 
@@ -76,6 +89,11 @@ impl Tenure {
 
     pub(crate) fn proved_quorum(&self) {
         self.quorum.lock().get_or_insert(Period { length: Duration::ZERO, at: Instant::now() });
+        let (served, mut recorded) = (self.served_before + self.uptime(), self.recorded.lock());
+        if served >= MIN_RECORDED.max(*recorded * 2) {
+            *recorded = served;
+            self.log.note(ROW, &served);
+        }
     }
 
     pub(crate) fn lost_quorum(&self) {
@@ -110,6 +128,7 @@ mod tests {
             (claim(50, Some(600), None), claim(9000, Some(60), Some(61)), "the same during a partition"),
             (claim(9000, Some(60), Some(61)), claim(50, Some(2), None), "lost members return"),
             (claim(9000, Some(60), Some(61)), claim(50, None, None), "one lost member returns"),
+            (claim(9000, Some(1), Some(86_400)), claim(50, Some(30), None), "they boot before their successor"),
             (claim(9000, None, None), claim(50, Some(600), None), "they return while a grown successor is down"),
             (claim(9000, Some(60), Some(61)), claim(9500, None, Some(1)), "a second restore of one backup"),
             (claim(9500, None, Some(1)), claim(9000, None, Some(1)), "two restores at once"),

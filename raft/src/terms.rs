@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use kontiki_storage::{LogPosition, codec};
+use kontiki_storage::LogPosition;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -81,13 +81,8 @@ impl Terms {
         {
             last.opening = Opening::Batch { index: entry.log_id.index, checksum: crc32c::crc32c(batch.bytes()) };
         }
-        if all.last() == before.as_ref() {
-            return;
-        }
-        match codec::seal(ROW, &*all) {
-            // Nobody waits for the result. A failure to write also fails the next entry.
-            Ok(row) => drop(self.log.put(ROW, row)),
-            Err(error) => tracing::warn!(%error, "can't store the list of terms"),
+        if all.last() != before.as_ref() {
+            self.log.note(ROW, &*all);
         }
     }
 }

@@ -26,6 +26,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
 
@@ -195,12 +196,12 @@ impl Log {
         async { wait.await.unwrap_or_else(|_| Err(writer::stopped())) }
     }
 
-    /// Records the applied membership in its encoded form. A crash may lose the last change.
-    pub(crate) fn note_members(&self, membership: &Bytes) {
-        match codec::seal(MEMBERS, membership) {
-            // The caller doesn't wait for the result. A failure to write also fails the next entry.
-            Ok(row) => drop(self.put(MEMBERS, row)),
-            Err(error) => tracing::warn!(%error, "can't store the list of members"),
+    /// Writes a row without waiting for it, so a crash may lose the last change.
+    pub(crate) fn note(&self, key: &[u8], value: &impl Serialize) {
+        match codec::seal(key, value) {
+            // A failure to write stops the replica.
+            Ok(row) => drop(self.put(key, row)),
+            Err(error) => tracing::warn!(%error, row = %key.escape_ascii(), "can't encode a row of the log"),
         }
     }
 

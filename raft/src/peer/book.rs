@@ -7,7 +7,6 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::transport::Connection;
-use crate::history::History;
 use crate::types::{Member, NodeId};
 
 /// Further addresses from peers replace the oldest ones.
@@ -35,8 +34,6 @@ pub(super) struct Seat {
     pub(super) address: String,
     /// The last connection from this replica to that process.
     pub(super) connection: Option<Weak<dyn Connection>>,
-    /// As of the last meeting.
-    pub(super) history: Option<History>,
 }
 
 impl Seat {

@@ -116,9 +116,14 @@ impl Link {
         drop(self.connection().await);
     }
 
-    /// Repeats the meeting, or connects.
+    /// Repeats the meeting, or connects regardless of the backoff.
     pub(super) async fn meet(&self) {
-        let Some(dialed) = self.current() else { return self.open().await };
+        let Some(dialed) = self.current() else {
+            if let Some(failed) = self.state.try_lock().as_mut().ok().and_then(|state| state.failed.as_mut()) {
+                failed.until = Instant::now();
+            }
+            return self.open().await;
+        };
         if let Ok(Err(Unmet::Refused(_))) = timeout(CONNECT_TIMEOUT, self.local.meet(&dialed)).await {
             self.close();
         }

@@ -34,8 +34,8 @@ pub(crate) struct Local {
     /// The incarnations of peers.
     known: Mutex<BTreeMap<NodeId, u64>>,
     pub(super) levels: Mutex<BTreeMap<NodeId, u32>>,
-    /// The processes of peers whose history contradicts this replica's.
-    pub(super) forked: Mutex<BTreeMap<NodeId, u64>>,
+    /// The processes of peers whose history contradicts this replica's, by name.
+    pub(super) forked: Mutex<BTreeMap<String, u64>>,
     pub(crate) book: Book,
     pub(crate) terms: Terms,
     pub(crate) former: Former,
@@ -91,7 +91,7 @@ impl Local {
             terms: Terms::read(&log, store.applied())?,
             former: Former::read(&log)?,
             horizon: Horizon::read(&log, &store)?,
-            tenure: Tenure::begin(),
+            tenure: Tenure::read(&log)?,
             log,
             store,
             excluded: watch::Sender::new(None),
@@ -121,18 +121,30 @@ impl Local {
     }
 
     /// Whether a process that was accepted has since been replaced by another one, or was found to be forked.
-    pub(crate) fn still_accepts(&self, node: NodeId, process: u64) -> bool {
-        !self.book.is_displaced(node, process) && self.forked.lock().get(&node) != Some(&process)
+    pub(crate) fn still_accepts(&self, node: NodeId, name: &str, process: u64) -> bool {
+        !self.book.is_displaced(node, process) && self.forked.lock().get(name) != Some(&process)
     }
 
     /// Whether the peer has introduced itself with its history. Earlier releases don't.
     pub(crate) fn knows_history_of(&self, node: NodeId) -> bool {
-        self.book.seat(node).is_some_and(|seat| seat.history.is_some())
+        self.book.seat(node).is_some_and(|seat| seat.process.is_some())
     }
 
-    /// Whether to accept a peer. The incarnation of its data directory is recorded before the first exchange. So a peer
-    /// that has lost its data can't return and vote as if it had never acknowledged anything.
+    /// Accepts a peer that passes [`Local::check`]. The incarnation of its data directory is recorded before the first
+    /// exchange. So a peer that has lost its data can't return and vote as if it had never acknowledged anything.
     pub(crate) async fn admit(&self, peer: &Hello) -> Result<(), Refusal> {
+        if !self.check(peer)? {
+            let key = incarnation_key(peer.node);
+            let row = codec::seal(&key, &peer.incarnation).map_err(|error| Refusal::Log(error.to_string()))?;
+            self.log.put(&key, row).await.map_err(|error| Refusal::Log(error.to_string()))?;
+        }
+        self.known.lock().insert(peer.node, peer.incarnation);
+        self.levels.lock().insert(peer.node, peer.level);
+        Ok(())
+    }
+
+    /// Checks the peer's cluster, release and data directory. Returns whether it was admitted before.
+    pub(super) fn check(&self, peer: &Hello) -> Result<bool, Refusal> {
         if peer.cluster != self.hello.cluster {
             return Err(Refusal::Stranger);
         }
@@ -140,30 +152,23 @@ impl Local {
         if peer.level < level {
             return Err(Refusal::TooOld { has: level, own: peer.level });
         }
-        let key = [&b"m/peer/"[..], &peer.node.to_be_bytes()].concat();
         let mut known = self.known.lock().get(&peer.node).copied();
-        if known.is_none()
-            && let Some(row) = self.log.get(&key).map_err(|error| Refusal::Log(error.to_string()))?
-        {
-            known = Some(codec::unseal(&key, &row).map_err(|error| Refusal::Log(error.to_string()))?);
+        if known.is_none() {
+            let recorded = self.log.row(&incarnation_key(peer.node), "the identity of a peer");
+            known = recorded.map_err(|error| Refusal::Log(error.to_string()))?;
         }
-        match known {
-            Some(incarnation) if incarnation != peer.incarnation => {
-                self.metrics.peers_refused.with_label_values(&["wiped"]).inc();
-                tracing::error!(
-                    peer = peer.name,
-                    "refused a replica that has lost its data: remove it from the cluster and let it join again"
-                );
-                return Err(Refusal::Wiped);
-            }
-            Some(_) => {}
-            None => {
-                let row = codec::seal(&key, &peer.incarnation).map_err(|error| Refusal::Log(error.to_string()))?;
-                self.log.put(&key, row).await.map_err(|error| Refusal::Log(error.to_string()))?;
-            }
+        if known.is_some_and(|incarnation| incarnation != peer.incarnation) {
+            self.metrics.peers_refused.with_label_values(&["wiped"]).inc();
+            tracing::error!(
+                peer = peer.name,
+                "refused a replica that has lost its data: remove it from the cluster and let it join again"
+            );
+            return Err(Refusal::Wiped);
         }
-        self.known.lock().insert(peer.node, peer.incarnation);
-        self.levels.lock().insert(peer.node, peer.level);
-        Ok(())
+        Ok(known.is_some())
     }
+}
+
+fn incarnation_key(node: NodeId) -> Vec<u8> {
+    [&b"m/peer/"[..], &node.to_be_bytes()].concat()
 }

@@ -1,6 +1,6 @@
 //! The meeting of two replicas: the first request on each connection, which is repeated now and then. Both introduce
-//! themselves, and both run the same checks on the other's introduction ([`Local::receive`]). No other request is sent or
-//! answered on a connection before it has passed them.
+//! themselves, and both run the same checks on the other's introduction ([`Local::weigh`], [`Local::accept`]). No other
+//! request is sent or answered on a connection before it has passed them.
 //!
 //! Releases before feature level 2 know only the hello, which has no history. They are accepted on that alone.
 
@@ -21,6 +21,7 @@ use crate::exclusion::Exclusion;
 use crate::history::History;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
+use crate::tenure::Claim;
 use crate::types::NodeId;
 
 /// How long the process that is known as a member may take to answer before another one gets its place. The other one
@@ -34,10 +35,14 @@ impl Local {
             hello: self.hello.clone(),
             process: self.process,
             uptime: self.tenure.uptime(),
-            claim: self.tenure.claim(self.store.applied_revision(), history.members.len()),
+            claim: self.claim(&history),
             history,
             addresses: self.book.met_at(),
         })
+    }
+
+    fn claim(&self, own: &History) -> Claim {
+        self.tenure.claim(self.store.applied_revision(), own.members.len())
     }
 
     fn history(&self) -> Result<History, Refusal> {
@@ -54,7 +59,14 @@ impl Local {
             reply => reply?,
         };
         introduction.hello.check(&dialed.name).map_err(Unmet::Refused)?;
-        self.receive(&introduction, Some(dialed)).await?;
+        match self.weigh(&introduction, &dialed.address) {
+            // Initial members that were wiped together have a quorum and a history of their own, but no right to it.
+            Err(Refusal::Forked) if matches!(objection, Some(Objection::Wiped)) => {}
+            weighed => {
+                weighed?;
+                self.accept(&introduction, Some(dialed)).await?;
+            }
+        }
         let peer = introduction.hello.name.clone();
         let text = match objection {
             None => return Ok(introduction.hello),
@@ -97,45 +109,54 @@ impl Local {
         Err(Unmet::Refused(text))
     }
 
-    /// Whether to accept a peer. Draws the conclusions for this replica from its introduction. `dialed` is None if the
-    /// peer has called.
-    pub(crate) async fn receive(&self, peer: &Introduction, dialed: Option<&Dialed>) -> Result<(), Refusal> {
-        let hello = &peer.hello;
-        let address = dialed.map_or(&hello.announced.address, |dialed| &dialed.address).clone();
+    /// Draws the conclusions for this replica from an introduction, and fails if the peer can't be accepted. It stores
+    /// nothing about the peer, which may not be a member.
+    pub(crate) fn weigh(&self, peer: &Introduction, address: &str) -> Result<(), Refusal> {
+        let (hello, own) = (&peer.hello, self.history()?);
         if hello.cluster != self.hello.cluster {
-            self.weigh_other_cluster(peer, address)?;
+            self.weigh_other_cluster(peer, &own, address);
             return Err(Refusal::Stranger);
         }
         if hello.node == self.hello.node {
             if peer.process != self.process && peer.uptime > self.tenure.uptime() && !admits_clones() {
-                self.exclude(Exclusion::Duplicate { address });
+                self.exclude(Exclusion::Duplicate { address: address.to_owned() });
             }
             return Err(Refusal::Itself);
         }
-        if self.former.contains(hello.node) {
+        self.check(hello)?;
+        if self.heeds(&hello.name, &own) {
+            self.compare_histories(peer, &own)?;
+        }
+        // A recovery gives the id of an initial member to a replica that may have been removed under it before.
+        let has_returned = peer.history.has_newer_membership(&own) && peer.history.members.contains(&hello.node);
+        if self.former.contains(hello.node) && !has_returned {
             return Err(Refusal::Removed);
         }
-        self.admit(hello).await?;
-        self.seat(hello, Some(peer), dialed).await?;
-        self.compare_histories(peer)?;
+        Ok(())
+    }
+
+    /// Accepts a peer that has passed [`Local::weigh`]. `dialed` is None if the peer has called.
+    pub(crate) async fn accept(&self, peer: &Introduction, dialed: Option<&Dialed>) -> Result<(), Refusal> {
+        self.admit(&peer.hello).await?;
+        self.seat(&peer.hello, Some(peer.process), dialed).await?;
         self.book.hear(&peer.addresses);
         self.tenure.inherit(&peer.claim);
         Ok(())
     }
 
     /// Stops this replica if the other cluster prevails.
-    fn weigh_other_cluster(&self, peer: &Introduction, address: String) -> Result<(), Refusal> {
+    fn weigh_other_cluster(&self, peer: &Introduction, own: &History, address: &str) {
         #[cfg(test)]
         if Host::has_bug(Bug::ToleratesOtherClusters) {
-            return Ok(());
+            return;
         }
         self.metrics.peers_refused.with_label_values(&["other_cluster"]).inc();
-        let own = self.introduction()?;
-        if self.heeds(&peer.hello.name, &own.history) && peer.claim.prevails_over(&own.claim) {
+        // The revision of a replica that still catches up says nothing about its cluster.
+        let has_state = own.members.contains(&self.hello.node);
+        if has_state && self.heeds(&peer.hello.name, own) && peer.claim.prevails_over(&self.claim(own)) {
             let (peer, own, other) = (peer.hello.name.clone(), self.hello.cluster, peer.hello.cluster);
-            self.exclude(Exclusion::Replaced { peer, address, own, other });
+            self.exclude(Exclusion::Replaced { peer, address: address.to_owned(), own, other });
         }
-        Ok(())
     }
 
     /// A removed member still has its certificate, and could claim anything under a new id. But its name may have joined
@@ -144,38 +165,33 @@ impl Local {
         !self.former.had_name(name) || self.book.has_member(name) || own.voters.len() < 3
     }
 
-    fn compare_histories(&self, peer: &Introduction) -> Result<(), Refusal> {
-        let (Hello { node, name, .. }, theirs) = (&peer.hello, &peer.history);
-        let own = self.history()?;
-        if !self.heeds(name, &own) {
-            return Ok(());
-        }
-        if theirs.removes(self.hello.node, &own) {
-            self.exclude(Exclusion::Removed { peer: name.clone() });
-            return Ok(());
-        }
-        if self.forked.lock().get(node) == Some(&peer.process) || own.forks_from(theirs) {
-            self.fork(*node, name);
+    fn compare_histories(&self, peer: &Introduction, own: &History) -> Result<(), Refusal> {
+        let (name, theirs) = (&peer.hello.name, &peer.history);
+        // First, because a removal on the wrong side of a fork doesn't count.
+        if own.forks_from(theirs) {
+            self.fork(peer, own);
             return Err(Refusal::Forked);
+        }
+        if theirs.removes(self.hello.node, own) {
+            self.exclude(Exclusion::Removed { peer: name.clone() });
         }
         // A history that never had this replica says nothing about what it must have.
         if let Some(entry) = theirs.applied.filter(|_| theirs.members.contains(&self.hello.node)) {
-            let could_go_on = theirs.has_newer_membership(&own) || own.voters.len() == 1;
-            self.horizon.hear(*node, name, entry, could_go_on && own.applied.is_some());
+            let could_go_on = theirs.has_newer_membership(own) || own.voters.len() == 1;
+            self.horizon.hear(name, entry, could_go_on && own.applied.is_some());
         }
         Ok(())
     }
 
-    /// The history of a peer contradicts that of this replica. Stops this replica if the peer prevails.
-    pub(crate) fn fork(&self, node: NodeId, name: &str) {
-        let seat = self.book.seat(node).and_then(|seat| seat.process.zip(seat.history));
-        let (Some((process, theirs)), Ok(own)) = (seat, self.history()) else { return };
-        let is_new = self.forked.lock().insert(node, process) != Some(process);
-        if theirs.prevails_over(&own) {
-            self.exclude(Exclusion::Forked { peer: name.to_owned() });
+    /// Stops this replica if the peer's side prevails.
+    fn fork(&self, peer: &Introduction, own: &History) {
+        let name = &peer.hello.name;
+        let is_new = self.forked.lock().insert(name.clone(), peer.process) != Some(peer.process);
+        if peer.history.prevails_over(own) {
+            self.exclude(Exclusion::Forked { peer: name.clone() });
             return;
         }
-        self.horizon.retract(node);
+        self.horizon.retract(name);
         if is_new {
             self.metrics.peers_refused.with_label_values(&["fork"]).inc();
             tracing::error!(
@@ -190,10 +206,9 @@ impl Local {
     pub(crate) async fn seat(
         &self,
         hello: &Hello,
-        peer: Option<&Introduction>,
+        process: Option<u64>,
         dialed: Option<&Dialed>,
     ) -> Result<(), Refusal> {
-        let process = peer.map(|peer| peer.process);
         let claimed = dialed.map_or(&hello.announced.address, |dialed| &dialed.address);
         let known = |seat: &Seat| process.is_some() && seat.process == process;
         if let Some(process) = process
@@ -223,8 +238,7 @@ impl Local {
         if let Some(before) = before.filter(|before| *before != address) {
             tracing::info!(peer = hello.name, from = before, to = address, "found a peer at another address");
         }
-        let history = peer.map(|peer| peer.history.clone());
-        self.book.set_seat(hello.node, Seat { process, address, connection, history });
+        self.book.set_seat(hello.node, Seat { process, address, connection });
         Ok(())
     }
 

@@ -230,3 +230,25 @@ async fn learner_serves_reads_and_watches() {
     cluster.nodes[0].replica().propose(put("a/3", "x"), soon()).await.unwrap();
     cluster.agree().await;
 }
+
+/// They found a cluster with the same id, and have its quorum.
+#[tokio::test(flavor = "multi_thread")]
+async fn initial_members_that_were_wiped_together_stop_when_they_meet_the_last_one() {
+    let mut cluster = Cluster::start(Limits::default()).await;
+    cluster.nodes[0].replica().propose(put("a/1", "x"), soon()).await.unwrap();
+    cluster.agree().await;
+    for node in &mut cluster.nodes {
+        node.crash_whole().await;
+    }
+    for wiped in [1, 2] {
+        std::fs::remove_dir_all(cluster.path(wiped)).unwrap();
+        cluster.nodes[wiped].start().await;
+    }
+    cluster.nodes[1].replica().propose(put("b/1", "x"), soon()).await.unwrap();
+    cluster.nodes[0].start().await;
+    for wiped in [1, 2] {
+        let reason = timeout(Duration::from_secs(30), cluster.nodes[wiped].replica().failed()).await.unwrap();
+        assert!(reason.contains("another data directory"), "{reason}");
+    }
+    assert!(cluster.nodes[0].replica().is_alive());
+}

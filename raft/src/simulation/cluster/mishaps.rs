@@ -164,7 +164,7 @@ impl Cluster {
     }
 
     fn single_mishap(&mut self) -> Result<(), String> {
-        let (at, kind) = (self.rng.random_range(0..self.spare()), self.rng.random_range(0..9));
+        let (at, kind) = (self.rng.random_range(0..self.spare()), self.rng.random_range(0..10));
         self.network.note(("mishap", kind, at));
         tracing::info!(now = self.network.now(), kind, at, "mishap");
         let intact = match kind {
@@ -181,6 +181,7 @@ impl Cluster {
             5 => self.clone_starts(at)?,
             6 => self.backup_is_restored(at)?,
             7 => self.lost_members_return(at)?,
+            8 => self.members_join_a_successor(at)?,
             _ => {
                 self.renumber();
                 self.until("the membership has the new addresses", Cluster::has_current_addresses)?;
@@ -297,6 +298,25 @@ impl Cluster {
         self.mishaps().images.clear();
         self.keep_image(survivor);
         Ok(vec![survivor])
+    }
+
+    /// One replica is recovered at a new address. A member of the old cluster, which can't find it, lingers without a
+    /// quorum, and calls the machines that join the new one.
+    fn members_join_a_successor(&mut self, survivor: usize) -> Result<Vec<usize>, String> {
+        self.agreement().suspend();
+        let others = self.others(survivor);
+        others[1..].iter().chain([&survivor]).for_each(|at| self.switch_off(*at));
+        self.nodes[survivor].config.peer_address = self.fresh_name();
+        self.nodes[survivor].config.hints.clear();
+        self.recover(survivor)?;
+        self.switch_on(survivor);
+        self.until_ready(&[survivor])?;
+        self.resume_agreement(&[survivor]);
+        others[1..].iter().try_for_each(|at| self.rejoin(*at, survivor))?;
+        self.until_stopped(others[0])?;
+        self.mishaps().images.clear();
+        self.keep_image(survivor);
+        Ok(self.others(others[0]))
     }
 
     fn addresses(&self) -> Vec<String> {
