@@ -2,7 +2,7 @@
 
 pub mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -19,6 +19,8 @@ use crate::credentials::join_token::Token;
 pub struct Config {
     /// The value of every flag as text, without secrets, for `/flagz`.
     pub flags: BTreeMap<String, String>,
+    /// The names of the flags that were given. A replica may inherit others from its cluster.
+    pub told: BTreeSet<String>,
     pub name: String,
     pub data_dir: PathBuf,
     pub storage_memory_budget: usize,
@@ -364,6 +366,23 @@ pub enum TlsVersion {
 }
 
 impl Config {
+    /// The directory with the certificates of this replica.
+    pub fn own_pki(&self) -> PathBuf {
+        self.data_dir.join("pki")
+    }
+
+    /// The directory with the CAs and keys that all replicas share.
+    pub fn shared_pki(&self) -> PathBuf {
+        self.pki_dir.clone().unwrap_or_else(|| self.own_pki())
+    }
+
+    /// Both of them, or one if they are the same.
+    pub fn pki_dirs(&self) -> Vec<PathBuf> {
+        let mut dirs = vec![self.own_pki(), self.shared_pki()];
+        dirs.dedup();
+        dirs
+    }
+
     /// The URL of the API for clients on this machine.
     pub fn local_url(&self) -> String {
         let host = match self.listen.ip() {
@@ -421,6 +440,16 @@ pub fn is_name(text: &str) -> bool {
 pub fn is_address(text: &str) -> bool {
     let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
     matches!(port, Some(Ok(1..)))
+}
+
+/// The host of a peer address, unless it is a name.
+pub fn ip_of(address: &str) -> Option<IpAddr> {
+    address.rsplit_once(':')?.0.trim_matches(['[', ']']).parse().ok()
+}
+
+/// Whether the host of a peer address is `0.0.0.0` or `::`.
+pub fn is_wildcard(address: &str) -> bool {
+    ip_of(address).is_some_and(|ip| ip.to_canonical().is_unspecified())
 }
 
 pub fn hostname() -> Option<String> {

@@ -13,6 +13,7 @@ tests:
       - { series: 'kontiki_raft_committed_index{job="kontiki",instance="n1"}', values: 0+1000x90 }
       - { series: 'kontiki_raft_applied_index{job="kontiki",instance="n1"}', values: 0+1000x90 }
       - { series: 'kontiki_raft_state_diverged{job="kontiki",instance="n1"}', values: 0x90 }
+      - { series: 'kontiki_setting_differing_members{job="kontiki",instance="n1",setting="api-audiences"}', values: 0x90 }
       - { series: 'kontiki_raft_disk_low{job="kontiki",instance="n1"}', values: 0x90 }
       - { series: 'kontiki_raft_disk_available_bytes{job="kontiki",instance="n1"}', values: 1e11-1e6x90 }
       - { series: 'kontiki_raft_append_duration_seconds_bucket{job="kontiki",instance="n1",le="0.0128"}', values: 0+100x90 }
@@ -66,6 +67,18 @@ tests:
         exp_samples:
           - { labels: '{alertname="KontikiReplicaLags",instance="n2"}', value: 1 }
           - { labels: '{alertname="KontikiLeaderChanges",instance="n1"}', value: 1 }
+
+  - name: settings that differ for longer than a rolling change are reported once
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_setting_differing_members{job="kontiki",instance="n1",setting="api-audiences"}', values: 1x10 2x10 0x30 }
+      - { series: 'kontiki_setting_differing_members{job="kontiki",instance="n1",setting="authorization-mode"}', values: 1x50 }
+      - { series: 'kontiki_setting_differing_members{job="kontiki",instance="n2",setting="authorization-mode"}', values: 1x50 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: [] }
+      - expr: count by (alertname, setting) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{ labels: '{alertname="KontikiSettingsDiffer",setting="authorization-mode"}', value: 1 }]
 
   - name: a disk that fills up is reported before it is full
     interval: 1m

@@ -60,8 +60,19 @@ groups:
         annotations:
           summary: The state of {{ $labels.instance }} differs from that of most replicas
           description: >-
-            The replica has stopped serving requests. Remove it from the cluster, and let it join again with an empty data
-            directory.
+            The replica has stopped serving requests. Remove it from the cluster, and move its data directory aside, and
+            let it join again.
+
+      - alert: KontikiSettingsDiffer
+        # A rolling change takes less time.
+        expr: max by (job, setting) (kontiki_setting_differing_members{job="kontiki"}) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: The replicas differ in --{{ $labels.setting }}
+          description: >-
+            Answers depend on the replica that a client reaches. "kontiki status" shows the values. Finish the change, or
+            take it back. See docs/settings.md.
 
       - alert: KontikiBackupTooOld
         # Twice the default of --snapshot-interval.

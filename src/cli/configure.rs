@@ -1,6 +1,6 @@
 //! Validates the flags of `kontiki serve` and converts them into a [`Config`]. Errors name the flag and the fix.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
@@ -44,6 +44,7 @@ pub fn configure(flags: ServeFlags) -> Result<Config, ConfigError> {
     Ok(Config {
         // `kontiki serve` adds them.
         flags: BTreeMap::new(),
+        told: BTreeSet::new(),
         settings: Settings {
             service_ranges: flags.service_cluster_ip_range,
             node_ports: flags.service_node_port_range,
@@ -163,26 +164,19 @@ fn cluster(flags: &ServeFlags) -> Result<Cluster, ConfigError> {
     if let Some(address) = &flags.peer_address {
         check_address("--peer-address", address)?;
     }
-    let (peer_bind, hints) = (flags.peer_bind_address, names(flags.peer_hint.clone()));
-    hints.iter().try_for_each(|address| check_address("--peer-hint", address))?;
-    if !hints.is_empty() && members.is_empty() && flags.peer_address.is_none() {
+    // `replica::addresses` compares the flags, because they must only agree for a replica without data.
+    let peer_address = flags.peer_address.clone().or_else(|| members.get(&flags.name).cloned());
+    let hints = names(flags.peer_hint.clone());
+    for address in &hints {
+        check_address("--peer-hint", address)?;
+        if is_wildcard(address) {
+            return Err(error("--peer-hint", format!("{address} is a wildcard"), "use the address of another member"));
+        }
+    }
+    if !hints.is_empty() && peer_address.is_none() {
         return Err(error("--peer-hint", "this replica has no peers", "set --peer-address, or remove the flag"));
     }
-    if members.is_empty() {
-        return Ok(Cluster { peer_address: flags.peer_address.clone(), peer_bind, members, hints });
-    }
-    let Some(own) = members.get(&flags.name) else {
-        let names: Vec<&str> = members.keys().map(String::as_str).collect();
-        let problem = format!("{} is not a member of --initial-cluster ({})", flags.name, names.join(", "));
-        return Err(error("--name", problem, "use one of these names, or add this replica to --initial-cluster"));
-    };
-    match &flags.peer_address {
-        Some(address) if address != own => {
-            let problem = format!("{address} differs from the address of {} in --initial-cluster ({own})", flags.name);
-            Err(error("--peer-address", problem, "use the same address in both flags"))
-        }
-        _ => Ok(Cluster { peer_address: Some(own.clone()), peer_bind, members, hints }),
-    }
+    Ok(Cluster { peer_address, peer_bind: flags.peer_bind_address, members, hints })
 }
 
 fn join(flags: &ServeFlags) -> Result<Option<Join>, ConfigError> {
@@ -216,7 +210,7 @@ fn check_address(flag: &'static str, address: &str) -> Result<(), ConfigError> {
     if is_address(address) {
         return Ok(());
     }
-    Err(error(flag, format!("{address:?} is not a valid address"), "use host:port"))
+    Err(error(flag, format!("{address:?} is not a valid address"), "use host:port, with a port between 1 and 65535"))
 }
 
 fn advertise(flags: &ServeFlags) -> Result<IpAddr, ConfigError> {
@@ -282,10 +276,10 @@ mod tests {
             ("--secure-port 0", "--secure-port", "choose"),
             ("--name N1", "--name", "lower case"),
             ("--initial-cluster n1=127.0.0.1:7001 --name n1", "--pki-dir", "kontiki pki init"),
-            (&format!("{three} --name n4"), "--name", "add this replica"),
-            (&format!("{three} --name n1 --peer-address 127.0.0.1:7009"), "--peer-address", "the same address"),
             ("--initial-cluster n1 --name n1", "--initial-cluster", "name=host:port"),
             ("--peer-address a:1 --peer-hint b:1,c", "--peer-hint", "host:port"),
+            ("--peer-address a:1 --peer-hint [::]:1", "--peer-hint", "another member"),
+            ("--peer-address a:0", "--peer-address", "between 1 and 65535"),
             ("--peer-hint b:1", "--peer-hint", "set --peer-address"),
             ("--service-cluster-ip-range 10.0.0.0/30", "--service-cluster-ip-range", "larger"),
             ("--storage-memory-budget 1Mi", "--storage-memory-budget", "48Mi"),

@@ -99,7 +99,7 @@ pub fn run() -> ExitCode {
     let arguments = config_file::insert(std::env::args_os().collect());
     let parsed = arguments.and_then(foreign::remove_ignored).and_then(|(arguments, ignored)| {
         let matches = Cli::command().try_get_matches_from(arguments)?;
-        let values = matches.subcommand_matches("serve").map(serve::values).unwrap_or_default();
+        let values = matches.subcommand_matches("serve").cloned().unwrap_or_default();
         Ok((Cli::from_arg_matches(&matches)?, values, ignored))
     });
     let (cli, values, ignored) = match parsed {
@@ -112,7 +112,7 @@ pub fn run() -> ExitCode {
         }
     };
     let result = match cli.command {
-        Command::Serve(flags) => serve::run(*flags, values, &ignored),
+        Command::Serve(flags) => serve::run(*flags, &values, &ignored),
         Command::Balancer(flags) => balancer::run(flags),
         Command::Pki(command) => pki::run(command),
         Command::Status(flags) => status::run(flags),

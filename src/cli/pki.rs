@@ -6,7 +6,7 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 
 use crate::config::is_server;
-use crate::credentials::pki::ClusterPki;
+use crate::replica;
 
 #[derive(Args)]
 pub struct PkiCommand {
@@ -19,7 +19,8 @@ enum Command {
     /// Create the cluster's CAs, the service account key and an admin kubeconfig
     ///
     /// The command can be repeated: existing files are kept, and the admin certificate is renewed when it is about to
-    /// expire. Copy the directory to every replica and pass it to `kontiki serve --pki-dir`.
+    /// expire. Copy the directory to every replica and pass it to `kontiki serve --pki-dir`. Once a cluster has used the
+    /// directory, it belongs to this cluster, and lost keys are not created again.
     #[command(after_help = "Examples:\n  \
         kontiki pki init --pki-dir ./pki\n  \
         # Clients reach the replicas through a load balancer\n  \
@@ -46,7 +47,7 @@ fn server(text: &str) -> Result<String, String> {
 
 pub fn run(command: PkiCommand) -> anyhow::Result<()> {
     let Command::Init(flags) = command.command;
-    let pki = ClusterPki::create(&flags.pki_dir).context("--pki-dir")?;
+    let pki = replica::pki::init(&flags.pki_dir).context("--pki-dir")?;
     for error in [&pki.authority, &pki.peer_authority].into_iter().filter_map(|ca| ca.check_dates().err()) {
         eprintln!("warning: {error}");
     }

@@ -1,12 +1,13 @@
 //! The flags of `kontiki serve`. Names, meanings and defaults are those of kube-apiserver where it has the flag.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args};
 use ipnet::IpNet;
 use kontiki_api::quantity::Quantity;
@@ -28,8 +29,8 @@ use crate::replica::threads::Runtimes;
     --peer-address 127.0.0.1:7001 \\\n      \
     --initial-cluster n1=127.0.0.1:7001,n2=127.0.0.1:7002,n3=127.0.0.1:7003\n\n  \
     # Join an existing cluster; `kontiki token create` prints this command\n  \
-    kontiki serve --name n4 --data-dir ./n4 --peer-address 10.0.0.4:7001 \\\n      \
-    --join https://10.0.0.1:6443 --token …")]
+    kontiki serve --name n4 --data-dir ./n4 --peer-address 192.168.10.4:7001 \\\n      \
+    --join https://192.168.10.1:6443 --token …")]
 pub struct ServeFlags {
     #[command(flatten)]
     file: ConfigFile,
@@ -48,14 +49,15 @@ pub struct ServeFlags {
     /// Peer addresses at which other members may answer, if they have moved. One that is reachable is enough
     #[arg(long, value_name = "host:port,...", value_delimiter = ',', help_heading = REPLICA)]
     pub peer_hint: Vec<String>,
-    /// All members of a new cluster, including this replica. Ignored once the data directory has a cluster
+    /// All members of a new cluster, including this replica. Once the data directory has a cluster, the addresses are
+    /// only hints, like --peer-hint
     #[arg(long, value_name = "name=host:port,...", value_delimiter = ',', help_heading = REPLICA)]
     pub initial_cluster: Vec<String>,
     /// Directory with the shared certificates and keys from `kontiki pki init`. A single replica creates its own
     #[arg(long, value_name = "dir", help_heading = REPLICA)]
     pub pki_dir: Option<PathBuf>,
-    /// URL of the API server of a cluster to join, for example https://10.0.0.1:6443. Ignored once the data directory
-    /// has a cluster
+    /// URL of the API server of a cluster to join, for example https://192.168.10.1:6443. With it, a replica never
+    /// founds a cluster. Once it has data, it checks that this is its cluster
     #[arg(long, value_name = "url", requires = "token", conflicts_with = "initial_cluster", help_heading = REPLICA)]
     pub join: Option<String>,
     /// Join token printed by `kontiki token create`
@@ -290,13 +292,21 @@ pub fn values(matches: &ArgMatches) -> BTreeMap<String, String> {
     flags.map(shown).collect()
 }
 
-pub fn run(flags: ServeFlags, values: BTreeMap<String, String>, ignored: &[String]) -> anyhow::Result<()> {
+/// The names of the flags that were given, on the command line or in the file of `--config`.
+fn told(matches: &ArgMatches) -> BTreeSet<String> {
+    let command = ServeFlags::augment_args(clap::Command::new("serve"));
+    let is_given = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let given = command.get_arguments().filter(|flag| is_given(flag.get_id().as_str()));
+    given.filter_map(|flag| flag.get_long().map(str::to_owned)).collect()
+}
+
+pub fn run(flags: ServeFlags, matches: &ArgMatches, ignored: &[String]) -> anyhow::Result<()> {
     flags.logging.start();
     flags.file.log();
     for what in ignored {
         tracing::warn!("{what}");
     }
-    let config = Config { flags: values, ..configure(flags)? };
+    let config = Config { flags: values(matches), told: told(matches), ..configure(flags)? };
     let runtimes = Runtimes::start(config.cluster.peer_address.is_some())?;
     runtimes.threads.serving.runtime().block_on(replica::run(config, runtimes.threads.clone()))
 }

@@ -6,11 +6,13 @@ use bytes::Bytes;
 use clap::Args;
 use http::Method;
 use kontiki_api::object::Fields;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::kubeconfig::{KubeconfigFlag, ask};
 use super::{Output, live};
 use crate::server::paths::STATUS;
+use crate::server::settings::Difference;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,6 +45,13 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
             print!("{}", table(&answer));
             let level = answer.int_at(&["featureLevel"]).unwrap_or(0);
             println!("\nFeature level {level}: the newest format that all replicas support");
+            let differences = answer.list_at(&["settingDifferences"]);
+            if !differences.is_empty() {
+                println!("\nThe members differ in settings that must agree:");
+            }
+            for difference in differences {
+                println!("  {}", Difference::deserialize(difference)?);
+            }
         }
     }
     Ok(())

@@ -73,7 +73,7 @@ struct KmsEntry {
 /// The providers for some resources. The first one encrypts, and all decrypt.
 pub struct Rule {
     /// Names such as `secrets`, `deployments.apps`, `*.apps`, `*.` (the core group) and `*.*`.
-    resources: Vec<String>,
+    pub resources: Vec<String>,
     pub providers: Vec<Provider>,
 }
 

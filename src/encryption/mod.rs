@@ -22,7 +22,7 @@ use base64::prelude::BASE64_STANDARD;
 use kontiki_storage::{DATA_KEY_BYTES, DataKey, Encryption, KeyId, Keyring, Unwrap};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
 use self::configuration::Rule;
@@ -35,7 +35,7 @@ use crate::reload::{self, Failure};
 const FLAG: &str = "--encryption-provider-config";
 const FIX: &str = "see https://kubernetes.io/docs/tasks/administer-cluster/encrypt-data/";
 /// The file in the data directory with the encrypted data keys.
-const FILE: &str = "data-keys.json";
+pub const FILE: &str = "data-keys.json";
 /// Authenticated together with each data key.
 const CONTEXT: &[u8] = b"kontiki data key";
 /// How often key management services are asked whether their key has changed.
@@ -78,6 +78,25 @@ impl Providers {
     /// Decodes and validates the content of a configuration file.
     pub fn decode(file: &File, content: &[u8]) -> Result<Providers, ConfigError> {
         configuration::read(file, content).map(|rules| Providers(Arc::new(rules)))
+    }
+
+    /// The resources that are encrypted, sorted, whatever the keys. An exception from a wildcard is `not NAME`.
+    pub fn encrypted(&self) -> Vec<String> {
+        let encrypts = |rule: &Rule| !matches!(rule.providers.first(), None | Some(Provider::Identity));
+        let mut names = Vec::new();
+        for (at, rule) in self.0.iter().enumerate() {
+            let (earlier, later) = (&self.0[..at], &self.0[at + 1..]);
+            for name in rule.resources.iter().filter(|name| !earlier.iter().any(|rule| rule.selects(name))) {
+                match (encrypts(rule), later.iter().find(|rule| rule.selects(name)).is_some_and(encrypts)) {
+                    (true, false) => names.push(name.clone()),
+                    (false, true) => names.push(format!("not {name}")),
+                    // The rule changes nothing, or only the key.
+                    _ => {}
+                }
+            }
+        }
+        names.sort();
+        names
     }
 
     /// For reading snapshot files.
@@ -205,6 +224,7 @@ pub struct DataKeys {
     content: Vec<u8>,
     path: PathBuf,
     encryption: Encryption,
+    encrypted: watch::Sender<Vec<String>>,
     state: Mutex<(Providers, StoredKeys)>,
 }
 
@@ -244,7 +264,13 @@ impl DataKeys {
         let (keys, keyring) = arranged.map_err(anyhow::Error::msg).context(FLAG)?;
         save(&path, &before, &keys)?;
         let encryption = Encryption::new(keyring);
-        Ok(Some(DataKeys { configuration, content, path, encryption, state: Mutex::new((providers, keys)) }))
+        let encrypted = watch::Sender::new(providers.encrypted());
+        Ok(Some(DataKeys { configuration, content, path, encryption, encrypted, state: Mutex::new((providers, keys)) }))
+    }
+
+    /// [`Providers::encrypted`] of the configuration in force.
+    pub fn encrypted(&self) -> watch::Receiver<Vec<String>> {
+        self.encrypted.subscribe()
     }
 
     pub fn encryption(&self) -> &Encryption {
@@ -295,6 +321,7 @@ impl DataKeys {
         let providers = providers.unwrap_or_else(|| current.clone());
         let (new, keyring) = providers.arrange(keys.clone()).await?;
         save(&self.path, keys, &new).map_err(|error| format!("{error:#}"))?;
+        self.encrypted.send_replace(providers.encrypted());
         *state = (providers, new);
         self.encryption.replace(keyring);
         tracing::info!("encrypting stored data with the current keys");

@@ -97,3 +97,19 @@ async fn new_key_of_a_key_management_service_is_used() {
     let outdated = restarted.encryption().outdated();
     assert_eq!(outdated.get("secrets"), Some(&1));
 }
+
+#[test]
+fn encrypted_resources_are_those_whose_first_rule_encrypts() {
+    let (plain, key) = ("{identity: {}}", cbc(&["a"]));
+    let encrypted = |rules: &[(&str, &str)]| {
+        let rules =
+            rules.iter().map(|(names, providers)| format!("{{resources: [{names}], providers: [{providers}]}}"));
+        let rules = rules.collect::<Vec<_>>().join(", ");
+        let text =
+            format!("{{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration, resources: [{rules}]}}");
+        Providers::decode(&file(Path::new("")), text.as_bytes()).unwrap().encrypted().join(",")
+    };
+    assert_eq!(encrypted(&[("secrets", &format!("{plain}, {key}"))]), "");
+    assert_eq!(encrypted(&[("secrets", &key), ("configmaps, secrets", &key)]), "configmaps,secrets");
+    assert_eq!(encrypted(&[("events", plain), ("secrets", &key), ("'*.*'", &key)]), "*.*,not events");
+}

@@ -1,8 +1,9 @@
 //! `kontiki serve --join`: adds a replica to a running cluster.
 //!
-//! The join token identifies the cluster's CA. The cluster adds the replica as a learner and sends it the shared
-//! certificates and keys. The replica catches up and is promoted to a voter. `join.json` in the data directory records
-//! the progress, so that the procedure continues after a crash at any point.
+//! The join token identifies the cluster's CA. The replica first receives the shared keys and the settings of the cluster,
+//! and checks its flags. Then the cluster adds it as a learner. It catches up and is promoted to a voter. `join.json` in
+//! the data directory records the progress, so that the procedure can be repeated after a failure at any point, also
+//! with other flags.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,20 +11,26 @@ use std::time::Duration;
 
 use anyhow::Context;
 use http::{Method, StatusCode};
-use kontiki_raft::{Invitation, ManageError, Operation};
+use kontiki_raft::{Invitation, ManageError, Operation, Resident};
 use rustls::pki_types::ServerName;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::records::{self, MemberRecord, Notes, Past, hex};
+use super::{pki, target};
 use crate::config::{Config, ConfigError, Join};
 use crate::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
-use crate::credentials::pki;
 use crate::credentials::tls::trusting;
+use crate::encryption;
 use crate::server::Server;
-use crate::server::members::{AUTHORITY, JOIN, Request, Welcome};
+use crate::server::members::{AUTHORITY, JOIN, Offer, Request, Welcome};
+use crate::server::settings::Values;
 
 /// The time to look for a replica that accepts the request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a replica that was added before, and has nothing to correct. The cluster may need it for a quorum.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of an unfinished join, stored in `join.json`.
@@ -35,6 +42,14 @@ pub struct Joining {
     learner: bool,
     /// Present once the cluster has added this replica.
     pub invitation: Option<Invitation>,
+    /// The name and the peer address with which it was added.
+    #[serde(default)]
+    name: Option<String>,
+    #[serde(default)]
+    address: Option<String>,
+    /// Whether Raft has run with this incarnation. It must not return without its log.
+    #[serde(default)]
+    has_run: bool,
 }
 
 fn file(data_dir: &Path) -> PathBuf {
@@ -42,21 +57,43 @@ fn file(data_dir: &Path) -> PathBuf {
 }
 
 impl Joining {
-    fn read(data_dir: &Path) -> anyhow::Result<Option<Joining>> {
+    fn new() -> Joining {
+        Joining {
+            incarnation: rand::random(),
+            learner: false,
+            invitation: None,
+            name: None,
+            address: None,
+            has_run: false,
+        }
+    }
+
+    /// The unfinished join to which the data belongs, if there is any.
+    fn read(data_dir: &Path, resident: Option<&Resident>) -> anyhow::Result<Option<Joining>> {
         let path = file(data_dir);
-        match std::fs::read(&path) {
-            Ok(text) => {
-                let read = serde_json::from_slice(&text);
-                Ok(Some(read.with_context(|| format!("{} is damaged: empty the data directory", path.display()))?))
+        let found = records::read::<Joining>(&path);
+        let found =
+            found.map_err(|error| anyhow::anyhow!("{error:#}; move the data directory aside, and join again"))?;
+        let Some(joining) = found else { return Ok(None) };
+        match resident {
+            // After the join had failed, data was restored here, or put back.
+            Some(resident) if joining.invitation.as_ref().is_none_or(|to| to.cluster != resident.cluster) => {
+                std::fs::remove_file(&path).with_context(|| path.display().to_string())?;
+                Ok(None)
             }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error).with_context(|| path.display().to_string()),
+            None if joining.has_run => Ok(Some(Joining::new())),
+            _ => Ok(Some(joining)),
         }
     }
 
     fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
-        kontiki_storage::create_private_dir(data_dir).with_context(|| data_dir.display().to_string())?;
-        Ok(pki::write(&file(data_dir), &serde_json::to_string_pretty(self)?, 0o600)?)
+        records::write(&file(data_dir), self)
+    }
+
+    /// Records that the data directory has a log now.
+    pub fn note_data(&mut self, data_dir: &Path) -> anyhow::Result<()> {
+        self.has_run = true;
+        self.write(data_dir)
     }
 
     /// Promotes this replica to a voter, unless it stays a learner, and removes `join.json`.
@@ -72,10 +109,10 @@ impl Joining {
 
 /// Limits repeated log messages: the interval doubles from one second.
 #[derive(Default)]
-struct Reminder(Option<(Instant, Duration)>);
+pub(super) struct Reminder(Option<(Instant, Duration)>);
 
 impl Reminder {
-    fn is_due(&mut self, now: Instant) -> bool {
+    pub(super) fn is_due(&mut self, now: Instant) -> bool {
         let pause = match self.0 {
             Some((told, pause)) if now < told + pause => return false,
             Some((_, pause)) => 2 * pause,
@@ -100,60 +137,129 @@ async fn promote(server: &Server, name: &str) {
     }
 }
 
-/// Adds this replica to the cluster if that hasn't happened yet. Returns `None` if no join is in progress.
-pub async fn begin(config: &Config) -> anyhow::Result<Option<Joining>> {
-    let found = Joining::read(&config.data_dir)?;
-    let mut joining = match (found, &config.join) {
-        (Some(joining @ Joining { invitation: Some(_), .. }), _) => return Ok(Some(joining)),
-        (Some(joining), Some(join)) => Joining { learner: join.learner, ..joining },
-        (Some(_), None) => {
-            return Err(ConfigError {
-                flag: "--join",
-                problem: format!("{} belongs to an unfinished join", config.data_dir.display()),
-                fix: "use --join and --token again, or empty the directory".into(),
-            }
-            .into());
-        }
-        (None, Some(_)) if config.data_dir.join("log").exists() => {
-            tracing::info!("ignored --join, because this replica has joined a cluster before");
-            return Ok(None);
-        }
-        (None, Some(join)) => {
-            let joining = Joining { incarnation: rand::random(), learner: join.learner, invitation: None };
-            joining.write(&config.data_dir)?;
-            joining
-        }
-        (None, None) => return Ok(None),
-    };
-    let Some(join) = &config.join else { return Ok(None) };
-    let welcome = ask(config, join, joining.incarnation).await?;
-    if config.pki_dir.is_none() {
-        pki::unpack(&config.data_dir.join("pki"), &welcome.files)?;
-    }
-    joining.invitation = Some(welcome.invitation);
-    joining.write(&config.data_dir)?;
-    tracing::info!("the cluster has added this replica as a learner");
-    Ok(Some(joining))
+/// A join in this start of the replica.
+pub struct Attempt {
+    joining: Joining,
+    /// The settings of the cluster. `None` if the replica continues with the invitation that it has.
+    settings: Option<Values>,
 }
 
-async fn ask(config: &Config, join: &Join, incarnation: u64) -> anyhow::Result<Welcome> {
+/// Fetches what a replica needs before it can be added. Returns `None` if no join is in progress.
+pub async fn begin(config: &Config, resident: Option<&Resident>) -> anyhow::Result<Option<Attempt>> {
+    let mut joining = match Joining::read(&config.data_dir, resident)? {
+        Some(joining) => joining,
+        None if resident.is_none() && config.join.is_some() => Joining::new(),
+        None => return Ok(None),
+    };
+    let name = resident.map(|resident| &resident.name).or(joining.name.as_ref());
+    let is_added = joining.invitation.is_some() && name.is_none_or(|name| *name == config.name);
+    let Some(join) = &config.join else {
+        if is_added {
+            return Ok(Some(Attempt { joining, settings: None }));
+        }
+        let problem = format!("{} belongs to an unfinished join", config.data_dir.display());
+        let fix = "use --join and --token again, or move the directory aside".into();
+        return Err(ConfigError { flag: "--join", problem, fix }.into());
+    };
+    joining.learner = join.learner;
+    joining.write(&config.data_dir)?;
+
+    let authority = std::fs::read_to_string(config.shared_pki().join("ca.crt")).unwrap_or_default();
+    let can_continue = is_added && target::is_of(join, &authority);
+    let has_moved = joining.address.is_some() && joining.address != config.cluster.peer_address;
+    let limit = if can_continue && !has_moved { REPEAT_TIMEOUT } else { JOIN_TIMEOUT };
+    let offer = match ask::<Offer>(join, None, limit).await {
+        Ok(offer) => offer,
+        // The token may have expired meanwhile.
+        Err(error) if can_continue => {
+            tracing::warn!(error = format!("{error:#}"), "continuing the join without asking the cluster again");
+            return Ok(Some(Attempt { joining, settings: None }));
+        }
+        // An older release sends the files only when it adds the replica, and tells no settings.
+        Err(error) if resident.is_none() && code(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
+            let Welcome { invitation, files } = add(config, join, &joining).await?;
+            Offer { cluster: invitation.cluster, files, ..Offer::default() }
+        }
+        Err(error) => return Err(error),
+    };
+    if let Some(resident) = resident {
+        let is_voter = offer.voters.get(&resident.name).copied().filter(|_| offer.cluster == resident.cluster);
+        match is_voter {
+            Some(true) => return Ok(Some(Attempt { joining, settings: None })),
+            Some(false) if is_added => return Ok(Some(Attempt { joining, settings: Some(offer.settings) })),
+            // With the same incarnation, the cluster corrects the name of its learner.
+            Some(false) => joining = Joining { incarnation: joining.incarnation, ..Joining::new() },
+            None => joining = Joining::new(),
+        }
+        joining.learner = join.learner;
+        abandon_data(&config.data_dir)?;
+        joining.write(&config.data_dir)?;
+    }
+    pki::adopt(config, &offer.files)?;
+    // These keys must not found a cluster, even if the join fails.
+    if MemberRecord::files(&config.own_pki()).is_empty() {
+        MemberRecord { cluster: hex(offer.cluster), ..MemberRecord::default() }
+            .write(&config.own_pki(), &config.name)?;
+    }
+    Ok(Some(Attempt { joining, settings: Some(offer.settings) }))
+}
+
+/// Makes room for a new join. The data is that of a learner that was removed, or had another name or cluster.
+fn abandon_data(data_dir: &Path) -> anyhow::Result<()> {
+    // After a crash in between, the log still identifies the rest.
+    let paths = ["state", "log", encryption::FILE].map(|name| data_dir.join(name));
+    let aside = records::set_aside(data_dir, &paths)?;
+    tracing::warn!(to = %aside.display(), "moved aside the data of an unfinished join, to join again");
+    Ok(())
+}
+
+impl Attempt {
+    pub fn settings(&self) -> Option<&Values> {
+        self.settings.as_ref()
+    }
+
+    /// Has the cluster add this replica as a learner, or correct its name and address.
+    pub async fn enter(self, config: &Config, notes: &mut Notes) -> anyhow::Result<Joining> {
+        let Attempt { mut joining, settings } = self;
+        if let (Some(join), Some(_)) = (&config.join, settings) {
+            let Welcome { invitation, .. } = add(config, join, &joining).await?;
+            (notes.cluster, notes.past) = (Some(hex(invitation.cluster)), Past::Shared);
+            notes.write(&config.data_dir)?;
+            (joining.invitation, joining.name) = (Some(invitation), Some(config.name.clone()));
+            joining.address.clone_from(&config.cluster.peer_address);
+            joining.write(&config.data_dir)?;
+            tracing::info!("the cluster has added this replica as a learner");
+        }
+        Ok(joining)
+    }
+}
+
+async fn add(config: &Config, join: &Join, joining: &Joining) -> anyhow::Result<Welcome> {
     let request = Request {
         name: config.name.clone(),
         peer_address: config.cluster.peer_address.clone().unwrap_or_default(),
-        incarnation,
+        incarnation: joining.incarnation,
     };
-    let end = Instant::now() + JOIN_TIMEOUT;
+    ask(join, Some(&request), JOIN_TIMEOUT).await
+}
+
+fn code(error: &anyhow::Error) -> Option<StatusCode> {
+    error.downcast_ref::<Failed>().map(|failed| failed.code)
+}
+
+/// Asks for the offer of the cluster, or with a request to be added.
+async fn ask<T: DeserializeOwned>(join: &Join, request: Option<&Request>, limit: Duration) -> anyhow::Result<T> {
+    let end = Instant::now() + limit;
     let mut reminder = Reminder::default();
     loop {
         // Connecting to an unassigned address can take minutes.
-        let asked = timeout_at(end, ask_once(join, &request)).await;
+        let asked = timeout_at(end, ask_once(join, request)).await;
         match asked.unwrap_or_else(|_| Err(anyhow::anyhow!("timed out"))) {
-            Ok(welcome) => return Ok(welcome),
+            Ok(answer) => return Ok(answer),
             Err(error) => {
                 // An error that concerns the request itself will not go away.
-                let final_word = error.downcast_ref::<Failed>().is_some_and(|failed| {
-                    failed.code.is_client_error() && failed.code != StatusCode::TOO_MANY_REQUESTS
-                });
+                let final_word =
+                    code(&error).is_some_and(|code| code.is_client_error() && code != StatusCode::TOO_MANY_REQUESTS);
                 if final_word || error.is::<Untrusted>() || Instant::now() + RETRY_INTERVAL >= end {
                     return Err(error).with_context(|| format!("failed to join through {}", join.url));
                 }
@@ -174,7 +280,7 @@ async fn ask(config: &Config, join: &Join, incarnation: u64) -> anyhow::Result<W
 #[error("{0}")]
 struct Untrusted(String);
 
-async fn ask_once(join: &Join, request: &Request) -> anyhow::Result<Welcome> {
+async fn ask_once<T: DeserializeOwned>(join: &Join, request: Option<&Request>) -> anyhow::Result<T> {
     // The cluster's CA signs this name for API servers, and for nodes, which `exchange` refuses.
     let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
     // Any server may answer this request. The hash in the token verifies the CA.
@@ -186,8 +292,11 @@ async fn ask_once(join: &Join, request: &Request) -> anyhow::Result<Welcome> {
         return Err(Untrusted(text.into()).into());
     };
     let pinned = trusting(Some(vec![authority]))?.with_no_client_auth();
-    let (token, body) = (join.token.to_string(), serde_json::to_vec(request)?);
-    let asked = client::exchange(&join.url, pinned, name, Method::POST, JOIN, Some(&token), body).await;
+    let (method, body) = match request {
+        Some(request) => (Method::POST, serde_json::to_vec(request)?),
+        None => (Method::GET, Vec::new()),
+    };
+    let asked = client::exchange(&join.url, pinned, name, method, JOIN, Some(&join.token.to_string()), body).await;
     let response = match asked {
         Err(error) if client::tls_error(&error).is_some() => {
             let text = "the server's certificate is not signed by the cluster's CA: join through a replica without \

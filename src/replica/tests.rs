@@ -27,28 +27,16 @@ fn config(line: &[&str]) -> Config {
 }
 
 #[test]
-fn missing_ca_is_not_replaced_by_a_new_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = config(&[&format!("--data-dir={}", dir.path().display())]);
-    let pki = dir.path().join("pki");
-    fs::create_dir(&pki).unwrap();
-    fs::write(pki.join("peer.crt"), "signed elsewhere").unwrap();
-    assert!(super::Pki::ensure(&config).err().unwrap().to_string().contains("--pki-dir"));
-    assert!(!pki.join("ca.crt").exists());
-    fs::remove_file(pki.join("peer.crt")).unwrap();
-    assert!(super::Pki::ensure(&config).is_ok());
-}
-
-#[test]
 fn replica_starts_without_a_valid_admin_kubeconfig() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(&[&format!("--data-dir={}", dir.path().display())]);
-    assert!(super::Pki::ensure(&config).unwrap().admin.is_ok());
+    super::Pki::create(&config).unwrap();
+    assert!(super::Pki::open(&config).unwrap().admin.is_ok());
     // The CA's key is kept elsewhere.
     fs::remove_file(dir.path().join("pki/ca.key")).unwrap();
-    assert!(super::Pki::ensure(&config).unwrap().admin.is_ok());
+    assert!(super::Pki::open(&config).unwrap().admin.is_ok());
     fs::remove_file(dir.path().join("admin.kubeconfig")).unwrap();
-    assert!(super::Pki::ensure(&config).unwrap().admin.is_err());
+    assert!(super::Pki::open(&config).unwrap().admin.is_err());
 }
 
 /// One test for both, because a process can run only one replica.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{Method, Response};
+use http::{HeaderName, HeaderValue, Method, Response};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
@@ -18,8 +18,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::health::CLUSTER_HEADER;
 use super::paths::{pretty, with_type};
-use crate::config::{is_address, is_name};
+use super::settings::{Published, Values};
+use crate::config::{is_address, is_name, is_wildcard};
 use crate::credentials::join_token::{self, Token};
 use crate::credentials::pki;
 use crate::request::Query;
@@ -34,13 +36,26 @@ pub const TOKENS: &str = "/kontiki/tokens";
 
 /// Returns the CA certificates, which a join token is pinned to. Public.
 pub const AUTHORITY: &str = "/kontiki/authority";
-/// Adds a replica to the cluster. The join token is the only credential.
+/// Its response names the cluster, and in this header the peer address of the replica.
+pub const PEER_ADDRESS_HEADER: HeaderName = HeaderName::from_static("kontiki-peer-address");
+/// GET returns an [`Offer`], and POST adds a replica to the cluster. The join token is the only credential.
 pub const JOIN: &str = "/kontiki/join";
 
 /// Timeout for an operation, which may have to wait for the election of a leader.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
 const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const MAX_REQUEST_BYTES: usize = 16 << 10;
+
+/// What a replica learns before it asks to be added.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Offer {
+    pub cluster: u64,
+    /// Whether each member is a voter, by name.
+    pub voters: BTreeMap<String, bool>,
+    pub settings: Values,
+    /// As in [`Welcome`].
+    pub files: BTreeMap<String, String>,
+}
 
 /// The request of a replica that joins.
 #[derive(Debug, Serialize, Deserialize)]
@@ -181,9 +196,14 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     if path == AUTHORITY {
         allow(head, &Method::GET)?;
         let authority = pki::read(&server.shared_pki.join("ca.crt")).map_err(ApiError::internal)?;
-        return Ok(with_type("application/x-pem-file", authority.into()));
+        let (mut response, replica) = (with_type("application/x-pem-file", authority.into()), &server.context.replica);
+        let (cluster, address) = (format!("{:016x}", replica.cluster()), replica.status().announced.address);
+        for (name, value) in [(CLUSTER_HEADER, cluster), (PEER_ADDRESS_HEADER, address)] {
+            response.headers_mut().extend(HeaderValue::try_from(value).ok().map(|value| (name, value)));
+        }
+        return Ok(response);
     }
-    allow(head, &Method::POST)?;
+    allow(head, &Method::POST).or_else(|_| allow(head, &Method::GET))?;
     let token = head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.strip_prefix("Bearer ")).and_then(|text| text.parse::<Token>().ok());
     let unknown = || {
@@ -200,15 +220,25 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     if !view.get(token.key().as_str()).is_some_and(|record| token.is(record)) {
         return Err(unknown());
     }
+    let (published, cluster) = (Published::read(&view), server.context.replica.cluster());
+    if !server.health.is_caught_up() || published.cluster != cluster {
+        return Err(ApiError::unavailable("this replica is starting"));
+    }
     let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
     let body = body.map_err(|error| ApiError::bad_request(error.to_string()))?.to_bytes();
     // Sequential and only with a valid token, because a response contains the keys of the cluster and nobody needs many
     // of them.
     let _turn = server.joining.lock().await;
+    let files = pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
+    if head.method == Method::GET {
+        let voters = server.context.replica.members().into_iter().map(|info| (info.member.name, info.voter)).collect();
+        let offer = Offer { cluster, voters, settings: published.agreed, files };
+        return Ok(with_type("application/json", serde_json::to_vec(&offer).map_err(ApiError::internal)?.into()));
+    }
     let Request { name, peer_address: address, incarnation } =
         serde_json::from_slice(&body).map_err(|error| ApiError::bad_request(error.to_string()))?;
     // `kontiki serve` has validated both. Another client could add a member that is unreachable or can't be removed.
-    if !is_name(&name) || !is_address(&address) {
+    if !is_name(&name) || !is_address(&address) || is_wildcard(&address) {
         return Err(ApiError::bad_request(format!("invalid replica name {name:?} or address {address:?}")));
     }
     if let Some(info) = server.context.replica.members().iter().find(|info| info.member.address.is_empty()) {
@@ -220,7 +250,6 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     }
     tracing::info!(name, address, ?token, "a replica is joining");
     manage(server, Operation::Add { name, address, incarnation }).await?;
-    let files = pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
     let welcome = Welcome { invitation: server.context.replica.invite(incarnation), files };
     Ok(with_type("application/json", serde_json::to_vec(&welcome).map_err(ApiError::internal)?.into()))
 }

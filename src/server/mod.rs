@@ -14,6 +14,7 @@ pub mod outgoing;
 pub mod paths;
 pub mod request_body;
 pub mod service;
+pub mod settings;
 pub mod socket;
 pub mod state_metrics;
 pub mod tls;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::handle::plain;
 use super::members::{self, LEADER, MEMBERS, TOKENS};
+use super::settings::{self, Published};
 use super::{discovery, openapi};
 use crate::compute;
 use crate::metrics::METRICS;
@@ -211,6 +212,7 @@ fn metrics(server: &Server) -> Response<Body> {
     // Writing to a string can't fail.
     let _ = state.write(&mut text);
     let _ = server.fairness.write_metrics(&mut text);
+    let _ = settings::write_metrics(&server.context.replica, &mut text);
     with_type(METRICS_TYPE, text.into())
 }
 
@@ -240,7 +242,14 @@ async fn status(server: &Server) -> Response<Body> {
     });
     let mut replicas: Vec<Value> = replicas.collect();
     replicas.sort_by(|a, b| a.text_at(&["name"]).cmp(b.text_at(&["name"])));
-    pretty(&json!({ "replicas": replicas, "featureLevel": server.context.replica.status().feature_level }))
+    let (published, differences) = Published::of(&server.context.replica);
+    pretty(&json!({
+        "cluster": format!("{:016x}", server.context.replica.cluster()),
+        "replicas": replicas,
+        "featureLevel": server.context.replica.status().feature_level,
+        "settings": published.agreed,
+        "settingDifferences": differences,
+    }))
 }
 
 /// All objects at one revision, in the format of a snapshot file. By default the snapshot contains every acknowledged

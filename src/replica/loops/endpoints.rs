@@ -76,6 +76,18 @@ impl Reconciler {
     }
 }
 
+/// Creates the `kubernetes` Service, so that it exists when a replica is ready.
+pub async fn ensure_service(server: &Server, identity: &Identity) -> Result<()> {
+    let (registry, view) = (server.context.registry(), server.context.replica.store().view());
+    let mut transactions = Vec::new();
+    service(server, &registry, &view, identity.address.port(), &mut transactions)?;
+    for transaction in transactions {
+        // In a conflict, another replica has created it.
+        store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
 /// The `kubernetes` Service with its fixed cluster IP.
 fn service(server: &Server, registry: &Registry, view: &View, port: u16, to: &mut Vec<Transaction>) -> Result<()> {
     let Some(address) = server.context.settings.service_ranges.first().and_then(|range| range.hosts().next()) else {

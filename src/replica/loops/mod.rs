@@ -22,6 +22,7 @@ use kontiki_api::time::unix_now;
 use kontiki_storage::{Condition, Revision, Transaction, Write};
 use tokio::time::{Duration, Instant, MissedTickBehavior, sleep};
 
+pub use endpoints::ensure_service;
 pub use identity::Identity;
 
 use crate::config::Snapshots;

@@ -87,6 +87,8 @@ const AUTO_PROVISION: &str = "NamespaceAutoProvision";
 /// The enabled plugins and their configuration.
 pub struct Plugins {
     enabled: Vec<(Timer, &'static dyn Step)>,
+    /// The names of the enabled plugins that have a configuration.
+    pub configured: Vec<String>,
     /// Times all plugins together.
     pub(super) timer: Timer,
     pub(super) provisions_namespaces: bool,
@@ -126,6 +128,7 @@ impl Plugins {
                 .filter(|(name, when, _)| *when == Always || runs(name))
                 .map(|row| (Timer::new(row.0), row.2))
                 .collect(),
+            configured: configuration.names().filter(|name| runs(name)).map(str::to_owned).collect(),
             timer: Timer::new(""),
             provisions_namespaces: runs(AUTO_PROVISION),
             pod_security: pod_security::Settings::read(&configuration)?,
@@ -139,6 +142,11 @@ impl Plugins {
             mutating_webhooks: Hooks::new(Phase::Mutating),
             validating_webhooks: Hooks::new(Phase::Validating),
         })
+    }
+
+    /// Whether a plugin runs unless it is disabled.
+    pub fn is_default(name: &str) -> bool {
+        CHAIN.iter().any(|(known, when, _)| *known == name && *when == ByDefault)
     }
 
     /// The enabled plugins, in the order in which they run.

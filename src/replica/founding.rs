@@ -1,0 +1,83 @@
+//! Decides whether a start may found a cluster or create its keys.
+//!
+//! An empty cluster with the credentials of a real one makes kubelets stop all pods. So only credentials that have never
+//! been used with data found a cluster.
+
+use std::path::PathBuf;
+
+use anyhow::bail;
+use kontiki_raft::{Resident, founding_id};
+
+use super::records::{MemberRecord, Notes, Past, hex};
+use crate::config::Config;
+
+/// What a start may create.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Permission {
+    pub cluster: bool,
+    /// Missing CAs and the key for service account tokens.
+    pub keys: bool,
+}
+
+/// `is_joining`: a join has begun in this data directory, and has not finished.
+pub fn decide(config: &Config, resident: Option<&Resident>, is_joining: bool) -> anyhow::Result<Permission> {
+    if is_joining || config.join.is_some() {
+        return Ok(Permission::default());
+    }
+    let (notes, records) = (Notes::read(&config.data_dir)?, MemberRecord::all(config));
+    let initial: Vec<_> = config.cluster.members.clone().into_iter().collect();
+    let founded = (!initial.is_empty()).then(|| hex(founding_id(&initial)));
+    let is_first_start = notes.as_ref().is_some_and(|notes| notes.cluster.is_none());
+    if let Some(resident) = resident {
+        let cluster = hex(resident.cluster);
+        if is_first_start && founded.is_some_and(|founded| founded != cluster) {
+            tracing::warn!(
+                "this replica has never had a quorum, and its first start had another --initial-cluster, which named \
+                 the cluster {cluster}. If that list was wrong, move {} aside and start again",
+                config.data_dir.display()
+            );
+        }
+        // Restored or imported data that comes without credentials gets new ones at its first start.
+        let traces = [config.own_pki().join("peer.crt"), config.data_dir.join("admin.kubeconfig")];
+        let has_run = notes.is_some() || !records.is_empty() || traces.iter().any(|trace| trace.exists());
+        return Ok(Permission { cluster: false, keys: !has_run });
+    }
+
+    let awaits_this_one =
+        |record: &MemberRecord| founded.as_ref() == Some(&record.cluster) && record.awaited.contains(&config.name);
+    let mut evidence: Vec<(PathBuf, Option<String>)> = Vec::new();
+    for (path, record) in records.into_iter().filter(|(_, record)| !awaits_this_one(record)) {
+        evidence.push((path, Some(record.cluster)));
+    }
+    if !is_first_start {
+        evidence.extend(notes.map(|notes| (Notes::file(&config.data_dir), notes.cluster)));
+        evidence.extend(trace_of_a_start(config).map(|path| (path, None)));
+    }
+    if evidence.is_empty() {
+        Notes { past: Past::Alone, ..Notes::default() }.write(&config.data_dir)?;
+        return Ok(Permission { cluster: true, keys: true });
+    }
+    let known = evidence.iter().filter_map(|(_, cluster)| cluster.as_ref()).find(|cluster| !cluster.is_empty());
+    let cluster = known.map_or("an existing cluster".into(), |cluster| format!("the cluster {cluster}"));
+    let files: Vec<String> = evidence.iter().map(|(path, _)| path.display().to_string()).collect();
+    bail!(
+        "{} has no data, but the credentials of this replica belong to {cluster}. It does not found an empty cluster with \
+         them, because kubelets would stop all pods. If the disk is not mounted, mount it. If other members run, remove \
+         this one (kontiki member remove {}) and start it with --join and --token. If none is left, use `kontiki snapshot \
+         restore`. To found an empty cluster on purpose, move these files aside: {}",
+        config.data_dir.display(),
+        config.name,
+        files.join(" ")
+    )
+}
+
+/// Older releases wrote no records, but every start has issued a peer certificate.
+fn trace_of_a_start(config: &Config) -> Option<PathBuf> {
+    let certificate = config.own_pki().join("peer.crt");
+    if !certificate.exists() {
+        return None;
+    }
+    // Without the key of the CA, the certificate is issued elsewhere, before the first start.
+    let can_issue = config.pki_dirs().iter().any(|dir| dir.join("peer-ca.key").exists());
+    if can_issue { Some(certificate) } else { Some(config.data_dir.join("log")).filter(|log| log.exists()) }
+}

@@ -1,0 +1,139 @@
+//! Keeps what is written down about a running replica current: its settings in the store, its notes, and its record among
+//! the credentials.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kontiki_raft::Replica;
+use kontiki_storage::Outcome;
+use tokio::time::{Instant, sleep};
+
+use super::records::{MemberRecord, Notes, Past, hex};
+use super::settings::InForce;
+use crate::config::Config;
+use crate::server::settings::{Difference, Published, shown};
+use crate::store;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which files are written again, in case that has failed or somebody has replaced their directory.
+const REWRITE_INTERVAL: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Keeper {
+    replica: Replica,
+    config: Config,
+    in_force: InForce,
+    notes: Notes,
+    former_addresses: Vec<String>,
+    /// The last content of the files, and when it was written.
+    written: Option<(Notes, MemberRecord, Instant)>,
+    /// What has been logged, so that it isn't repeated.
+    failures: BTreeSet<usize>,
+    differences: Vec<Difference>,
+}
+
+impl Keeper {
+    pub fn new(replica: Replica, config: Config, in_force: InForce, notes: Notes) -> Keeper {
+        let former_addresses = MemberRecord::former_addresses(&MemberRecord::all(&config), replica.cluster());
+        let (failures, differences) = Default::default();
+        Keeper { replica, config, in_force, notes, former_addresses, written: None, failures, differences }
+    }
+
+    /// Before the first read barrier, members that have joined just before a crash may be missing.
+    pub fn past(&self) -> Past {
+        if self.replica.members().len() > 1 { Past::Shared } else { self.notes.past }
+    }
+
+    /// Never returns.
+    pub async fn run(mut self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            self.publish().await;
+            self.write_files().await;
+        }
+    }
+
+    /// Writes the values of this replica to the store if they have changed, and logs differences.
+    pub async fn publish(&mut self) {
+        if let Err(error) = self.try_publish().await
+            && self.replica.has_quorum()
+        {
+            tracing::warn!(%error, "failed to publish the settings of this replica");
+        }
+        let (_, differences) = Published::of(&self.replica);
+        for difference in differences.iter().filter(|difference| !self.differences.contains(difference)) {
+            tracing::warn!("the members differ in a setting that must agree: {difference}");
+        }
+        self.differences = differences;
+    }
+
+    async fn try_publish(&self) -> anyhow::Result<()> {
+        let (replica, deadline) = (&self.replica, Instant::now() + WRITE_TIMEOUT);
+        let change = |view: &kontiki_storage::View| {
+            let before = Published::read(view);
+            let after = before.with(replica.cluster(), replica.id(), self.in_force.values(), &replica.members());
+            (before != after).then_some((before, after))
+        };
+        while change(&replica.store().view()).is_some() {
+            // With an outdated list of members, the values of a new one would be dropped.
+            let view = store::fresh_view(replica, deadline).await?;
+            let Some((before, after)) = change(&view) else { break };
+            if let Outcome::Committed { .. } = store::propose(replica, after.replace(&view)?, deadline).await? {
+                for (setting, old) in &before.agreed {
+                    if let Some(new) = after.agreed.get(setting).filter(|new| *new != old) {
+                        tracing::warn!(
+                            "--{setting}: the cluster's value changes from {} to {}",
+                            shown(old),
+                            shown(new)
+                        );
+                    }
+                }
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the notes and the record if they have changed.
+    pub async fn write_files(&mut self) {
+        let (cluster, members) = (self.replica.cluster(), self.replica.members());
+        let published = Published::read(&self.replica.store().view());
+        (self.notes.cluster, self.notes.past) = (Some(hex(cluster)), self.past());
+        for (setting, value) in &mut self.notes.inherited {
+            published.agreed.get(setting).inspect(|agreed| value.clone_from(agreed));
+        }
+        self.former_addresses.retain(|address| members.iter().all(|info| info.member.address != *address));
+        let awaited = members.iter().filter(|info| info.id != self.replica.id());
+        let awaited = awaited.filter(|info| !published.members.contains_key(&info.id));
+        let record = MemberRecord {
+            cluster: hex(cluster),
+            members: members.iter().map(|info| (info.member.name.clone(), info.member.address.clone())).collect(),
+            awaited: awaited.map(|info| info.member.name.clone()).collect(),
+            former_addresses: self.former_addresses.clone(),
+        };
+        let is_current = |(notes, written, at): &(Notes, MemberRecord, Instant)| {
+            *notes == self.notes && *written == record && at.elapsed() < REWRITE_INTERVAL
+        };
+        if self.written.as_ref().is_some_and(is_current) {
+            return;
+        }
+        self.written = Some((self.notes.clone(), record.clone(), Instant::now()));
+        let (config, notes) = (self.config.clone(), self.notes.clone());
+        let writing = tokio::task::spawn_blocking(move || {
+            let records = config.pki_dirs().into_iter().map(|dir| record.write(&dir, &config.name));
+            records.chain([notes.write(&config.data_dir)]).collect::<Vec<_>>()
+        });
+        let outcomes = writing.await.unwrap_or_else(|error| vec![Err(error.into())]);
+        for (file, outcome) in outcomes.into_iter().enumerate() {
+            match outcome {
+                Ok(()) => drop(self.failures.remove(&file)),
+                Err(error) if self.failures.insert(file) => tracing::warn!(
+                    error = format!("{error:#}"),
+                    "can't record to which cluster this replica belongs. If it loses its data directory, it may found an \
+                     empty cluster with the same credentials"
+                ),
+                Err(_) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The certificates and keys of a replica. Its own certificates are renewed. The shared CAs and keys are created once,
+//! with the permission of `founding`, or received from the cluster. They are never made anew and never overwritten.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+use kontiki_raft::PeerTls;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use super::records::{MemberRecord, set_aside};
+use crate::auth::authenticate::OwnAuthorities;
+use crate::config::{Config, ConfigError};
+use crate::credentials::pki::{self, ClusterPki, ReplicaPki};
+use crate::metrics::METRICS;
+
+/// All certificates and keys of this replica.
+pub struct Pki {
+    pub cluster: ClusterPki,
+    pub replica: ReplicaPki,
+    /// The kubeconfig for people, or why there is none. The replica doesn't need it.
+    pub admin: Result<PathBuf, pki::Error>,
+}
+
+impl Pki {
+    pub fn authorities(&self) -> OwnAuthorities<'_> {
+        OwnAuthorities {
+            clients: &self.cluster.authority.certificate,
+            front_proxies: &self.replica.front_proxy_authority.certificate,
+        }
+    }
+
+    /// The certificates for connections between replicas.
+    pub fn for_peers(&self) -> PeerTls {
+        PeerTls {
+            chain: self.replica.peer.certificate.clone().into_bytes(),
+            key: self.replica.peer.key.clone().into_bytes(),
+            ca: self.cluster.peer_authority.certificate.clone().into_bytes(),
+        }
+    }
+
+    /// Creates missing shared files, unless they belong in `--pki-dir`.
+    pub fn create(config: &Config) -> anyhow::Result<()> {
+        match &config.pki_dir {
+            None => drop(ClusterPki::create(&config.own_pki())?),
+            Some(dir) if !dir.join("ca.crt").exists() => {
+                let (problem, dir) = (format!("{} contains no CA", dir.display()), dir.display());
+                let fix = format!("run `kontiki pki init --pki-dir {dir}` once");
+                return Err(ConfigError { flag: "--pki-dir", problem, fix }.into());
+            }
+            Some(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Reads the shared files, and issues the certificates of this replica where necessary.
+    pub fn open(config: &Config) -> anyhow::Result<Pki> {
+        check_shared(&config.shared_pki(), &config.own_pki())?;
+        let cluster = ClusterPki::open(&config.shared_pki())?;
+        let (admin, server) = match &config.pki_dir {
+            None => (config.data_dir.join("admin.kubeconfig"), Some(config.local_url())),
+            Some(_) => (cluster.admin_kubeconfig(), None),
+        };
+        let made = cluster.ensure_admin(&admin, server.as_deref());
+        let replica = ReplicaPki::ensure(&config.own_pki(), &cluster, &config.name, &config.serving_hosts())?;
+        let kubelet_client =
+            replica.kubelet_client.as_ref().map(|pair| ("apiserver-kubelet-client", &pair.certificate));
+        let others = [
+            ("ca", &cluster.authority.certificate),
+            ("peer-ca", &cluster.peer_authority.certificate),
+            ("front-proxy-ca", &replica.front_proxy_authority.certificate),
+            ("peer", &replica.peer.certificate),
+        ];
+        for (name, certificate) in others.into_iter().chain(kubelet_client) {
+            record_expiration(name, certificate);
+        }
+        // An absolute path, because users change directories.
+        let admin = made.map(|()| std::path::absolute(&admin).unwrap_or(admin));
+        Ok(Pki { cluster, replica, admin })
+    }
+}
+
+/// Creates the missing shared files in `dir`, unless a cluster has used the directory.
+pub fn init(dir: &Path) -> anyhow::Result<ClusterPki> {
+    if !MemberRecord::files(dir).is_empty() {
+        check_shared(dir, dir)?;
+    }
+    Ok(ClusterPki::create(dir)?)
+}
+
+/// Names the shared files that are missing. The private keys of CAs may be stored elsewhere.
+fn check_shared(shared: &Path, own: &Path) -> anyhow::Result<()> {
+    const FRONT_PROXY: &str = "front-proxy-ca.crt";
+    // Clusters of older releases have no shared CA for front proxies. Each replica then creates its own, once.
+    let has_had_one = own.join("front-proxy-client.crt").exists() && !own.join(FRONT_PROXY).exists();
+    let needed = ["ca.crt", "peer-ca.crt", "sa.key"].into_iter().chain(has_had_one.then_some(FRONT_PROXY));
+    let missing: Vec<&str> = needed.filter(|name| !shared.join(name).exists()).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    bail!(
+        "{} lacks {}. All members share these files, and new ones would lock out clients, tokens or peers: copy them from \
+         the same directory of another member, or from a backup{}",
+        shared.display(),
+        missing.join(", "),
+        if missing[0] == "ca.crt" {
+            ". If this replica was started with another --pki-dir before, use that"
+        } else {
+            ""
+        }
+    )
+}
+
+/// Takes over the shared files of the cluster that this replica joins. Files that it has instead are moved aside.
+pub fn adopt(config: &Config, files: &BTreeMap<String, String>) -> anyhow::Result<()> {
+    if let Some(dir) = &config.pki_dir {
+        return check_same_authorities(dir, files);
+    }
+    let dir = config.own_pki();
+    let there = pki::pack(&dir)?;
+    let differs = |name: &str| files.get(name).is_some_and(|theirs| there.get(name).is_some_and(|own| own != theirs));
+    // The cluster may keep the key of a CA elsewhere.
+    let is_replaced = |name: &str| differs(name) || differs(&name.replace(".key", ".crt"));
+    let mut replaced: Vec<PathBuf> = there.keys().filter(|name| is_replaced(name)).map(|name| dir.join(name)).collect();
+    if differs("ca.crt") {
+        replaced.extend(MemberRecord::files(&dir));
+    }
+    if !replaced.is_empty() {
+        let aside = set_aside(&dir, &replaced)?;
+        tracing::warn!(to = %aside.display(), "moved aside certificates and keys that are not those of the cluster");
+    }
+    let mut missing = files.clone();
+    missing.retain(|name, _| !dir.join(name).exists());
+    Ok(pki::unpack(&dir, &missing)?)
+}
+
+fn check_same_authorities(dir: &Path, files: &BTreeMap<String, String>) -> anyhow::Result<()> {
+    for name in ["ca.crt", "peer-ca.crt"] {
+        if let (Some(theirs), Ok(own)) = (files.get(name), std::fs::read(dir.join(name)))
+            && !share_a_certificate(theirs.as_bytes(), &own)
+        {
+            let problem = format!("{} is not the CA of the cluster to join", dir.join(name).display());
+            let fix = "copy the directory from a member, or remove the flag to receive the files".into();
+            return Err(ConfigError { flag: "--pki-dir", problem, fix }.into());
+        }
+    }
+    Ok(())
+}
+
+pub fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(pem).map_while(Result::ok).collect()
+}
+
+/// During a rotation, the files of a CA contain several certificates.
+pub fn share_a_certificate(one: &[u8], other: &[u8]) -> bool {
+    let others = certificates(other);
+    certificates(one).iter().any(|certificate| others.contains(certificate))
+}
+
+/// Records when a certificate expires. The names are those of the files in `pki`.
+pub fn record_expiration(name: &str, certificate: &str) {
+    if let Some(seconds) = pki::expires(certificate) {
+        METRICS.certificate_expires(name, seconds);
+    }
+}

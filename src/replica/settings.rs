@@ -1,0 +1,248 @@
+//! The settings that must agree on all replicas, and how a replica inherits them. A new one is a row of [`SETTINGS`].
+//! `docs/settings.md` describes them for operators.
+
+use anyhow::bail;
+use clap::ValueEnum;
+use kontiki_api::object::Fields;
+use tokio::sync::watch;
+
+use crate::auth::Authenticator;
+use crate::auth::authorization_config::{self, Member};
+use crate::config::{Authorization, AuthorizationMode, Config, ConfigError};
+use crate::resources::admission::Plugins;
+use crate::server::settings::{Values, shown};
+
+/// The audiences, as long as they follow the issuers.
+const THE_ISSUERS: &str = "the issuers";
+/// An external signer rotates its keys by itself.
+const EXTERNAL_SIGNER: &str = "an external signer";
+
+/// Applies the cluster's value. `None` if it takes a file, or is unknown to this release.
+type Inherit = fn(&mut Config, &[String]) -> Option<()>;
+
+struct Setting {
+    /// The flags that set it. The first one is its name.
+    flags: &'static [&'static str],
+    what: &'static str,
+    /// Equivalent configurations have the same value. It contains no secret and no path.
+    value: fn(&InForce) -> Vec<String>,
+    inherit: Inherit,
+}
+
+const NEEDS_FILE: Inherit = |_, _| None;
+
+/// Rows are inherited in this order.
+const SETTINGS: &[Setting] = &[
+    Setting {
+        flags: &["service-cluster-ip-range"],
+        what: "ranges of cluster IPs",
+        value: |own| own.config.settings.service_ranges.iter().map(|range| range.trunc().to_string()).collect(),
+        inherit: |config, value| {
+            config.settings.service_ranges = value.iter().map(|range| range.parse().ok()).collect::<Option<_>>()?;
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["service-node-port-range"],
+        what: "node ports",
+        value: |own| {
+            let ports = &own.config.settings.node_ports;
+            vec![format!("{}-{}", ports.start(), ports.end())]
+        },
+        inherit: |config, value| {
+            let (first, last) = value.first()?.split_once('-')?;
+            config.settings.node_ports = first.parse().ok()?..=last.parse().ok()?;
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["service-account-issuer"],
+        what: "issuers of service account tokens",
+        value: |own| own.config.authentication.service_accounts.issuers.clone(),
+        inherit: |config, value| {
+            let accounts = &mut config.authentication.service_accounts;
+            accounts.issuers = value.to_vec();
+            if !config.told.contains("api-audiences") {
+                accounts.audiences = value.to_vec();
+            }
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["api-audiences"],
+        what: "audiences of tokens",
+        value: |own| {
+            let accounts = &own.config.authentication.service_accounts;
+            if accounts.audiences == accounts.issuers { vec![THE_ISSUERS.into()] } else { accounts.audiences.clone() }
+        },
+        inherit: |config, value| {
+            let accounts = &mut config.authentication.service_accounts;
+            accounts.audiences = if value == [THE_ISSUERS] { accounts.issuers.clone() } else { value.to_vec() };
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["service-account-signing-key-file"],
+        what: "id of the key that signs tokens; sa.key by default",
+        value: |own| own.keys.iter().take(1).cloned().collect(),
+        inherit: NEEDS_FILE,
+    },
+    Setting {
+        flags: &["service-account-key-file"],
+        what: "ids of the keys that verify tokens",
+        value: |own| sorted(&own.keys),
+        inherit: NEEDS_FILE,
+    },
+    Setting {
+        flags: &["encryption-provider-config"],
+        what: "encrypted resources",
+        value: |own| own.encrypted.borrow().clone(),
+        inherit: NEEDS_FILE,
+    },
+    Setting {
+        flags: &["authorization-mode", "authorization-config"],
+        what: "authorizers",
+        value: |own| own.authorizers.borrow().clone(),
+        inherit: |config, value| {
+            let mode = |name: &String| {
+                AuthorizationMode::from_str(name, false).ok().filter(|mode| *mode != AuthorizationMode::Webhook)
+            };
+            let modes: Vec<_> = value.iter().map(mode).collect::<Option<_>>()?;
+            config.authentication.allows_all = modes.contains(&AuthorizationMode::AlwaysAllow);
+            config.authorization.modes = modes;
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["enable-admission-plugins"],
+        what: "admission plugins beyond the defaults",
+        value: |own| sorted(own.config.admission.enable.iter().filter(|name| !Plugins::is_default(name))),
+        inherit: |config, value| {
+            let admission = &mut config.admission;
+            admission.enable = value.iter().filter(|name| !admission.disable.contains(name)).cloned().collect();
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["disable-admission-plugins"],
+        what: "disabled admission plugins",
+        value: |own| sorted(own.config.admission.disable.iter().filter(|name| Plugins::is_default(name))),
+        inherit: |config, value| {
+            let admission = &mut config.admission;
+            admission.disable = value.iter().filter(|name| !admission.enable.contains(name)).cloned().collect();
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["admission-control-config-file"],
+        what: "configured admission plugins",
+        value: |own| sorted(&own.configured_plugins),
+        inherit: NEEDS_FILE,
+    },
+];
+
+fn sorted<'a>(items: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    items.into_iter().cloned().collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+}
+
+/// What a replica runs with.
+pub struct InForce {
+    config: Config,
+    /// The ids of the keys for service account tokens. The first one signs.
+    keys: Vec<String>,
+    configured_plugins: Vec<String>,
+    /// These two change when their files are reloaded.
+    pub authorizers: watch::Receiver<Vec<String>>,
+    pub encrypted: watch::Receiver<Vec<String>>,
+}
+
+impl InForce {
+    pub fn new(
+        config: &Config,
+        authenticator: &Authenticator,
+        admission: &Plugins,
+        authorizers: watch::Receiver<Vec<String>>,
+        encrypted: Vec<String>,
+    ) -> InForce {
+        let keys = match config.authentication.service_accounts.signing_endpoint {
+            Some(_) => vec![EXTERNAL_SIGNER.into()],
+            None => {
+                let (set, _) = authenticator.service_accounts.key_set();
+                set.list_at(&["keys"]).iter().map(|key| key.text_at(&["kid"]).to_owned()).collect()
+            }
+        };
+        let (configured_plugins, encrypted) = (admission.configured.clone(), watch::channel(encrypted).1);
+        InForce { config: config.clone(), keys, configured_plugins, authorizers, encrypted }
+    }
+
+    pub fn values(&self) -> Values {
+        SETTINGS.iter().map(|setting| (setting.flags[0].to_owned(), (setting.value)(self))).collect()
+    }
+
+    /// Refuses a replica that would join with other values than the cluster's.
+    pub fn check(&self, cluster: &Values) -> anyhow::Result<()> {
+        let difference = |setting: &Setting| {
+            let own = (setting.value)(self);
+            let theirs = cluster.get(setting.flags[0]).filter(|theirs| **theirs != own)?;
+            let (flags, what) = (setting.flags.join(" or --"), setting.what);
+            Some(format!("--{flags} ({what}): the cluster has {}, this replica has {}", shown(theirs), shown(&own)))
+        };
+        let differences: Vec<String> = SETTINGS.iter().filter_map(difference).collect();
+        if !differences.is_empty() {
+            bail!(
+                "this replica can't join with other settings than the cluster's: {}. Remove the flags that differ, so \
+                 that it inherits their values, and give it the same files as the members",
+                differences.join("; ")
+            );
+        }
+        Ok(())
+    }
+}
+
+/// The types of the authorizers, in their order. `content` is that of the configuration file, if there is one.
+pub fn authorizers(config: &Authorization, content: &[u8]) -> Result<Vec<String>, ConfigError> {
+    let name = |member: &Member| {
+        let mode = match member {
+            Member::Builtin(mode) => *mode,
+            Member::Webhook(_) => AuthorizationMode::Webhook,
+        };
+        mode.to_possible_value().map(|value| value.get_name().to_owned())
+    };
+    Ok(authorization_config::read(config, content)?.iter().filter_map(name).collect())
+}
+
+/// Applies the values of those settings that the replica wasn't told, and returns them.
+pub fn inherit(config: &mut Config, values: &Values) -> Values {
+    let mut inherited = Values::new();
+    for setting in SETTINGS {
+        let name = setting.flags[0];
+        let is_told = setting.flags.iter().any(|flag| config.told.contains(*flag));
+        if let Some(value) = values.get(name).filter(|_| !is_told)
+            && (setting.inherit)(config, value).is_some()
+        {
+            if !value.is_empty() && value != &[THE_ISSUERS] {
+                tracing::info!("inherited --{name}={} from the cluster", shown(value));
+                config.flags.insert(name.to_owned(), value.join(","));
+            }
+            inherited.insert(name.to_owned(), value.clone());
+        }
+    }
+    inherited
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Args;
+
+    use super::*;
+    use crate::cli::ServeFlags;
+
+    #[test]
+    fn every_setting_has_its_flags_and_is_documented() {
+        let command = ServeFlags::augment_args(clap::Command::new("serve"));
+        for flag in SETTINGS.iter().flat_map(|setting| setting.flags) {
+            assert!(command.get_arguments().any(|argument| argument.get_long() == Some(flag)), "--{flag}");
+            assert!(include_str!("../../docs/settings.md").contains(&format!("`--{flag}`")), "--{flag}");
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The start of a replica, up to a running Raft. Whatever can fail because of a flag comes before the steps that leave a
+//! trace in a cluster: joining it, or founding it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use kontiki_api::kinds::core::pods::forbid_privileged;
+use kontiki_api::version;
+use kontiki_raft::{LEVEL, Reads, Replica, StartError, resident};
+use kontiki_storage::Key;
+use rustls::ServerConfig;
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, watch};
+
+use super::founding::{self, Permission};
+use super::join::{self, Joining};
+use super::loops::legacy_tokens;
+use super::pki::Pki;
+use super::records::{MemberRecord, Notes, Past, hex};
+use super::settings::{self, InForce};
+use super::threads::Threads;
+use super::{addresses, front_proxy_certificate, serving_certificate};
+use crate::audit::Audit;
+use crate::auth::jwt::issuers::Configuration;
+use crate::auth::{Authenticator, authorization_config};
+use crate::config::file::File;
+use crate::config::{Config, ConfigError};
+use crate::credentials::pki::Pair;
+use crate::encryption::{DataKeys, Providers};
+use crate::remote::egress;
+use crate::resources::admission::Plugins;
+use crate::server::settings::Published;
+use crate::server::{listen, tls};
+
+pub struct Started {
+    /// With the inherited settings.
+    pub config: Config,
+    pub prepared: Prepared,
+    pub audit: Audit,
+    pub data_keys: Option<DataKeys>,
+    pub listener: TcpListener,
+    pub replica: Replica,
+    pub joining: Option<Joining>,
+    pub notes: Notes,
+}
+
+/// What is made of the flags and their files.
+pub struct Prepared {
+    pub pki: Pki,
+    pub front_proxy: Pair,
+    pub authentication: Configuration,
+    pub authenticator: Authenticator,
+    pub secrets_to_label: mpsc::Receiver<Key>,
+    pub certificate: Arc<tls::Certificate>,
+    pub tls: ServerConfig,
+    pub authorization_file: Option<File>,
+    /// The content of that file.
+    pub authorization: Vec<u8>,
+    /// Takes the authorizers of a reloaded file.
+    pub authorizers: watch::Sender<Vec<String>>,
+    pub admission: Plugins,
+    pub in_force: InForce,
+}
+
+impl Prepared {
+    async fn new(config: &Config) -> anyhow::Result<Prepared> {
+        let pki = Pki::open(config)?;
+        let front_proxy = front_proxy_certificate(config, &pki)?;
+        let (used_secrets, secrets_to_label) = mpsc::channel(legacy_tokens::MAX_WAITING);
+        let authentication = Configuration::read(&config.authentication)?;
+        let own_key = &pki.cluster.service_account_key;
+        let authenticator =
+            Authenticator::new(&config.authentication, &authentication, pki.authorities(), own_key, used_secrets)
+                .await?;
+        let certificate = tls::Certificate::new(serving_certificate(config, &pki)?);
+        let clients = authenticator.handshake();
+        let tls = tls::server_config(config.tls_min_version, &config.tls_cipher_suites, certificate.clone(), clients)?;
+        let authorization_file = config.authorization.file.as_deref().map(authorization_config::file);
+        let authorization = authorization_file.as_ref().map(File::content).transpose()?.unwrap_or_default();
+        let authorizers = watch::Sender::new(settings::authorizers(&config.authorization, &authorization)?);
+        let admission = Plugins::new(&config.admission)?;
+        let providers = config.encryption_file.as_deref().map(Providers::read).transpose()?;
+        let encrypted = providers.map(|providers| providers.encrypted()).unwrap_or_default();
+        let in_force = InForce::new(config, &authenticator, &admission, authorizers.subscribe(), encrypted);
+        Ok(Prepared {
+            pki,
+            front_proxy,
+            authentication,
+            authenticator,
+            secrets_to_label,
+            certificate,
+            tls,
+            authorization_file,
+            authorization,
+            authorizers,
+            admission,
+            in_force,
+        })
+    }
+}
+
+/// The data directory must be locked. `told` has the flags as they were given.
+pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> {
+    let resident = resident(&told.data_dir).map_err(|error| no_start(told, error))?;
+    addresses::check_peers(told, resident.is_some())?;
+    told.egress_file.as_deref().map(egress::configure).transpose()?;
+    if !told.allow_privileged {
+        forbid_privileged();
+    }
+    let attempt = join::begin(told, resident.as_ref()).await?;
+    let permission = founding::decide(told, resident.as_ref(), attempt.is_some())?;
+    if permission.keys {
+        Pki::create(told)?;
+    }
+    let mut config = told.clone();
+    let mut notes = Notes::read(&told.data_dir)?.unwrap_or_default();
+    let offered = attempt.as_ref().and_then(join::Attempt::settings);
+    notes.inherited = settings::inherit(&mut config, offered.unwrap_or(&notes.inherited));
+    let mut prepared = Prepared::new(&config).await?;
+    offered.map(|cluster| prepared.in_force.check(cluster)).transpose()?;
+    let audit = Audit::start(&config.audit)?;
+    let listener = bind(config.listen, threads)?;
+    // Raft binds this address itself, but only after the cluster has added the replica.
+    if let Some(address) = addresses::peer_listen(&config.cluster) {
+        std::net::TcpListener::bind(address).map_err(|error| no_peer_listener(&config, address, &error))?;
+    }
+    let mut joining = match attempt {
+        Some(attempt) => Some(attempt.enter(&config, &mut notes).await?),
+        None => None,
+    };
+
+    let data_keys = DataKeys::open(config.encryption_file.as_deref(), &config.data_dir).await?;
+    let mut raft = raft_config(&config, &prepared.pki, joining.as_ref(), permission);
+    raft.hints = hints(&config, notes.past);
+    raft.storage.encryption = data_keys.as_ref().map(|keys| keys.encryption().clone()).unwrap_or_default();
+    // A replica with a damaged state waits for the others.
+    let replica = threads.raft.spawn(Replica::start(raft)).await?.map_err(|error| no_start(&config, error))?;
+    if let Some(joining) = &mut joining {
+        joining.note_data(&config.data_dir)?;
+    }
+    let cluster = Some(hex(replica.cluster()));
+    if notes.cluster != cluster && is_just_restored(&replica) {
+        // The machine may have inherited settings before, so its flags are not the whole configuration.
+        config = told.clone();
+        let inherited = settings::inherit(&mut config, &Published::read(&replica.store().view()).agreed);
+        prepared = Prepared::new(&config).await?;
+        notes = Notes { cluster, past: Past::Alone, inherited };
+        notes.write(&config.data_dir)?;
+    }
+    if let Some(keys) = &data_keys {
+        prepared.in_force.encrypted = keys.encrypted();
+    }
+    addresses::check_service_ranges(&config);
+    Ok(Started { config, prepared, audit, data_keys, listener, replica, joining, notes })
+}
+
+/// Whether the state comes from a snapshot file or from etcd, and has not been served. Such a state has no history, and
+/// Raft writes only to raise the feature level. A replica that serves writes its lease every few seconds.
+fn is_just_restored(replica: &Replica) -> bool {
+    let store = replica.store();
+    let (begin, newest) = (store.compacted_revision(), store.applied_revision());
+    let is_from_elsewhere = Published::read(&store.view()).cluster != replica.cluster();
+    is_from_elsewhere && begin > 0 && newest.saturating_sub(begin) <= LEVEL.into()
+}
+
+fn raft_config(config: &Config, pki: &Pki, joining: Option<&Joining>, may: Permission) -> kontiki_raft::Config {
+    let mut raft = kontiki_raft::Config::new(&config.name, &config.data_dir);
+    raft.storage.memory_budget = config.storage_memory_budget;
+    raft.version = version::OWN.into();
+    raft.may_found = may.cluster;
+    raft.invitation = joining.and_then(|joining| joining.invitation.clone());
+    raft.reads = if config.lease_reads { Reads::Lease } else { Reads::Quorum };
+    raft.client_url = format!("https://{}", config.advertise);
+    if let Some(address) = &config.cluster.peer_address {
+        raft.peer_address = address.clone();
+        raft.peer_listen = addresses::peer_listen(&config.cluster);
+        raft.initial_cluster = config.cluster.members.clone().into_iter().collect();
+        raft.tls = Some(pki.for_peers());
+    }
+    raft
+}
+
+/// At the recorded addresses, a restored replica meets the living cluster, or other restored replicas.
+fn hints(config: &Config, past: Past) -> Vec<String> {
+    let Some(own) = &config.cluster.peer_address else { return Vec::new() };
+    // Data that the target of --join may refuse must not stop another cluster first.
+    let is_in_doubt = config.join.is_some() && past != Past::Shared;
+    let mut hints = if is_in_doubt { BTreeSet::new() } else { MemberRecord::addresses(&MemberRecord::all(config)) };
+    hints.extend(config.cluster.hints.iter().cloned());
+    hints.into_iter().filter(|address| address != own).collect()
+}
+
+fn bind(address: SocketAddr, threads: &Threads) -> Result<TcpListener, ConfigError> {
+    let _runtime = threads.listener.runtime().enter();
+    listen::bind(address).map_err(|error| no_listener("--secure-port", "--bind-address", address, &error))
+}
+
+/// `port` and `host` are the flags of the port and the address.
+fn no_listener(port: &'static str, host: &'static str, address: SocketAddr, error: &io::Error) -> ConfigError {
+    let (flag, problem, fix) = match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            (port, format!("{address} is in use"), "stop the other process or choose another port")
+        }
+        io::ErrorKind::PermissionDenied => {
+            (port, format!("no permission to listen on {address}"), "use a port above 1023")
+        }
+        _ => (host, format!("{address}: {error}"), "use an address of this machine"),
+    };
+    ConfigError { flag, problem, fix: fix.into() }
+}
+
+fn no_peer_listener(config: &Config, address: SocketAddr, error: &io::Error) -> ConfigError {
+    let flag = if config.cluster.peer_bind.is_some() { "--peer-bind-address" } else { "--peer-address" };
+    no_listener(flag, flag, address, error)
+}
+
+fn no_start(config: &Config, error: StartError) -> anyhow::Error {
+    match error {
+        StartError::Listen { address, source } => no_peer_listener(config, address, &source).into(),
+        error => anyhow::Error::new(error).context("failed to start the replica"),
+    }
+}

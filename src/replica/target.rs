@@ -1,0 +1,169 @@
+//! Compares the cluster of a replica's data with that of its `--join` target.
+//!
+//! Data that has never had peers is not served before the target confirms it: it may be a backup that was restored on
+//! every machine, or the empty cluster of a start without `--join`. A quorum of a cluster that has had several members
+//! needs no confirmation, because the target may be gone for good, or be the one that is wrong.
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use http::Method;
+use kontiki_raft::Replica;
+use rustls::pki_types::ServerName;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::join::Reminder;
+use super::pki::{certificates, share_a_certificate};
+use super::records::{Past, hex};
+use crate::config::{Config, Join, is_address};
+use crate::credentials::client::{self, API_SERVER_DNS_NAME};
+use crate::credentials::tls::trusting;
+use crate::server::health::CLUSTER_HEADER;
+use crate::server::members::{AUTHORITY, PEER_ADDRESS_HEADER};
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The time that a starting member has to find a quorum, before a target in another cluster stops it.
+const QUORUM_GRACE: Duration = Duration::from_secs(10);
+
+#[derive(Clone, PartialEq)]
+enum Finding {
+    NotAsked,
+    /// With the reason.
+    Unknown(String),
+    Same,
+    /// With the message for the operator.
+    Other(String),
+}
+
+pub struct Target {
+    url: String,
+    /// Whether the token was created by a cluster with this replica's CA.
+    has_own_token: bool,
+    finding: watch::Receiver<Finding>,
+}
+
+/// What the target says about itself.
+struct Answer {
+    /// Older releases don't tell.
+    cluster: Option<String>,
+    peer_address: Option<String>,
+    has_same_authority: bool,
+}
+
+impl Target {
+    /// Asks in the background until the target confirms the cluster. `authority` is this replica's `ca.crt`.
+    pub fn follow(
+        config: &Config,
+        authority: &str,
+        replica: &Replica,
+        past: Past,
+        until: &CancellationToken,
+    ) -> Option<Target> {
+        let join = config.join.clone()?;
+        let (found, finding) = watch::channel(Finding::NotAsked);
+        let target = Target { url: join.url.clone(), has_own_token: is_of(&join, authority), finding };
+        let (dir, authority, replica) = (config.data_dir.display().to_string(), authority.to_owned(), replica.clone());
+        let following = async move {
+            let (own, mut reminder, mut hinted) = (hex(replica.cluster()), Reminder::default(), None);
+            while *found.borrow() != Finding::Same {
+                let answer = timeout(ANSWER_TIMEOUT, ask(&join, &authority)).await;
+                let answer = answer.unwrap_or_else(|_| Err(anyhow!("timed out")));
+                // Raft decides between two clusters with one CA, unless `confirm` stops this replica anyway.
+                if let Ok(Answer { peer_address: Some(address), has_same_authority: true, .. }) = &answer
+                    && (past == Past::Shared || replica.members().len() > 1)
+                    && hinted.replace(address.clone()).as_ref() != Some(address)
+                {
+                    replica.hint(address.clone());
+                }
+                let finding = judge(answer, &own, &join.url, &dir);
+                if let Finding::Other(message) = &finding
+                    && reminder.is_due(Instant::now())
+                {
+                    tracing::warn!("{message}");
+                }
+                found.send_replace(finding);
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        tokio::spawn(until.clone().run_until_cancelled_owned(following));
+        Some(target)
+    }
+
+    /// For a replica that waits for its first quorum. Returns if it has none, and the target is in another cluster.
+    pub async fn contradicts(&self, replica: &Replica) -> anyhow::Error {
+        sleep(QUORUM_GRACE).await;
+        loop {
+            if let Finding::Other(message) = self.finding.borrow().clone()
+                && !replica.has_quorum()
+            {
+                return anyhow!(message);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// For a replica that has a quorum. Waits until it may serve, and fails if it must not.
+    pub async fn confirm(&self, past: Past) -> anyhow::Result<()> {
+        if past == Past::Shared {
+            return Ok(());
+        }
+        let (mut finding, mut reminder) = (self.finding.clone(), Reminder::default());
+        loop {
+            let found = finding.borrow_and_update().clone();
+            match found {
+                Finding::Same => return Ok(()),
+                Finding::Other(message) => bail!(message),
+                // The cluster may have shrunk to this member under an older release.
+                Finding::Unknown(_) if past == Past::Unknown && self.has_own_token => return Ok(()),
+                Finding::Unknown(error) if reminder.is_due(Instant::now()) => tracing::warn!(
+                    error,
+                    "this replica has --join, but its data is that of a cluster of one. It serves nothing until {} \
+                     confirms that cluster. If this replica was restored to be the first member, remove --join and \
+                     --token. If it is to join, move its data directory aside",
+                    self.url
+                ),
+                Finding::Unknown(_) | Finding::NotAsked => {}
+            }
+            finding.changed().await.context("stopped asking the target of --join")?;
+        }
+    }
+}
+
+/// Whether the token of a join was created by a cluster with one of these CAs.
+pub fn is_of(join: &Join, authority: &str) -> bool {
+    matches!(join.token.authority(authority.as_bytes()), Ok(Some(_)))
+}
+
+fn judge(answer: anyhow::Result<Answer>, own: &str, url: &str, dir: &str) -> Finding {
+    let theirs = match answer {
+        Err(error) => return Finding::Unknown(format!("{error:#}")),
+        Ok(Answer { cluster: Some(cluster), .. }) if cluster == own => return Finding::Same,
+        Ok(Answer { cluster: Some(cluster), .. }) => format!("the cluster {cluster}"),
+        Ok(Answer { has_same_authority: false, .. }) => "a cluster with another CA".into(),
+        Ok(_) => return Finding::Unknown("it runs an older release, which doesn't tell its cluster".into()),
+    };
+    Finding::Other(format!(
+        "--join: {url} belongs to {theirs}, but {dir} has the data of the cluster {own}. If this replica is to join the \
+         former, move {dir} aside and start it with a valid token. If its data is right, correct or remove --join"
+    ))
+}
+
+/// Sends no token, so one that has expired makes no difference.
+async fn ask(join: &Join, authority: &str) -> anyhow::Result<Answer> {
+    let get = async |trusted| {
+        let (tls, name) = (trusting(trusted)?.with_no_client_auth(), ServerName::try_from(API_SERVER_DNS_NAME)?);
+        client::exchange(&join.url, tls, name, Method::GET, AUTHORITY, None, Vec::new()).await
+    };
+    // Only a server of this replica's CA or of the token's is believed.
+    let shown = client::body(get(None).await?).await?;
+    let mut trusted = certificates(authority.as_bytes());
+    trusted.extend(join.token.authority(&shown).map_err(anyhow::Error::msg)?);
+    let response = get(Some(trusted)).await?;
+    let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+    let (cluster, peer_address) = (header(CLUSTER_HEADER), header(PEER_ADDRESS_HEADER));
+    let has_same_authority = share_a_certificate(&client::body(response).await?, authority.as_bytes());
+    Ok(Answer { cluster, peer_address: peer_address.filter(|address| is_address(address)), has_same_authority })
+}

@@ -1,0 +1,149 @@
+//! The record of the settings that must agree on all replicas: the cluster's values, and those of each member.
+//! `replica::settings` lists the settings.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+
+use kontiki_raft::{MemberInfo, NodeId, Replica};
+use kontiki_storage::{Condition, Transaction, View, Write};
+use serde::{Deserialize, Serialize};
+
+use crate::metrics::family;
+
+/// An internal record. Snapshots contain it, exports to etcd don't.
+const KEY: &str = "_settings/cluster";
+
+/// Values by the name of their flag.
+pub type Values = BTreeMap<String, Vec<String>>;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Published {
+    /// The id of the cluster that wrote the record. It differs after a restore or a recovery.
+    pub cluster: u64,
+    /// The cluster's values: the last ones on which all members agreed.
+    pub agreed: Values,
+    /// Members with an older release publish nothing, or fewer settings.
+    pub members: BTreeMap<NodeId, Values>,
+}
+
+/// A setting that some members don't share with the cluster.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Difference {
+    pub setting: String,
+    pub cluster: Vec<String>,
+    /// The members with another value, by name.
+    pub members: BTreeMap<String, Vec<String>>,
+}
+
+impl Published {
+    /// Empty if no member has published its settings.
+    pub fn read(view: &View) -> Published {
+        view.get(KEY).and_then(|record| serde_json::from_slice(&record.value).ok()).unwrap_or_default()
+    }
+
+    /// The record in the local state of a replica, and the differences between the current members.
+    pub fn of(replica: &Replica) -> (Published, Vec<Difference>) {
+        let published = Published::read(&replica.store().view());
+        let differences = published.differences(&replica.members());
+        (published, differences)
+    }
+
+    /// The record with these values of a member, and without former members.
+    pub fn with(&self, cluster: u64, own: NodeId, values: Values, members: &[MemberInfo]) -> Published {
+        let mut next = Published { cluster, ..self.clone() };
+        next.members.retain(|id, _| self.cluster == cluster && members.iter().any(|member| member.id == *id));
+        next.members.insert(own, values.clone());
+        for (setting, value) in values {
+            let all_agree =
+                next.members.values().filter_map(|theirs| theirs.get(&setting)).all(|other| *other == value);
+            if all_agree || !next.agreed.contains_key(&setting) {
+                next.agreed.insert(setting, value);
+            }
+        }
+        next
+    }
+
+    /// Writes this record, unless the stored one has changed since `view`.
+    pub fn replace(&self, view: &View) -> serde_json::Result<Transaction> {
+        let unchanged = match view.get(KEY) {
+            Some(record) => Condition::At(record.key.clone(), record.modified),
+            None => Condition::Absent(KEY.into()),
+        };
+        let value = serde_json::to_vec(self)?.into();
+        let put = Write::Put { key: KEY.into(), value, revision_at: None, expires_at: None };
+        Ok(Transaction { conditions: vec![unchanged], writes: vec![put] })
+    }
+
+    pub fn differences(&self, members: &[MemberInfo]) -> Vec<Difference> {
+        let difference = |(setting, agreed): (&String, &Vec<String>)| {
+            let other = |info: &MemberInfo| {
+                let value = self.members.get(&info.id)?.get(setting).filter(|value| *value != agreed)?;
+                Some((info.member.name.clone(), value.clone()))
+            };
+            let members: BTreeMap<_, _> = members.iter().filter_map(other).collect();
+            (!members.is_empty()).then(|| Difference { setting: setting.clone(), cluster: agreed.clone(), members })
+        };
+        self.agreed.iter().filter_map(difference).collect()
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--{}: the cluster has {}", self.setting, shown(&self.cluster))?;
+        self.members.iter().try_for_each(|(name, value)| write!(f, "; {name} has {}", shown(value)))
+    }
+}
+
+/// A value in messages.
+pub fn shown(value: &[String]) -> String {
+    if value.is_empty() { "none".into() } else { value.join(",") }
+}
+
+pub fn write_metrics(replica: &Replica, text: &mut String) -> fmt::Result {
+    let name = "kontiki_setting_differing_members";
+    family(text, name, "gauge", "Number of members whose value of a setting differs from the cluster's.")?;
+    let (published, differences) = Published::of(replica);
+    for setting in published.agreed.keys() {
+        let found = differences.iter().find(|difference| difference.setting == *setting);
+        writeln!(text, "{name}{{setting=\"{setting}\"}} {}", found.map_or(0, |found| found.members.len()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_raft::Member;
+
+    use super::*;
+
+    fn members(count: u64) -> Vec<MemberInfo> {
+        let member = |id| Member { name: format!("n{id}"), address: String::new() };
+        (1..=count).map(|id| MemberInfo { id, member: member(id), voter: true, leader: false }).collect()
+    }
+
+    fn range(value: &str) -> Values {
+        Values::from([("range".into(), vec![value.into()])])
+    }
+
+    #[test]
+    fn value_of_the_cluster_follows_when_all_members_that_publish_agree() {
+        // The third member has an older release.
+        let all = members(3);
+        let before = Published::default().with(7, 1, range("a"), &all).with(7, 2, range("a"), &all);
+        assert_eq!(before.differences(&all), []);
+        let during = before.with(7, 2, range("b"), &all);
+        assert_eq!(during.differences(&all)[0].to_string(), "--range: the cluster has a; n2 has b");
+        let after = during.with(7, 1, range("b"), &all);
+        assert_eq!((after.differences(&all), after.agreed), (Vec::new(), range("b")));
+    }
+
+    #[test]
+    fn members_of_the_past_have_no_say() {
+        let all = members(2);
+        let during = Published::default().with(7, 2, range("a"), &all).with(7, 1, range("b"), &all);
+        assert_eq!(during.agreed, range("a"));
+        assert_eq!(during.with(7, 1, range("b"), &members(1)).agreed, range("b"), "removed");
+        assert_eq!(during.with(8, 1, range("b"), &all).agreed, range("b"), "restored");
+    }
+}

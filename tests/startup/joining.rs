@@ -1,0 +1,176 @@
+//! `--join` with data, without data, and after a failure.
+
+use std::fs;
+use std::path::Path;
+
+use crate::machine::{Machine, assert_has, copy_files, free_port, machines, run, wait};
+
+/// The flags of an invitation, with a target that doesn't answer.
+fn unreachable(invitation: &str) -> String {
+    format!("--join https://127.0.0.1:{} --token {}", free_port(), token(invitation))
+}
+
+fn token(invitation: &str) -> &str {
+    invitation.rsplit(' ').next().unwrap()
+}
+
+/// Restores the file `backup` with the directory `backup-pki`, and returns the id of the new cluster.
+pub fn restore(dir: &Path, machine: &Machine) -> String {
+    copy_files(&dir.join("backup-pki"), &machine.data.join("pki"));
+    let Machine { name, peer, .. } = machine;
+    let said = run(dir, &format!("snapshot restore backup --data-dir {name} --name {name} --peer-address {peer}"));
+    said.split_once("created cluster ").unwrap().1[..16].to_owned()
+}
+
+pub fn back_up(dir: &Path, machine: &Machine) {
+    machine.admin("snapshot save backup");
+    copy_files(&machine.data.join("pki"), &dir.join("backup-pki"));
+}
+
+#[test]
+fn member_that_lost_its_data_joins_again_or_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2] = machines(dir.path());
+    n1.start("");
+    let join = format!("{} --learner", n1.invitation());
+    n2.join(&join);
+    n2.lose_data();
+    assert_has(&n2.refused(""), &["does not found an empty cluster", "kontiki member remove n2"]);
+    n1.admin("member remove n2");
+    n2.join(&join);
+    assert_eq!(n2.cluster(), n1.cluster());
+}
+
+#[test]
+fn data_that_never_joined_is_not_served_with_join() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2, mut n3] = machines(dir.path());
+    n1.start("");
+    let join = n1.invitation();
+
+    // It ran once before --join was configured, with this release or the first one.
+    n2.start("");
+    let (own, theirs) = (n2.cluster(), n1.cluster());
+    n2.kill();
+    assert_has(&n2.refused(&join), &["--join", &own, &theirs, "aside"]);
+    n2.forget_records();
+    assert_has(&n2.refused(&join), &[&own, &theirs]);
+    n2.spawn(&unreachable(&join));
+    n2.wait_for("It serves nothing until");
+    n2.kill();
+
+    // The backup is restored on every machine. Its token has been revoked.
+    back_up(dir.path(), &n1);
+    n1.admin(&format!("token delete {}", token(&join)));
+    n1.lose_disk();
+    let (first, second) = (restore(dir.path(), &n1), restore(dir.path(), &n3));
+    n3.spawn(&join);
+    n3.wait_for("It serves nothing until");
+    assert!(n3.get("/readyz").is_err() && n3.get("/api/v1/namespaces?resourceVersion=0").is_err());
+    n3.kill();
+    n1.start("");
+    assert_has(&n3.refused(&join), &[&first, &second]);
+}
+
+#[test]
+fn cluster_with_a_quorum_starts_whatever_its_target_is() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2, mut stranger] = machines(dir.path());
+    n1.start("");
+    let join = n1.invitation();
+    n2.join(&join);
+    stranger.start("");
+    let (wrong, gone) = (stranger.invitation(), unreachable(&join));
+    let ids = [n1.cluster(), stranger.cluster()];
+    let ids = ids.each_ref().map(String::as_str);
+
+    // Without a quorum, a target in another cluster stops a member.
+    n1.kill();
+    n2.kill();
+    assert_has(&n2.refused(&wrong), &ids);
+    // The first machine has got --join later.
+    n1.spawn(&gone);
+    n2.start(&wrong);
+    n1.wait_for("is ready");
+    n2.wait_for("--join: ");
+    assert_has(&n2.log(), &ids);
+
+    // It is recovered, and keeps its flags.
+    n1.kill();
+    n2.kill();
+    run(dir.path(), "recover --data-dir n2");
+    n2.start(&join);
+    n1.lose_disk();
+    n1.join(&n2.invitation());
+    // It shrinks to one member, under this release or the first one.
+    n2.admin("member remove n1");
+    n1.kill();
+    for flags in [&gone, &wrong] {
+        n2.kill();
+        n2.start(flags);
+    }
+    n2.kill();
+    n2.forget_records();
+    n2.start(&gone);
+}
+
+/// Starts a join that the cluster accepts, but that can't finish, because nothing listens at the peer address.
+fn join_with_a_wrong_address(first: &Machine, machine: &mut Machine, join: &str) {
+    let (right, wrong) = (machine.peer.clone(), format!("127.0.0.1:{}", free_port()));
+    machine.peer.clone_from(&wrong);
+    machine.spawn(&format!("{join} --peer-bind-address {right}"));
+    machine.wait_for("serving");
+    machine.kill();
+    machine.peer = right;
+    assert!(first.members().contains(&format!("{} {wrong} Learner", machine.name)), "{:?}", first.members());
+}
+
+#[test]
+fn join_is_repeated_with_another_address_or_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2, mut n3] = machines(dir.path());
+    n1.start("");
+    let join = n1.invitation();
+    join_with_a_wrong_address(&n1, &mut n2, &join);
+    n2.join(&join);
+    n3.name = "typo".into();
+    join_with_a_wrong_address(&n1, &mut n3, &join);
+    n3.name = "n3".into();
+    n3.join(&join);
+    assert_eq!(n1.members(), [n1.as_voter(), n2.as_voter(), n3.as_voter()]);
+}
+
+#[test]
+fn join_is_repeated_after_a_removal_or_with_another_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2, mut stranger] = machines(dir.path());
+    n1.start("");
+    stranger.start("");
+    let join = n1.invitation();
+    // A flag or a port that fails leaves no learner behind.
+    assert_has(&n2.refused(&format!("{join} --token-auth-file nowhere")), &["nowhere"]);
+    assert_has(&n2.refused(&format!("{join} --peer-bind-address {}", n1.peer)), &["is in use"]);
+    assert_eq!(n1.members(), [n1.as_voter()]);
+    assert_has(&n2.refused(""), &["unfinished join"]);
+
+    join_with_a_wrong_address(&stranger, &mut n2, &stranger.invitation());
+    join_with_a_wrong_address(&n1, &mut n2, &join);
+    n1.admin("member remove n2");
+    n2.join(&join);
+    wait("the promotion", || n1.members() == [n1.as_voter(), n2.as_voter()]);
+    // Keys are moved aside, not overwritten.
+    let kept = fs::read(n2.data.join("pki/replaced-1/ca.key")).unwrap();
+    assert!(kept == fs::read(n1.data.join("pki/ca.key")).unwrap());
+    let kept = fs::read(n2.data.join("pki/replaced-2/ca.key")).unwrap();
+    assert!(kept == fs::read(stranger.data.join("pki/ca.key")).unwrap());
+}
+
+#[test]
+fn join_with_a_foreign_pki_directory_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2] = machines(dir.path());
+    n1.start("");
+    run(dir.path(), "pki init --pki-dir other");
+    assert_has(&n2.refused(&format!("{} --pki-dir other", n1.invitation())), &["is not the CA of the cluster"]);
+    assert_eq!(n1.members(), [n1.as_voter()]);
+}

@@ -1,0 +1,224 @@
+//! A replica with its flags and files, as on one machine. Flags are separated by spaces, and paths are relative to the
+//! directory of the test.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use http::Method;
+use kontiki::credentials::client;
+use kontiki::credentials::kubeconfig::Kubeconfig;
+use serde_json::Value;
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+pub fn free_port() -> u16 {
+    crate::ports::reserve().unwrap()
+}
+
+#[track_caller]
+pub fn wait(what: &str, mut reached: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !reached() {
+        assert!(began.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[track_caller]
+pub fn assert_has(text: &str, expected: &[&str]) {
+    for part in expected {
+        assert!(text.contains(part), "no {part:?} in: {text}");
+    }
+}
+
+pub fn command(dir: &Path, line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    command.args(line.split_whitespace()).current_dir(dir);
+    command
+}
+
+/// Runs a command that must succeed, and returns its output.
+#[track_caller]
+pub fn run(dir: &Path, line: &str) -> String {
+    let output = command(dir, line).output().unwrap();
+    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+pub fn copy_files(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
+}
+
+pub struct Machine {
+    root: PathBuf,
+    pub name: String,
+    pub data: PathBuf,
+    pub port: u16,
+    pub peer: String,
+    process: Option<Child>,
+}
+
+pub fn machines<const N: usize>(root: &Path) -> [Machine; N] {
+    std::array::from_fn(|index| {
+        let (name, peer) = (format!("n{}", index + 1), format!("127.0.0.1:{}", free_port()));
+        Machine { root: root.into(), data: root.join(&name), name, port: free_port(), peer, process: None }
+    })
+}
+
+/// Creates a shared directory `pki`, and returns the flags with which these machines found a cluster.
+pub fn initial_cluster(members: &[&Machine]) -> String {
+    run(&members[0].root, "pki init --pki-dir pki");
+    let members: Vec<_> = members.iter().map(|member| format!("{}={}", member.name, member.peer)).collect();
+    format!("--pki-dir pki --initial-cluster {}", members.join(","))
+}
+
+impl Machine {
+    pub fn spawn(&mut self, flags: &str) {
+        assert!(self.process.is_none(), "{} runs", self.name);
+        let Machine { name, port, peer, .. } = &*self;
+        let line = format!("serve --name {name} --bind-address 127.0.0.1 --secure-port {port} --peer-address {peer}");
+        let log = File::create(self.data.with_extension("log")).unwrap();
+        let mut command = command(&self.root, &format!("{line} {flags}"));
+        command.arg("--data-dir").arg(&self.data).stdout(log.try_clone().unwrap()).stderr(log);
+        self.process = Some(command.spawn().unwrap());
+    }
+
+    /// The output of the last start.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.data.with_extension("log")).unwrap()
+    }
+
+    fn has_ended(&mut self) -> bool {
+        self.process.as_mut().unwrap().try_wait().unwrap().is_some()
+    }
+
+    #[track_caller]
+    pub fn wait_for(&mut self, text: &str) {
+        let began = Instant::now();
+        while !self.log().contains(text) {
+            assert!(!self.has_ended() && began.elapsed() < TIMEOUT, "{}: no {text:?} in {}", self.name, self.log());
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    #[track_caller]
+    pub fn start(&mut self, flags: &str) {
+        self.spawn(flags);
+        self.wait_for("is ready");
+    }
+
+    /// Starts the replica and waits until it has finished its join.
+    #[track_caller]
+    pub fn join(&mut self, flags: &str) {
+        self.start(flags);
+        wait("the end of the join", || !self.data.join("join.json").exists());
+    }
+
+    /// Starts the replica and returns the error with which it ends, without having been ready.
+    #[track_caller]
+    pub fn refused(&mut self, flags: &str) -> String {
+        self.spawn(flags);
+        wait("the end of the start", || self.has_ended() || self.log().contains("is ready"));
+        let log = self.log();
+        assert!(!log.contains("is ready"), "{log}");
+        assert_eq!(self.process.take().unwrap().wait().unwrap().code(), Some(1), "{log}");
+        log.lines().rfind(|line| line.starts_with("error: ")).unwrap().to_owned()
+    }
+
+    pub fn signal(&self, signal: &str) {
+        let process = self.process.as_ref().unwrap().id().to_string();
+        assert!(Command::new("kill").args([signal, &process]).status().unwrap().success());
+    }
+
+    pub fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+
+    /// Empties the directories of the log and the state.
+    pub fn lose_data(&mut self) {
+        self.kill();
+        for dir in ["log", "state"].map(|name| self.data.join(name)) {
+            fs::remove_dir_all(&dir).unwrap();
+            fs::create_dir(&dir).unwrap();
+        }
+    }
+
+    pub fn lose_disk(&mut self) {
+        self.kill();
+        fs::remove_dir_all(&self.data).unwrap();
+    }
+
+    /// Leaves only the files that the first release wrote.
+    pub fn forget_records(&self) {
+        fs::remove_file(self.data.join("replica.json")).unwrap();
+        fs::remove_file(self.data.join(format!("pki/member-{}.json", self.name))).unwrap();
+    }
+
+    fn kubeconfig(&self) -> Kubeconfig {
+        let files = [self.data.join("admin.kubeconfig"), self.root.join("pki/admin.kubeconfig")];
+        let admin = Kubeconfig::read(files.iter().find(|file| file.exists()).unwrap()).unwrap();
+        Kubeconfig { server: format!("https://127.0.0.1:{}", self.port), ..admin }
+    }
+
+    /// Runs a command of an administrator against this replica.
+    #[track_caller]
+    pub fn admin(&self, line: &str) -> String {
+        fs::write(self.root.join("kubeconfig"), self.kubeconfig().to_yaml("admin")).unwrap();
+        run(&self.root, &format!("{line} --kubeconfig kubeconfig"))
+    }
+
+    /// The flags with which others join through this replica.
+    pub fn invitation(&self) -> String {
+        format!("--join https://127.0.0.1:{} --token {}", self.port, self.admin("token create").lines().next().unwrap())
+    }
+
+    #[tokio::main(flavor = "current_thread")]
+    pub async fn request(&self, method: Method, path: &str, body: &str) -> Result<String, String> {
+        let answer =
+            async { client::body(client::send(&self.kubeconfig(), method, path, body.to_owned().into()).await?).await };
+        let body = tokio::time::timeout(TIMEOUT, answer).await.unwrap().map_err(|error| format!("{error:#}"))?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
+    pub fn get(&self, path: &str) -> Result<String, String> {
+        self.request(Method::GET, path, "")
+    }
+
+    pub fn post(&self, path: &str, object: &Value) -> Value {
+        serde_json::from_str(&self.request(Method::POST, path, &object.to_string()).unwrap()).unwrap()
+    }
+
+    pub fn status(&self) -> Value {
+        serde_json::from_str(&self.admin("status -o json")).unwrap()
+    }
+
+    pub fn cluster(&self) -> String {
+        self.status()["cluster"].as_str().unwrap().to_owned()
+    }
+
+    /// The name, peer address and role of each member.
+    pub fn members(&self) -> Vec<String> {
+        let list: Value = serde_json::from_str(&self.get("/kontiki/members").unwrap()).unwrap();
+        let row =
+            |member: &Value| ["name", "peerAddress", "role"].map(|field| member[field].as_str().unwrap()).join(" ");
+        list["members"].as_array().unwrap().iter().map(row).collect()
+    }
+
+    pub fn as_voter(&self) -> String {
+        format!("{} {} Voter", self.name, self.peer)
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}

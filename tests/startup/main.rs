@@ -1,0 +1,11 @@
+//! How replicas start: who may found a cluster, joins that are repeated, shared keys, addresses, and the settings that
+//! must agree.
+
+#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
+
+mod founding;
+mod joining;
+mod machine;
+#[path = "../../chaos/src/ports.rs"]
+mod ports;
+mod settings;
