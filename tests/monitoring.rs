@@ -2,6 +2,8 @@
 //! loss of the leader causes alerts that end with its return.
 
 mod common;
+#[path = "../chaos/src/ports.rs"]
+mod ports;
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -44,8 +46,7 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(config: &Path) -> Prometheus {
-        let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        let address = port.expect("a free port").to_string();
+        let address = format!("127.0.0.1:{}", ports::reserve().expect("a free port"));
         let process = Command::new("prometheus")
             .arg(format!("--config.file={}", config.display()))
             .arg(format!("--storage.tsdb.path={}", config.with_file_name("tsdb").display()))
