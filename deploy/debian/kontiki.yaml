@@ -7,6 +7,6 @@ data-dir: /var/lib/kontiki
 
 # Examples:
 # name: n1                                    # unique in the cluster
-# peer-address: 10.0.0.1:7001                 # where the other replicas reach this one
-# tls-san: [api.example.com, 10.0.0.100]      # names and addresses of a load balancer in front of the replicas
+# peer-address: 192.168.10.1:7001             # where the other replicas reach this one
+# tls-san: [api.example.com, 192.168.10.100]  # names and addresses of a load balancer in front of the replicas
 # service-cluster-ip-range: 10.96.0.0/16

@@ -2,7 +2,7 @@
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 localAPIEndpoint:
-  advertiseAddress: 10.0.0.1
+  advertiseAddress: 192.168.10.1
 patches:
   # Contains kube-apiserver+json.yaml, which replaces the image and the command.
   directory: /etc/kubernetes/patches
@@ -11,7 +11,7 @@ apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 kubernetesVersion: v1.36.0
 # A load balancer or virtual IP in front of the replicas.
-controlPlaneEndpoint: 10.0.0.100:8443
+controlPlaneEndpoint: 192.168.10.100:8443
 etcd:
   # kubeadm needs an etcd. It only writes the endpoint of an external one to the flag that is emptied below.
   external:

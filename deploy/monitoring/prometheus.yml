@@ -11,4 +11,4 @@ scrape_configs:
     tls_config: { ca_file: ca.crt }
     authorization: { credentials_file: token }
     static_configs:
-      - targets: [10.0.0.1:6443, 10.0.0.2:6443, 10.0.0.3:6443]
+      - targets: [192.168.10.1:6443, 192.168.10.2:6443, 192.168.10.3:6443]

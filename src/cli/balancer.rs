@@ -18,9 +18,9 @@ use crate::credentials::client;
 #[command(after_help = "Examples:\n  \
     # On a worker node; kubelet.conf contains `server: https://127.0.0.1:6444`\n  \
     kontiki balancer --kubeconfig /etc/kubernetes/kubelet.conf \\\n      \
-    --server https://10.0.0.1:6443,https://10.0.0.2:6443,https://10.0.0.3:6443\n\n  \
+    --server https://192.168.10.1:6443,https://192.168.10.2:6443,https://192.168.10.3:6443\n\n  \
     # Without credentials: only the replicas of --server are used\n  \
-    kontiki balancer --certificate-authority ca.crt --server https://10.0.0.1:6443,https://10.0.0.2:6443")]
+    kontiki balancer --certificate-authority ca.crt --server https://192.168.10.1:6443,https://192.168.10.2:6443")]
 pub struct BalancerFlags {
     /// Address to listen on
     #[arg(long, value_name = "ip:port", default_value = "127.0.0.1:6444")]

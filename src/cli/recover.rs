@@ -25,7 +25,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
     kontiki recover --data-dir ./data --dry-run\n  \
     kontiki recover --data-dir ./data\n  \
     # Start it with its other flags, but without --initial-cluster, then let new replicas join\n  \
-    kontiki serve --data-dir ./data --name n1 --peer-address 10.0.0.1:7001\n  \
+    kontiki serve --data-dir ./data --name n1 --peer-address 192.168.10.1:7001\n  \
     kontiki token create")]
 pub struct RecoverFlags {
     /// Data directory of the surviving replica, which must be stopped

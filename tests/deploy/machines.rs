@@ -15,7 +15,7 @@ exec systemd-nspawn "$@""#;
 /// Removes the control groups `$0` and all below them.
 const CLEAN: &str = "find /sys/fs/cgroup/$0 /sys/fs/cgroup/*/$0 -depth -type d -exec rmdir {} + 2>/dev/null";
 
-/// A network with the prefix 10.0.0.0/24. It exists only in namespaces, so the same addresses can be in use elsewhere.
+/// A network with the prefix 192.168.10.0/24. It exists only in namespaces, so the same addresses can be in use elsewhere.
 pub struct Network {
     /// The namespace of the bridge, and the prefix for the names of the others.
     name: String,
@@ -44,13 +44,13 @@ impl Network {
         network
     }
 
-    /// Starts the machine `name` with the address `10.0.0.HOST`. The files are mounted read-only.
+    /// Starts the machine `name` with the address `192.168.10.HOST`. The files are mounted read-only.
     pub fn start(&self, name: &str, host: u8, files: &[(&Path, &str)]) -> Machine {
         let namespace = format!("{}-{name}", self.name);
         ip(&format!("netns add {namespace}"));
         ip(&format!("-n {} link add {name} type veth peer name eth0 netns {namespace}", self.name));
         ip(&format!("-n {} link set {name} master lan up", self.name));
-        ip(&format!("-n {namespace} addr add 10.0.0.{host}/24 dev eth0"));
+        ip(&format!("-n {namespace} addr add 192.168.10.{host}/24 dev eth0"));
         ip(&format!("-n {namespace} link set eth0 up"));
         ip(&format!("-n {namespace} link set lo up"));
         let mut command = Command::new("bash");

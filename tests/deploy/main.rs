@@ -7,10 +7,11 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod machines;
+#[path = "../../chaos/src/ports.rs"]
+mod ports;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -118,7 +119,7 @@ fn runbook_works_on_fresh_machines() {
         runbook.machines["w1"].run(&format!("{kubectl} https://{server} {command}"))
     };
     const BALANCER: &str = "127.0.0.1:6444";
-    const VIRTUAL: &str = "10.0.0.100:8443";
+    const VIRTUAL: &str = "192.168.10.100:8443";
 
     runbook.follow("A balancer on each machine", None);
     kubectl(&runbook, BALANCER, "create configmap kept");
@@ -146,7 +147,7 @@ fn runbook_works_on_fresh_machines() {
 
     // The virtual IP moves when HAProxy stops.
     let has_virtual_ip =
-        |name: &&str| runbook.machines[*name].run("ip -brief address show eth0").contains("10.0.0.100");
+        |name: &&str| runbook.machines[*name].run("ip -brief address show eth0").contains("192.168.10.100");
     let holder = ["n1", "n2", "n3"].into_iter().find(has_virtual_ip).expect("a machine with the virtual IP");
     runbook.machines[holder].run("systemctl stop haproxy");
     reaches_virtual_ip(&runbook);
@@ -181,7 +182,7 @@ fn manifest_of_kubeadm_starts_a_replica() {
     let container = &manifest["spec"]["containers"][0];
     assert!(container["image"].as_str().unwrap().contains("/kontiki:"));
     let words = container["command"].as_array().unwrap().iter().map(|word| word.as_str().unwrap());
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = ports::reserve().unwrap();
     let words = words.map(|word| {
         word.replace("/etc/kubernetes/pki", pki.to_str().unwrap())
             .replace("/etc/kontiki/kontiki.yaml", config.to_str().unwrap())
