@@ -15,6 +15,10 @@ use crate::config::{Config, ConfigError};
 use crate::credentials::pki::{self, ClusterPki, ReplicaPki};
 use crate::metrics::METRICS;
 
+/// The shared files without which a replica can't run. The private keys of CAs may be stored elsewhere.
+const REQUIRED: [&str; 3] = ["ca.crt", "peer-ca.crt", "sa.key"];
+const FRONT_PROXY: &str = "front-proxy-ca.crt";
+
 /// All certificates and keys of this replica.
 pub struct Pki {
     pub cluster: ClusterPki,
@@ -56,7 +60,10 @@ impl Pki {
 
     /// Reads the shared files, and issues the certificates of this replica where necessary.
     pub fn open(config: &Config) -> anyhow::Result<Pki> {
-        check_shared(&config.shared_pki(), &config.own_pki())?;
+        // Clusters of older releases have no shared CA for front proxies. Each replica then creates its own, once.
+        let has = |name| config.own_pki().join(name).exists();
+        let front_proxy = (has("front-proxy-client.crt") && !has(FRONT_PROXY)).then_some(FRONT_PROXY);
+        check_shared(&config.shared_pki(), REQUIRED.into_iter().chain(front_proxy))?;
         let cluster = ClusterPki::open(&config.shared_pki())?;
         let (admin, server) = match &config.pki_dir {
             None => (config.data_dir.join("admin.kubeconfig"), Some(config.local_url())),
@@ -81,20 +88,15 @@ impl Pki {
     }
 }
 
-/// Creates the missing shared files in `dir`, unless a cluster has used the directory.
+/// Creates the missing shared files in `dir`. Once a cluster has used it, a CA can get a new certificate, but no new key.
 pub fn init(dir: &Path) -> anyhow::Result<ClusterPki> {
     if !MemberRecord::files(dir).is_empty() {
-        check_shared(dir, dir)?;
+        check_shared(dir, REQUIRED.into_iter().filter(|name| !dir.join(name).with_extension("key").exists()))?;
     }
     Ok(ClusterPki::create(dir)?)
 }
 
-/// Names the shared files that are missing. The private keys of CAs may be stored elsewhere.
-fn check_shared(shared: &Path, own: &Path) -> anyhow::Result<()> {
-    const FRONT_PROXY: &str = "front-proxy-ca.crt";
-    // Clusters of older releases have no shared CA for front proxies. Each replica then creates its own, once.
-    let has_had_one = own.join("front-proxy-client.crt").exists() && !own.join(FRONT_PROXY).exists();
-    let needed = ["ca.crt", "peer-ca.crt", "sa.key"].into_iter().chain(has_had_one.then_some(FRONT_PROXY));
+fn check_shared<'a>(shared: &Path, needed: impl Iterator<Item = &'a str>) -> anyhow::Result<()> {
     let missing: Vec<&str> = needed.filter(|name| !shared.join(name).exists()).collect();
     if missing.is_empty() {
         return Ok(());
