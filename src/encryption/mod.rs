@@ -87,7 +87,8 @@ impl Providers {
         for (at, rule) in self.0.iter().enumerate() {
             let (earlier, later) = (&self.0[..at], &self.0[at + 1..]);
             for name in rule.resources.iter().filter(|name| !earlier.iter().any(|rule| rule.selects(name))) {
-                match (encrypts(rule), later.iter().find(|rule| rule.selects(name)).is_some_and(encrypts)) {
+                let wildcard = later.iter().find(|rule| rule.selects(name) && !rule.resources.contains(name));
+                match (encrypts(rule), wildcard.is_some_and(encrypts)) {
                     (true, false) => names.push(name.clone()),
                     (false, true) => names.push(format!("not {name}")),
                     // The rule changes nothing, or only the key.

@@ -156,13 +156,12 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     Ok(Started { config, prepared, audit, data_keys, listener, replica, joining, notes })
 }
 
-/// Whether the state comes from a snapshot file or from etcd, and has not been served. Such a state has no history, and
-/// Raft writes only to raise the feature level. A replica that serves writes its lease every few seconds.
+/// Whether the state comes from a snapshot file or from etcd, and has not been served. Such a state begins without its
+/// history, as after a recovery. But its log has only Raft's own entries: one for each election and each feature level,
+/// and one for a new address.
 fn is_just_restored(replica: &Replica) -> bool {
     let store = replica.store();
-    let (begin, newest) = (store.compacted_revision(), store.applied_revision());
-    let is_from_elsewhere = Published::read(&store.view()).cluster != replica.cluster();
-    is_from_elsewhere && begin > 0 && newest.saturating_sub(begin) <= LEVEL.into()
+    store.compacted_revision() > 0 && store.applied().is_some_and(|at| at.index <= at.term + u64::from(LEVEL) + 1)
 }
 
 fn raft_config(config: &Config, pki: &Pki, joining: Option<&Joining>, may: Permission) -> kontiki_raft::Config {
