@@ -6,6 +6,7 @@
 mod founding;
 mod joining;
 mod machine;
+mod mishaps;
 #[path = "../../chaos/src/ports.rs"]
 mod ports;
 mod settings;
