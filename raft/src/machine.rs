@@ -187,6 +187,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let Image::In(ready) = snapshot else {
             return Err(io::Error::other("can't install a snapshot that was exported"));
         };
+        let (applied, new) = (self.store.applied().map(|position| position.index), ready.position().index);
+        assert!(applied < Some(new), "a snapshot at entry {new} would undo entries up to {applied:?}");
         self.note_members(&meta.last_membership, ready.membership())?;
         self.terms.continue_at(Some(ready.position()));
         let store = self.store.clone();

@@ -511,7 +511,8 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.0.alone.store(0, Ordering::Release);
-        *self.0.vote.lock() = Some(*vote);
+        let before = self.0.vote.lock().replace(*vote);
+        assert!(before.is_none_or(|before| before.leader_id <= vote.leader_id), "vote {vote} follows {before:?}");
         self.put(VOTE, codec::seal(VOTE, &VoteForm::from(vote)).map_err(io::Error::other)?).await
     }
 
