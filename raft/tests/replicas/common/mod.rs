@@ -199,6 +199,9 @@ impl Cluster {
             leaders[0].is_some() && leaders.iter().all(|leader| *leader == leaders[0])
         })
         .await;
+        // Until then, the leader has a proposal of its own, which tests don't expect.
+        let is_raised = |node: &Node| node.replica().store().level() == kontiki_raft::LEVEL;
+        until("all are at the newest feature level", || cluster.nodes.iter().all(is_raised)).await;
         cluster
     }
 
