@@ -24,7 +24,7 @@ use tokio::task::AbortHandle;
 
 use super::Bug;
 use crate::metrics::Metrics;
-use crate::peer::message::{APPEND_STREAM, PROPOSE, SNAPSHOT, STATE};
+use crate::peer::message::{APPEND_STREAM, PROPOSE, SNAPSHOT, STATE, STATUS};
 use crate::peer::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Transport, full};
 use crate::trace::Trace;
 use crate::types::Batch;
@@ -405,7 +405,9 @@ impl Link {
                     let (head, body) = response.into_parts();
                     let Ok(body) = body.collect().await else { return };
                     let bytes = body.to_bytes();
-                    network.send(to, from, "answer", digest((head.status, &bytes)), move || {
+                    // A status has the size of real files, which RocksDB's threads change.
+                    let content = digest((head.status, (path != STATUS).then_some(&bytes)));
+                    network.send(to, from, "answer", content, move || {
                         if let Some(reply) = reply.lock().take() {
                             // An error means that the caller has given up.
                             let _ = reply.send(Response::from_parts(head, full(bytes)));
