@@ -83,6 +83,8 @@ fn restore(source: &Replica, name: &str) -> (Replica, String) {
     source.admin(&["snapshot", "save", backup.to_str().unwrap()]).unwrap();
     fs::create_dir(&replica.dir).unwrap();
     run(Command::new("cp").arg("-a").arg(source.dir.join("pki")).arg(&replica.dir)).unwrap();
+    // With the peer address in this record, the two clusters would meet, and one would stop.
+    fs::remove_file(replica.dir.join(format!("pki/member-{}.json", source.name))).unwrap();
     let mut command = kontiki();
     command.args(["snapshot", "restore", "--name", name, "--peer-address", &replica.peer_address]);
     let printed = run(command.arg(backup).arg("--data-dir").arg(&replica.dir)).unwrap();

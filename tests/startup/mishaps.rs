@@ -146,6 +146,8 @@ fn backup_restored_beside_its_living_cluster_does_not_serve() {
     let [mut n1, mut n2, mut n3] = grown(dir.path());
     let [.., mut n4] = machines::<4>(dir.path());
     n1.admin("snapshot save backup");
+    let record = n1.data.join("pki/member-n1.json");
+    wait("the record of all members", || fs::read_to_string(&record).unwrap().contains(&n3.peer));
     copy_files(&n1.data.join("pki"), &dir.path().join("backup-pki"));
     let living = n2.cluster();
     n1.lose_disk();
