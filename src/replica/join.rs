@@ -144,8 +144,17 @@ pub struct Attempt {
     settings: Option<Values>,
 }
 
+/// Adds this replica to the cluster if that hasn't happened yet, without comparing its settings. Returns `None` if no join
+/// is in progress.
+pub async fn begin(config: &Config) -> anyhow::Result<Option<Joining>> {
+    let resident = kontiki_raft::resident(&config.data_dir)?;
+    let Some(attempt) = prepare(config, resident.as_ref()).await? else { return Ok(None) };
+    let mut notes = Notes::read(&config.data_dir)?.unwrap_or_default();
+    attempt.enter(config, &mut notes).await.map(Some)
+}
+
 /// Fetches what a replica needs before it can be added. Returns `None` if no join is in progress.
-pub async fn begin(config: &Config, resident: Option<&Resident>) -> anyhow::Result<Option<Attempt>> {
+pub(super) async fn prepare(config: &Config, resident: Option<&Resident>) -> anyhow::Result<Option<Attempt>> {
     let mut joining = match Joining::read(&config.data_dir, resident)? {
         Some(joining) => joining,
         None if resident.is_none() && config.join.is_some() => Joining::new(),

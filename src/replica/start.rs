@@ -109,7 +109,7 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     if !told.allow_privileged {
         forbid_privileged();
     }
-    let attempt = join::begin(told, resident.as_ref()).await?;
+    let attempt = join::prepare(told, resident.as_ref()).await?;
     let permission = founding::decide(told, resident.as_ref(), attempt.is_some())?;
     if permission.keys {
         Pki::create(told)?;
