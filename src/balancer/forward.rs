@@ -43,7 +43,7 @@ async fn connect(pool: &Pool, stopping: &CancellationToken) -> Option<(Arc<Repli
     loop {
         for replica in pool.by_preference() {
             let counted = Counted::new(replica.connections.clone());
-            let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*replica.address)).await;
+            let connected = timeout(replica.allow(CONNECT_TIMEOUT), TcpStream::connect(&*replica.address)).await;
             match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(server) => {
                     // An error means that the connection is closed already, which is detected later.

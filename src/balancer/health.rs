@@ -1,6 +1,6 @@
 //! The health check of a replica: `GET /readyz` over a connection that stays open. If the process of the replica ends, the
 //! connection does too, so the failure is known at once. If its machine vanishes, the kernel reports that sent data is not
-//! acknowledged.
+//! acknowledged. Timeouts grow with the round-trip time to the replica.
 
 use std::collections::BTreeSet;
 use std::error::Error as _;
@@ -31,7 +31,7 @@ use crate::server::health::CLUSTER_HEADER;
 
 /// A machine that acknowledges no data for this time is considered dead.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_millis(700);
-/// Timeout for responses. During an election, `/readyz` takes up to a second.
+/// Timeout for responses. During an election, `/readyz` takes a second, and longer between distant replicas.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A replica that is not ready for this time has failed. It may have lost the quorum, or its process hangs.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,11 +67,11 @@ pub async fn follow(pool: Arc<Pool>, replica: Weak<Replica>) {
             }
             Err(Unready::Dead(reason)) => {
                 checks.not_ready(&replica, Status::Gone, None, &reason);
-                pool.cut(&replica);
+                pool.cut(&replica, Duration::ZERO);
             }
             Err(Unready::Unverified(reason)) => {
                 if checks.not_ready(&replica, Status::Unverified, None, &reason) >= READINESS_TIMEOUT {
-                    pool.cut(&replica);
+                    pool.cut(&replica, READINESS_TIMEOUT);
                 }
             }
         }
@@ -101,14 +101,18 @@ impl Checks<'_> {
     /// another process may take the address. Returns `Ok` if the replica has closed it, which is no failure by itself.
     async fn repeat(&mut self, replica: &Arc<Replica>) -> Result<(), Unready> {
         let pool = self.pool;
-        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*replica.address)).await;
+        let dialed = Instant::now();
+        let stream = timeout(replica.allow(CONNECT_TIMEOUT), TcpStream::connect(&*replica.address)).await;
         let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| unready(&error))?;
-        let started = timeout(RESPONSE_TIMEOUT, Session::start(&pool.config.access, &replica.address, stream)).await;
-        let mut session = started.map_err(|_| silent())?.map_err(|error| match error.downcast_ref::<io::Error>() {
-            // Other than an invalid certificate.
-            Some(broken) if broken.kind() != io::ErrorKind::InvalidData => unready(broken),
-            _ => Unready::Unverified(format!("{error:#}")),
-        })?;
+        replica.measured(dialed.elapsed());
+        let limit = replica.allow(RESPONSE_TIMEOUT);
+        let started = timeout(limit, Session::start(&pool.config.access, replica, stream)).await;
+        let mut session =
+            started.map_err(|_| silent(limit))?.map_err(|error| match error.downcast_ref::<io::Error>() {
+                // Other than an invalid certificate.
+                Some(broken) if broken.kind() != io::ErrorKind::InvalidData => unready(broken),
+                _ => Unready::Unverified(format!("{error:#}")),
+            })?;
         let began = Instant::now();
         // The pool and each connection hold a reference, too.
         while began.elapsed() < SESSION_LIFETIME && Arc::strong_count(replica) > 1 {
@@ -139,7 +143,7 @@ impl Checks<'_> {
             _ => {
                 let failed = text.lines().find_map(|line| line.strip_prefix("[-]")).unwrap_or(&text);
                 if self.not_ready(replica, Status::NotReady, cluster, failed) >= READINESS_TIMEOUT {
-                    pool.cut(replica);
+                    pool.cut(replica, READINESS_TIMEOUT);
                 }
                 return Ok(Some(()));
             }
@@ -179,8 +183,8 @@ impl Checks<'_> {
     }
 }
 
-fn silent() -> Unready {
-    Unready::Unverified(format!("no response in {} seconds", RESPONSE_TIMEOUT.as_secs()))
+fn silent(time: Duration) -> Unready {
+    Unready::Unverified(format!("no response in {} seconds", time.as_secs()))
 }
 
 fn unready(error: &io::Error) -> Unready {
@@ -204,6 +208,7 @@ struct Session {
     connection: JoinHandle<hyper::Result<()>>,
     address: String,
     token: Option<String>,
+    response_timeout: Duration,
 }
 
 impl Drop for Session {
@@ -213,17 +218,18 @@ impl Drop for Session {
 }
 
 impl Session {
-    async fn start(access: &Access, address: &str, stream: TcpStream) -> anyhow::Result<Session> {
+    async fn start(access: &Access, replica: &Replica, stream: TcpStream) -> anyhow::Result<Session> {
         let kubeconfig = access.read()?;
         let tls = client::tls(&kubeconfig)?;
         stream.set_nodelay(true)?;
-        SockRef::from(&stream).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT))?;
+        SockRef::from(&stream).set_tcp_user_timeout(Some(replica.allow(ACKNOWLEDGEMENT_TIMEOUT)))?;
         // All replicas have this name in their certificates, whatever their addresses are.
         let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
         let stream = client::handshake(tls, name, stream).await.map_err(|error| client::explain(&kubeconfig, error))?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         let connection = tokio::spawn(connection);
-        Ok(Session { sender, connection, address: address.to_owned(), token: kubeconfig.token })
+        let (address, response_timeout) = (replica.address.clone(), replica.allow(RESPONSE_TIMEOUT));
+        Ok(Session { sender, connection, address, token: kubeconfig.token, response_timeout })
     }
 
     /// Returns `None` if the replica has closed the connection.
@@ -232,6 +238,7 @@ impl Session {
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
+        let limit = self.response_timeout;
         let answered = async {
             let response = self.sender.send_request(request.body(Empty::new()).ok()?).await.ok()?;
             let status = response.status();
@@ -240,8 +247,8 @@ impl Session {
             let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?;
             Some(Answer { status, cluster, text: String::from_utf8_lossy(&body.to_bytes()).into_owned() })
         };
-        match timeout(RESPONSE_TIMEOUT, answered).await {
-            Err(_) => Err(silent()),
+        match timeout(limit, answered).await {
+            Err(_) => Err(silent(limit)),
             Ok(Some(answer)) => Ok(Some(answer)),
             Ok(None) => match timeout(RESPONSE_TIMEOUT, &mut self.connection).await {
                 Ok(Ok(Err(error))) => match error.source().and_then(|cause| cause.downcast_ref::<io::Error>()) {

@@ -16,6 +16,9 @@ use crate::credentials::pki;
 
 /// The interval at which the list of replicas is requested.
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
+/// Enough for a segment that is lost twice. TCP first repeats it after up to three round trips.
+const ROUND_TRIPS_OF_TIMEOUT: u32 = 8;
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 
 pub struct Replica {
     /// `host:port`.
@@ -24,6 +27,8 @@ pub struct Replica {
     /// cluster, this must be known before the replicas in use are down.
     is_spare: bool,
     seen: Mutex<Seen>,
+    /// The time that the last connection for health checks took to establish.
+    round_trip: Mutex<Duration>,
     /// 1 if the replica is ready and belongs to the chosen cluster.
     ready: IntGauge,
     /// The number of open connections.
@@ -35,6 +40,15 @@ pub struct Replica {
 impl Replica {
     pub fn is_ready(&self) -> bool {
         self.ready.get() == 1
+    }
+
+    pub fn measured(&self, round_trip: Duration) {
+        *self.round_trip.lock() = round_trip.min(MAX_ROUND_TRIP);
+    }
+
+    /// Extends a timeout that suits a local network by the distance of this replica.
+    pub fn allow(&self, timeout: Duration) -> Duration {
+        timeout + ROUND_TRIPS_OF_TIMEOUT * *self.round_trip.lock()
     }
 }
 
@@ -51,6 +65,8 @@ struct State {
     /// In the order in which their status has last changed.
     replicas: Vec<Arc<Replica>>,
     choice: Choice,
+    /// Since when some replica has been ready without interruption.
+    ready_since: Option<Instant>,
     /// The list of the cluster.
     published: BTreeSet<String>,
     /// The time of the last request for the list.
@@ -115,12 +131,16 @@ impl Pool {
                 replica.cut.notify_waiters();
             }
         }
+        let is_ready = state.replicas.iter().any(|replica| replica.is_ready());
+        state.ready_since = is_ready.then(|| state.ready_since.unwrap_or_else(Instant::now));
         self.update(state);
     }
 
-    /// Closes the connections to a replica that has failed, if clients can continue with another one.
-    pub fn cut(&self, replica: &Replica) {
-        if replica.connections.get() > 0 && self.is_ready() {
+    /// Closes the connections to a replica that has failed, if others have been ready for `time`. After a long election,
+    /// the replicas become ready one by one, and the last of them is about to complete its requests.
+    pub fn cut(&self, replica: &Replica, time: Duration) {
+        let others_work = self.state.lock().ready_since.is_some_and(|since| since.elapsed() >= time);
+        if replica.connections.get() > 0 && others_work {
             tracing::warn!(
                 replica = replica.address,
                 connections = replica.connections.get(),
@@ -203,6 +223,7 @@ impl Pool {
             connections: self.metrics.connections.with_label_values(&[&address]),
             cut: Notify::new(),
             seen: Mutex::new(Seen { status: Status::Unchecked, cluster }),
+            round_trip: Mutex::default(),
             is_spare,
             address,
         });
