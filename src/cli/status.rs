@@ -1,25 +1,24 @@
 //! `kontiki status`: the state of every replica, as reported by one of them.
 
-use std::time::Duration;
+mod search;
+mod tolerance;
 
-use bytes::Bytes;
 use clap::Args;
-use http::Method;
 use kontiki_api::object::Fields;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::kubeconfig::{KubeconfigFlag, ask};
+use super::kubeconfig::KubeconfigFlag;
 use super::{Output, live};
-use crate::server::paths::STATUS;
 use crate::server::settings::Difference;
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+use search::Found;
+use tolerance::Tolerance;
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \
     kontiki status --kubeconfig ./data/admin.kubeconfig\n  \
     kontiki status -o json\n  \
+    kontiki status --check\n  \
     kontiki status --watch")]
 pub struct StatusFlags {
     #[command(flatten)]
@@ -30,15 +29,19 @@ pub struct StatusFlags {
     /// Update the state and load of every replica until interrupted
     #[arg(short, long)]
     watch: bool,
+    /// Exit with status 1 unless the cluster tolerates the failure of another replica
+    #[arg(long, conflicts_with = "watch")]
+    check: bool,
 }
 
 pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
-    let kubeconfig = flags.kubeconfig.read()?;
+    let Found { status: mut answer, access } = super::block_on(search::find(&flags.kubeconfig.read()?))?;
     if flags.watch {
-        return super::block_on(live::run(kubeconfig));
+        return super::block_on(live::run(access));
     }
-    let mut answer = super::block_on(ask(&kubeconfig, Method::GET, STATUS, Bytes::new(), REQUEST_TIMEOUT))?;
     add_lag(&mut answer);
+    let tolerance = Tolerance::of(&answer);
+    answer.set(&["tolerance"], serde_json::to_value(&tolerance)?);
     match flags.output {
         Some(Output::Json) => println!("{}", serde_json::to_string_pretty(&answer)?),
         None => {
@@ -52,8 +55,10 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
             for difference in differences {
                 println!("  {}", Difference::deserialize(difference)?);
             }
+            println!("\n{}", tolerance.summary);
         }
     }
+    anyhow::ensure!(!flags.check || tolerance.failures > 0, "the cluster tolerates no further failure");
     Ok(())
 }
 

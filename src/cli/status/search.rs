@@ -1,0 +1,151 @@
+//! Finds a replica that reports the status, also if the server of the kubeconfig is down or isolated. For that, the URLs of
+//! all replicas are kept in the user's cache directory.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use http::Method;
+use kontiki_api::object::Fields;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use crate::cli::describe;
+use crate::cli::kubeconfig::ask;
+use crate::credentials::client::Failed;
+use crate::credentials::kubeconfig::Kubeconfig;
+use crate::credentials::pki;
+use crate::server::paths::STATUS;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The status of the cluster, and the access to the replica that has reported it.
+pub struct Found {
+    pub status: Value,
+    pub access: Kubeconfig,
+}
+
+/// Asks the server of the kubeconfig. If it fails or knows no leader, asks the other replicas, and prefers one that knows
+/// a leader.
+pub async fn find(kubeconfig: &Kubeconfig) -> anyhow::Result<Found> {
+    let file = file(kubeconfig);
+    let remembered = file.as_ref().and_then(|file| serde_json::from_slice(&std::fs::read(file).ok()?).ok());
+    let remembered: Known = remembered.unwrap_or_default();
+    let mut known = remembered.clone();
+    let first = fetch(kubeconfig.clone()).await;
+    let is_final = match &first {
+        Ok(found) => {
+            known.learn(&found.status);
+            has_leader(&found.status)
+        }
+        // The others would refuse these credentials too.
+        Err(error) => error.downcast_ref::<Failed>().is_some_and(|failed| matches!(failed.code.as_u16(), 401 | 403)),
+    };
+    let (other, failures) = if is_final { (None, Vec::new()) } else { ask_others(kubeconfig, &known).await };
+    let found = match (first, other) {
+        (Ok(_), Some(other)) if has_leader(&other.status) => {
+            eprintln!("warning: {} knows no leader; this is the view of {}", kubeconfig.server, other.access.server);
+            other
+        }
+        (Ok(first), _) => first,
+        (Err(error), Some(other)) => {
+            eprintln!("warning: {}; this is the view of {}", describe(&error), other.access.server);
+            other
+        }
+        (Err(error), None) => {
+            failures.iter().for_each(|failure| eprintln!("warning: {failure}"));
+            return Err(error);
+        }
+    };
+    known.learn(&found.status);
+    if let Some(file) = file.filter(|_| known != remembered && known.has_others(kubeconfig))
+        && let Err(error) = known.write(&file)
+    {
+        eprintln!("warning: can't remember the replicas in {}: {error}", file.display());
+    }
+    Ok(found)
+}
+
+async fn fetch(access: Kubeconfig) -> anyhow::Result<Found> {
+    let status = ask(&access, Method::GET, STATUS, Bytes::new(), REQUEST_TIMEOUT).await?;
+    Ok(Found { status, access })
+}
+
+/// Returns the best answer, and why replicas gave none.
+async fn ask_others(kubeconfig: &Kubeconfig, known: &Known) -> (Option<Found>, Vec<String>) {
+    let others = known.replicas.values().filter(|url| **url != kubeconfig.server);
+    let mut answers: FuturesUnordered<_> = others.filter_map(|url| at(kubeconfig, url)).map(fetch).collect();
+    let (mut best, mut failures) = (None, Vec::new());
+    while let Some(answer) = answers.next().await {
+        match answer {
+            // A cluster that was restored from a backup has the same CA.
+            Ok(found) if found.status.text_at(&["cluster"]) != known.cluster => {
+                failures.push(format!("{} belongs to another cluster now", found.access.server));
+            }
+            Ok(found) if has_leader(&found.status) => return (Some(found), failures),
+            Ok(found) => best = best.or(Some(found)),
+            Err(error) => failures.push(describe(&error)),
+        }
+    }
+    (best, failures)
+}
+
+/// The same credentials at another address. They go there only if the CA of the kubeconfig verifies the server.
+fn at(kubeconfig: &Kubeconfig, url: &str) -> Option<Kubeconfig> {
+    authority(kubeconfig).map(|_| Kubeconfig { server: url.to_owned(), ..kubeconfig.clone() })
+}
+
+fn authority(kubeconfig: &Kubeconfig) -> Option<&str> {
+    kubeconfig.certificate_authority.as_deref().filter(|_| !kubeconfig.insecure)
+}
+
+fn has_leader(status: &Value) -> bool {
+    status.list_at(&["replicas"]).iter().any(|replica| replica.text_at(&["role"]) == "Leader")
+}
+
+/// The file for a server and its CA. Many clusters have the address 127.0.0.1.
+fn file(kubeconfig: &Kubeconfig) -> Option<PathBuf> {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let cache = cache.or_else(|| Some(std::env::home_dir()?.join(".cache")))?;
+    let hash = Sha256::digest(format!("{}\n{}", kubeconfig.server, authority(kubeconfig)?));
+    let name: String = hash[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    Some(cache.join("kontiki/replicas").join(name).with_extension("json"))
+}
+
+/// The replicas of a cluster.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Known {
+    cluster: String,
+    /// URLs by name.
+    replicas: BTreeMap<String, String>,
+}
+
+impl Known {
+    /// Adopts the members of a status. It lacks the URLs of unreachable ones, so these keep theirs.
+    fn learn(&mut self, status: &Value) {
+        let cluster = status.text_at(&["cluster"]).to_owned();
+        let url = |replica: &Value| {
+            let name = replica.text_at(&["name"]);
+            let url = match replica.text_at(&["clientURL"]) {
+                "" => self.replicas.get(name).filter(|_| self.cluster == cluster)?.as_str(),
+                url => url,
+            };
+            Some((name.to_owned(), url.to_owned()))
+        };
+        let replicas = status.list_at(&["replicas"]).iter().filter_map(url).collect();
+        *self = Known { cluster, replicas };
+    }
+
+    fn has_others(&self, kubeconfig: &Kubeconfig) -> bool {
+        self.replicas.values().any(|url| *url != kubeconfig.server)
+    }
+
+    fn write(&self, file: &std::path::Path) -> anyhow::Result<()> {
+        file.parent().map(std::fs::create_dir_all).transpose()?;
+        Ok(pki::write(file, &serde_json::to_string(self)?, 0o600)?)
+    }
+}
