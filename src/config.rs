@@ -48,6 +48,8 @@ pub struct Config {
     pub max_reading: u32,
     pub max_writing: u32,
     pub shutdown_delay: Duration,
+    /// The share of HTTP/2 requests after which their connection is closed gracefully.
+    pub goaway_chance: f64,
     /// Whether containers may be privileged.
     pub allow_privileged: bool,
     pub authentication: Authentication,

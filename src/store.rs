@@ -6,6 +6,8 @@ pub mod fixtures;
 pub mod rules;
 mod window;
 
+use std::time::Duration;
+
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::go_quote;
@@ -26,6 +28,11 @@ pub const TOO_MANY: &str = "Too many requests, please try again later.";
 /// The size to which clients can grow an object. It is half the limit of a transaction, so that marking an object as
 /// deleted always fits. The JSON of a full ConfigMap takes up to 6 MiB.
 const MAX_OBJECT_BYTES: usize = 8 << 20;
+
+/// The time in which a replica with a quorum completes a read barrier or a write.
+pub fn round_timeout(_replica: &Replica) -> Duration {
+    Duration::from_secs(1)
+}
 
 /// Returns a view that contains every write acknowledged before the call (a linearizable read).
 pub async fn fresh_view(replica: &Replica, deadline: Instant) -> Result<View> {

@@ -471,14 +471,15 @@ fn slow_follower_is_harmless_and_slow_quorum_is_reported() {
         let api = api.clone();
         std::thread::spawn(move || api.create(&format!("late{n}"), "x", "?timeout=3s"))
     });
-    for writer in writers.collect::<Vec<_>>() {
+    let writers: Vec<_> = writers.collect();
+    let (code, told) = api.ask("GET", &format!("{MAPS}/m1?timeout=1s"), None);
+    assert_eq!((code, told["reason"].as_str()), (504, Some("Timeout")), "{told}");
+    for writer in writers {
         let (code, told) = writer.join().unwrap();
         let message = told["message"].as_str().unwrap_or_default();
         let timeout = "Timeout: request did not complete within the allotted timeout, and ";
         assert!(code == 504 && told["reason"] == "Timeout" && message.starts_with(timeout), "{told}");
     }
-    let (code, told) = api.ask("GET", &format!("{MAPS}/m1?timeout=1s"), None);
-    assert_eq!((code, told["reason"].as_str()), (504, Some("Timeout")), "{told}");
     // Reads that accept outdated data still work.
     assert_eq!(api.ask("GET", &format!("{MAPS}/m1?resourceVersion=0"), None).0, 200);
 

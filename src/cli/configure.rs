@@ -73,6 +73,7 @@ pub fn configure(flags: ServeFlags) -> Result<Config, ConfigError> {
         max_reading: flags.max_requests_inflight,
         max_writing: flags.max_mutating_requests_inflight,
         shutdown_delay: flags.shutdown_delay_duration,
+        goaway_chance: flags.goaway_chance,
         allow_privileged: flags.allow_privileged,
         authentication: flags.authentication.configure(allows_all)?,
         kubelets: KubeletClient {

@@ -36,7 +36,6 @@ const IGNORED: &[(&str, Syntax, &str)] = &[
     ("etcd-healthcheck-timeout", Value, "there is no etcd"),
     ("etcd-prefix", Value, "there is no etcd"),
     ("etcd-readycheck-timeout", Value, "there is no etcd"),
-    ("goaway-chance", Value, "connections are not rebalanced between replicas"),
     ("kubelet-https", Switch, "kubelets are always reached over TLS"),
     ("lease-reuse-duration-seconds", Value, "objects expire individually"),
     ("livez-grace-period", Value, "/livez succeeds from the start"),
@@ -278,7 +277,7 @@ mod tests {
 
     #[test]
     fn ignored_flags_are_removed_with_their_values() {
-        let line = "kontiki serve --profiling=false --data-dir d --goaway-chance 0.1 --watch-cache --secure-port 1";
+        let line = "kontiki serve --profiling=false --data-dir d --apiserver-count 3 --watch-cache --secure-port 1";
         let (rest, warnings) = split(line).unwrap();
         assert_eq!(rest, ["kontiki", "serve", "--data-dir", "d", "--secure-port", "1"]);
         assert_eq!(warnings.len(), 3);

@@ -139,6 +139,11 @@ pub struct ServeFlags {
     /// Time to continue serving after SIGTERM while /readyz fails, so that load balancers can remove this replica
     #[arg(long, value_name = "duration", default_value = "0s", value_parser = duration, help_heading = GENERIC)]
     pub shutdown_delay_duration: Duration,
+    /// Share of HTTP/2 requests after which the client is asked to reconnect (GOAWAY), so that a load balancer can spread
+    /// connections again. Requests in progress continue. From 0 (off) to 0.02; 0.001 is a good start
+    #[arg(long, value_name = "float", default_value_t = 0.0, value_parser = goaway_chance, allow_negative_numbers = true,
+          help_heading = GENERIC)]
+    pub goaway_chance: f64,
 
     #[command(flatten)]
     pub authentication: AuthenticationFlags,
@@ -276,6 +281,10 @@ fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
         (None, None) => text.parse().map(|port| (port, port)).map_err(|_| wrong())?,
     };
     if first == 0 || first > last { Err(wrong()) } else { Ok(first..=last) }
+}
+
+fn goaway_chance(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|chance| (0.0..=0.02).contains(chance)).ok_or("expected a number from 0 to 0.02")
 }
 
 /// Returns the value of every flag as text, for `/flagz`. Secrets are replaced as in kube-apiserver.

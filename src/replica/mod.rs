@@ -43,6 +43,7 @@ use crate::remote::callouts::Callouts;
 use crate::remote::egress;
 use crate::resources::Context;
 use crate::resources::backends::Backends;
+use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
 use crate::resources::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
 use crate::resources::registry::Types;
@@ -51,7 +52,7 @@ use crate::server::descriptors::{Descriptors, raise_limit};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
 use crate::server::zpages::Pages;
-use crate::server::{Server, listen, service, tls};
+use crate::server::{Server, isolation, listen, service, tls};
 use crate::traces;
 use bootstrap::Scope;
 use join::Joining;
@@ -120,6 +121,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     let rbac = Rbac::follow(replica.store(), &stopping);
     let (store, until) = (replica.store().clone(), stopping.clone());
     let start_nodes = move || NodeAuthorizer::follow(&store, &until, bootstrap::rules_of("system:node"));
+    let serving = stopping.child_token();
     let context = Arc::new(Context {
         replica: replica.clone(),
         feeds: Feeds::new(replica.store().clone()),
@@ -138,7 +140,8 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
             descriptors.backends,
             stopping.clone(),
         )?,
-        serving: stopping.child_token(),
+        dismissal: Dismissal::new(&stopping, &serving),
+        serving,
     });
     let server = Arc::new(Server {
         aggregator: Aggregator::new(context.clone(), front_proxy, &stopping),
@@ -156,6 +159,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
             true => Fairness::follow(replica.store(), config.max_reading + config.max_writing, &stopping),
             false => Fairness::read_and_write_limits(config.max_reading, config.max_writing),
         },
+        goaway_chance: config.goaway_chance,
         stopping: stopping.clone(),
     });
     tokio::spawn(stop_serving_on_divergence(server.clone()));
@@ -212,14 +216,17 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     tracing::info!(reason, "stopping");
     service::notify(service::STOPPING);
     server.health.set_terminating();
-    tokio::time::sleep(config.shutdown_delay).await;
-    // A new leader takes over before this replica refuses requests. Forwarded writes go to the new leader.
-    match replica.transfer_leadership().await {
-        Ok(()) | Err(TransferError::NotLeader | TransferError::NoTarget) => {}
-        Err(error) => tracing::warn!(%error, "failed to transfer the leadership"),
+    // Both happen while this replica still serves, so that peers and kube-proxy have the delay to follow.
+    let leave = async {
+        hand_over(&replica).await;
+        identity.resign(&server).await;
+    };
+    tokio::join!(leave, tokio::time::sleep(config.shutdown_delay));
+    if !config.shutdown_delay.is_zero() {
+        // The leadership may have returned.
+        hand_over(&replica).await;
     }
     stopping.cancel();
-    identity.resign(&server).await;
     let drain = if replica.has_quorum() { DRAIN_TIMEOUT } else { DRAIN_TIMEOUT_WITHOUT_WRITES };
     let closed = async { tokio::join!(connections.closed(), server.context.backends.closed()) };
     if timeout(drain, closed).await.is_err() {
@@ -229,6 +236,14 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     replica.shutdown().await;
     traces::stop().await;
     Ok(())
+}
+
+/// Lets another replica take over, if this one leads. Writes in flight go to the new leader.
+async fn hand_over(replica: &Replica) {
+    match replica.transfer_leadership().await {
+        Ok(()) | Err(TransferError::NotLeader | TransferError::NoTarget) => {}
+        Err(error) => tracing::warn!(%error, "failed to transfer the leadership"),
+    }
 }
 
 /// Ends watches and background tasks when the state has diverged.
@@ -279,6 +294,7 @@ async fn get_ready(
     server.health.set_bootstrapped();
     loops::start(server, identity.clone(), config.snapshots.clone());
     tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(keeper.run()));
+    tokio::spawn(server.stopping.clone().run_until_cancelled_owned(isolation::watch(server.clone())));
     announce(config, pki);
     service::notify(service::READY);
     pending().await

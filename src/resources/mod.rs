@@ -13,6 +13,7 @@ pub mod create;
 pub mod delete;
 pub mod delete_collection;
 pub mod devices;
+pub mod dismissal;
 pub mod feeds;
 pub mod fields;
 pub mod get;
@@ -63,6 +64,7 @@ use crate::remote::callouts::Callouts;
 use crate::request::{Accept, Query, RequestInfo, Verb};
 use crate::resources::admission::Plugins;
 use crate::resources::backends::{Backends, ClientRequest};
+use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
 use crate::resources::long_running::LongRunning;
 use crate::resources::outside::Answers;
@@ -92,6 +94,7 @@ pub struct Context {
     /// Cancelled when the server stops or when this replica must no longer serve its state. Ends watches and background
     /// loops.
     pub serving: CancellationToken,
+    pub dismissal: Dismissal,
 }
 
 impl Context {
@@ -268,7 +271,13 @@ impl Request {
 
     /// Returns a view that contains every write acknowledged before this call.
     pub async fn fresh_view(&self) -> Result<View> {
-        store::fresh_view(&self.context.replica, self.deadline).await
+        tokio::select! {
+            biased;
+            view = store::fresh_view(&self.context.replica, self.deadline) => view,
+            () = self.context.dismissal.of_read() => {
+                Err(ApiError::unavailable("no leader confirmed that this replica is up to date").retry_after(1))
+            }
+        }
     }
 }
 

@@ -65,7 +65,8 @@ pub struct Watch {
     bookmarks: bool,
     next_bookmark: Instant,
     ends: Instant,
-    serving: CancellationToken,
+    /// Cancelled when the replica stops serving, or sends its clients away.
+    dismissed: CancellationToken,
     context: Arc<Context>,
 }
 
@@ -150,7 +151,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         bookmarks,
         next_bookmark: next_bookmark(now, now + lasts),
         ends: now + lasts,
-        serving: context.serving.clone(),
+        dismissed: context.dismissal.of_watch(),
         context: context.clone(),
     }))
 }
@@ -172,9 +173,9 @@ impl Watch {
         &self.resource
     }
 
-    /// Resolves at the timeout of the watch, or when the replica stops serving.
+    /// Resolves at the timeout of the watch, or when the replica ends it.
     pub async fn ended(&self) {
-        let _ = tokio::time::timeout_at(self.ends, self.serving.cancelled()).await;
+        let _ = tokio::time::timeout_at(self.ends, self.dismissed.cancelled()).await;
     }
 
     /// Ends the watch, because events that the client has not read yet are gone.
@@ -250,7 +251,7 @@ impl Watch {
             let wakes = if self.bookmarks { self.next_bookmark.min(self.ends) } else { self.ends };
             tokio::select! {
                 biased;
-                () = self.serving.cancelled() => return None,
+                () = self.dismissed.cancelled() => return None,
                 event = follower.next() => match event {
                     Ok(_) if !self.context.types.is_current(&self.resource) => return None,
                     Ok(event) if self.selection.needs_converter(&self.resource) => self.unconverted = Some(event),

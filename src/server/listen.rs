@@ -24,7 +24,7 @@ use tokio::sync::mpsc::Receiver;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-use tokio_util::sync::WaitForCancellationFutureOwned;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle;
@@ -125,7 +125,7 @@ pub async fn serve_in_process(server: Arc<Server>, mut streams: Receiver<DuplexS
         let peer = Arc::new(server.context.authenticator.in_process_peer(address));
         let connection = place.connection.clone();
         connection.leave_listener();
-        connection.spawn(serve_http1(server.clone(), peer, stream, place, Instant::now() + LAST_REQUEST_TIMEOUT));
+        connection.spawn(serve_http1(server.clone(), peer, stream, place, Ending::new(server.stopping.clone())));
     }
 }
 
@@ -137,7 +137,7 @@ async fn connection(
     streams: u32,
     place: Place,
 ) {
-    let greeted = Instant::now() + LAST_REQUEST_TIMEOUT;
+    let ending = Ending::new(server.context.dismissal.of_connection());
     let accepted = tokio::select! {
         accepted = timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, &place.connection)) => accepted,
         () = place.connection.leave.cancelled() => return,
@@ -147,8 +147,8 @@ async fn connection(
             let session = stream.get_ref().1;
             let peer = Arc::new(server.context.authenticator.peer(address, session.peer_certificates()));
             let served = match session.alpn_protocol() {
-                Some(b"h2") => serve_http2(server, peer, stream, place, streams, greeted).await,
-                _ => serve_http1(server, peer, stream, place, greeted).await,
+                Some(b"h2") => serve_http2(server, peer, stream, place, streams, ending).await,
+                _ => serve_http1(server, peer, stream, place, ending).await,
             };
             if let Err(error) = served {
                 tracing::debug!(%address, %error, "a connection has failed");
@@ -185,7 +185,7 @@ async fn serve_http2(
     stream: TlsStream<Socket>,
     place: Place,
     streams: u32,
-    greeted: Instant,
+    ending: Ending,
 ) -> hyper::Result<()> {
     let mut builder = http2::Builder::new(Requests(place.connection.clone()));
     builder
@@ -199,11 +199,18 @@ async fn serve_http2(
         .keep_alive_timeout(Duration::from_secs(15));
     let io = TokioIo::new(ConfirmedGoaway::new(stream));
     let own = &place.connection;
-    let answers = service_fn(service(server.clone(), peer, own.clone()));
+    let answers = service(server.clone(), peer, own.clone());
+    let answers = service_fn(|request| {
+        // As in kube-apiserver, any request counts. Those in progress continue, including watches.
+        if server.goaway_chance > 0.0 && rand::random_bool(server.goaway_chance) {
+            ending.token.cancel();
+        }
+        answers(request)
+    });
     let mut connection = std::pin::pin!(builder.serve_connection(io, answers));
     tokio::select! {
         result = connection.as_mut() => return result,
-        () = ends(&server, greeted) => {}
+        () = ending.is_due() => {}
         () = own.is_unused(IDLE_TIMEOUT) => {}
         () = own.leave.cancelled() => {}
     }
@@ -223,21 +230,21 @@ async fn serve_http1(
     peer: Arc<Peer>,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     place: Place,
-    greeted: Instant,
+    ending: Ending,
 ) -> hyper::Result<()> {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
     // Scripts search responses for headers as Go spells them, such as `Audit-Id`.
     builder.max_buf_size(HEADER_BYTES).max_headers(MAX_HEADERS).title_case_headers(true);
     let own = place.connection.clone();
-    let answers = service(server.clone(), peer, own.clone());
+    let answers = service(server, peer, own.clone());
     let last = service_fn(|request| {
-        let (server, own, answered) = (server.clone(), own.clone(), answers(request));
+        let (token, own, answered) = (ending.token.clone(), own.clone(), answers(request));
         async move {
             let mut response = answered.await?;
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 own.stays_in_use();
-            } else if server.stopping.is_cancelled() {
+            } else if token.is_cancelled() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, std::convert::Infallible>(response)
@@ -247,7 +254,7 @@ async fn serve_http1(
     let mut connection = std::pin::pin!(builder.serve_connection(io, last).with_upgrades());
     tokio::select! {
         result = connection.as_mut() => return result,
-        () = ends(&server, greeted) => {}
+        () = ending.is_due() => {}
     }
     tokio::select! {
         result = connection.as_mut() => return result,
@@ -256,11 +263,23 @@ async fn serve_http1(
     connection.await
 }
 
-/// Resolves when the clients of a connection should be told that it closes. A new connection gets the time to send its
-/// first request.
-async fn ends(server: &Server, greeted: Instant) {
-    server.stopping.cancelled().await;
-    tokio::time::sleep_until(greeted).await;
+/// The graceful end of a connection: at the shutdown, on an isolated replica, or by `--goaway-chance`.
+struct Ending {
+    token: CancellationToken,
+    /// A new connection gets the time to send its first request.
+    not_before: Instant,
+}
+
+impl Ending {
+    fn new(token: CancellationToken) -> Ending {
+        Ending { token, not_before: Instant::now() + LAST_REQUEST_TIMEOUT }
+    }
+
+    /// Resolves when the client should be told that the connection closes.
+    async fn is_due(&self) {
+        self.token.cancelled().await;
+        tokio::time::sleep_until(self.not_before).await;
+    }
 }
 
 type Answered = Pin<Box<dyn Future<Output = Result<Response<Outgoing>, std::convert::Infallible>> + Send>>;

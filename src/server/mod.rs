@@ -7,6 +7,7 @@ pub mod fairness;
 pub mod goaway;
 pub mod handle;
 pub mod health;
+pub mod isolation;
 pub mod listen;
 pub mod members;
 pub mod openapi;
@@ -58,6 +59,8 @@ pub struct Server {
     pub audit: Audit,
     /// The scheduler of priority and fairness.
     pub fairness: Arc<Fairness>,
+    /// The share of HTTP/2 requests after which their connection is closed gracefully.
+    pub goaway_chance: f64,
     /// Cancelled when the server stops: watches end, and connections accept no more requests.
     pub stopping: CancellationToken,
 }

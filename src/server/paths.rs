@@ -28,9 +28,6 @@ use crate::server::state_metrics::State;
 use crate::server::zpages::{FLAGZ, STATUSZ};
 use crate::store;
 
-/// The time that `/readyz` waits for a leader. An election takes less.
-const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// OpenID Connect Discovery 1.0: the issuer of service account tokens and its public keys.
 const ISSUER: &str = "/.well-known/openid-configuration";
 const KEY_SET: &str = "/openid/v1/jwks";
@@ -149,7 +146,8 @@ async fn obstacle(server: &Server, path: &str) -> Option<&'static str> {
     if let Some(divergence) = server.divergence() {
         return Some(divergence);
     }
-    let proof = server.context.replica.read_barrier(Instant::now() + READINESS_TIMEOUT).await;
+    let replica = &server.context.replica;
+    let proof = replica.read_barrier(Instant::now() + store::round_timeout(replica)).await;
     proof.is_err().then_some("no leader confirmed that this replica is up to date")
 }
 
@@ -241,10 +239,16 @@ async fn status(server: &Server) -> Response<Body> {
         Err(missing) => json!({ "name": missing.name, "address": missing.address, "error": missing.error }),
     });
     let mut replicas: Vec<Value> = replicas.collect();
+    for info in server.context.replica.members() {
+        if let Some(replica) = replicas.iter_mut().find(|replica| replica.text_at(&["name"]) == info.member.name) {
+            replica.set(&["voter"], info.voter);
+        }
+    }
     replicas.sort_by(|a, b| a.text_at(&["name"]).cmp(b.text_at(&["name"])));
     let (published, differences) = Published::of(&server.context.replica);
     pretty(&json!({
         "cluster": format!("{:016x}", server.context.replica.cluster()),
+        "reportedBy": server.context.replica.name(),
         "replicas": replicas,
         "featureLevel": server.context.replica.status().feature_level,
         "settings": published.agreed,

@@ -19,6 +19,7 @@ use crate::store;
 use crate::store::decode_stored;
 
 const LEASES: &str = "leases.coordination.k8s.io/kube-system/apiserver-";
+const ENDPOINTS: &str = "endpoints/default/kubernetes";
 const SLICES: &str = "endpointslices.discovery.k8s.io/default/kubernetes";
 /// A replica without a lease renewal for this time has stopped serving. The time starts when the leader sees a renewal,
 /// because the clocks of machines differ.
@@ -74,6 +75,23 @@ impl Reconciler {
         self.leases = seen;
         Ok(live)
     }
+}
+
+/// The changes that remove an address from the endpoints. The last one stays: clients have no better one to try.
+pub fn without(registry: &Registry, view: &View, address: SocketAddr) -> Result<Vec<Transaction>> {
+    let listed = view.get(ENDPOINTS).map(|record| decode_stored(record)).transpose()?.unwrap_or_default();
+    let mut live = BTreeSet::new();
+    for subset in listed.list_at(&["subsets"]) {
+        let port = subset.list_at(&["ports"]).iter().find_map(|port| u16::try_from(port.int_at(&["port"])?).ok());
+        let ips = subset.list_at(&["addresses"]).iter().filter_map(|entry| entry.text_at(&["ip"]).parse().ok());
+        live.extend(ips.filter_map(|ip| Some(SocketAddr::new(ip, port?))));
+    }
+    let mut transactions = Vec::new();
+    if live.remove(&address) && !live.is_empty() {
+        endpoints(registry, view, &live, &mut transactions)?;
+        slices(registry, view, &live, &mut transactions)?;
+    }
+    Ok(transactions)
 }
 
 /// Creates the `kubernetes` Service, so that it exists when a replica is ready.

@@ -3,15 +3,17 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
+use kontiki_storage::Outcome;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::{Duration, Instant};
 
-use super::WRITE_TIMEOUT;
+use super::{WRITE_TIMEOUT, endpoints};
 use crate::config::hostname;
 use crate::resources::internal;
 use crate::server::Server;
@@ -30,13 +32,14 @@ pub struct Identity {
     holder: String,
     /// The address for clients in the cluster.
     pub address: SocketAddr,
+    has_resigned: AtomicBool,
 }
 
 impl Identity {
     pub fn new(replica: &str, address: SocketAddr) -> Identity {
         let name = format!("apiserver-{}", base32(&Sha256::digest(replica)[..16]));
         let holder = format!("{name}_{}", uuid::Uuid::new_v4());
-        Identity { name, holder, address }
+        Identity { name, holder, address, has_resigned: AtomicBool::new(false) }
     }
 
     fn lease(&self) -> Value {
@@ -59,6 +62,10 @@ impl Identity {
 
     async fn renew(&self, server: &Server) -> Result<()> {
         let (registry, view) = (server.context.registry(), server.context.replica.store().view());
+        // Checked after taking the view: a renewal from an earlier view conflicts with the deletion.
+        if self.has_resigned.load(Ordering::SeqCst) {
+            return Ok(());
+        }
         let lease = self.lease();
         let transaction = match internal::find(&registry, &view, &lease)? {
             None => internal::create(&registry, lease, internal::MANAGER)?,
@@ -74,16 +81,32 @@ impl Identity {
         Ok(())
     }
 
-    /// Releases the Lease, so that the leader removes the endpoint of this replica.
+    /// Releases the Lease for good, and leaves the endpoints without waiting for the next round of the leader.
     pub async fn resign(&self, server: &Server) {
-        let view = server.context.replica.store().view();
-        let found = internal::find(&server.context.registry(), &view, &self.lease());
-        if let Ok(Some(record)) = found
-            && let Err(error) =
-                server.context.replica.propose(internal::delete(record), Instant::now() + WRITE_TIMEOUT / 5).await
-        {
+        self.has_resigned.store(true, Ordering::SeqCst);
+        if let Err(error) = self.release(server).await {
             tracing::info!(%error, "failed to release the lease of this replica; it will expire");
         }
+    }
+
+    async fn release(&self, server: &Server) -> Result<()> {
+        let (registry, replica) = (server.context.registry(), &server.context.replica);
+        // Time for a conflict with the leader or with another replica that stops.
+        let deadline = Instant::now() + 2 * store::round_timeout(replica);
+        let mut view = replica.store().view();
+        while let Some(lease) = internal::find(&registry, &view, &self.lease())? {
+            // One transaction, so that the leader never sees the lease without the endpoint and adds it again.
+            let mut transaction = internal::delete(lease);
+            for change in endpoints::without(&registry, &view, self.address)? {
+                transaction.conditions.extend(change.conditions);
+                transaction.writes.extend(change.writes);
+            }
+            if let Outcome::Committed { .. } = store::propose(replica, transaction, deadline).await? {
+                break;
+            }
+            view = store::fresh_view(replica, deadline).await?;
+        }
+        Ok(())
     }
 }
 

@@ -1,0 +1,100 @@
+//! Sends clients away from a replica that can't serve them, if other replicas may be able to.
+//!
+//! client-go sends all requests over one HTTP/2 connection, and keeps it for as long as pings are answered. On an isolated
+//! replica its requests would fail and its watches would miss all writes, whatever a load balancer knows.
+//!
+//! A replica that reaches no majority can't tell whether the others are cut off or down. So it continues to accept
+//! connections, and sends away those who return at growing intervals only.
+
+use std::convert::Infallible;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use kontiki_raft::{BarrierError, Replica, ReplicaStatus, Role};
+use prometheus::IntCounter;
+use tokio::time::{Instant, sleep};
+
+use super::Server;
+use crate::metrics::add;
+
+/// The interval between the read barriers that prove that this replica is up to date. They take the place of those with
+/// which Raft checks its quorum.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time without such a proof after which the other replicas are asked for their status.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// The time for which their answers must agree. At the end of an election, one replica works a little before the next.
+const CONFIRMATION_TIME: Duration = Duration::from_millis(1500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause between two dismissals doubles within these limits. A kubelet must renew its lease within 50 seconds.
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(20);
+
+static DISMISSALS: LazyLock<IntCounter> = LazyLock::new(|| {
+    let help = "Number of times that this replica has sent its clients away, because it was isolated or had diverged.";
+    add(IntCounter::new("kontiki_client_dismissals_total", help))
+});
+
+/// Runs from the time at which the replica is ready.
+pub async fn watch(server: Arc<Server>) {
+    LazyLock::force(&DISMISSALS);
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        tokio::select! {
+            biased;
+            () = works(&server) => {}
+            never = dismiss_repeatedly(&server) => match never {},
+        }
+    }
+}
+
+/// Resolves when this replica can answer a linearizable read.
+async fn works(server: &Server) {
+    loop {
+        let proof = server.context.replica.read_barrier(Instant::now() + PROBE_TIMEOUT).await;
+        if matches!(proof, Ok(_) | Err(BarrierError::Overloaded)) && server.divergence().is_none() {
+            return;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn dismiss_repeatedly(server: &Server) -> Infallible {
+    sleep(PATIENCE).await;
+    let mut pause = MIN_PAUSE;
+    loop {
+        let mut since = Instant::now();
+        loop {
+            let is_last = since.elapsed() >= CONFIRMATION_TIME;
+            if server.divergence().is_none() && !others_may_work(&server.context.replica).await {
+                sleep(PROBE_INTERVAL).await;
+                since = Instant::now();
+            } else if is_last {
+                break;
+            } else {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+        if pause == MIN_PAUSE {
+            tracing::warn!("this replica is not up to date, and others may be: closing connections and ending watches");
+        }
+        DISMISSALS.inc();
+        server.context.dismissal.dismiss().await;
+        sleep(pause).await;
+        pause = MAX_PAUSE.min(2 * pause);
+    }
+}
+
+/// Whether a replica that follows a leader is ahead of this one, or the voters that don't answer are a quorum. Neither is
+/// true during an election, however long it takes.
+async fn others_may_work(replica: &Replica) -> bool {
+    let answers: Vec<ReplicaStatus> = replica.cluster_status().await.into_iter().flatten().collect();
+    // Read after the answers, which may be older than the progress of this replica.
+    let applied = replica.store().applied().map_or(0, |position| position.index);
+    let is_ahead = |other: &ReplicaStatus| {
+        matches!(other.role, Role::Leader | Role::Follower) && other.leader.is_some() && other.applied_index > applied
+    };
+    let voters: Vec<_> = replica.members().into_iter().filter(|member| member.voter).collect();
+    let silent = voters.iter().filter(|voter| answers.iter().all(|answer| answer.id != voter.id)).count();
+    answers.iter().any(is_ahead) || silent > voters.len() / 2
+}
