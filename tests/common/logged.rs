@@ -70,6 +70,10 @@ impl Logged {
         });
     }
 
+    pub fn id(&self) -> u32 {
+        self.process.id()
+    }
+
     pub fn hang_up(&self) {
         run(Command::new("kill").args(["-HUP", &self.process.id().to_string()])).unwrap();
     }

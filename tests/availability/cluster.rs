@@ -1,0 +1,86 @@
+//! Replicas whose peers connect through a [`Network`].
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use kontiki::credentials::kubeconfig::Kubeconfig;
+use serde_json::Value;
+
+use crate::client::Client;
+use crate::logged::{Logged, Replica, free_port, kontiki, metric, run, wait_until};
+use crate::network::Network;
+
+pub const DISMISSALS: &str = "kontiki_client_dismissals_total";
+
+pub struct Cluster {
+    pub replicas: Vec<Replica>,
+    pub processes: Vec<Option<Logged>>,
+    pub network: Network,
+    pub dir: tempfile::TempDir,
+}
+
+impl Cluster {
+    pub fn start(size: usize, flags: &[&str]) -> Cluster {
+        let (dir, network) = (tempfile::tempdir().unwrap(), Network::default());
+        let replicas: Vec<_> = (1..=size).map(|number| Replica::new(dir.path(), &format!("n{number}"))).collect();
+        let pki = format!("--pki-dir={}", dir.path().join("pki").display());
+        run(kontiki().args(["pki", "init", &pki])).unwrap();
+        let members: Vec<_> = replicas.iter().map(|one| format!("{}={}", one.name, one.peer_address)).collect();
+        let members = format!("--initial-cluster={}", members.join(","));
+        let start = |(index, replica): (usize, &Replica)| {
+            let port = free_port();
+            network.forward(index, &replica.peer_address, port);
+            let process =
+                replica.spawn(&[&[&*pki, &members, &format!("--peer-bind-address=127.0.0.1:{port}")], flags].concat());
+            network.started(index, process.id());
+            Some(process)
+        };
+        let mut processes: Vec<_> = replicas.iter().enumerate().map(start).collect();
+        processes.iter_mut().flatten().for_each(|process| process.wait_for(&["is ready:"]));
+        Cluster { replicas, processes, network, dir }
+    }
+
+    /// The credentials of the administrator, for the server at this port.
+    pub fn access(&self, port: u16) -> Kubeconfig {
+        let admin = Kubeconfig::read(&self.dir.path().join("pki/admin.kubeconfig")).unwrap();
+        Kubeconfig { server: format!("https://127.0.0.1:{port}"), ..admin }
+    }
+
+    pub fn kubeconfig(&self, port: u16) -> PathBuf {
+        let path = self.dir.path().join(format!("{port}.kubeconfig"));
+        std::fs::write(&path, self.access(port).to_yaml("admin")).unwrap();
+        path
+    }
+
+    /// A new connection to a replica.
+    pub fn client(&self, index: usize) -> Client {
+        Client::connect(&self.access(self.replicas[index].port))
+    }
+
+    pub fn json(&self, index: usize, path: &str) -> Value {
+        serde_json::from_str(&self.client(index).get(path).ok()).unwrap()
+    }
+
+    pub fn metric(&self, index: usize, series: &str) -> f64 {
+        metric(&self.client(index).get("/metrics").ok(), series).unwrap()
+    }
+
+    pub fn leader(&self) -> usize {
+        let mut leader = None;
+        wait_until("a leader", || {
+            let mut running = (0..self.replicas.len()).filter(|index| self.processes[*index].is_some());
+            leader = running.find(|index| self.metric(*index, "kontiki_raft_is_leader") == 1.0);
+            leader.is_some()
+        });
+        leader.unwrap()
+    }
+
+    pub fn kill(&mut self, index: usize) {
+        self.processes[index] = None;
+    }
+
+    pub fn terminate(&self, index: usize) {
+        let pid = self.processes[index].as_ref().unwrap().id();
+        run(Command::new("kill").args(["-TERM", &pid.to_string()])).unwrap();
+    }
+}

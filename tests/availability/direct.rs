@@ -1,0 +1,123 @@
+//! Clients that connect to a replica itself.
+
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::client::{CONFIG_MAPS, block_on, dial, under_load};
+use crate::cluster::{Cluster, DISMISSALS};
+use crate::logged::{kontiki, run, wait_until};
+
+#[test]
+fn isolated_replica_sends_its_clients_away_and_serves_those_who_return() {
+    let cluster = Cluster::start(3, &[]);
+    let (isolated, other) = (cluster.leader(), (cluster.leader() + 1) % 3);
+    let (mut client, mut bystander) = (cluster.client(isolated), cluster.client(other));
+    client.create("before").ok();
+    let (mut watch, mut undisturbed) = (client.watch(), bystander.watch());
+    let mut http1 = block_on(dial(&cluster.access(cluster.replicas[isolated].port), "http/1.1")).unwrap();
+    block_on(http1.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n")).unwrap();
+
+    cluster.network.isolate(Some(isolated));
+    // Without an answer, this read would wait for 34 seconds and end with 504.
+    let waiting = client.get(CONFIG_MAPS);
+    assert_eq!((waiting.code, waiting.headers["retry-after"].to_str().unwrap()), (503, "1"), "{waiting:?}");
+    bystander.create("after").ok();
+    assert!(!watch.sees("after"));
+    let mut text = String::new();
+    block_on(http1.read_to_string(&mut text)).unwrap();
+    assert!(text.starts_with("HTTP/1.1 200"), "{text}");
+
+    // The client has nowhere else to go. It is served, and sent away again later.
+    assert!(client.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).ok().contains("before"));
+    assert!(client.connections > 1);
+    let mut watch = client.watch();
+    assert!(watch.sees("before") && !watch.sees("after"));
+
+    cluster.network.isolate(None);
+    wait_until("the end of the isolation", || client.get(&format!("{CONFIG_MAPS}/after")).code == 200);
+    assert!(undisturbed.sees("after"));
+    assert_eq!((bystander.connections, cluster.metric(other, DISMISSALS)), (1, 0.0));
+}
+
+#[test]
+fn clients_stay_if_no_other_replica_can_have_a_quorum() {
+    let mut cluster = Cluster::start(4, &[]);
+    let mut client = cluster.client(0);
+    client.create("before").ok();
+    let mut watch = client.watch();
+    cluster.kill(2);
+    cluster.kill(3);
+    // This takes longer than an isolated replica keeps its clients.
+    wait_until("immediate refusals", || client.get(&format!("{CONFIG_MAPS}?timeout=1s")).code == 503);
+    assert!(client.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).ok().contains("before"));
+    assert!(watch.sees("before"));
+    assert_eq!((client.connections, cluster.metric(0, DISMISSALS)), (1, 0.0));
+}
+
+#[test]
+fn failover_disturbs_no_client_of_a_surviving_replica() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.leader();
+    let survivors = [(leader + 1) % 3, (leader + 2) % 3];
+    let mut client = cluster.client(survivors[0]);
+    let mut watch = client.watch();
+    under_load(&survivors.map(|index| cluster.access(cluster.replicas[index].port)), || cluster.kill(leader));
+    client.create("after").ok();
+    assert!(watch.sees("after"));
+    assert_eq!((client.connections, survivors.map(|index| cluster.metric(index, DISMISSALS))), (1, [0.0; 2]));
+}
+
+#[test]
+fn stopping_replica_gives_up_the_leadership_and_the_endpoints_when_the_delay_begins() {
+    let cluster = Cluster::start(3, &["--shutdown-delay-duration=1h"]);
+    let (stopping, other) = (cluster.leader(), (cluster.leader() + 1) % 3);
+    let ports = |path: &str, list: &str| -> Vec<Value> {
+        let found: Value = serde_json::from_str(&cluster.client(other).get(path).text).unwrap();
+        found[list].as_array().into_iter().flatten().map(|item| item["ports"][0]["port"].clone()).collect()
+    };
+    let endpoints = || ports("/api/v1/namespaces/default/endpoints/kubernetes", "subsets");
+    let slices = || ports("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", "items");
+    let leases = || cluster.json(other, "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases")["items"].take();
+    wait_until("three endpoints", || endpoints().len() == 3 && slices().len() == 3);
+
+    cluster.terminate(stopping);
+    wait_until("the release of the lease", || leases().as_array().unwrap().len() == 2);
+    assert_ne!(cluster.leader(), stopping);
+    // Meanwhile, the stopping replica would have renewed its lease too.
+    for _ in 0..2 {
+        for listed in [endpoints(), slices()] {
+            assert!(listed.len() == 2 && !listed.contains(&cluster.replicas[stopping].port.into()), "{listed:?}");
+        }
+        let before = leases();
+        wait_until("a renewal", || leases()[0] != before[0]);
+    }
+    assert_eq!(leases().as_array().unwrap().len(), 2);
+    let mut client = cluster.client(stopping);
+    assert_eq!(client.get("/readyz").code, 500);
+    client.create("during-the-delay").ok();
+}
+
+#[test]
+fn goaway_chance_renews_connections_and_fails_no_request() {
+    let cluster = Cluster::start(1, &["--goaway-chance=0.02"]);
+    let mut client = cluster.client(0);
+    let mut watch = client.watch();
+    // The probability of fewer than two GOAWAYs in so many requests is below 1e-15.
+    for _ in 0..2000 {
+        if client.connections < 3 {
+            client.get("/version").ok();
+        }
+    }
+    assert_eq!(client.connections, 3);
+    client.create("after").ok();
+    assert!(watch.sees("after"));
+}
+
+#[test]
+fn goaway_chance_has_the_range_of_kube_apiserver() {
+    let dir = tempfile::tempdir().unwrap();
+    for value in ["0.021", "-0.001", "NaN", "often"] {
+        let error = run(kontiki().args(["serve", "--goaway-chance", value, "--data-dir"]).arg(dir.path())).unwrap_err();
+        assert!(error.contains("--goaway-chance") && error.contains("from 0 to 0.02"), "{error}");
+    }
+}

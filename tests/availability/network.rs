@@ -1,0 +1,87 @@
+//! Proxies in front of the peer ports. They can delay all data, and hold back that of one replica.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+#[derive(Clone, Default)]
+pub struct Network(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// Process ids with the indexes of their replicas.
+    processes: Vec<(u32, usize)>,
+    isolated: Option<usize>,
+    round_trip: Duration,
+}
+
+impl Network {
+    pub fn started(&self, index: usize, pid: u32) {
+        self.0.lock().unwrap().processes.push((pid, index));
+    }
+
+    pub fn isolate(&self, index: Option<usize>) {
+        self.0.lock().unwrap().isolated = index;
+    }
+
+    #[allow(dead_code)]
+    pub fn delay(&self, round_trip: Duration) {
+        self.0.lock().unwrap().round_trip = round_trip;
+    }
+
+    /// Forwards connections to `address` to the port at which the replica `to` listens.
+    pub fn forward(&self, to: usize, address: &str, port: u16) {
+        let (network, listener) = (self.clone(), TcpListener::bind(address).unwrap());
+        thread::spawn(move || {
+            while let Ok((near, source)) = listener.accept() {
+                let Ok(far) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+                let ends = [Some(to), network.sender(source.port(), listener.local_addr().unwrap().port())];
+                network.pump(near.try_clone().unwrap(), far.try_clone().unwrap(), ends);
+                network.pump(far, near, ends);
+            }
+        });
+    }
+
+    /// The replica whose process has the connection between these ports.
+    fn sender(&self, from: u16, to: u16) -> Option<usize> {
+        let ends = format!(":{from:04X} 0100007F:{to:04X} 01 ");
+        let table = fs::read_to_string("/proc/net/tcp").unwrap();
+        let inode = table.lines().find(|line| line.contains(&ends))?.split_whitespace().nth(9)?;
+        let socket = format!("socket:[{inode}]");
+        let holds = |pid: u32| {
+            let mut files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            files.any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket.as_str()))
+        };
+        let processes = self.0.lock().unwrap().processes.clone();
+        processes.into_iter().find(|(pid, _)| holds(*pid)).map(|(_, index)| index)
+    }
+
+    fn pump(&self, mut from: TcpStream, mut to: TcpStream, ends: [Option<usize>; 2]) {
+        let (sender, queue) = mpsc::channel();
+        thread::spawn(move || {
+            let mut buffer = vec![0; 64 << 10];
+            while let Ok(length @ 1..) = from.read(&mut buffer)
+                && sender.send((Instant::now(), buffer[..length].to_vec())).is_ok()
+            {}
+        });
+        let state = self.0.clone();
+        thread::spawn(move || {
+            let _ = to.set_nodelay(true);
+            for (sent, bytes) in queue {
+                let arrives = sent + state.lock().unwrap().round_trip / 2;
+                thread::sleep(arrives.saturating_duration_since(Instant::now()));
+                // A connection of an unknown sender is about to end, or may be that of the isolated replica.
+                let is_cut = |isolated| ends.iter().any(|end| end.is_none_or(|end| end == isolated));
+                while state.lock().unwrap().isolated.is_some_and(is_cut) {
+                    thread::sleep(Duration::from_millis(50));
+                }
+                if to.write_all(&bytes).is_err() {
+                    break;
+                }
+            }
+            let _ = to.shutdown(Shutdown::Both);
+        });
+    }
+}
