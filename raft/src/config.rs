@@ -69,7 +69,7 @@ pub enum Reads {
     /// Relies on the lease of its last heartbeats: followers that received one elect no other leader for
     /// [`Timing::election_max`]. The leader uses three quarters of this time. Correct as long as the monotonic clocks of
     /// two replicas differ in their rate by at most a quarter, also while a machine is suspended. Time services change
-    /// the rate by up to a tenth to correct a clock.
+    /// the rate by up to a tenth to correct a clock. Without a valid lease, as on a slow link, the leader asks a quorum.
     Lease,
 }
 
@@ -104,11 +104,13 @@ impl Config {
     }
 }
 
-/// A failed leader is detected after `election_max`. The election takes between `election_min` and `election_max`.
+/// The timeouts of elections are floors. They grow with the measured round trips and syncs ([`crate::Timings`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     pub heartbeat: Duration,
+    /// A leader is suspected after a silence of this time and half a heartbeat.
     pub election_min: Duration,
+    /// How long an election may take, and how long a follower's promise to a leader with a lease lasts.
     pub election_max: Duration,
     /// How long the transfer and installation of a snapshot may make no progress.
     pub snapshot: Duration,

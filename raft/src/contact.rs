@@ -1,9 +1,12 @@
 //! Background tasks that keep a replica in touch with its cluster: they meet the other members, look for those that have
 //! moved, record this replica's address, and stop the replica if it is excluded.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::machine::Raft;
 use crate::membership::Manager;
@@ -11,6 +14,7 @@ use crate::monitor::stop;
 use crate::operation::{Operation, Step};
 use crate::peer::Peers;
 use crate::route::Route;
+use crate::types::NodeId;
 
 /// How often members that don't answer are looked for, and all are met while there is no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,9 +25,18 @@ const ADVICE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a changed address is announced until the membership has it.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Whom a replica tries to meet.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Target {
+    Member(NodeId),
+    Address(String),
+}
+
+/// Visits run independently of each other, because one over a slow link or to a silent machine takes seconds.
 pub(crate) async fn keep_in_touch(route: Route) {
     let Route { peers, leadership, quorum, .. } = route;
     let (mut next_meeting, mut next_advice) = (Instant::now(), Instant::now());
+    let (mut visits, mut visited) = (FuturesUnordered::new(), BTreeSet::new());
     loop {
         let is_due = Instant::now() >= next_meeting;
         if is_due {
@@ -32,12 +45,17 @@ pub(crate) async fn keep_in_touch(route: Route) {
         let has_leader = leadership.borrow().leader.is_some();
         // A cluster of one may have been restored, and looks for a living one at its hints.
         let looks = !has_leader || !peers.missing().is_empty() || is_due && peers.ids().is_empty();
-        let search = async {
-            if looks {
-                peers.search().await;
+        let addresses = looks.then(|| peers.other_addresses()).into_iter().flatten().map(Target::Address);
+        for target in peers.ids().into_iter().map(Target::Member).chain(addresses) {
+            if visited.insert(target.clone()) {
+                visits.push(visit(peers.clone(), target, is_due || !has_leader));
             }
-        };
-        tokio::join!(peers.meet(is_due || !has_leader), search, sleep(SEARCH_INTERVAL));
+        }
+        let next = Instant::now() + SEARCH_INTERVAL;
+        while let Ok(Some(target)) = timeout_at(next, visits.next()).await {
+            visited.remove(&target);
+        }
+        sleep_until(next).await;
         if !quorum.is_lost() {
             next_advice = Instant::now();
         } else if Instant::now() >= next_advice {
@@ -45,6 +63,17 @@ pub(crate) async fn keep_in_touch(route: Route) {
             advise(&peers);
         }
     }
+}
+
+async fn visit(peers: Peers, target: Target, again: bool) -> Target {
+    match &target {
+        Target::Member(id) => {
+            peers.meet(*id, again).await;
+            peers.prepare(*id).await;
+        }
+        Target::Address(address) => peers.search(address).await,
+    }
+    target
 }
 
 /// Says why there is no quorum, if the operator can do something about it.

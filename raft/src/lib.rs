@@ -13,6 +13,11 @@
 //! `barrier` asks the leader for its commit index and waits until the local store has applied it. All waiting readers
 //! share one such round.
 //!
+//! # A failover
+//!
+//! `timing` measures round trips, syncs and the gaps between the leader's messages. With these, `detector` suspects a
+//! leader, and `election` campaigns once a quorum shares the suspicion.
+//!
 //! # A meeting
 //!
 //! Raft assumes that a member is one process that never forgets. Copies of disks and backups break that, so replicas
@@ -41,6 +46,8 @@ mod audit;
 mod barrier;
 mod config;
 mod contact;
+mod detector;
+mod election;
 mod exclusion;
 mod format;
 mod former;
@@ -84,6 +91,7 @@ mod strand;
 mod tasks;
 mod tenure;
 mod terms;
+mod timing;
 mod trace;
 mod types;
 mod upkeep;
@@ -104,6 +112,7 @@ pub use resident::{Resident, resident};
 pub use restore::{Created, FirstReplica, RestoreError, create_from, reserve, restore, unseen_revision};
 pub use standing::Divergence;
 pub use status::{Announced, Leader, Leadership, ReplicaStatus, Role, Unreachable};
+pub use timing::{PeerTiming, Timings};
 pub use trace::{Step, Trace, report_steps};
 pub use types::{LEVEL, Member, NodeId};
 pub use verify::{Verified, verify};

@@ -87,7 +87,7 @@ impl Manager {
     /// Executes the operation if this replica is the leader.
     pub(crate) async fn here(&self, operation: &Operation) -> Step {
         let _turn = self.0.turn.lock().await;
-        let patience = Instant::now() + REACHABLE_WITHIN;
+        let patience = Instant::now() + self.reachable_within();
         loop {
             match self.attempt(operation).await {
                 // A new leader has not heard from all members yet, and a new learner may be about to catch up.
@@ -101,6 +101,10 @@ impl Manager {
         }
     }
 
+    fn reachable_within(&self) -> Duration {
+        self.0.route.peers.local().allow(REACHABLE_WITHIN)
+    }
+
     async fn attempt(&self, operation: &Operation) -> Step {
         let raft = &self.0.route.raft;
         let metrics = raft.metrics().borrow_watched().clone();
@@ -110,7 +114,11 @@ impl Manager {
         {
             return Step::Again;
         }
-        let found = Situation { metrics: &metrics, nodes: metrics.membership_config.nodes().collect() };
+        let found = Situation {
+            metrics: &metrics,
+            nodes: metrics.membership_config.nodes().collect(),
+            reachable_within: self.reachable_within(),
+        };
         let change = match found.decide(operation) {
             Ok(change) => change,
             Err(refusal) => return Step::Refused(refusal),
@@ -169,13 +177,14 @@ impl Manager {
         }
         let ready = answers.into_iter().filter(|(id, ready)| *ready && to.is_none_or(|to| to == *id)).map(|(id, _)| id);
         let ready: Vec<_> = ready.collect();
-        let patience = Instant::now() + REACHABLE_WITHIN;
+        let patience = Instant::now() + self.reachable_within();
         let to = loop {
             let raft = route.raft.metrics().borrow_watched().clone();
             if raft.state != ServerState::Leader {
                 return Err(TransferError::NotLeader);
             }
-            let situation = Situation { metrics: &raft, nodes: BTreeMap::new() };
+            let situation =
+                Situation { metrics: &raft, nodes: BTreeMap::new(), reachable_within: self.reachable_within() };
             let last = raft.last_log_index.unwrap_or(0);
             // A replica that lags can't lead before it has caught up.
             let near = |id: &&NodeId| last.saturating_sub(situation.matching(**id).unwrap_or(0)) <= MAX_LAG_ENTRIES;
@@ -190,7 +199,7 @@ impl Manager {
         tracing::info!(to = route.peers.name_of(to), "transferring the leadership");
         route.transfer_leader(to).await.map_err(|_| TransferError::NotLeader)?;
         let taken = leadership.wait_for(|now| !now.is_leader && now.leader.is_some());
-        match timeout(HANDOVER_TIMEOUT, taken).await {
+        match timeout(route.peers.local().allow(HANDOVER_TIMEOUT), taken).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(TransferError::Timeout),
         }
@@ -231,6 +240,7 @@ enum Change {
 struct Situation<'a> {
     metrics: &'a RaftMetrics<TypeConfig>,
     nodes: BTreeMap<&'a NodeId, &'a Member>,
+    reachable_within: Duration,
 }
 
 impl Situation<'_> {
@@ -341,7 +351,7 @@ impl Situation<'_> {
 
     fn reaches(&self, id: NodeId) -> bool {
         let answered = self.metrics.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
-        id == self.metrics.id || answered.is_some_and(|at| at.elapsed() < REACHABLE_WITHIN)
+        id == self.metrics.id || answered.is_some_and(|at| at.elapsed() < self.reachable_within)
     }
 
     /// The last entry that a member is known to have.

@@ -34,6 +34,9 @@ metrics! {
     has_leader: IntGauge = gauge("has_leader", "1 if this replica knows the leader.");
     has_quorum: IntGauge = gauge("has_quorum", "1 if a quorum of the replicas answers.");
     leader_changes: IntCounter = counter("leader_changes_total", "Changes of the leader that this replica has seen.");
+    suspicions: IntCounterVec = counters("suspicions_total", "Suspicions that there is no leader, by cause: refused, silent or no_winner.", &["cause"]);
+    elections: IntCounter = counter("elections_total", "Elections that this replica has started after a quorum had agreed.");
+    step_downs: IntCounter = counter("step_downs_total", "Terms that this replica has ended as leader because no quorum answered.");
     last_log_index: IntGauge = gauge("last_log_index", "The index of the last log entry.");
     committed_index: IntGauge = gauge("committed_index", "The index of the last entry known to be committed.");
     applied_index: IntGauge = gauge("applied_index", "The index of the last entry that the state machine has applied.");

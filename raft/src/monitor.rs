@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use kontiki_storage::Store;
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::{Instant as _, ServerState};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::config::Timing;
 use crate::machine::Raft;
 use crate::membership::{HANDOVER_RETRY_INTERVAL, Manager};
 use crate::operation::TransferError;
 use crate::route::Route;
-use crate::standing::Standing;
 use crate::status::{Leader, Leadership};
 use crate::types::NodeId;
 use crate::watch;
@@ -21,24 +19,23 @@ use crate::watch;
 const NO_LEADER_WARNING_DELAY: Duration = Duration::from_secs(1);
 /// How often a follower checks that it still hears from its leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the quorum must be proved.
+/// How often the quorum must be proved, unless links or disks are slower.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often Raft's core must answer, and how long it may take. It waits for the disk when it votes.
 const CORE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a leader checks that it applies committed entries, and after how many checks without progress it is stuck.
+/// How often a leader checks that it applies committed entries, and how long it may make no progress.
 /// Checks are counted instead of time, so that a suspended process draws no wrong conclusion.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const STUCK_AFTER: u32 = 2;
+const STUCK_AFTER: Duration = Duration::from_secs(1);
 /// The size of entries that others have committed while the leader's disk still has to write them. They are in memory.
 const MAX_UNSYNCED_BYTES: u64 = 64 << 20;
 
 /// Publishes and logs the current leader until Raft stops.
 ///
 /// A follower that gets no pre-votes keeps its last vote, which names the old leader. Without a quorum, openraft would
-/// report this leader forever. Therefore a leader that was silent for two election timeouts is considered gone.
-pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadership>, election_timeout: Duration) {
+/// report this leader forever. Therefore a leader that has been suspected for a while is considered gone.
+pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadership>) {
     let Route { raft, peers, metrics, tasks, .. } = route;
-    let (start, silence) = (Instant::now(), 2 * election_timeout);
     let mut changes = raft.server_metrics();
     let mut silent_leader = None;
     let mut logged: Option<(String, u64)> = None;
@@ -73,7 +70,7 @@ pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadershi
             }
             None if logged.is_some() => {
                 let since: Instant = *without_since.get_or_insert_with(Instant::now);
-                if since.elapsed() >= NO_LEADER_WARNING_DELAY {
+                if since.elapsed() >= peers.local().allow(NO_LEADER_WARNING_DELAY) {
                     tracing::warn!(term = now.term, "no leader: writes and linearizable reads wait for an election");
                     logged = None;
                 }
@@ -84,13 +81,7 @@ pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadershi
             Ok(Ok(())) => {}
             Ok(Err(_)) => break,
             Err(_) if now.is_leader => {}
-            Err(_) => {
-                let heard = raft.with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified())).await;
-                // An error means that Raft has stopped, which ends the next wait.
-                let Ok((current, heard)) = heard else { continue };
-                let silent_for = heard.map_or(Duration::MAX, |heard| heard.elapsed()).min(start.elapsed());
-                silent_leader = (current == vote && silent_for >= silence).then_some(vote);
-            }
+            Err(_) => silent_leader = peers.local().detector.has_given_up().then_some(vote),
         }
     }
     lead.set(Leadership::default());
@@ -99,45 +90,6 @@ pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadershi
         && !matches!(error, openraft::errors::Fatal::Stopped)
     {
         tasks.fail(error.to_string());
-    }
-}
-
-/// Replaces openraft's ticks, which would wake the process 66 times a second. A leader needs them only to send
-/// heartbeats, which this task does. Other replicas need them only to start an election after their leader was silent.
-///
-/// Also decides whether this replica may start an election. The only voter waits until `listens_until`. It may be an old
-/// image or a restored backup, and the living cluster calls it before then.
-pub(crate) async fn keep_time(route: Route, standing: Standing, timing: Timing, listens_until: Instant) {
-    let raft = &route.raft;
-    // An election begins after the leader's lease and an election timeout.
-    let patience = timing.election_max + timing.election_min - timing.heartbeat;
-    let mut changes = raft.server_metrics();
-    loop {
-        let (leads, members, voters) = {
-            let server = changes.borrow_and_update();
-            let membership = &server.membership_config;
-            (server.state == ServerState::Leader, membership.nodes().count(), membership.voter_ids().count())
-        };
-        let listens = voters == 1 && Instant::now() < listens_until;
-        let is_whole = route.horizon().is_reached();
-        raft.runtime_config().elect(is_whole && !listens && !standing.has_diverged());
-        // Errors mean that Raft has stopped, which ends the wait below.
-        let pause = if leads {
-            raft.runtime_config().tick(false);
-            if is_whole {
-                drop(raft.trigger().heartbeat().await);
-            }
-            if members == 1 { Duration::MAX } else { timing.heartbeat }
-        } else {
-            let heard = raft.with_raft_state(|state| state.vote_last_modified().filter(|_| state.vote_ref().committed));
-            let heard = heard.await.ok().flatten();
-            let left = heard.map(|heard| patience.saturating_sub(heard.elapsed())).filter(|left| !left.is_zero());
-            raft.runtime_config().tick(left.is_none());
-            left.unwrap_or(timing.heartbeat)
-        };
-        if let Ok(Err(_)) = timeout(pause, changes.changed()).await {
-            return;
-        }
     }
 }
 
@@ -162,7 +114,7 @@ pub(crate) async fn watch_quorum(route: Route) {
     let (quorum, tenure) = (&route.quorum, &route.peers.local().tenure);
     let mut lost = false;
     loop {
-        let until = Instant::now() + QUORUM_CHECK_INTERVAL;
+        let until = Instant::now() + QUORUM_CHECK_INTERVAL.max(route.peers.local().measurements.slack());
         let proved = quorum.was_proved() || route.read_index(until).await.is_some();
         quorum.begin_interval();
         if proved {
@@ -183,7 +135,7 @@ pub(crate) async fn watch_quorum(route: Route) {
 /// Transfers the leadership if the disk of this leader hangs or is much slower than those of the others. They can commit
 /// without its log, but clients wait until the leader has applied their writes.
 pub(crate) async fn watch_progress(route: Route, manager: Manager, store: Store) {
-    let (mut before, mut stuck) = (None, 0);
+    let (mut before, mut stuck) = (None, 0u32);
     loop {
         sleep(PROGRESS_CHECK_INTERVAL).await;
         let (leads, committed) = {
@@ -194,8 +146,10 @@ pub(crate) async fn watch_progress(route: Route, manager: Manager, store: Store)
         let applied = store.applied().map(|position| position.index);
         stuck = if leads && committed > applied && applied == before { stuck + 1 } else { 0 };
         before = applied;
+        // A disk that is always slow does not hang.
+        let patience = STUCK_AFTER.max(3 * route.peers.local().measurements.sync());
         let unsynced = route.log.unsynced(committed);
-        if !leads || stuck < STUCK_AFTER && unsynced <= MAX_UNSYNCED_BYTES {
+        if !leads || stuck * PROGRESS_CHECK_INTERVAL < patience && unsynced <= MAX_UNSYNCED_BYTES {
             continue;
         }
         tracing::warn!(

@@ -8,6 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use kontiki_storage::Store;
 use openraft::storage::RaftLogStorage;
 use tokio::time::{Instant, sleep};
@@ -92,7 +93,7 @@ async fn fetch(purged: u64, store: &Store, peers: &Peers) -> Result<(), StartErr
             };
             errors.push(format!("{}: {error}", peers.name_of(id)));
         }
-        peers.search().await;
+        join_all(peers.other_addresses().iter().map(|address| peers.search(address))).await;
         peers.local().check_exclusion().await?;
         if logged.is_none_or(|at| at.elapsed() >= WAITING_LOG_INTERVAL) {
             tracing::warn!(errors = errors.join("; "), "no other replica provides the state; retrying");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use kontiki_storage::{
     Archive, Command, DatabaseStats, OpenError, Outcome, Revision, Store, Transaction, View, create_private_dir,
 };
@@ -21,6 +21,7 @@ use crate::audit::Audit;
 use crate::barrier::{Barrier, BarrierError};
 use crate::config::{Config, PeerTls, StartError};
 use crate::contact;
+use crate::election::Elections;
 use crate::exclusion::Exclusion;
 use crate::format::decode_membership;
 use crate::founders::{self, Founders};
@@ -51,6 +52,7 @@ use crate::standing::{Divergence, Standing};
 use crate::status::{Announced, Leadership, ReplicaStatus, Unreachable};
 use crate::strand;
 use crate::tasks::Tasks;
+use crate::timing::{MAX_TIMEOUT, Timings};
 use crate::trace::Trace;
 use crate::types::{NodeId, log_id};
 use crate::upkeep::Upkeep;
@@ -124,14 +126,7 @@ impl Replica {
             client_url: config.client_url.clone(),
         };
         let hello = Hello::new(&identity, config.level, announced.clone());
-        let peers = Peers::new(
-            hello,
-            transport.clone(),
-            log.clone(),
-            store.clone(),
-            config.limits.catch_up_bytes,
-            metrics.clone(),
-        )?;
+        let peers = Peers::new(hello, transport.clone(), log.clone(), store.clone(), &config, metrics.clone())?;
         let founding = config.initial_cluster.iter().map(|(_, address)| address);
         config.hints.iter().chain(founding).for_each(|address| peers.local().book.hint(address.clone()));
         if let Some(damage) = damage.or_else(|| gap(&config, &log, &store)) {
@@ -157,7 +152,7 @@ impl Replica {
             }
             peers.update(founders.members.iter().map(|(id, member)| (id, member)));
             // Those that know this replica with a log report it.
-            peers.meet(true).await;
+            join_all(peers.ids().into_iter().map(|id| peers.meet(id, true))).await;
             peers.local().check_exclusion().await?;
         } else if config.invitation.is_some() {
             peers.update(founders.members.iter().map(|(id, member)| (id, member)));
@@ -243,10 +238,10 @@ impl Replica {
         };
         let resealer = Resealer { store: store.clone(), log: log.clone(), metrics: metrics.clone() };
         let listens = if config.peer_listen.is_some() { config.timing.listening() } else { Duration::ZERO };
-        let listens_until = Instant::now() + listens;
+        let elections = Elections::new(route.clone(), standing.clone(), Instant::now() + listens);
         let mut running = vec![
-            tasks.spawn(monitor::watch_leadership(route.clone(), lead, config.timing.election_max)),
-            tasks.spawn(monitor::keep_time(route.clone(), standing.clone(), config.timing, listens_until)),
+            tasks.spawn(monitor::watch_leadership(route.clone(), lead)),
+            tasks.spawn(elections.clone().run()),
             tasks.spawn(monitor::watch_log(route.clone())),
             tasks.spawn(contact::watch_for_exclusion(route.clone())),
             tasks.spawn_endless(monitor::check_core(route.clone())),
@@ -285,8 +280,15 @@ impl Replica {
             running.push(tasks.spawn_endless(contact::keep_in_touch(route.clone())));
             running.push(tasks.spawn(contact::announce_address(raft.clone(), manager.clone(), peers.clone(), address)));
         }
-        let service =
-            Service::new(route, store.clone(), barrier.clone(), observer.clone(), manager.clone(), space.clone());
+        let service = Service::new(
+            route,
+            store.clone(),
+            barrier.clone(),
+            observer.clone(),
+            manager.clone(),
+            elections,
+            space.clone(),
+        );
         running.push(tasks.spawn_endless(transport.serve(Arc::new(service), &metrics)));
         Ok(Replica(Arc::new(Inner {
             observer,
@@ -430,6 +432,16 @@ impl Replica {
         self.0.observer.status()
     }
 
+    /// The round trips and syncs that this replica has measured, and the timeouts that follow from them.
+    pub fn timing(&self) -> Timings {
+        self.0.peers.local().measurements.report()
+    }
+
+    /// Holds back all traffic from and to peers for this time, as a partition would.
+    pub fn isolate(&self, duration: Duration) {
+        self.0.transport.isolate(Instant::now() + duration);
+    }
+
     /// Statistics of the log's database.
     pub fn log_stats(&self) -> DatabaseStats {
         self.0.log.stats()
@@ -477,7 +489,7 @@ impl Replica {
     /// Refuses new proposals, waits for those in flight, transfers the leadership, stops, and flushes the state.
     pub async fn shutdown(&self) {
         self.0.proposer.close();
-        let end = Instant::now() + HANDOVER_TIMEOUT;
+        let end = Instant::now() + self.0.peers.local().allow(HANDOVER_TIMEOUT);
         while self.0.proposer.pending() > 0 && Instant::now() < end && self.has_quorum() && self.is_alive() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -582,15 +594,16 @@ async fn open(config: &Config, metrics: Metrics) -> Result<(Log, Store, Option<S
 fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
     let timing = &config.timing;
+    let longest = millis(MAX_TIMEOUT.max(timing.election_max));
     let raft = openraft::Config {
         cluster_name: "kontiki".into(),
-        heartbeat_interval: millis(timing.heartbeat),
-        election_timeout_min: millis(timing.election_min),
-        election_timeout_max: millis(timing.election_max),
+        // `election` sends heartbeats and starts elections. The three times only limit requests and leases, and must
+        // outlast what it waits for.
+        enable_tick: false,
+        heartbeat_interval: 2 * longest,
+        election_timeout_min: 2 * longest + 1,
+        election_timeout_max: 2 * longest + 2,
         install_snapshot_timeout: millis(timing.snapshot),
-        enable_pre_vote: Some(true),
-        // `monitor::keep_time` decides.
-        enable_elect: config.peer_listen.is_none(),
         // The state may lack entries that this leader had applied. An election determines what is committed.
         enable_leader_restore: Some(false),
         // A member may return with an older copy of its data directory. It receives again what it lacks.

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::errors::{ClientWriteError, Fatal, RaftError};
-use openraft::{LinearizerOption, ReadPolicy, ServerState};
+use openraft::errors::{ClientWriteError, Fatal, ForwardReason, RaftError};
+use openraft::{LinearizerOption, RaftMetrics, ReadPolicy, ServerState};
 use tokio::time::{Instant, sleep_until};
 
 use crate::format::VoteForm;
@@ -20,6 +20,7 @@ use crate::quorum::Quorum;
 use crate::status::Leadership;
 use crate::strand::Strand;
 use crate::tasks::Tasks;
+use crate::timing::MAX_TIMEOUT;
 use crate::types::{Batch, NodeId, TypeConfig, Vote};
 use crate::watch;
 
@@ -170,12 +171,17 @@ impl Route {
                 }
                 let term = self.leadership.borrow().term;
                 let lease = self.lease.filter(|_| term > self.transferred.load(Ordering::Acquire));
-                let option = match lease {
-                    Some(lease) => LinearizerOption::new(Some(lease), false).with_wait_timeout(Duration::ZERO),
-                    None => ReadPolicy::ReadIndex.into(),
+                let ask = async |option: LinearizerOption| {
+                    let linearizer = Box::pin(self.raft.get_read_linearizer(option)).await.ok()?;
+                    Some(linearizer.read_log_id().index())
                 };
-                let linearizer = Box::pin(self.raft.get_read_linearizer(option)).await.ok()?;
-                Some(linearizer.read_log_id().index())
+                if let Some(lease) = lease
+                    && let Some(index) =
+                        ask(LinearizerOption::new(Some(lease), false).with_wait_timeout(Duration::ZERO)).await
+                {
+                    return Some(index);
+                }
+                ask(ReadPolicy::ReadIndex.into()).await
             }
             Some(leader) => {
                 let vote = self.log.vote()?;
@@ -218,7 +224,15 @@ pub(crate) async fn propose_here(raft: &Raft, peers: &Peers, batch: Batch) -> Pr
         return ProposeAnswer::NotTaken;
     }
     let (start, trace) = (Instant::now(), batch.trace());
-    let written = raft.client_write(batch).await;
+    let mut written = raft.client_write(batch.clone()).await;
+    if let Err(RaftError::APIError(ClientWriteError::ForwardToLeader(refusal))) = &written
+        && refusal.reason == ForwardReason::LeaseExpired
+    {
+        // A new leader accepts writes once a quorum has answered it. A retry would cost a pause and a round trip.
+        let is_decided = |raft: &RaftMetrics<TypeConfig>| raft.last_quorum_acked.is_some() || !raft.state.is_leader();
+        drop(Box::pin(raft.wait(Some(MAX_TIMEOUT)).metrics(is_decided, "the first answers of a quorum")).await);
+        written = Box::pin(raft.client_write(batch)).await;
+    }
     if let Some(trace) = trace {
         trace.step("commit", start.into_std(), None);
     }

@@ -22,6 +22,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
 use crate::barrier::Barrier;
+use crate::election::Elections;
 use crate::exclusion::Exclusion;
 use crate::format::{VoteForm, decode_membership};
 use crate::history::contradicts;
@@ -33,9 +34,9 @@ use crate::observer::Observer;
 use crate::operation::Operation;
 use crate::peer::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
-    MANAGE, MEET, Objection, PRE_VOTE, PROPOSE, ProposeAnswer, READ_INDEX, Reply, SNAPSHOT, SNAPSHOT_BASIS, STATE,
-    STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WHO, WITNESS,
-    Welcome, frame,
+    MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, Reply, SNAPSHOT, SNAPSHOT_BASIS,
+    STATE, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WHO,
+    WITNESS, Welcome, frame,
 };
 use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, full};
 use crate::peer::{Local, Peers, Refusal, chunks};
@@ -69,6 +70,7 @@ pub(crate) struct Service {
     barrier: Barrier,
     observer: Observer,
     manager: Manager,
+    elections: Elections,
     space: Arc<Space>,
     requests: Semaphore,
     /// Only one snapshot is received at a time.
@@ -86,6 +88,7 @@ impl Service {
         barrier: Barrier,
         observer: Observer,
         manager: Manager,
+        elections: Elections,
         space: Arc<Space>,
     ) -> Service {
         let Route { raft, log, peers, tasks, .. } = route;
@@ -100,6 +103,7 @@ impl Service {
             barrier,
             observer,
             manager,
+            elections,
             space,
             requests,
             snapshots,
@@ -194,7 +198,7 @@ impl Service {
             return Err(no_space());
         }
         if path == APPEND_STREAM {
-            return Ok(self.clone().append_stream(node, body));
+            return Ok(self.clone().append_stream(node, caller.process.get().copied(), body));
         }
         if path == SNAPSHOT {
             return self.snapshot(body).await;
@@ -209,28 +213,36 @@ impl Service {
         let bytes = whole(body, MAX_MESSAGE_BYTES).await?;
         match path {
             READ_INDEX => encoded(&self.read_index(caller, &bytes).await?),
+            PROBE => {
+                self.local().note(node, decoded(&bytes)?);
+                encoded(&self.local().probe(None))
+            }
             // Boxed, because every request's task is as large as its largest future.
-            _ => Box::pin(self.other(node, path, trace, bytes)).await,
+            _ => Box::pin(self.other(node, caller.process.get().copied(), path, trace, bytes)).await,
         }
     }
 
-    async fn other(&self, node: NodeId, path: &str, trace: Option<Trace>, bytes: Bytes) -> Result<Body, Rejected> {
+    async fn other(
+        &self,
+        node: NodeId,
+        process: Option<u64>,
+        path: &str,
+        trace: Option<Trace>,
+        bytes: Bytes,
+    ) -> Result<Body, Rejected> {
         match path {
             PROPOSE => encoded(&self.propose(bytes, trace).await?),
             VOTE => {
-                let vote = self.raft.vote(decoded::<VoteCall>(&bytes)?.into()).await;
+                let vote = self.elections.vote(decoded::<VoteCall>(&bytes)?.into()).await;
                 encoded(&VoteAnswer::from(vote.map_err(stopped)?))
             }
-            PRE_VOTE => {
-                let vote = self.raft.pre_vote(decoded::<VoteCall>(&bytes)?.into()).await;
-                encoded(&VoteAnswer::from(vote.map_err(stopped)?))
-            }
+            PRE_VOTE => encoded(&VoteAnswer::from(self.elections.pre_vote(&decoded::<VoteCall>(&bytes)?.into()))),
             APPEND => {
                 let append = AppendCall::decode(&bytes).map_err(malformed)?;
                 if !append.entries.is_empty() && !self.space.accepts_entries() {
                     return Err(no_space());
                 }
-                self.check_append(&append)?;
+                self.check_append(&append, process)?;
                 let answer = self.raft.append_entries(append).await.map_err(stopped)?;
                 // A heartbeat refers to the last entry that this replica has acknowledged.
                 if let AppendEntriesResponse::Conflict = answer {
@@ -244,6 +256,7 @@ impl Service {
             // The leader may not know yet that this replica has diverged.
             TRANSFER if self.observer.has_diverged() => Err(stopped("this replica must not lead: it has diverged")),
             TRANSFER => {
+                self.local().detector.expect_winner(Duration::ZERO);
                 let transfer = self.raft.handle_transfer_leader(decoded::<TransferCall>(&bytes)?.into()).await;
                 encoded(&TransferAnswer::from(transfer.map_err(stopped)?))
             }
@@ -319,7 +332,6 @@ impl Service {
             return;
         }
         self.peers.retry(node);
-        // A heartbeat has time for one round trip, and a new connection takes three.
         let peers = self.peers.clone();
         self.tasks.spawn(async move { peers.connect(node).await });
         // An error means that Raft has stopped.
@@ -336,7 +348,7 @@ impl Service {
         // A replica that lacks committed entries may need them from this peer.
         if known
             || !self.local().horizon.is_reached()
-            || self.barrier.wait(Instant::now() + REMOVAL_CHECK_TIMEOUT).await.is_err()
+            || self.barrier.wait(Instant::now() + self.local().allow(REMOVAL_CHECK_TIMEOUT)).await.is_err()
         {
             return false;
         }
@@ -344,9 +356,14 @@ impl Service {
         applied.is_ok_and(|membership| membership.log_id().is_some() && membership.get_node(&node).is_none())
     }
 
-    fn check_append(&self, append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Rejected> {
+    /// Every append passes here before Raft's core sees it.
+    fn check_append(&self, append: &AppendEntriesRequest<TypeConfig>, process: Option<u64>) -> Result<(), Rejected> {
         let entries = append.prev_log_id.into_iter().chain(append.entries.iter().map(|entry| entry.log_id));
-        self.check_entries(&append.vote, entries)
+        self.check_entries(&append.vote, entries)?;
+        match self.local().heard(&append.vote, process) {
+            true => Ok(()),
+            false => Err(stopped("this replica is voting for another leader")),
+        }
     }
 
     /// Refuses a leader whose log has other entries in the place of applied ones. openraft would overwrite them. The next
@@ -361,7 +378,7 @@ impl Service {
         Ok(())
     }
 
-    fn append_stream(self: Arc<Service>, leader: NodeId, body: Body) -> Body {
+    fn append_stream(self: Arc<Service>, leader: NodeId, process: Option<u64>, body: Body) -> Body {
         // The leader appends entries, so it needs no snapshot. Deleting the received part may take a while.
         if let Some(staged) = self.staged.lock().take() {
             self.tasks.spawn(async move { drop(host::blocking(move || drop(staged)).await) });
@@ -380,7 +397,7 @@ impl Service {
             let request =
                 request.inspect_err(|error| tracing::warn!(error, "can't decode log entries from the leader")).ok()?;
             let taken = request.entries.is_empty() || service.space.accepts_entries();
-            let is_sound = !service.local().former.contains(leader) && service.check_append(&request).is_ok();
+            let is_sound = !service.local().former.contains(leader) && service.check_append(&request, process).is_ok();
             (taken && is_sound).then_some((request, (frames, service)))
         });
         let answers = self.tasks.enter(|| self.raft.stream_append(requests)).map(|result| {
@@ -420,7 +437,7 @@ impl Service {
             Some(voter) if !bytes.is_empty() => Some((*voter, decoded::<VoteForm>(bytes)?.into())),
             _ => None,
         };
-        Ok(self.barrier.confirm(vouches, Instant::now() + READ_INDEX_TIMEOUT).await)
+        Ok(self.barrier.confirm(vouches, Instant::now() + self.local().allow(READ_INDEX_TIMEOUT)).await)
     }
 
     fn snapshot_basis(&self) -> Basis {

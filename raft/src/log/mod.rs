@@ -42,6 +42,7 @@ use self::writer::{Done, Job, Writer};
 use crate::config::StartError;
 use crate::format::VoteForm;
 use crate::metrics::Metrics;
+use crate::timing::Median;
 use crate::types::{Entry, LogId, Payload, TypeConfig, Vote, position};
 use crate::watch;
 
@@ -252,6 +253,11 @@ impl Log {
             }
             grown.await;
         }
+    }
+
+    /// The durations of the last syncs.
+    pub(crate) fn syncs(&self) -> Arc<Mutex<Median>> {
+        self.0.writer.syncs()
     }
 
     /// The number of pending writes.

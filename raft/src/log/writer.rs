@@ -25,6 +25,7 @@ use crate::metrics::Metrics;
 #[cfg(test)]
 use crate::simulation::{self, Bug};
 use crate::tasks::message_of;
+use crate::timing::Median;
 use crate::trace::Trace;
 use crate::types::{Entry, LogId, TypeConfig, position, trace_of};
 use crate::watch;
@@ -104,6 +105,7 @@ struct Known {
     durable: AtomicU64,
     /// The reason why writing has stopped.
     failure: watch::Sender<Option<String>>,
+    syncs: Arc<Mutex<Median>>,
 }
 
 /// Writes that take longer are logged, because every proposal waits for them.
@@ -126,6 +128,7 @@ impl Writer {
             committed: Mutex::new(committed),
             durable: AtomicU64::new(0),
             failure: watch::Sender::new(None),
+            syncs: Arc::default(),
         });
         let mut run = Run {
             db,
@@ -179,6 +182,10 @@ impl Writer {
 
     pub(super) fn failure(&self) -> watch::Receiver<Option<String>> {
         self.known.failure.subscribe()
+    }
+
+    pub(super) fn syncs(&self) -> Arc<Mutex<Median>> {
+        self.known.syncs.clone()
     }
 
     pub(super) fn waiting(&self) -> usize {
@@ -422,6 +429,10 @@ impl Run {
         if sync {
             self.mark_synced();
             let took = start.elapsed();
+            // The simulator's runs must not depend on the real time.
+            #[cfg(test)]
+            let took = if simulation::Host::current().is_some() { Duration::ZERO } else { took };
+            self.known.syncs.lock().add(took);
             self.metrics.append_seconds.observe(took.as_secs_f64());
             if took > SLOW_WRITE && self.logged_at.is_none_or(|logged_at| logged_at.elapsed() > SLOW_WRITE_LOG_INTERVAL)
             {
@@ -466,7 +477,9 @@ impl Run {
             round.result = round.result.and_then(|()| self.write(std::mem::take(&mut round.batch), false));
             // A failure counts at once: the disk may work again a moment later.
             if !skips && round.result.is_ok() {
+                let began = tokio::time::Instant::now();
                 disk.syncing().await;
+                self.known.syncs.lock().add(began.elapsed());
                 let sync = || self.db.flush_wal(true).map_err(io::Error::other);
                 round.result = round.result.and_then(|()| disk.check()).and_then(|()| sync());
                 if round.result.is_ok() {

@@ -5,8 +5,8 @@ use kontiki_storage::{codec, fuzz::settles};
 use openraft::raft::VoteRequest;
 
 use super::message::{
-    AppendAnswer, AppendCall, Hello, Introduction, ProposeAnswer, Reply, StreamAnswer, TransferAnswer, TransferCall,
-    VoteAnswer, VoteCall, Welcome, frame, take_frame,
+    AppendAnswer, AppendCall, Hello, Introduction, Probe, ProposeAnswer, Reply, StreamAnswer, TransferAnswer,
+    TransferCall, VoteAnswer, VoteCall, Welcome, frame, take_frame,
 };
 use crate::types::TypeConfig;
 
@@ -16,6 +16,7 @@ pub fn message(body: &[u8]) {
     settles::<Welcome>(body);
     settles::<Introduction>(body);
     settles::<Reply>(body);
+    settles::<Probe>(body);
     settles::<VoteAnswer>(body);
     settles::<AppendAnswer>(body);
     settles::<StreamAnswer>(body);

@@ -20,10 +20,11 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::coalesce::Coalesced;
+use super::gate::{Gate, Isolation, Named};
 use super::group::Group;
 use super::slots::{Slot, Slots};
 use super::tls;
@@ -39,6 +40,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIME: Duration = Duration::from_secs(5);
 /// The interval between these checks while there is no answer. By default, Linux gives up after nine.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long TCP may take to connect. It needs one round trip, and repeats a lost packet after a second.
+const TCP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a TLS handshake may take. It needs two round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Continues the trace of a proposal at the leader. Earlier releases ignore it.
@@ -57,6 +60,7 @@ pub(crate) struct Http {
     listener: Mutex<Option<TcpListener>>,
     /// The runtime of the replica. It drives all connections, whichever task has opened them.
     runtime: Handle,
+    isolation: Isolation,
 }
 
 impl Http {
@@ -73,14 +77,16 @@ impl Http {
             Some(address) => Some(bind(address).await?),
             None => None,
         };
-        Ok(Http { ends, listener: Mutex::new(listener), runtime: Handle::current() })
+        Ok(Http { ends, listener: Mutex::new(listener), runtime: Handle::current(), isolation: Isolation::default() })
     }
 
     async fn dial(&self, address: &str, patience: Duration, ended: Ended) -> Result<Dialed, String> {
         let Some(ends) = &self.ends else { return Err("this replica has no certificate for peers".into()) };
         let at = |error: io::Error| format!("{address}: {error}");
-        let socket = TcpStream::connect(address).await.map_err(at)?;
+        let socket = timeout(TCP_TIMEOUT, TcpStream::connect(address)).await;
+        let socket = socket.map_err(|_| format!("no connection to {address} in time"))?.map_err(at)?;
         set_options(&socket).map_err(at)?;
+        let socket = Gate::new(socket, self.isolation.clone(), None);
         let name = tls::server_name().map_err(|error| error.to_string())?;
         let client = ends.lock().ends.client.clone();
         let stream = TlsConnector::from(client).connect(name, socket).await.map_err(at)?;
@@ -126,10 +132,14 @@ impl Transport for Http {
         Ok(true)
     }
 
+    fn isolate(&self, until: Instant) {
+        self.isolation.extend(until);
+    }
+
     fn serve(&self, handler: Arc<dyn Handler>, metrics: &Metrics) -> BoxFuture<'static, ()> {
         let slots = Slots::new(metrics.peer_connections_dropped.clone());
         match (self.listener.lock().take(), self.ends.clone()) {
-            (Some(listener), Some(ends)) => accept(listener, ends, handler, slots).boxed(),
+            (Some(listener), Some(ends)) => accept(listener, ends, handler, slots, self.isolation.clone()).boxed(),
             _ => std::future::pending().boxed(),
         }
     }
@@ -175,16 +185,22 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, StartError> {
     TcpListener::bind(address).await.map_err(|source| StartError::Listen { address, source })
 }
 
-async fn accept(listener: TcpListener, ends: Arc<Mutex<Ends>>, handler: Arc<dyn Handler>, slots: Slots) {
+async fn accept(
+    listener: TcpListener,
+    ends: Arc<Mutex<Ends>>,
+    handler: Arc<dyn Handler>,
+    slots: Slots,
+    isolation: Isolation,
+) {
     let (mut connections, turns) = (JoinSet::new(), Arc::new(Turns::default()));
     loop {
         match listener.accept().await {
             Ok((socket, from)) => {
                 let (tls, handler) = (TlsAcceptor::from(ends.lock().ends.server.clone()), handler.clone());
                 let slot = slots.enter(from.ip());
-                let (id, turns) = (slot.id(), turns.clone());
+                let (id, turns, isolation) = (slot.id(), turns.clone(), isolation.clone());
                 let task = connections.spawn(async move {
-                    if let Err(error) = serve_one(socket, tls, &turns, handler, &slot).await {
+                    if let Err(error) = serve_one(socket, isolation, tls, &turns, handler, &slot).await {
                         tracing::debug!(%from, error, "a peer connection has ended");
                     }
                 });
@@ -221,18 +237,21 @@ impl Turns {
 
 async fn serve_one(
     socket: TcpStream,
+    isolation: Isolation,
     tls: TlsAcceptor,
     turns: &Turns,
     handler: Arc<dyn Handler>,
     slot: &Slot,
 ) -> Result<(), String> {
     set_options(&socket).map_err(|error| error.to_string())?;
+    let named = Named::default();
+    let socket = Gate::new(socket, isolation, Some(named.clone()));
     let stream = timeout(HANDSHAKE_TIMEOUT, turns.run(tls.accept(socket))).await;
     let stream = stream.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let certificate = certificate.ok_or("there is no certificate")?;
     let name = tls::member_name(certificate).map_err(|error| error.to_string())?;
-    let caller = Arc::new(Caller::new(name));
+    let caller = named.get_or_init(|| Arc::new(Caller::new(name))).clone();
     slot.authenticated(&caller);
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         let (handler, caller) = (handler.clone(), caller.clone());

@@ -27,7 +27,8 @@ use crate::types::{Member, NodeId};
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for the connection with long messages, where a ping may wait behind megabytes.
 const BULK_PING_TIMEOUT: Duration = Duration::from_secs(15);
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
+/// How long a connection and its meeting may take. The first one takes four round trips, whose length is unknown yet.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -124,7 +125,7 @@ impl Link {
             }
             return self.open().await;
         };
-        if let Ok(Err(Unmet::Refused(_))) = timeout(CONNECT_TIMEOUT, self.local.meet(&dialed)).await {
+        if let Ok(Err(Unmet::Refused(_))) = timeout(self.local.allow(CONNECT_TIMEOUT), self.local.meet(&dialed)).await {
             self.close();
         }
     }
@@ -148,7 +149,7 @@ impl Link {
     }
 
     /// The open connection. None while one is being opened.
-    fn current(&self) -> Option<Arc<Dialed>> {
+    pub(super) fn current(&self) -> Option<Arc<Dialed>> {
         self.state.try_lock().ok()?.dialed.clone().filter(|dialed| !dialed.connection.is_closed())
     }
 
@@ -171,7 +172,8 @@ impl Link {
             return Err(PeerError::Unreachable(failed.error.clone()));
         }
         let address = self.address();
-        let error = match timeout(CONNECT_TIMEOUT, self.connect(&address)).await {
+        let connecting = self.connect(&address, state.dialed.is_some());
+        let error = match timeout(self.local.allow(CONNECT_TIMEOUT), connecting).await {
             Ok(Ok((dialed, hello))) => {
                 if self.announces {
                     tracing::info!(peer = hello.name, version = hello.announced.version, "connected to a peer");
@@ -197,10 +199,15 @@ impl Link {
         Err(PeerError::Unreachable(error))
     }
 
-    /// Whoever answers is met, because members may have swapped their addresses.
-    async fn connect(&self, address: &str) -> Result<(Dialed, Hello), String> {
-        let patience = if self.announces { PING_TIMEOUT } else { BULK_PING_TIMEOUT };
-        let dialed = self.local.transport.connect(address, patience, self.ended()).await?;
+    /// Whoever answers is met, because members may have swapped their addresses. `replaces` is set for the first
+    /// attempt after a connection has ended.
+    async fn connect(&self, address: &str, replaces: bool) -> Result<(Dialed, Hello), String> {
+        let patience = self.local.allow(if self.announces { PING_TIMEOUT } else { BULK_PING_TIMEOUT });
+        let dialed = self.local.transport.connect(address, patience, self.ended()).await;
+        if dialed.is_err() && replaces && self.announces {
+            self.local.detector.refused(self.id);
+        }
+        let dialed = dialed?;
         if self.announces {
             self.local.metrics.peer_connected.with_label_values(&[&self.member.name]).set(1);
         }
@@ -216,8 +223,10 @@ impl Link {
 
     fn ended(&self) -> Ended {
         let (announces, peer, metrics) = (self.announces, self.member.name.clone(), self.local.metrics.clone());
+        let (id, local) = (self.id, Arc::downgrade(&self.local));
         Box::new(move |error| {
             if announces {
+                local.upgrade().inspect(|local| local.detector.closed(id));
                 metrics.peer_connected.with_label_values(&[&peer]).set(0);
                 // If the next connection fails, a warning is logged.
                 tracing::info!(peer, error, "a connection to a peer was closed");

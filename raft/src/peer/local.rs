@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_storage::{Store, codec};
 use parking_lot::Mutex;
 use rand::Rng;
 
 use super::book::Book;
-use super::message::Hello;
+use super::message::{Hello, Probe};
 use super::transport::Transport;
-use crate::config::StartError;
+use crate::config::{Config, Reads, StartError};
+use crate::detector::Detector;
 use crate::exclusion::Exclusion;
 use crate::former::Former;
 use crate::horizon::Horizon;
@@ -21,7 +23,8 @@ use crate::metrics::Metrics;
 use crate::pace::Pace;
 use crate::tenure::Tenure;
 use crate::terms::Terms;
-use crate::types::NodeId;
+use crate::timing::Measurements;
+use crate::types::{NodeId, Vote};
 use crate::watch;
 
 /// This replica as its peers see it, and the peers that it has met.
@@ -41,6 +44,8 @@ pub(crate) struct Local {
     pub(crate) former: Former,
     pub(crate) horizon: Horizon,
     pub(crate) tenure: Tenure,
+    pub(crate) measurements: Arc<Measurements>,
+    pub(crate) detector: Detector,
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
     /// The rate limit for all snapshots.
     pub(super) pace: Arc<Pace>,
@@ -71,15 +76,15 @@ pub(crate) enum Refusal {
 }
 
 impl Local {
-    /// `catch_up_bytes` is how large the log may grow while a snapshot is sent.
     pub(super) fn new(
         hello: Hello,
         transport: Arc<dyn Transport>,
         log: Log,
         store: Store,
-        catch_up_bytes: u64,
+        config: &Config,
         metrics: Metrics,
     ) -> Result<Local, StartError> {
+        let measurements = Arc::new(Measurements::new(config.timing, log.syncs()));
         Ok(Local {
             hello,
             process: host::rng().random(),
@@ -92,13 +97,43 @@ impl Local {
             former: Former::read(&log)?,
             horizon: Horizon::read(&log, &store)?,
             tenure: Tenure::read(&log)?,
+            detector: Detector::new(measurements.clone(), config.reads == Reads::Lease),
+            measurements,
             log,
             store,
             excluded: watch::Sender::new(None),
             pace: Arc::new(Pace::new(metrics.snapshot_pace.clone())),
-            catch_up_bytes,
+            catch_up_bytes: config.limits.catch_up_bytes,
             metrics,
         })
+    }
+
+    /// The timeout of an exchange with peers that takes at most `floor` with fast links and disks.
+    pub(crate) fn allow(&self, floor: Duration) -> Duration {
+        floor + self.measurements.slack()
+    }
+
+    /// `leads` is the vote of this replica, if the probe takes the place of a heartbeat.
+    pub(crate) fn probe(&self, leads: Option<Vote>) -> Probe {
+        let (sync, uses_lease) = (self.measurements.sync(), self.detector.uses_lease);
+        Probe { process: self.process, sync, uses_lease, leads: leads.as_ref().map(Into::into) }
+    }
+
+    /// Notes what a peer says in a probe or in its answer.
+    pub(crate) fn note(&self, id: NodeId, probe: Probe) {
+        self.measurements.reported(id, probe.sync);
+        self.detector.declared(id, probe.process, probe.uses_lease);
+        if let Some(vote) = probe.leads.map(Vote::from).filter(|vote| vote.leader_id.node_id == id) {
+            self.heard(&vote, Some(probe.process));
+        }
+    }
+
+    /// Notes a message of a leader. Returns false if it must not reach Raft's core.
+    pub(crate) fn heard(&self, vote: &Vote, process: Option<u64>) -> bool {
+        self.measurements.heard(vote.leader_id);
+        // Raft refuses a former leader, which learns so that it was replaced.
+        self.log.vote().is_some_and(|own| own.leader_id > vote.leader_id)
+            || self.detector.heard(vote.leader_id, process)
     }
 
     /// Stops serving at once, and has the replica stopped. Returns the reason. Only the first one is kept.

@@ -79,7 +79,7 @@ impl Local {
 
     /// Shows a removed member the membership without it.
     pub(super) async fn dismiss(&self, node: NodeId, address: &str) -> Result<(), String> {
-        let dialed = self.transport.connect(address, INCUMBENT_TIMEOUT, Box::new(drop)).await?;
+        let dialed = self.transport.connect(address, self.allow(INCUMBENT_TIMEOUT), Box::new(drop)).await?;
         match self.meet(&dialed).await {
             // Only an earlier release is accepted. It has not seen the membership, and needs a request of its own.
             Ok(hello) if hello.node == node => {
@@ -214,7 +214,8 @@ impl Local {
         if let Some(process) = process
             && !self.book.seat(hello.node).is_some_and(|seat| known(&seat))
             && !admits_clones()
-            && let Ok(Some(address)) = timeout(INCUMBENT_TIMEOUT, self.incumbent(hello.node, process, claimed)).await
+            && let Ok(Some(address)) =
+                timeout(self.allow(INCUMBENT_TIMEOUT), self.incumbent(hello.node, process, claimed)).await
         {
             self.metrics.peers_refused.with_label_values(&["duplicate"]).inc();
             tracing::error!(
@@ -248,7 +249,9 @@ impl Local {
         let connection = match self.book.seat(node).and_then(|seat| seat.open_connection()) {
             Some(connection) => connection,
             None if address == claimed => return None,
-            None => self.transport.connect(&address, INCUMBENT_TIMEOUT, Box::new(drop)).await.ok()?.connection,
+            None => {
+                self.transport.connect(&address, self.allow(INCUMBENT_TIMEOUT), Box::new(drop)).await.ok()?.connection
+            }
         };
         let (cluster, id, process): (u64, NodeId, u64) = ask(&*connection, WHO, &()).await.ok()?;
         ((cluster, id) == (self.hello.cluster, node) && process != newcomer).then_some(address)

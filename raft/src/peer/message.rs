@@ -28,6 +28,8 @@ pub(crate) const MEET: &str = "/meet";
 pub(crate) const HELLO: &str = "/hello";
 /// Asks for the ids of the cluster, the member and the process. It needs no meeting.
 pub(crate) const WHO: &str = "/who";
+/// Measures the round trip, and exchanges a [`Probe`]. Earlier releases answer that they don't know it.
+pub(crate) const PROBE: &str = "/probe";
 pub(crate) const VOTE: &str = "/vote";
 pub(crate) const PRE_VOTE: &str = "/pre-vote";
 pub(crate) const APPEND: &str = "/append";
@@ -117,6 +119,18 @@ pub(crate) enum Welcome {
     Wiped,
     /// The caller was removed from the cluster. Contains the hello of the answering replica.
     Removed(Hello),
+}
+
+/// A request that is answered at once, without Raft's core or the disk, and its answer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Probe {
+    pub(crate) process: u64,
+    /// The duration of a sync of the sender's log.
+    pub(crate) sync: Duration,
+    /// Whether the sender serves reads from a lease when it leads.
+    pub(crate) uses_lease: bool,
+    /// The vote of a leader whose heartbeats are late.
+    pub(crate) leads: Option<VoteForm>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

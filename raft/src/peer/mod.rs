@@ -4,6 +4,7 @@ mod book;
 mod chunks;
 mod coalesce;
 pub(crate) mod fuzz;
+mod gate;
 mod group;
 mod http;
 mod link;

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::future::ready;
 use std::io;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,8 +26,8 @@ use tokio::time::{Instant, timeout};
 use super::chunks::chunks;
 use super::local::Local;
 use super::message::{
-    APPEND, APPEND_STREAM, AppendAnswer, AppendCall, Frames, PRE_VOTE, SNAPSHOT, SNAPSHOT_BASIS, StreamAnswer,
-    StreamResult, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, frame, has_gap,
+    APPEND, APPEND_STREAM, AppendAnswer, AppendCall, Frames, SNAPSHOT, SNAPSHOT_BASIS, StreamAnswer, StreamResult,
+    TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, frame, has_gap,
 };
 use super::peers::{Peer, Peers};
 use super::transport::PeerError;
@@ -36,8 +36,12 @@ use crate::machine::{Image, RaftSnapshot};
 use crate::trace::Trace;
 use crate::types::{Member, NodeId, TypeConfig, Vote, trace_of};
 
+/// How long the next heartbeat waits for the answer to the last one.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An append without an answer after this time is sent again on another stream.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same while its connection is open. A large append takes long on a narrow link, and would start over each time.
+const SLOW_APPEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a peer may take to report which records it has.
 const BASIS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -120,11 +124,11 @@ impl Client {
             codec::encode(&AppendCall::of(&request)).map(|message| frame(&message)).map_err(io::Error::other)
         });
         let peer = self.peer();
-        let mut restarts = peer.restarts.subscribe();
+        let (mut restarts, patience) = (peer.restarts.subscribe(), self.peers.local().allow(APPEND_TIMEOUT));
         let response = tokio::select! {
             biased;
             _ = restarts.changed() => Err(PeerError::Lost(NOT_KEPT.into())),
-            response = timeout(APPEND_TIMEOUT, peer.bulk.stream(APPEND_STREAM, messages)) => {
+            response = timeout(patience, peer.bulk.stream(APPEND_STREAM, messages)) => {
                 response.unwrap_or(Err(PeerError::Timeout))
             }
         };
@@ -133,9 +137,10 @@ impl Client {
             peer.full.store(full, Ordering::Relaxed);
         }
         let response = response?;
+        let connection = peer.bulk.current().as_ref().map_or_else(Weak::new, Arc::downgrade);
         let answers = stream::unfold(Some((Frames::new(response), 0, Some(proceed))), move |state| {
             let (sent, cut_off, mut restarts) = (sent.clone(), cut_off.clone(), restarts.clone());
-            let (traced, peer) = (traced.clone(), peer.clone());
+            let (traced, peer, connection) = (traced.clone(), peer.clone(), connection.clone());
             async move {
                 let (mut frames, answered, mut proceed) = state?;
                 if answered > 0
@@ -144,17 +149,20 @@ impl Client {
                     // An error means that nothing is left to be sent.
                     let _ = proceed.send(());
                 }
+                let mut waited = Duration::ZERO;
+                let is_open = || connection.upgrade().is_some_and(|dialed| !dialed.connection.is_closed());
                 let bytes = loop {
                     let answer = tokio::select! {
                         biased;
                         _ = restarts.changed() => return Some((Err(NetworkError::from_string(NOT_KEPT).into()), None)),
-                        answer = timeout(APPEND_TIMEOUT, frames.next()) => answer,
+                        answer = timeout(patience, frames.next()) => answer,
                     };
                     match answer {
                         Ok(Ok(Some(bytes))) => break bytes,
                         Ok(Ok(None)) => return cut_off().map(|error| (Err(error), None)),
                         Ok(Err(error)) => return Some((Err(PeerError::Lost(error.to_string()).into()), None)),
                         Err(_) if sent.load(Ordering::Acquire) == answered => {}
+                        Err(_) if waited < SLOW_APPEND_TIMEOUT && is_open() => waited += patience,
                         Err(_) => return Some((Err(PeerError::Timeout.into()), None)),
                     }
                 };
@@ -184,12 +192,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let start = Instant::now();
+        let (local, start) = (self.peers.local(), Instant::now());
         let answer: AppendAnswer =
-            self.peer().control.request(APPEND, &AppendCall::of(&rpc), option.hard_ttl()).await?;
-        self.peers.local().metrics.peer_seconds.observe(start.elapsed().as_secs_f64());
+            self.peer().control.request(APPEND, &AppendCall::of(&rpc), local.allow(HEARTBEAT_TIMEOUT)).await?;
+        local.measurements.acknowledged(self.id);
+        local.metrics.peer_seconds.observe(start.elapsed().as_secs_f64());
         Ok(answer.into())
     }
 
@@ -213,16 +222,6 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let answer: VoteAnswer = self.peer().control.request(VOTE, &VoteCall::from(&rpc), option.hard_ttl()).await?;
-        Ok(answer.into())
-    }
-
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let answer: VoteAnswer =
-            self.peer().control.request(PRE_VOTE, &VoteCall::from(&rpc), option.hard_ttl()).await?;
         Ok(answer.into())
     }
 
@@ -305,7 +304,7 @@ async fn send_snapshot(
     export: Export,
     patience: Duration,
 ) -> Result<SnapshotResponse<TypeConfig>, PeerError> {
-    let basis = match peer.control.request(SNAPSHOT_BASIS, &(), BASIS_TIMEOUT).await {
+    let basis = match peer.control.request(SNAPSHOT_BASIS, &(), local.allow(BASIS_TIMEOUT)).await {
         Ok(basis) => basis,
         // An older release, which accepts only complete snapshots.
         Err(PeerError::Refused { status: StatusCode::NOT_FOUND, .. }) => Basis::default(),

@@ -1,6 +1,6 @@
 //! The known members, and the requests that this replica sends to them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,25 +9,30 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use hyper::StatusCode;
 use kontiki_storage::{Basis, Revision, Store, Witness, codec};
+use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
 use super::link::{CONNECT_TIMEOUT, Link};
 use super::local::Local;
 use super::message::{
-    CAN_LEAD, Frames, Hello, MANAGE, PROPOSE, ProposeAnswer, READ_INDEX, STATE, STATUS, StateCall, WITNESS, frame,
+    CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, STATE, STATUS, StateCall,
+    VoteAnswer, VoteCall, WITNESS, frame,
 };
 use super::transport::{PeerError, Transport};
-use crate::config::StartError;
+use crate::config::{Config, StartError};
 use crate::exclusion::Exclusion;
 use crate::format::VoteForm;
 use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::operation::{Operation, Step};
 use crate::status::{ReplicaStatus, Unreachable};
-use crate::types::{Batch, Member, NodeId};
+use crate::timing::MAX_TIMEOUT;
+use crate::types::{Batch, Member, NodeId, TypeConfig, Vote};
 use crate::watch;
 
+/// How often the round trip to each member is measured.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for the outcome of a batch. The leader may change earlier.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a read index before the leader is asked again. All local readers wait for this answer.
@@ -59,16 +64,15 @@ pub(super) struct Peer {
 }
 
 impl Peers {
-    /// `catch_up_bytes` is how large the log may grow while a snapshot is sent.
     pub(crate) fn new(
         hello: Hello,
         transport: Arc<dyn Transport>,
         log: Log,
         store: Store,
-        catch_up_bytes: u64,
+        config: &Config,
         metrics: Metrics,
     ) -> Result<Peers, StartError> {
-        let local = Local::new(hello, transport, log, store, catch_up_bytes, metrics)?;
+        let local = Local::new(hello, transport, log, store, config, metrics)?;
         Ok(Peers(Arc::new(Shared { local: Arc::new(local), all: RwLock::default() })))
     }
 
@@ -86,6 +90,7 @@ impl Peers {
         for (id, member) in members.iter().filter(|(id, _)| ***id != self.0.local.hello.node) {
             self.peer(**id, member);
         }
+        self.0.local.measurements.retain(|id| members.contains_key(id));
         self.0.all.write().retain(|id, _| members.contains_key(id));
     }
 
@@ -94,33 +99,70 @@ impl Peers {
         self.0.local.excluded.subscribe()
     }
 
-    /// Meets the members without a connection, and the others too if `again` is set.
-    pub(crate) async fn meet(&self, again: bool) {
-        let all: Vec<_> = self.0.all.read().values().cloned().collect();
-        let links = all.iter().map(|peer| &peer.control).filter(|link| again || !link.is_open());
-        join_all(links.map(Link::meet)).await;
+    /// Meets a member if there is no connection, or if `again` is set.
+    pub(crate) async fn meet(&self, id: NodeId, again: bool) {
+        if let Some(peer) = self.get(id).filter(|peer| again || !peer.control.is_open()) {
+            peer.control.meet().await;
+        }
     }
 
-    /// Meets whoever answers at the addresses where no member is expected.
-    pub(crate) async fn search(&self) {
+    /// Prepares for an election with a member that is connected: measures the round trip, and opens the connection for
+    /// log entries, which would cost a new leader several round trips.
+    pub(crate) async fn prepare(&self, id: NodeId) {
+        let local = &self.0.local;
+        let Some(peer) = self.get(id).filter(|peer| peer.control.is_open()) else { return };
+        let since = Instant::now().checked_sub(PROBE_INTERVAL);
+        if !peer.bulk.is_open() || since.is_none_or(|since| !local.measurements.probed_since(since).contains(&id)) {
+            tokio::join!(self.probe(id, None), peer.bulk.open());
+        }
+    }
+
+    /// Measures the round trip to a member that is connected. `leads` is the vote of this replica as a sign of life.
+    pub(crate) async fn probe(&self, id: NodeId, leads: Option<Vote>) {
+        let local = &self.0.local;
+        let Some(peer) = self.get(id).filter(|peer| peer.control.is_open()) else { return };
+        let began = Instant::now();
+        match peer.control.request(PROBE, &local.probe(leads), MAX_TIMEOUT).await {
+            Ok(answer) => local.note(id, answer),
+            Err(PeerError::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
+            Err(_) => return,
+        }
+        local.measurements.probed(id, began.elapsed());
+    }
+
+    pub(crate) async fn pre_vote(
+        &self,
+        id: NodeId,
+        request: &VoteRequest<TypeConfig>,
+    ) -> Option<VoteResponse<TypeConfig>> {
+        let answer: VoteAnswer =
+            self.get(id)?.control.request(PRE_VOTE, &VoteCall::from(request), MAX_TIMEOUT).await.ok()?;
+        Some(answer.into())
+    }
+
+    /// The addresses at which a member may be, but none is expected.
+    pub(crate) fn other_addresses(&self) -> BTreeSet<String> {
         let local = &self.0.local;
         let mut candidates = local.book.candidates();
         candidates.remove(&local.hello.announced.address);
         for peer in self.0.all.read().values() {
             candidates.remove(&peer.control.address());
         }
-        let meet = async |address: &String| {
-            let dialed = local.transport.connect(address, CONNECT_TIMEOUT, Box::new(drop)).await?;
+        candidates
+    }
+
+    /// Meets whoever answers at an address.
+    pub(crate) async fn search(&self, address: &str) {
+        let (local, within) = (&self.0.local, self.0.local.allow(CONNECT_TIMEOUT));
+        let meet = async {
+            let dialed = local.transport.connect(address, within, Box::new(drop)).await?;
             local.meet(&dialed).await.map_err(|error| error.to_string())
         };
-        let look = candidates.iter().map(|address| async move {
-            match timeout(CONNECT_TIMEOUT, meet(address)).await {
-                Ok(Ok(hello)) => self.retry(hello.node),
-                Ok(Err(error)) => tracing::debug!(address, error, "no member answers at an address"),
-                Err(_) => {}
-            }
-        });
-        join_all(look).await;
+        match timeout(within, meet).await {
+            Ok(Ok(hello)) => self.retry(hello.node),
+            Ok(Err(error)) => tracing::debug!(address, error, "no member answers at an address"),
+            Err(_) => {}
+        }
     }
 
     /// The members without a connection, as their names with the addresses at which they are expected.
@@ -145,7 +187,10 @@ impl Peers {
     pub(crate) async fn propose(&self, leader: NodeId, batch: &Batch) -> ProposeAnswer {
         let Some(peer) = self.get(leader) else { return ProposeAnswer::NotTaken };
         let (began, trace) = (Instant::now(), batch.trace());
-        let called = peer.control.call_traced(PROPOSE, batch.bytes().to_vec(), began + PROPOSE_TIMEOUT, trace).await;
+        let called = peer
+            .control
+            .call_traced(PROPOSE, batch.bytes().to_vec(), began + self.local().allow(PROPOSE_TIMEOUT), trace)
+            .await;
         if let Some(trace) = trace {
             trace.step("forward to leader", began.into_std(), Some(&peer.control.member.name));
         }
@@ -175,7 +220,11 @@ impl Peers {
     pub(crate) async fn read_index(&self, leader: NodeId, vote: VoteForm) -> Option<u64> {
         let peer = self.get(leader)?;
         let start = Instant::now();
-        let bytes = peer.control.call(READ_INDEX, codec::encode(&vote).ok()?, start + READ_INDEX_TIMEOUT).await.ok()?;
+        let bytes = peer
+            .control
+            .call(READ_INDEX, codec::encode(&vote).ok()?, start + self.local().allow(READ_INDEX_TIMEOUT))
+            .await
+            .ok()?;
         self.0.local.metrics.peer_seconds.observe(start.elapsed().as_secs_f64());
         codec::decode::<Option<u64>>(&bytes).ok()?
     }
@@ -183,7 +232,7 @@ impl Peers {
     /// Sends an operation to the leader.
     pub(crate) async fn manage(&self, leader: NodeId, operation: &Operation) -> Step {
         let Some(peer) = self.get(leader) else { return Step::Again };
-        match peer.control.request(MANAGE, operation, PROPOSE_TIMEOUT).await {
+        match peer.control.request(MANAGE, operation, self.local().allow(PROPOSE_TIMEOUT)).await {
             Ok(step) => step,
             Err(PeerError::Unreachable(_) | PeerError::Refused { .. }) => Step::Again,
             Err(PeerError::Lost(_) | PeerError::Timeout) => Step::Unclear,
@@ -200,7 +249,7 @@ impl Peers {
     pub(crate) async fn dismiss(&self, id: NodeId, member: &Member) {
         let local = &self.0.local;
         let address = local.book.address_of(id).unwrap_or_else(|| member.address.clone());
-        match timeout(CONNECT_TIMEOUT, local.dismiss(id, &address)).await {
+        match timeout(local.allow(CONNECT_TIMEOUT), local.dismiss(id, &address)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::info!(peer = member.name, error, "can't notify a removed replica"),
             Err(_) => tracing::info!(peer = member.name, "can't notify a removed replica in time"),
@@ -210,7 +259,7 @@ impl Peers {
     pub(crate) async fn statuses(&self) -> Vec<Result<ReplicaStatus, Unreachable>> {
         let all: Vec<_> = self.0.all.read().values().cloned().collect();
         let ask = all.iter().map(|peer| async {
-            let deadline = Instant::now() + STATUS_TIMEOUT;
+            let deadline = Instant::now() + self.local().allow(STATUS_TIMEOUT);
             let answer = peer.control.call(STATUS, Vec::new(), deadline).await;
             let answer = answer.map_err(|error| error.to_string());
             answer.and_then(|bytes| codec::decode(&bytes).map_err(|error| error.to_string())).map_err(|error| {
@@ -233,7 +282,7 @@ impl Peers {
     /// The replicas that answer, and whether each can take over the leadership.
     pub(crate) async fn ready_to_lead(&self, ids: &[NodeId]) -> BTreeMap<NodeId, bool> {
         let ask = ids.iter().map(|id| async {
-            match self.get(*id)?.control.request::<_, bool>(CAN_LEAD, &(), CAN_LEAD_TIMEOUT).await {
+            match self.get(*id)?.control.request::<_, bool>(CAN_LEAD, &(), self.local().allow(CAN_LEAD_TIMEOUT)).await {
                 Ok(ready) => Some((*id, ready)),
                 // An older release without this request.
                 Err(PeerError::Refused { status: StatusCode::NOT_FOUND, .. }) => Some((*id, true)),

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Response, StatusCode};
+use tokio::time::Instant;
 
 use crate::config::{PeerTls, StartError};
 use crate::metrics::Metrics;
@@ -38,6 +39,9 @@ pub(crate) trait Transport: Send + Sync {
     fn renew(&self, _tls: &PeerTls, _name: &str) -> Result<bool, StartError> {
         Ok(false)
     }
+
+    /// Holds back everything from and to peers until this time.
+    fn isolate(&self, until: Instant);
 
     /// Accepts connections and passes requests to `handler`. Dropping the future closes all connections.
     fn serve(&self, handler: Arc<dyn Handler>, metrics: &Metrics) -> BoxFuture<'static, ()>;

@@ -62,6 +62,8 @@ pub(super) struct Client {
     pub(super) book: Arc<Mutex<Book>>,
     /// The number of keys besides the pair that is always written together.
     pub(super) keys: usize,
+    /// The factor for its timeouts.
+    pub(super) slowness: u64,
     pub(super) bug: Option<Bug>,
 }
 
@@ -231,7 +233,7 @@ impl Client {
     }
 
     async fn ask(&self, rng: &mut StdRng, replica: usize, question: Question) -> Answer {
-        let within = Duration::from_millis(rng.random_range(DEADLINE.0..DEADLINE.1));
+        let within = Duration::from_millis(rng.random_range(DEADLINE.0..DEADLINE.1) * self.slowness);
         let (reply, answer) = oneshot::channel();
         let (network, doors, keys, bug) = (self.network.clone(), self.doors.clone(), self.keys, self.bug);
         let outside = network.outside();

@@ -2,6 +2,7 @@
 //! replica for a millisecond in turn, delivers messages, and checks the invariants.
 
 mod epilogue;
+mod failover;
 mod mishaps;
 mod operator;
 mod plan;
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 use kontiki_chaos::linearizability::check_all;
 
 use self::mishaps::Mishaps;
+pub(super) use self::plan::Field;
 use self::plan::{Epilogue, Latecomer, Plan, calm};
 use self::replacement::Replacement;
 use super::client::{Book, Client, Doors};
@@ -48,6 +50,10 @@ const RECOVERY_MILLIS: u64 = 30_000;
 const SINGLE_REPLICA_EVERY: u64 = 10;
 /// One in this many seeds has mishaps.
 const MISHAPS_EVERY: u64 = 5;
+/// One in this many seeds has slow links, slow disks or starved CPUs. With `FIELD` set, all without mishaps do.
+const FIELD_EVERY: u64 = 10;
+/// How long a stalled sync takes, in milliseconds.
+const STALL_MILLIS: u64 = 5_000;
 /// How long a replica may take to catch up under load, in milliseconds, and how many entries it may lack afterwards.
 const CATCH_UP_MILLIS: u64 = 15_000;
 const MAX_LAG_ENTRIES: u64 = 30;
@@ -56,8 +62,9 @@ const PRELOAD_MILLIS: u64 = 500;
 /// The number of clients that write meanwhile, and the size of their values in bytes.
 const LOAD_CLIENTS: u64 = 3;
 const LOAD_BYTES: usize = 20_000;
-/// Two of the faults, as numbered in [`Cluster::fault`].
+/// Some of the faults, as numbered in [`Cluster::fault`].
 const ISOLATE: u64 = 35;
+const REJECT: u64 = 42;
 const TRANSFER: u64 = 88;
 /// The number of reads at each replica of which one must succeed.
 const FINAL_READS: usize = 2;
@@ -153,6 +160,8 @@ struct Life {
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Cut(usize, usize),
+    /// A firewall resets the connections and refuses new ones, as if the replica had died.
+    Reject(usize, usize),
     SlowDisk(usize),
     HungState(usize),
     Storm,
@@ -174,8 +183,15 @@ impl Cluster {
         if bug.is_none() && seed.is_multiple_of(SINGLE_REPLICA_EVERY) {
             (plan.replicas, plan.latecomer, plan.spares) = (1, Latecomer::Nobody, 0);
         }
-        if bug == Some(Bug::TrustsSkewedClocks) {
-            let (reads, clocks) = (Reads::Lease, 400..1800);
+        if bug.is_none() && plan.replicas > 1 && (seed % FIELD_EVERY == 4 || std::env::var_os("FIELD").is_some()) {
+            plan.field = Field::draw(&mut rng);
+            let slowness = plan.field.slowness();
+            (plan.length, plan.quiet) = (plan.length * slowness, plan.quiet * slowness);
+            // These have timeouts of their own.
+            (plan.latecomer, plan.epilogue) = (Latecomer::Nobody, Epilogue::None);
+        }
+        if matches!(bug, Some(Bug::TrustsSkewedClocks | Bug::BreaksPromises)) {
+            let (reads, clocks) = (Reads::Lease, if bug == Some(Bug::BreaksPromises) { 1000..1001 } else { 400..1800 });
             // Few seeds find this bug unless one key is in constant use and faults are frequent.
             plan = Plan {
                 reads,
@@ -202,6 +218,7 @@ impl Cluster {
         let spares = plan.spares + usize::from(plan.latecomer == Latecomer::Joins);
         names.extend((1..=spares).map(|n| format!("new{n}")));
         let network = Network::new(rng.random(), names.clone(), plan.weather, bug);
+        network.distance(plan.field);
         let node = |name: &String| {
             let config = Config {
                 // Required by the configuration. The simulated network uses neither.
@@ -214,6 +231,7 @@ impl Cluster {
                 ..Config::new(name, dir.path().join(name))
             };
             let disk = Arc::new(Disk::new(&config.data_dir));
+            disk.sync_takes.store(plan.field.sync, Ordering::Relaxed);
             let rate = match plan.clocks.end - plan.clocks.start {
                 1 => 1000,
                 _ if bug == Some(Bug::TrustsSkewedClocks) => [500, 1800][rng.random_range(0..2)],
@@ -273,6 +291,7 @@ impl Cluster {
                 let from = if self.rng.random_bool(self.plan.piled) { self.network.now() } else { until };
                 next_fault = from + self.rng.random_range(10..self.plan.quiet);
             }
+            self.disturb();
             self.step()?;
         }
         self.heal();
@@ -304,9 +323,23 @@ impl Cluster {
         Ok(Report { trace: self.network.trace(), counts })
     }
 
+    /// Stalls the disks and processes of the field, now and then.
+    fn disturb(&mut self) {
+        let count = self.nodes.len();
+        if self.plan.field.stalls && self.rng.random_ratio(1, 2 * STALL_MILLIS as u32) {
+            let at = self.rng.random_range(0..count);
+            let stalled = if self.rng.random() { at..at + 1 } else { 0..count };
+            self.nodes[stalled].iter().for_each(|node| node.host.disk.stall.store(STALL_MILLIS, Ordering::Relaxed));
+        }
+        if self.plan.field.starved && self.rng.random_ratio(1, 100) {
+            let (at, millis) = (self.rng.random_range(0..count), self.rng.random_range(5..200));
+            self.pause(at, self.network.now() + millis);
+        }
+    }
+
     /// Waits until all clients have finished and all replicas agree.
     fn settle(&mut self, working: &[JoinHandle<()>]) -> Result<(), String> {
-        let end = self.network.now() + RECOVERY_MILLIS;
+        let end = self.network.now() + RECOVERY_MILLIS * self.plan.field.slowness();
         while !(working.iter().all(JoinHandle::is_finished) && self.replacement.is_none() && self.agrees()) {
             if self.network.now() >= end {
                 return Err(format!("the replicas don't come to agree:\n{}", self.describe()));
@@ -408,6 +441,7 @@ impl Cluster {
             doors: self.doors.clone(),
             book: self.book.clone(),
             keys: self.plan.keys,
+            slowness: self.plan.field.slowness(),
             bug: self.bug,
         }
     }
@@ -516,15 +550,22 @@ impl Cluster {
         let (now, count) = (self.network.now(), self.nodes.len());
         let leader = self.nodes.iter().position(|node| node.replica().is_some_and(Replica::is_leader));
         let at = match leader {
-            Some(leader) if self.bug == Some(Bug::TrustsSkewedClocks) || self.rng.random_bool(0.5) => leader,
+            Some(leader)
+                if matches!(self.bug, Some(Bug::TrustsSkewedClocks | Bug::BreaksPromises))
+                    || self.rng.random_bool(0.5) =>
+            {
+                leader
+            }
             _ => self.rng.random_range(0..count),
         };
         let kind = match self.bug {
             // Only an isolated leader with a slow clock reveals this bug. Transfers make slow replicas leaders.
             Some(Bug::TrustsSkewedClocks) => [ISOLATE, TRANSFER][self.rng.random_range(0..2)],
+            Some(Bug::BreaksPromises) => REJECT,
             _ => self.rng.random_range(0..100),
         };
-        let until = now + [20, 400, 1500][self.rng.random_range(0..3)] + self.rng.random_range(0..200);
+        let length = [20, 400, 1500][self.rng.random_range(0..3)] + self.rng.random_range(0..200);
+        let until = now + length * self.plan.field.slowness();
         self.network.note(("fault", kind, at));
         tracing::info!(now, kind, at, until, "fault");
         match kind {
@@ -535,7 +576,13 @@ impl Cluster {
                 self.ambush = true;
                 self.crash(leader.unwrap_or(at), until);
             }
-            35..45 => {
+            42..45 => {
+                for other in (0..count).filter(|other| *other != at) {
+                    self.begin(until, Fault::Reject(at, other));
+                    self.begin(until, Fault::Reject(other, at));
+                }
+            }
+            35..42 => {
                 for other in (0..count).filter(|other| *other != at) {
                     self.begin(until, Fault::Cut(at, other));
                     self.begin(until, Fault::Cut(other, at));
@@ -579,7 +626,10 @@ impl Cluster {
     fn set(&mut self, fault: Fault, on: bool) {
         match fault {
             Fault::Cut(from, to) => self.network.cut(from, to, on),
-            Fault::SlowDisk(at) if !on => self.nodes[at].host.disk.sync_takes.store(1, Ordering::Relaxed),
+            Fault::Reject(from, to) => self.network.reject(from, to, on),
+            Fault::SlowDisk(at) if !on => {
+                self.nodes[at].host.disk.sync_takes.store(self.plan.field.sync, Ordering::Relaxed)
+            }
             Fault::SlowDisk(_) => {}
             Fault::HungState(at) => self.nodes[at].host.disk.state_hangs.store(on, Ordering::Relaxed),
             Fault::Storm if on => self.network.weather(Weather {

@@ -38,6 +38,8 @@ pub(crate) struct Disk {
     synced: Mutex<(PathBuf, usize)>,
     /// The duration of a sync in milliseconds.
     pub(crate) sync_takes: AtomicU64,
+    /// How much longer the next sync takes.
+    pub(crate) stall: AtomicU64,
     /// Every write and sync fails until the next start.
     pub(crate) fails: AtomicBool,
     /// Access to the state's database hangs. The log continues.
@@ -50,6 +52,7 @@ impl Disk {
             dir: data_dir.join("log"),
             synced: Mutex::default(),
             sync_takes: AtomicU64::new(1),
+            stall: AtomicU64::new(0),
             fails: AtomicBool::new(false),
             state_hangs: AtomicBool::new(false),
         }
@@ -57,7 +60,8 @@ impl Disk {
 
     /// The time between a write and its sync.
     pub(crate) async fn syncing(&self) {
-        sleep(Duration::from_millis(self.sync_takes.load(Ordering::Relaxed))).await;
+        let millis = self.sync_takes.load(Ordering::Relaxed) + self.stall.swap(0, Ordering::Relaxed);
+        sleep(Duration::from_millis(millis)).await;
     }
 
     pub(crate) fn check(&self) -> io::Result<()> {

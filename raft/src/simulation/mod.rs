@@ -4,6 +4,7 @@
 //!
 //! `cargo test -p kontiki-raft simulation` runs 250 seeds. `SEEDS=1000..3000` runs others on all cores. `SEED=7`
 //! repeats a single one, and with `RUST_LOG=kontiki_raft=info` and `-- --nocapture` it prints the replicas' logs.
+//! `FIELD=1` gives the conditions of the field to all seeds that can have them, instead of to every tenth.
 
 mod agreement;
 mod client;
@@ -64,6 +65,12 @@ pub(crate) enum Bug {
     SkipsRepair,
     /// A recovered replica loses the entries that were not flushed to its state.
     RecoversWithoutLog,
+    /// A follower votes although it has promised a leader with a lease not to.
+    BreaksPromises,
+    /// A replica campaigns without the agreement of a quorum. A scenario detects it (`cluster::failover`).
+    CampaignsAlone,
+    /// A leader never steps down. A scenario detects it.
+    LeadsWithoutQuorum,
     /// A replica without data founds a cluster, although its credentials belong to one.
     FoundsAgain,
     /// A replica stops if any peer's membership lacks it.
@@ -91,7 +98,7 @@ const MISHAP_BUGS: [Bug; 7] = [
     Bug::ToleratesOtherClusters,
 ];
 
-const BUGS: [Bug; 9] = [
+const BUGS: [Bug; 10] = [
     Bug::AcknowledgesBeforeSync,
     Bug::VotesBeforeSync,
     Bug::ReadsWithoutBarrier,
@@ -101,6 +108,7 @@ const BUGS: [Bug; 9] = [
     Bug::PurgesNeededEntries,
     Bug::SkipsRepair,
     Bug::RecoversWithoutLog,
+    Bug::BreaksPromises,
 ];
 
 const TEST: &str = "simulation::acknowledged_writes_are_applied_exactly_once";
@@ -236,7 +244,7 @@ fn panic_in_any_task_fails_the_replica() {
     const SEED: u64 = 3;
     let output = run_with(SEED, Some(("PANIC", String::new()))).expect("a seed that is fine");
     let tasks: Vec<_> = output.lines().filter_map(|line| line.strip_prefix(TASK)?.split_once('=')).collect();
-    for part in ["upkeep::", "proposer::", "core::sm::worker", "core::tick", "replication::", "the log's writer"] {
+    for part in ["upkeep::", "proposer::", "core::sm::worker", "election::", "replication::", "the log's writer"] {
         assert!(tasks.iter().any(|(task, _)| task.contains(part)), "{part} is not among {tasks:?}");
     }
     for (task, runs) in tasks {

@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
 use super::Bug;
+use super::cluster::Field;
 use crate::metrics::Metrics;
 use crate::peer::message::{APPEND_STREAM, PROPOSE, SNAPSHOT, STATE, STATUS};
 use crate::peer::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Transport, full};
@@ -36,6 +37,9 @@ type Feed = Arc<Mutex<Option<Sender>>>;
 
 /// The bandwidth of a stream.
 const BYTES_PER_MILLISECOND: usize = 2000;
+
+/// What Linux adds to the round trip before it repeats a packet.
+const MIN_RETRANSMISSION_MILLIS: u64 = 200;
 
 /// The quality of the network. Times are in milliseconds, other values are probabilities.
 #[derive(Debug, Clone, Copy)]
@@ -60,6 +64,10 @@ struct State {
     addresses: Vec<String>,
     /// Whether messages from one replica to another are dropped.
     cut: Vec<Vec<bool>>,
+    /// Whether they are refused as well.
+    rejected: Vec<Vec<bool>>,
+    field: Field,
+    wires: Vec<Weak<Wire>>,
     places: Vec<Place>,
     /// Messages in transit, by time of arrival and order of sending.
     parcels: BTreeMap<(u64, u64), Parcel>,
@@ -116,6 +124,9 @@ impl Network {
             rng: StdRng::seed_from_u64(seed),
             weather,
             cut: vec![vec![false; ends]; ends],
+            rejected: vec![vec![false; ends]; ends],
+            field: Field::NONE,
+            wires: Vec::new(),
             places: names.iter().map(|_| Place::default()).collect(),
             addresses: names.clone(),
             names,
@@ -153,6 +164,23 @@ impl Network {
         self.0.lock().cut[from][to] = cut;
     }
 
+    pub(super) fn distance(&self, field: Field) {
+        self.0.lock().field = field;
+    }
+
+    /// Like a cut that resets connections and refuses new ones.
+    pub(crate) fn reject(&self, from: usize, to: usize, rejected: bool) {
+        self.cut(from, to, rejected);
+        self.0.lock().rejected[from][to] = rejected;
+        self.wires(|wire| rejected && (wire.from, wire.to) == (from, to)).iter().for_each(|wire| wire.close());
+    }
+
+    fn wires(&self, wanted: impl Fn(&Wire) -> bool) -> Vec<Arc<Wire>> {
+        let wires = &mut self.0.lock().wires;
+        wires.retain(|wire| wire.strong_count() > 0);
+        wires.iter().filter_map(Weak::upgrade).filter(|wire| wanted(wire)).collect()
+    }
+
     pub(crate) fn now(&self) -> u64 {
         self.0.lock().now
     }
@@ -187,6 +215,9 @@ impl Network {
             place.listens.take()
         };
         drop(place);
+        for wire in self.wires(|wire| wire.to == at) {
+            self.send(at, wire.from, "reset", 0, move || wire.close());
+        }
     }
 
     /// Advances the time by a millisecond and delivers messages.
@@ -250,7 +281,7 @@ impl Network {
         action: impl FnOnce() + Send + 'static,
     ) {
         let mut state = self.0.lock();
-        let at = state.now + state.delay();
+        let at = state.now + state.delay(from, to);
         state.post(at, Parcel { from, to, what, content, stream: None, action: Box::new(action) });
     }
 
@@ -273,10 +304,15 @@ impl Network {
 }
 
 impl State {
-    fn delay(&mut self) -> u64 {
+    fn delay(&mut self, from: usize, to: usize) -> u64 {
         let delayed = self.rng.random_bool(self.weather.delayed);
         let (low, high) = if delayed { self.weather.long_delay } else { self.weather.delay };
-        self.rng.random_range(low..=high)
+        let (near, Field { round_trip, loss, .. }) = (self.rng.random_range(low..=high), self.field);
+        if round_trip == 0 || from.max(to) == self.names.len() {
+            return near;
+        }
+        let retransmission = if self.rng.random_bool(loss) { round_trip + MIN_RETRANSMISSION_MILLIS } else { 0 };
+        near + self.rng.random_range(round_trip * 9 / 20..=round_trip * 11 / 20) + retransmission
     }
 
     fn post(&mut self, at: u64, parcel: Parcel) {
@@ -321,7 +357,11 @@ impl Transport for End {
             let (to, name) = {
                 let state = network.0.lock();
                 let to = state.addresses.iter().position(|other| other == address);
-                (to.ok_or("there is no such address")?, state.names[from].clone())
+                let to = to.ok_or("there is no such address")?;
+                if state.rejected[from][to] {
+                    return Err(format!("a firewall refuses {address}"));
+                }
+                (to, state.names[from].clone())
             };
             let (reply, answer) = oneshot::channel();
             let back = network.clone();
@@ -336,10 +376,16 @@ impl Transport for End {
             });
             let (life, callee) = answer.await.ok().flatten().ok_or_else(|| format!("{address} refuses"))?;
             let caller = Arc::new(Caller::new(name));
-            let link = Link { network: network.clone(), from, to, life, caller, ended: Mutex::new(Some(ended)) };
+            let wire = Arc::new(Wire { from, to, ended: Mutex::new(Some(ended)) });
+            network.0.lock().wires.push(Arc::downgrade(&wire));
+            let link = Link { network: network.clone(), from, to, life, caller, wire };
             Ok(Dialed { address: address.to_owned(), name: callee, connection: Arc::new(link) })
         }
         .boxed()
+    }
+
+    fn isolate(&self, _until: tokio::time::Instant) {
+        unreachable!("the simulator cuts links itself");
     }
 
     fn serve(&self, handler: Arc<dyn Handler>, _metrics: &Metrics) -> BoxFuture<'static, ()> {
@@ -354,20 +400,34 @@ struct Link {
     to: usize,
     life: u64,
     caller: Arc<Caller>,
+    wire: Arc<Wire>,
+}
+
+/// The part of a connection by which the network closes it.
+struct Wire {
+    from: usize,
+    to: usize,
     ended: Mutex<Option<Ended>>,
 }
 
-impl Drop for Link {
-    fn drop(&mut self) {
-        if let Some(ended) = self.ended.lock().take() {
+impl Wire {
+    fn close(&self) {
+        let ended = self.ended.lock().take();
+        if let Some(ended) = ended {
             ended(None);
         }
     }
 }
 
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.wire.close();
+    }
+}
+
 impl Connection for Link {
     fn is_closed(&self) -> bool {
-        self.network.life(self.to) != self.life
+        self.wire.ended.lock().is_none() || self.network.life(self.to) != self.life
     }
 
     fn send(
@@ -480,7 +540,7 @@ impl Pipe {
 
     fn send_long(&self, what: &'static str, content: u64, bytes: usize, action: impl FnOnce() + Send + 'static) {
         let mut state = self.network.0.lock();
-        let at = (state.now + state.delay()).max(self.last.load(Ordering::Relaxed));
+        let at = (state.now + state.delay(self.from, self.to)).max(self.last.load(Ordering::Relaxed));
         let at = at + (bytes / BYTES_PER_MILLISECOND) as u64;
         self.last.store(at, Ordering::Relaxed);
         let stream = Some(self.stream.clone());

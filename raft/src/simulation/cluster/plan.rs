@@ -19,6 +19,7 @@ pub(super) struct Plan {
     pub(super) pause: u64,
     pub(super) length: u64,
     pub(super) weather: Weather,
+    pub(super) field: Field,
     /// The longest pause between two faults, and the probability that a fault starts before the last one has ended.
     pub(super) quiet: u64,
     pub(super) piled: f64,
@@ -33,6 +34,40 @@ pub(super) struct Plan {
     /// Whether stored data is encrypted. Each start of a replica then uses a new key.
     pub(super) encrypted: bool,
     pub(super) epilogue: Epilogue,
+}
+
+/// The conditions of a site. They last for the whole run, and all faults come on top. Times are in milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(in crate::simulation) struct Field {
+    /// Added to the round trip between replicas, with a jitter of a tenth.
+    pub(in crate::simulation) round_trip: u64,
+    /// The probability that a packet is lost, which delays its message by a retransmission.
+    pub(in crate::simulation) loss: f64,
+    pub(super) sync: u64,
+    /// Whether syncs stall now and then.
+    pub(super) stalls: bool,
+    /// Whether processes often wait for a CPU.
+    pub(super) starved: bool,
+}
+
+impl Field {
+    pub(in crate::simulation) const NONE: Field =
+        Field { round_trip: 0, loss: 0.0, sync: 1, stalls: false, starved: false };
+
+    pub(super) fn draw(rng: &mut StdRng) -> Field {
+        Field {
+            round_trip: [0, 150, 600][rng.random_range(0..3)],
+            loss: [0.0, 0.01][rng.random_range(0..2)],
+            sync: [1, 30, 250][rng.random_range(0..3)],
+            stalls: rng.random_bool(0.3),
+            starved: rng.random_bool(0.3),
+        }
+    }
+
+    /// How many times longer than usual clients wait, and faults and runs last.
+    pub(super) fn slowness(&self) -> u64 {
+        1 + (self.round_trip + self.sync) / 200
+    }
 }
 
 /// What happens to the data after the run.
@@ -76,6 +111,7 @@ impl Plan {
                 lost: [0.0, 0.005, 0.05][rng.random_range(0..3)],
                 repeated: [0.0, 0.01, 0.1][rng.random_range(0..3)],
             },
+            field: Field::NONE,
             quiet: [200, 500, 1500][rng.random_range(0..3)],
             piled: [0.0, 0.3, 0.6][rng.random_range(0..3)],
             limits: Limits {
@@ -113,6 +149,7 @@ pub(super) fn calm() -> Plan {
         pause: 0,
         length: 0,
         weather: CALM,
+        field: Field::NONE,
         quiet: 0,
         piled: 0.0,
         limits: Limits { batch: 1, reserve_bytes: 0, ..Limits::default() },

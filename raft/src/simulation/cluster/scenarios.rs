@@ -90,7 +90,7 @@ impl Cluster {
         }
     }
 
-    fn leader(&self) -> usize {
+    pub(super) fn leader(&self) -> usize {
         self.nodes.iter().position(|node| node.replica().is_some_and(Replica::is_leader)).unwrap_or(0)
     }
 

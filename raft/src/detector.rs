@@ -1,0 +1,355 @@
+//! The failure detector: whether this replica suspects that there is no leader. A suspicion alone changes nothing. An
+//! election begins only when a quorum shares it (`election`).
+//!
+//! A leader is suspected when its connection was closed and its address refuses a new one, or after a silence that is
+//! long for this leader (`timing`). Any message of the leader ends the suspicion.
+//!
+//! # Safety
+//!
+//! Raft's safety does not depend on when elections begin. It needs the checks of the vote and of the log, which openraft
+//! makes for every candidate. The detector replaces only openraft's third check, the lease of a follower, whose length
+//! is fixed.
+//!
+//! One thing does depend on that lease: a leader that serves reads from it ([`crate::Reads::Lease`]). The detector
+//! therefore keeps it as a promise. After a message of such a leader, this replica votes for nobody, not even for itself,
+//! for [`crate::Timing::election_max`], whatever it suspects. Every leader gets this promise until its process has said that
+//! it needs none. Two rules make the promise hold:
+//!
+//! - A message is noted before Raft's core sees it. So the promise begins before the acknowledgement is sent.
+//! - A vote is checked against the promise before the core sees it. Until the core has it, a [`Ballot`] keeps the messages
+//!   of earlier leaders out. So no acknowledgement comes between the check and the vote.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
+
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
+use crate::timing::{MAX_TIMEOUT, Measurements};
+use crate::types::{LeaderId, NodeId};
+use crate::watch;
+
+/// The second half of a silence is counted in steps. A step in which this process was stalled counts only once.
+const COUNTED_STEPS: u32 = 4;
+/// How often the time for an election doubles while elections fail.
+const MAX_DOUBLINGS: u32 = 4;
+
+pub(crate) struct Detector {
+    measurements: Arc<Measurements>,
+    /// Whether this replica would serve reads from a lease.
+    pub(crate) uses_lease: bool,
+    state: Mutex<State>,
+    /// Changed with `state` locked.
+    suspects: watch::Sender<bool>,
+    /// Counts the closed connections to leaders.
+    closed: watch::Sender<u64>,
+}
+
+struct State {
+    awaited: Awaited,
+    /// The last sign of what is awaited.
+    since: Instant,
+    promised_until: Instant,
+    /// The processes of peers that need no promise.
+    leaseless: BTreeMap<NodeId, u64>,
+    /// The candidates of the ballots in progress.
+    ballots: Vec<LeaderId>,
+    /// When the leader's address has refused a connection.
+    refused: Option<(NodeId, Instant)>,
+}
+
+#[derive(Clone, Copy)]
+enum Awaited {
+    Leader(NodeId),
+    /// The winner of an election. `failed` elections came before it, and the vote took `voting`.
+    Winner {
+        failed: u32,
+        voting: Duration,
+    },
+}
+
+/// Why a replica suspects that there is no leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Refused(NodeId),
+    Silent(NodeId),
+    NoWinner,
+}
+
+/// The permission to vote for a candidate. Drop it once Raft's core has the vote.
+pub(crate) struct Ballot<'a> {
+    detector: &'a Detector,
+    candidate: LeaderId,
+    began: Instant,
+}
+
+impl Detector {
+    pub(crate) fn new(measurements: Arc<Measurements>, uses_lease: bool) -> Detector {
+        let now = Instant::now();
+        let state = State {
+            awaited: Awaited::Winner { failed: 0, voting: Duration::ZERO },
+            since: now,
+            promised_until: now,
+            leaseless: BTreeMap::new(),
+            ballots: Vec::new(),
+            refused: None,
+        };
+        let (suspects, closed) = (watch::Sender::new(false), watch::Sender::new(0));
+        Detector { measurements, uses_lease, state: Mutex::new(state), suspects, closed }
+    }
+
+    /// Notes whether a process of a peer serves reads from a lease when it leads.
+    pub(crate) fn declared(&self, id: NodeId, process: u64, uses_lease: bool) {
+        let leaseless = &mut self.state.lock().leaseless;
+        match uses_lease {
+            true => leaseless.remove(&id),
+            false => leaseless.insert(id, process),
+        };
+    }
+
+    /// Notes a message of the current leader or a later one. Returns false if the message must be refused.
+    pub(crate) fn heard(&self, leader: LeaderId, process: Option<u64>) -> bool {
+        let (id, floors) = (leader.node_id, &self.measurements.floors);
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if state.ballots.iter().any(|candidate| leader < *candidate) {
+            return false;
+        }
+        if self.uses_lease || process.is_none() || state.leaseless.get(&id) != process.as_ref() {
+            state.promised_until = now + floors.election_max;
+        }
+        // The last messages of a process may be read after its end was noticed.
+        if !state.refused.is_some_and(|(refuses, at)| refuses == id && now < at + floors.heartbeat) {
+            self.expect(&mut state, Awaited::Leader(id));
+        }
+        true
+    }
+
+    /// Notes that this replica leads.
+    pub(crate) fn leads(&self, own: NodeId) {
+        self.expect(&mut self.state.lock(), Awaited::Leader(own));
+    }
+
+    /// Gives an election time, which a leader has announced or in which this replica has voted.
+    pub(crate) fn expect_winner(&self, voting: Duration) {
+        let mut state = self.state.lock();
+        let failed = match state.awaited {
+            // Votes for rivals in quick succession are one election.
+            Awaited::Winner { failed, .. } => (failed + u32::from(*self.suspects.borrow())).min(MAX_DOUBLINGS),
+            Awaited::Leader(_) => 0,
+        };
+        self.expect(&mut state, Awaited::Winner { failed, voting });
+    }
+
+    fn expect(&self, state: &mut State, awaited: Awaited) {
+        (state.awaited, state.since, state.refused) = (awaited, Instant::now(), None);
+        self.set_suspects(false);
+    }
+
+    fn set_suspects(&self, suspects: bool) {
+        self.suspects.send_if_modified(|before| std::mem::replace(before, suspects) != suspects);
+    }
+
+    /// Notes that a connection to a peer has ended.
+    pub(crate) fn closed(&self, id: NodeId) {
+        if self.leader() == Some(id) {
+            self.closed.send_if_modified(|count| {
+                *count += 1;
+                true
+            });
+        }
+    }
+
+    /// Changes when a connection to the leader has ended.
+    pub(crate) fn closings(&self) -> watch::Receiver<u64> {
+        self.closed.subscribe()
+    }
+
+    /// Notes that the first attempt to replace a closed connection has failed.
+    pub(crate) fn refused(&self, id: NodeId) {
+        let mut state = self.state.lock();
+        if matches!(state.awaited, Awaited::Leader(leader) if leader == id) {
+            state.refused = Some((id, Instant::now()));
+            self.set_suspects(true);
+        }
+    }
+
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        match self.state.lock().awaited {
+            Awaited::Leader(id) => Some(id),
+            Awaited::Winner { .. } => None,
+        }
+    }
+
+    /// The last sign of a leader or an election, and how long this replica waits for the next one.
+    fn patience(&self) -> (Instant, Duration) {
+        let state = self.state.lock();
+        let patience = match state.awaited {
+            Awaited::Leader(id) => self.measurements.timeout(id),
+            // The winner syncs once more before it sends anything.
+            Awaited::Winner { failed, voting } => {
+                let usual = self.measurements.floors.election_max + self.measurements.slack() + 2 * voting;
+                (usual * (1 << failed)).min(MAX_TIMEOUT)
+            }
+        };
+        (state.since, patience)
+    }
+
+    /// Waits until this replica suspects that there is no leader.
+    pub(crate) async fn suspicion(&self) -> Cause {
+        let mut suspects = self.suspects.subscribe();
+        tokio::select! {
+            biased;
+            () = async { drop(suspects.wait_for(|suspects| *suspects).await) } => {}
+            () = self.time_silence() => {}
+        }
+        let state = self.state.lock();
+        match state.awaited {
+            Awaited::Leader(id) if state.refused.is_some() => Cause::Refused(id),
+            Awaited::Leader(id) => Cause::Silent(id),
+            Awaited::Winner { .. } => Cause::NoWinner,
+        }
+    }
+
+    async fn time_silence(&self) {
+        'silence: loop {
+            let ((since, patience), now) = (self.patience(), Instant::now());
+            if now < since + patience / 2 {
+                // The next leader may have a shorter timeout.
+                sleep_until((since + patience / 2).min(now + self.measurements.floors.election_min)).await;
+                continue;
+            }
+            for _ in 0..COUNTED_STEPS {
+                sleep(patience / 2 / COUNTED_STEPS).await;
+                if self.state.lock().since != since {
+                    continue 'silence;
+                }
+            }
+            let state = self.state.lock();
+            if state.since == since {
+                return self.set_suspects(true);
+            }
+        }
+    }
+
+    /// Waits until this replica has no suspicion.
+    pub(crate) async fn trust(&self) {
+        // The sender lives as long as `self`.
+        drop(self.suspects.subscribe().wait_for(|suspects| !*suspects).await);
+    }
+
+    /// Whether a suspicion has lasted so long that no election seems to follow.
+    pub(crate) fn has_given_up(&self) -> bool {
+        let (since, patience) = self.patience();
+        *self.suspects.borrow() && since.elapsed() >= patience + self.measurements.floors.election_max
+    }
+
+    pub(crate) fn promised_until(&self) -> Instant {
+        self.state.lock().promised_until
+    }
+
+    /// Whether this replica agrees to an election.
+    pub(crate) fn agrees(&self) -> bool {
+        let state = self.state.lock();
+        *self.suspects.borrow() && state.ballots.is_empty() && !state.has_promised()
+    }
+
+    /// None if this replica has promised not to vote.
+    pub(crate) fn ballot(&self, candidate: LeaderId) -> Option<Ballot<'_>> {
+        let mut state = self.state.lock();
+        if state.has_promised() {
+            return None;
+        }
+        state.ballots.push(candidate);
+        Some(Ballot { detector: self, candidate, began: Instant::now() })
+    }
+}
+
+impl State {
+    fn has_promised(&self) -> bool {
+        #[cfg(test)]
+        if Host::has_bug(Bug::BreaksPromises) {
+            return false;
+        }
+        Instant::now() < self.promised_until
+    }
+}
+
+impl Ballot<'_> {
+    /// The vote was given.
+    pub(crate) fn cast(self) {
+        self.detector.expect_winner(self.began.elapsed());
+    }
+}
+
+impl Drop for Ballot<'_> {
+    fn drop(&mut self) {
+        let ballots = &mut self.detector.state.lock().ballots;
+        if let Some(at) = ballots.iter().position(|candidate| *candidate == self.candidate) {
+            ballots.swap_remove(at);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::poll;
+    use tokio::time::advance;
+
+    use super::*;
+    use crate::config::Timing;
+
+    const LEADER: LeaderId = LeaderId { term: 1, node_id: 7 };
+    const CANDIDATE: LeaderId = LeaderId { term: 2, node_id: 3 };
+
+    fn detector(uses_lease: bool) -> Detector {
+        Detector::new(Arc::new(Measurements::new(Timing::default(), Arc::default())), uses_lease)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_process_that_has_declined_gets_no_promise() {
+        for (own_lease, declared, process, promised) in [
+            (false, Some(false), Some(1), false),
+            (false, Some(true), Some(1), true),
+            (true, Some(false), Some(1), true),
+            (false, Some(false), Some(2), true),
+            (false, Some(false), None, true),
+            (false, None, Some(1), true),
+            (false, None, None, true),
+        ] {
+            let detector = detector(own_lease);
+            declared.into_iter().for_each(|uses_lease| detector.declared(7, 1, uses_lease));
+            assert!(detector.heard(LEADER, process));
+            detector.refused(7);
+            assert_eq!(detector.suspicion().await, Cause::Refused(7));
+            assert_eq!((detector.agrees(), detector.ballot(CANDIDATE).is_some()), (!promised, !promised));
+            advance(Timing::default().election_max).await;
+            assert!(detector.agrees());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ballot_keeps_earlier_leaders_out() {
+        let detector = detector(true);
+        let ballot = detector.ballot(CANDIDATE).unwrap();
+        assert!(!detector.heard(LEADER, Some(1)));
+        drop(ballot);
+        assert!(detector.heard(LEADER, Some(1)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn own_stall_is_no_silence_of_the_leader() {
+        let detector = detector(false);
+        detector.heard(LEADER, Some(1));
+        let mut suspicion = pin!(detector.suspicion());
+        assert!(poll!(&mut suspicion).is_pending());
+        advance(Duration::from_secs(60)).await;
+        let continued = Instant::now();
+        assert_eq!(suspicion.await, Cause::Silent(7));
+        assert!(continued.elapsed() > Timing::default().heartbeat);
+    }
+}

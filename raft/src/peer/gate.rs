@@ -1,0 +1,153 @@
+//! Holds back the bytes of connections to peers: all of them while a drill isolates this replica, and the excess of a
+//! caller that no meeting has accepted. Such a caller may have the certificate of a removed member, and its frames would
+//! compete with heartbeats.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::transport::Caller;
+
+/// What a caller may send in each interval until it is accepted. A handshake and a meeting need less.
+const RATION_BYTES: usize = 32 << 10;
+const RATION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The end of this replica's isolation. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct Isolation(Arc<Mutex<Option<Instant>>>);
+
+impl Isolation {
+    pub(super) fn extend(&self, until: Instant) {
+        let mut end = self.0.lock();
+        *end = end.max(Some(until));
+    }
+
+    fn end(&self) -> Option<Instant> {
+        let mut end = self.0.lock();
+        end.take_if(|end| *end <= Instant::now());
+        *end
+    }
+}
+
+/// The caller of an accepted connection, once the handshake has shown its name.
+pub(super) type Named = Arc<OnceLock<Arc<Caller>>>;
+
+pub(super) struct Gate<S> {
+    stream: S,
+    isolation: Isolation,
+    ration: Option<Ration>,
+    reader: Option<Pin<Box<Sleep>>>,
+    writer: Option<Pin<Box<Sleep>>>,
+}
+
+struct Ration {
+    caller: Named,
+    read: usize,
+    until: Instant,
+}
+
+impl<S> Gate<S> {
+    /// `caller` is None for a connection that this replica has opened.
+    pub(super) fn new(stream: S, isolation: Isolation, caller: Option<Named>) -> Gate<S> {
+        let ration = caller.map(|caller| Ration { caller, read: 0, until: Instant::now() + RATION_INTERVAL });
+        Gate { stream, isolation, ration, reader: None, writer: None }
+    }
+
+    /// When the caller gets its next ration, if it has used up this one.
+    fn next_ration(&mut self) -> Option<Instant> {
+        self.ration.take_if(|ration| ration.caller.get().is_some_and(|caller| caller.greeted.get().is_some()));
+        let (ration, now) = (self.ration.as_mut()?, Instant::now());
+        if now >= ration.until {
+            (ration.read, ration.until) = (0, now + RATION_INTERVAL);
+        }
+        (ration.read >= RATION_BYTES).then_some(ration.until)
+    }
+}
+
+fn wait(timer: &mut Option<Pin<Box<Sleep>>>, until: Option<Instant>, context: &mut Context<'_>) -> Poll<()> {
+    let Some(until) = until else { return Poll::Ready(()) };
+    timer.insert(Box::pin(sleep_until(until))).as_mut().poll(context)
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Gate<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (until, before) = (self.isolation.end().max(self.next_ration()), bytes.filled().len());
+        ready!(wait(&mut self.reader, until, context));
+        ready!(Pin::new(&mut self.stream).poll_read(context, bytes))?;
+        if let Some(ration) = &mut self.ration {
+            ration.read += bytes.filled().len() - before;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Gate<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let until = self.isolation.end();
+        ready!(wait(&mut self.writer, until, context));
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, repeat, sink};
+
+    use super::*;
+
+    async fn time_to_read(gate: &mut (impl AsyncRead + Unpin), bytes: usize) -> Duration {
+        let began = Instant::now();
+        for _ in 0..bytes >> 10 {
+            gate.read_exact(&mut [0; 1 << 10]).await.unwrap();
+        }
+        began.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn caller_is_rationed_until_it_is_accepted() {
+        let (named, caller) = (Named::default(), Arc::new(Caller::new("n1".into())));
+        assert!(named.set(caller.clone()).is_ok());
+        let mut gate = Gate::new(repeat(0), Isolation::default(), Some(named));
+        assert_eq!(time_to_read(&mut gate, RATION_BYTES).await, Duration::ZERO);
+        assert_eq!(time_to_read(&mut gate, 3 * RATION_BYTES).await, 3 * RATION_INTERVAL);
+        caller.greeted.set(1).unwrap();
+        assert_eq!(time_to_read(&mut gate, 100 * RATION_BYTES).await, Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn isolation_holds_both_directions_and_ends() {
+        let (isolation, length) = (Isolation::default(), Duration::from_secs(5));
+        isolation.extend(Instant::now() + length);
+        assert_eq!(time_to_read(&mut Gate::new(repeat(0), isolation.clone(), None), 1 << 20).await, length);
+        let began = Instant::now();
+        isolation.extend(began + length);
+        Gate::new(sink(), isolation, None).write_all(b"x").await.unwrap();
+        assert_eq!(began.elapsed(), length);
+    }
+}

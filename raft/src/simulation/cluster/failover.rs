@@ -1,0 +1,293 @@
+//! Failovers under the conditions of the field. Simulated time is exact, so these scenarios can have limits on it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kontiki_storage::{Transaction, Write};
+use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::time::Instant;
+
+use super::plan::Field;
+use super::{Cluster, Fault, Plan, calm};
+use crate::config::Reads;
+use crate::simulation::Bug;
+
+/// Each scenario runs with this many seeds.
+const SEEDS: u64 = 3;
+/// The time in which replicas measure their links, in milliseconds.
+const WARM_UP_MILLIS: u64 = 6_000;
+
+/// The times at which the requests of one client have succeeded.
+#[derive(Clone, Default)]
+struct Successes(Arc<Mutex<Vec<u64>>>);
+
+#[derive(Clone, Copy)]
+enum Request {
+    Write,
+    Read,
+}
+
+fn play(
+    plan: impl Fn() -> Plan,
+    bug: Option<Bug>,
+    scenario: impl Fn(&mut Cluster) -> Result<(), String>,
+) -> Result<(), String> {
+    (0..SEEDS).try_for_each(|seed| {
+        let mut cluster = Cluster::with(plan(), StdRng::seed_from_u64(seed), bug);
+        let result =
+            cluster.settle(&[]).and_then(|()| cluster.pass(WARM_UP_MILLIS)).and_then(|()| scenario(&mut cluster));
+        let result = result.map_err(|error| format!("seed {seed}: {error}\n{}", cluster.describe()));
+        cluster.nodes.iter_mut().for_each(|node| node.end());
+        result
+    })
+}
+
+fn under(field: Field) -> impl Fn() -> Plan {
+    move || Plan { field, ..calm() }
+}
+
+impl Cluster {
+    fn pass(&mut self, millis: u64) -> Result<(), String> {
+        (0..millis).try_for_each(|_| self.step())
+    }
+
+    fn term(&self) -> u64 {
+        self.nodes.iter().filter_map(|node| node.replica()).map(|replica| replica.status().term).max().unwrap_or(0)
+    }
+
+    /// Starts a client inside a replica, which sends one request after the other.
+    fn repeat(&self, at: usize, request: Request) -> Successes {
+        let (successes, network) = (Successes::default(), self.network.clone());
+        let (replica, runtime) = self.doors.lock()[at].clone().expect("a running replica");
+        let times = successes.0.clone();
+        runtime.spawn(async move {
+            loop {
+                let deadline = Instant::now() + Duration::from_secs(60);
+                let value = Bytes::from_static(b"x");
+                let write = Write::Put { key: "load/0".into(), value, revision_at: None, expires_at: None };
+                match request {
+                    Request::Write => {
+                        let transaction = Transaction { conditions: vec![], writes: vec![write] };
+                        replica.propose(transaction, deadline).await.expect("no write fails");
+                    }
+                    Request::Read => drop(replica.read_barrier(deadline).await.expect("no read fails")),
+                }
+                times.lock().push(network.now());
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        });
+        successes
+    }
+
+    /// Fails if the client goes longer than `limit` without a success while `millis` pass.
+    fn expect_gaps(&mut self, client: &Successes, millis: u64, limit: u64) -> Result<(), String> {
+        let began = self.network.now();
+        self.pass(millis)?;
+        let mut times = client.0.lock().clone();
+        times.retain(|at| *at > began);
+        let times = [&[began], &times[..], &[self.network.now()]].concat();
+        let longest = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
+        println!("longest gap: {longest} ms of {limit}");
+        if longest > limit { Err(format!("a gap of {longest} ms exceeds {limit} ms")) } else { Ok(()) }
+    }
+
+    fn expect_no_election(&mut self, scenario: impl FnOnce(&mut Cluster) -> Result<(), String>) -> Result<(), String> {
+        let before = (self.term(), self.leader());
+        scenario(self)?;
+        let after = (self.term(), self.leader());
+        if before == after { Ok(()) } else { Err(format!("term and leader went from {before:?} to {after:?}")) }
+    }
+
+    /// Fails the leader while a follower writes.
+    fn fail_over(&mut self, limit: u64, fault: impl FnOnce(&mut Cluster, usize)) -> Result<(), String> {
+        let leader = self.leader();
+        let writer = self.repeat((leader + 1) % 3, Request::Write);
+        self.pass(limit)?;
+        fault(self, leader);
+        self.expect_gaps(&writer, 2 * limit + 200, limit)
+    }
+
+    fn part(&mut self, one: usize, other: usize) {
+        self.set(Fault::Cut(one, other), true);
+        self.set(Fault::Cut(other, one), true);
+    }
+}
+
+fn kill(cluster: &mut Cluster, at: usize) {
+    cluster.crash(at, u64::MAX);
+}
+
+fn silence(cluster: &mut Cluster, at: usize) {
+    cluster.pause(at, u64::MAX);
+}
+
+fn check(result: Result<(), String>) {
+    result.unwrap_or_else(|error| panic!("{error}"));
+}
+
+#[test]
+fn killed_leader_is_noticed_without_a_timeout() {
+    check(play(calm, None, |cluster| cluster.fail_over(60, kill)));
+}
+
+#[test]
+fn silent_leader_is_replaced_after_its_timeout() {
+    check(play(calm, None, |cluster| cluster.fail_over(310, silence)));
+}
+
+#[test]
+fn stopping_leader_hands_over() {
+    check(play(calm, None, |cluster| cluster.fail_over(50, Cluster::stop)));
+}
+
+#[test]
+fn killed_leader_with_a_lease_is_waited_for() {
+    let plan = || Plan { reads: Reads::Lease, ..calm() };
+    check(play(plan, None, |cluster| cluster.fail_over(420, kill)));
+    assert!(play(plan, None, |cluster| cluster.fail_over(340, kill)).is_err_and(|error| error.contains("a gap of")));
+}
+
+#[test]
+fn slow_links_serve_writes_and_reads_without_elections() {
+    for (round_trip, reads) in [(150, Reads::Quorum), (600, Reads::Lease), (1200, Reads::Quorum)] {
+        let plan = || Plan { field: Field { round_trip, ..Field::NONE }, reads, ..calm() };
+        check(play(plan, None, |cluster| {
+            cluster.expect_no_election(|cluster| {
+                let leader = cluster.leader();
+                let writer = cluster.repeat((leader + 1) % 3, Request::Write);
+                cluster.expect_gaps(&writer, 10 * round_trip, 3 * round_trip)?;
+                let reader = cluster.repeat(leader, Request::Read);
+                cluster.expect_gaps(&reader, 10 * round_trip, 3 * round_trip)
+            })
+        }));
+    }
+}
+
+#[test]
+fn failover_over_slow_links_takes_ten_round_trips() {
+    for round_trip in [150, 600] {
+        for fault in [kill, silence, Cluster::stop] {
+            check(play(under(Field { round_trip, ..Field::NONE }), None, |cluster| {
+                cluster.fail_over(10 * round_trip, fault)
+            }));
+        }
+    }
+}
+
+#[test]
+fn link_that_becomes_slow_keeps_its_leader() {
+    check(play(calm, None, |cluster| {
+        cluster.expect_no_election(|cluster| {
+            let writer = cluster.repeat((cluster.leader() + 1) % 3, Request::Write);
+            cluster.network.distance(Field { round_trip: 600, ..Field::NONE });
+            cluster.expect_gaps(&writer, 6_000, 1_800)
+        })
+    }));
+}
+
+#[test]
+fn election_ends_within_ten_slow_syncs() {
+    for sync in [250, 1_000] {
+        check(play(under(Field { sync, ..Field::NONE }), None, |cluster| cluster.fail_over(10 * sync, kill)));
+    }
+}
+
+#[test]
+fn election_ends_if_disks_become_slow_at_the_same_moment() {
+    check(play(calm, None, |cluster| {
+        cluster.fail_over(2_500, |cluster, leader| {
+            cluster.nodes.iter().for_each(|node| node.host.disk.sync_takes.store(250, Ordering::Relaxed));
+            kill(cluster, leader);
+        })
+    }));
+}
+
+#[test]
+fn stall_of_all_disks_causes_no_election() {
+    check(play(calm, None, |cluster| {
+        cluster.expect_no_election(|cluster| {
+            let writer = cluster.repeat((cluster.leader() + 1) % 3, Request::Write);
+            cluster.nodes.iter().for_each(|node| node.host.disk.stall.store(5_000, Ordering::Relaxed));
+            cluster.expect_gaps(&writer, 7_000, 5_100)
+        })
+    }));
+}
+
+#[test]
+fn writes_go_on_while_one_disk_stalls() {
+    for (after_leader, limit) in [(0, 2_000), (2, 50)] {
+        check(play(calm, None, |cluster| {
+            let leader = cluster.leader();
+            let writer = cluster.repeat((leader + 1) % 3, Request::Write);
+            cluster.nodes[(leader + after_leader) % 3].host.disk.stall.store(5_000, Ordering::Relaxed);
+            cluster.expect_gaps(&writer, 7_000, limit)
+        }));
+    }
+}
+
+#[test]
+fn stall_of_all_processes_causes_no_election() {
+    check(play(calm, None, |cluster| {
+        cluster.expect_no_election(|cluster| {
+            for millis in [150, 240, 300, 1_000, 3_000, 20_000] {
+                // The leader continues last.
+                let (until, leader) = (cluster.network.now() + millis, cluster.leader());
+                (0..3).for_each(|at| cluster.pause(at, until + if at == leader { 20 } else { 0 }));
+                cluster.pass(millis + 1_000)?;
+            }
+            Ok(())
+        })
+    }));
+}
+
+#[test]
+fn follower_with_a_broken_link_disturbs_nobody() {
+    let scenario = |cluster: &mut Cluster| {
+        cluster.expect_no_election(|cluster| {
+            let leader = cluster.leader();
+            cluster.part(leader, (leader + 1) % 3);
+            cluster.pass(5_000)
+        })
+    };
+    check(play(calm, None, scenario));
+    assert!(play(calm, Some(Bug::CampaignsAlone), scenario).is_err());
+}
+
+/// The leader reaches one of three connected voters, and the fifth is down.
+#[test]
+fn connected_majority_elects_although_the_old_leader_reaches_one_of_it() {
+    let scenario = |cluster: &mut Cluster| {
+        let leader = cluster.leader();
+        let [_, x, y, z] = [1, 2, 3, 4].map(|after| (leader + after) % 5);
+        let writer = cluster.repeat(x, Request::Write);
+        kill(cluster, z);
+        cluster.part(leader, x);
+        cluster.part(leader, y);
+        cluster.expect_gaps(&writer, 6_000, 3_000)
+    };
+    for reads in [Reads::Quorum, Reads::Lease] {
+        check(play(|| Plan { replicas: 5, reads, ..calm() }, None, scenario));
+    }
+    assert!(play(|| Plan { replicas: 5, ..calm() }, Some(Bug::LeadsWithoutQuorum), scenario).is_err());
+}
+
+#[test]
+fn leader_that_has_stepped_down_does_not_depose_its_successor() {
+    check(play(calm, None, |cluster| {
+        let old = cluster.leader();
+        (1..3).for_each(|after| cluster.part(old, (old + after) % 3));
+        cluster.pass(3_000)?;
+        if cluster.leader() == old {
+            return Err("the isolated replica still leads".into());
+        }
+        cluster.expect_no_election(|cluster| {
+            (0..3).for_each(|other| cluster.network.cut(old, other, false));
+            (0..3).for_each(|other| cluster.network.cut(other, old, false));
+            cluster.settle(&[])
+        })
+    }));
+}
