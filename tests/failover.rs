@@ -9,6 +9,8 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Output};
 use std::sync::Mutex;
 
+use serde_json::Value;
+
 /// One drill at a time, because each runs three replicas and its own load.
 static SEQUENTIAL: Mutex<()> = Mutex::new(());
 
@@ -25,8 +27,8 @@ fn unsupported(faults: &[&str], output: &Output) -> Result<Vec<String>, ExitStat
     if output.status.code() == Some(expected) { Ok(skipped) } else { Err(output.status) }
 }
 
-/// Injects the faults in turn, on one cluster.
-fn drill(faults: &[&str], rounds: usize, more: &[&str]) {
+/// Injects the faults in turn, on one cluster. Returns the output, unless this machine lacks something.
+fn drill(faults: &[&str], rounds: usize, more: &[&str]) -> Option<String> {
     let _one = SEQUENTIAL.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     let output = Command::new(common::program("kontiki-chaos"))
         .arg("drill")
@@ -39,6 +41,93 @@ fn drill(faults: &[&str], rounds: usize, more: &[&str]) {
     println!("{text}");
     let skipped = unsupported(faults, &output).unwrap_or_else(|status| panic!("the drill has failed ({status})"));
     skipped.iter().for_each(|reason| common::skip::skip(reason));
+    skipped.is_empty().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// The same, with the report in JSON.
+fn measure(faults: &[&str], rounds: usize, more: &[&str]) -> Option<Value> {
+    drill(faults, rounds, &[more, &["-o", "json"]].concat()).map(|text| serde_json::from_str(&text).expect("JSON"))
+}
+
+/// Runs a drill that must fail, with `dir` for its temporary files. Returns its messages.
+fn failing(dir: &Path, args: &[&str]) -> String {
+    let _one = SEQUENTIAL.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut command = Command::new(common::program("kontiki-chaos"));
+    let output = command.arg("drill").args(args).env("TMPDIR", dir).output().expect("kontiki-chaos");
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    text
+}
+
+#[test]
+fn bad_input_fails_before_a_cluster_starts() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let missing = dir.path().join("missing/file").display().to_string();
+    let directory = dir.path().display().to_string();
+    for (flag, value) in [("--report", &*missing), ("--report", &directory), ("--history", &missing), ("--jitter", "5")]
+    {
+        let text = failing(dir.path(), &["kill-leader", flag, value]);
+        assert!(text.contains(&format!("{flag} {value}")) && !text.contains("replicas behind"), "{text}");
+    }
+    assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 0);
+}
+
+#[test]
+fn failed_drill_keeps_its_logs_and_writes_its_report() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let report = dir.path().join("report.html");
+    let path = report.display().to_string();
+    for (args, cause) in [
+        (["kill-leader", "--max-elections=0"], "--max-elections is 0"),
+        // This one ends with an error.
+        (["kill-follower", "--replicas=1"], "has no follower"),
+    ] {
+        let text = failing(dir.path(), &[&args[..], &["--repeat", "1", "--report", &path]].concat());
+        let kept = text.lines().find_map(|line| line.strip_prefix("the logs are kept in ")).expect(&text);
+        assert!(std::fs::read_to_string(Path::new(kept).join("n1.log")).expect("a log").contains("serving"));
+        let page = std::fs::read_to_string(&report).expect("a report");
+        assert!(text.contains(cause) && page.contains(cause) && page.contains("<title>Failed"), "{text}");
+    }
+}
+
+#[test]
+fn silent_and_stopped_leaders_are_replaced() {
+    let Some(report) = measure(&["silent-leader", "stop-leader"], 4, &[]) else { return };
+    let rounds = report["rounds"].as_array().expect("rounds");
+    let all = |figure: &str| -> Vec<u64> {
+        rounds.iter().map(|round| round["sum"][figure].as_u64().expect(figure)).collect()
+    };
+    assert!(all("elections").iter().all(|count| *count > 0), "{report:#}");
+    // The totals follow from the rounds.
+    let totals = &report["faults"]["all"];
+    for figure in ["acknowledged", "elections", "failedRequests", "watchEvents", "watchesResumed"] {
+        assert_eq!(totals[figure], all(figure).iter().sum::<u64>(), "{figure}");
+    }
+    let mut gaps = all("gapMillisecondsMax");
+    gaps.sort_unstable();
+    for (figure, gap) in [("P50", gaps[1]), ("P99", gaps[3]), ("Max", gaps[3])] {
+        assert_eq!(totals[format!("gapMilliseconds{figure}")], gap);
+    }
+}
+
+/// No write can be faster than the conditions allow, on any machine.
+#[test]
+fn conditions_slow_writes_down() {
+    for conditions in [&["--delay", "40", "--jitter", "10", "--loss", "0.1"][..], &["--sync-delay", "30"]] {
+        let Some(report) = measure(&["none", "kill-leader"], 2, conditions) else { continue };
+        assert!(report["faults"]["none"]["writeMillisecondsP50"].as_u64() >= Some(30), "{report:#}");
+    }
+}
+
+#[test]
+fn stalling_disks_and_starved_cpus_lose_no_write() {
+    drill(&["none", "kill-follower"], 2, &["--sync-stalls", "400", "--starve-cpu=1"]);
+}
+
+#[test]
+fn writes_resume_after_stalls() {
+    let Some(report) = measure(&["stall-disk", "stall-all-disks"], 2, &[]) else { return };
+    assert!(report["faults"]["stall-all-disks"]["gapMillisecondsMax"].as_u64() > Some(2500), "{report:#}");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -15,6 +16,7 @@ use serde_json::Value;
 
 use crate::balancer::Balancer;
 use crate::client::{Access, Client};
+use crate::conditions::{Conditions, Disturbances};
 use crate::journal::{Change, Changes, Journal};
 use crate::process;
 use crate::rig::{Faults, Need, Network, Place, Rig, Volume};
@@ -87,7 +89,9 @@ pub struct Cluster {
     /// Access through the load balancer.
     pub access: Access,
     _balancer: Balancer,
-    pub journal: Journal,
+    pub journal: Arc<Journal>,
+    pub conditions: Conditions,
+    disturbances: Disturbances,
     // Dropped after the replicas that use it.
     rig: Rig,
     dir: PathBuf,
@@ -96,6 +100,10 @@ pub struct Cluster {
 
 impl Cluster {
     pub async fn start(args: &Args, needs: &BTreeSet<Need>) -> anyhow::Result<Cluster> {
+        Cluster::start_under(args, needs, Conditions::default()).await
+    }
+
+    pub async fn start_under(args: &Args, needs: &BTreeSet<Need>, conditions: Conditions) -> anyhow::Result<Cluster> {
         if args.replicas == 0 {
             bail!("--replicas must be at least 1");
         }
@@ -121,11 +129,11 @@ impl Cluster {
         }
         let admin = pki.join("admin.kubeconfig");
         let access = Access::read(&admin)?;
-        let mut rig = Rig::new(needs, &dir)?;
+        let mut rig = Rig::new(needs, conditions.links(), &dir)?;
         let names: Vec<String> = (1..=args.replicas).map(|n| format!("n{n}")).collect();
         let mut places = Vec::new();
         for (index, name) in names.iter().enumerate() {
-            places.push(rig.place(index, name, &dir.join(name)).await?);
+            places.push(rig.place(index, name, &dir.join(name))?);
         }
         let members: Vec<String> =
             names.iter().zip(&places).map(|(name, place)| format!("{name}={}", place.peer)).collect();
@@ -140,6 +148,7 @@ impl Cluster {
             .find_map(|line| line.trim().strip_prefix("server:"))
             .context("the kubeconfig has no server")?;
         std::fs::write(&kubeconfig, text.replace(line.trim(), &access.server))?;
+        let journal = Arc::default();
         let mut cluster = Cluster {
             binary,
             serve_flags: args.serve_flags.clone(),
@@ -147,7 +156,9 @@ impl Cluster {
             kubeconfig,
             access,
             _balancer: balancer,
-            journal: Journal::default(),
+            disturbances: conditions.start(&journal),
+            journal,
+            conditions,
             rig,
             dir,
             _temporary: temporary,
@@ -184,6 +195,10 @@ impl Cluster {
         }
         command.extend(how.iter().cloned());
         command.extend(self.serve_flags.iter().map(|flag| flag.replace("{name}", &name)));
+        if let Some(disk) = &place.faults {
+            disk.delay_syncs(self.conditions.sync_delay())?;
+            self.disturbances.add_disk(&name, disk);
+        }
         let address = place.address();
         self.replicas.push(Replica {
             address,
@@ -208,7 +223,7 @@ impl Cluster {
         let token = token["token"].as_str().context("`kontiki token create` printed no token")?;
         let index = self.replicas.len();
         let name = format!("n{}", index + 1);
-        let place = self.rig.place(index, &name, &self.dir.join(&name)).await?;
+        let place = self.rig.place(index, &name, &self.dir.join(&name))?;
         // Not the load balancer, which a replica in its own namespace can't reach.
         let through = self.replicas.iter().find(|replica| replica.child.is_some()).context("no replica is running")?;
         let how = ["--join".into(), format!("https://{}", through.address), "--token".into(), token.to_owned()];
@@ -221,8 +236,13 @@ impl Cluster {
             if all.iter().any(|member| member["name"] == self.name(index) && member["role"] == "Voter") {
                 return Ok(index);
             }
-            if began.elapsed() > START_TIMEOUT {
-                bail!("{} was not promoted within {START_TIMEOUT:?}; {}", self.name(index), self.log_tail(index));
+            if began.elapsed() > self.start_timeout() {
+                bail!(
+                    "{} was not promoted within {:?}; {}",
+                    self.name(index),
+                    self.start_timeout(),
+                    self.log_tail(index)
+                );
             }
             tokio::time::sleep(POLL_INTERVAL * 5).await;
         }
@@ -234,6 +254,7 @@ impl Cluster {
         let replica = &mut self.replicas[index];
         replica.gone = true;
         replica.place.volume = None;
+        replica.place.faults = None;
         std::fs::remove_dir_all(self.dir.join(&replica.name))?;
         Ok(())
     }
@@ -250,6 +271,14 @@ impl Cluster {
             bail!("kontiki {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));
         }
         Ok(String::from_utf8(output.stdout)?)
+    }
+
+    fn start_timeout(&self) -> Duration {
+        START_TIMEOUT + 8 * self.conditions.slack()
+    }
+
+    fn status_timeout(&self) -> Duration {
+        STATUS_TIMEOUT + self.conditions.slack()
     }
 
     pub fn pids(&self) -> Vec<u32> {
@@ -296,19 +325,23 @@ impl Cluster {
 
     /// A client with its own connections that accesses a replica directly.
     pub fn replica_client(&self, index: usize) -> Client {
-        self.access.at(&format!("https://{}", self.replicas[index].address)).client()
+        self.replica_access(index).client()
+    }
+
+    pub fn replica_access(&self, index: usize) -> Access {
+        self.access.at(&format!("https://{}", self.replicas[index].address))
     }
 
     pub async fn is_ready(&self, index: usize) -> bool {
-        let answer = tokio::time::timeout(STATUS_TIMEOUT, self.replicas[index].client.get("/readyz")).await;
+        let answer = tokio::time::timeout(self.status_timeout(), self.replicas[index].client.get("/readyz")).await;
         matches!(answer, Ok(Ok(answer)) if answer.status.is_success())
     }
 
     pub async fn wait_ready(&self, index: usize) -> anyhow::Result<()> {
         let began = Instant::now();
         while !self.is_ready(index).await {
-            if began.elapsed() > START_TIMEOUT {
-                bail!("{} was not ready within {START_TIMEOUT:?}; {}", self.name(index), self.log_tail(index));
+            if began.elapsed() > self.start_timeout() {
+                bail!("{} was not ready within {:?}; {}", self.name(index), self.start_timeout(), self.log_tail(index));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -323,7 +356,8 @@ impl Cluster {
 
     /// The status that a replica reports about itself.
     pub async fn own_status(&self, index: usize) -> anyhow::Result<Status> {
-        let answer = tokio::time::timeout(STATUS_TIMEOUT, self.replicas[index].client.get(STATUS)).await??.ok()?;
+        let answer =
+            tokio::time::timeout(self.status_timeout(), self.replicas[index].client.get(STATUS)).await??.ok()?;
         let statuses = serde_json::from_slice::<Statuses>(&answer.body)?.replicas;
         let own = statuses.into_iter().find(|status| status.name == self.name(index));
         own.with_context(|| format!("the status from {} lacks the replica itself", self.name(index)))
@@ -351,8 +385,8 @@ impl Cluster {
             if let Some((index, _)) = statuses.iter().find(|(_, status)| leads(status)) {
                 return Ok(*index);
             }
-            if began.elapsed() > START_TIMEOUT {
-                bail!("no leader within {START_TIMEOUT:?}");
+            if began.elapsed() > self.start_timeout() {
+                bail!("no leader within {:?}", self.start_timeout());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -365,6 +399,7 @@ impl Cluster {
     /// Kills the replica with SIGKILL.
     pub fn kill(&mut self, index: usize) -> anyhow::Result<()> {
         if let Some(mut child) = self.replicas[index].child.take() {
+            self.rig.network.ended(index);
             child.kill()?;
             self.changed(index, Change::Ended, "killed");
             child.wait()?;
@@ -378,6 +413,7 @@ impl Cluster {
         process::signal(child.id(), Signal::TERM)?;
         self.journal.note(format!("{} stopping", self.name(index)));
         let status = tokio::task::spawn_blocking(move || child.wait()).await??;
+        self.rig.network.ended(index);
         self.changed(index, Change::Ended, "stopped");
         if !status.success() {
             bail!("{} stopped with {status}; {}", self.name(index), self.log_tail(index));
@@ -391,6 +427,7 @@ impl Cluster {
         while let Some(child) = &mut self.replicas[index].child {
             if child.try_wait()?.is_some() {
                 self.replicas[index].child = None;
+                self.rig.network.ended(index);
                 self.changed(index, Change::Ended, "exited");
             } else if began.elapsed() > time {
                 return Ok(false);
@@ -414,21 +451,26 @@ impl Cluster {
         Ok(())
     }
 
+    /// Waits until a pause has taken effect. A thread in a system call stops when that has returned.
+    pub async fn wait_suspended(&self, index: usize) -> anyhow::Result<()> {
+        let Some(pid) = self.pid(index) else { return Ok(()) };
+        let began = Instant::now();
+        while !process::is_stopped(pid)? {
+            if began.elapsed() > self.start_timeout() {
+                bail!("{} doesn't stop", self.name(index));
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        Ok(())
+    }
+
     /// Kills the replicas at the same moment. Their disks lose everything that was not synced.
     pub async fn cut_power(&mut self, victims: &[usize]) -> anyhow::Result<()> {
         for index in victims {
             self.pause(*index, true)?;
         }
         for index in victims {
-            let Some(pid) = self.pid(*index) else { continue };
-            let began = Instant::now();
-            // A thread in a system call stops when that has returned.
-            while !process::is_stopped(pid)? {
-                if began.elapsed() > START_TIMEOUT {
-                    bail!("{} doesn't stop", self.name(*index));
-                }
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
+            self.wait_suspended(*index).await?;
         }
         for index in victims {
             self.volume(*index)?.save_durable()?;
@@ -443,7 +485,7 @@ impl Cluster {
     pub fn start_again(&mut self, index: usize) -> anyhow::Result<()> {
         let replica = &mut self.replicas[index];
         let pid = replica.start()?;
-        self.rig.network.started(index, pid);
+        self.rig.network.started(index, pid)?;
         self.changed(index, Change::Started, "started");
         Ok(())
     }
@@ -469,7 +511,7 @@ impl Cluster {
     }
 
     pub fn faults(&self, index: usize) -> anyhow::Result<&Faults> {
-        self.replicas[index].place.faults.as_ref().context("the replicas run without the shim")
+        self.replicas[index].place.faults.as_deref().context("the replicas run without the shim")
     }
 
     pub fn volume(&self, index: usize) -> anyhow::Result<&Volume> {

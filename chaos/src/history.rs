@@ -16,6 +16,12 @@ pub struct History {
     pub contents: Vec<(u64, String)>,
     #[serde(default)]
     pub failures: Vec<Failure>,
+    /// The period in which the whole load was running. Before and after it, writes are rare for other reasons than faults.
+    #[serde(default)]
+    pub measured: Option<Range<u64>>,
+    /// The server may end a watch as expired, as kube-apiserver does after a restart. Its later events are then missing.
+    #[serde(default)]
+    pub watches_may_expire: bool,
 }
 
 /// A request without a usable response.
@@ -80,11 +86,18 @@ impl Verdict {
     }
 }
 
+impl History {
+    /// Whether some watcher must have seen every write.
+    fn is_watched(&self) -> bool {
+        self.watchers.iter().any(|watched| watched.expired.is_none() || !self.watches_may_expire)
+    }
+}
+
 pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict { acknowledged: acknowledged(history).count(), ..Verdict::default() };
     let all: BTreeMap<u64, &Event> =
         history.watchers.iter().flat_map(|watched| &watched.events).map(|event| (event.revision, event)).collect();
-    if !history.watchers.is_empty() {
+    if history.is_watched() {
         for (key, value, revision) in acknowledged(history).filter_map(|(key, value, revision)| {
             // The response to a deletion has no revision.
             Some((key, value?, revision?))
@@ -97,7 +110,7 @@ pub fn judge(history: &History) -> Verdict {
         }
     }
     for (number, watched) in history.watchers.iter().enumerate() {
-        judge_watcher(number, watched, &all, &mut verdict.watch);
+        judge_watcher(number, watched, history.watches_may_expire, &all, &mut verdict.watch);
     }
     verdict.doubled = doubled(history);
     let mut contents = HashMap::new();
@@ -122,9 +135,15 @@ fn acknowledged(history: &History) -> impl Iterator<Item = (&str, Option<u64>, O
     })
 }
 
-fn judge_watcher(number: usize, watched: &Watched, all: &BTreeMap<u64, &Event>, found: &mut Vec<String>) {
+fn judge_watcher(
+    number: usize,
+    watched: &Watched,
+    may_expire: bool,
+    all: &BTreeMap<u64, &Event>,
+    found: &mut Vec<String>,
+) {
     let mut told = |text: String| found.push(format!("watcher {number} {text}"));
-    if let Some(revision) = watched.expired {
+    if let Some(revision) = watched.expired.filter(|_| !may_expire) {
         told(format!("got an Expired error at revision {revision}"));
     }
     let mut there: BTreeSet<&str> = BTreeSet::new();
@@ -150,7 +169,8 @@ fn judge_watcher(number: usize, watched: &Watched, all: &BTreeMap<u64, &Event>, 
         }
     }
     let seen: BTreeSet<u64> = watched.events.iter().map(|event| event.revision).collect();
-    for revision in all.keys().filter(|revision| !seen.contains(revision)).take(5) {
+    let due = all.range(..=watched.expired.filter(|_| may_expire).unwrap_or(u64::MAX)).map(|(revision, _)| revision);
+    for revision in due.filter(|revision| !seen.contains(revision)).take(5) {
         told(format!("missed revision {revision}"));
     }
 }
@@ -184,7 +204,7 @@ fn settled<'a>(
         let mut operation = *operation;
         if let Action::Write { value: Some(value), outcome, .. } = &mut operation.action
             && *outcome == Outcome::Unknown
-            && !history.watchers.is_empty()
+            && history.is_watched()
         {
             let event = written.get(value)?;
             *outcome = Outcome::Done(Some(event.revision));
@@ -203,7 +223,11 @@ pub fn longest_gap(history: &History) -> Range<u64> {
         .map(|(_, operation)| operation.returned)
         .collect();
     ends.sort_unstable();
-    ends.windows(2).map(|pair| pair[0]..pair[1]).max_by_key(|gap| gap.end - gap.start).unwrap_or_default()
+    let measured = history.measured.clone().unwrap_or(0..u64::MAX);
+    let gaps = ends.windows(2).map(|pair| pair[0]..pair[1]);
+    // A response after the end counts only up to the end.
+    let gaps = gaps.filter(|gap| gap.end > measured.start && gap.start < measured.end);
+    gaps.map(|gap| gap.start..gap.end.min(measured.end)).max_by_key(|gap| gap.end - gap.start).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -242,7 +266,7 @@ mod tests {
             ],
             watchers: vec![watched(), watched()],
             contents: vec![(1, "a".into()), (2, "b".into()), (2, "b".into())],
-            failures: Vec::new(),
+            ..History::default()
         }
     }
 
@@ -252,6 +276,24 @@ mod tests {
         assert_eq!(verdict.violations().collect::<Vec<_>>(), Vec::<String>::new());
         assert_eq!(verdict.acknowledged, 2);
         assert_eq!(longest_gap(&good()), 11..31);
+    }
+
+    #[test]
+    fn gap_ends_with_the_load() {
+        assert_eq!(longest_gap(&History { measured: Some(0..20), ..good() }), 11..20);
+        assert_eq!(longest_gap(&History { measured: Some(31..40), ..good() }), 0..0);
+    }
+
+    #[test]
+    fn watch_that_may_expire_is_checked_up_to_its_end() {
+        let mut history = History { watches_may_expire: true, ..good() };
+        for watched in &mut history.watchers {
+            watched.events.truncate(1);
+            watched.expired = Some(1);
+        }
+        assert_eq!(judge(&history).violations().count(), 0);
+        history.watchers[0].events.clear();
+        assert_eq!(judge(&history).watch, ["watcher 0 missed revision 1"]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 mod balancer;
 mod client;
 mod cluster;
+mod conditions;
 mod drill;
 mod history;
 mod journal;
@@ -36,7 +37,7 @@ enum Command {
     Measure(measure::Args),
     /// Inject faults under load and check consistency. Exit code 1: violations, 2: not supported on this machine
     /// (each fault has a line `SKIPPED FAULT: REASON`) or a usage error
-    Drill(drill::Args),
+    Drill(Box<drill::Args>),
     /// Check the histories that a drill has saved
     Check {
         /// File that `kontiki-chaos drill --history` has written
@@ -52,7 +53,7 @@ fn main() -> anyhow::Result<ExitCode> {
             Command::Cluster(args) => cluster::run(args).await.map(|()| ExitCode::SUCCESS),
             Command::Load(args) => load::run(args).await.map(|()| ExitCode::SUCCESS),
             Command::Measure(args) => measure::run(args).await.map(|()| ExitCode::SUCCESS),
-            Command::Drill(args) => drill::run(args).await,
+            Command::Drill(args) => drill::run(*args).await,
             Command::Check { file } => drill::check(&file),
         }
     })

@@ -57,7 +57,8 @@ pub fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
 /// Whether all threads of a process were stopped by a signal.
 pub fn is_stopped(pid: u32) -> anyhow::Result<bool> {
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-        let stat = std::fs::read_to_string(thread?.path().join("stat"))?;
+        // The thread may have ended meanwhile.
+        let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else { continue };
         if !stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T')) {
             return Ok(false);
         }

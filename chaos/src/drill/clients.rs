@@ -1,13 +1,14 @@
 //! The load of a drill: clients that contend for a few objects, and watchers. Every request is recorded. A request that
 //! the server may have processed is never retried, so each write must appear at most once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use jiff::Timestamp;
@@ -18,23 +19,72 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
+use super::pacer;
 use crate::client::{Answer, Client};
 use crate::history::{Event, Failure, History, Kind, Watched};
 
-pub const NAMESPACE: &str = "kontiki-drill";
-const CONFIG_MAPS: &str = "/api/v1/namespaces/kontiki-drill/configmaps";
 /// The timeout that clients ask the server for.
-const TIMEOUT_PARAMETER: &str = "timeout=3s";
+const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of clients, which is much longer than that of the server.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause of a client between two requests.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const ERROR_BACKOFF: Duration = Duration::from_millis(25);
 /// The number of objects that all clients share.
 const KEYS: usize = 6;
-/// The time that watchers have to receive all events at the end of a round.
-const WATCH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const CONCURRENT_DELETIONS: usize = 50;
+/// The time in which a cluster must accept writes again, and in which watchers must receive the last event of a round.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Where the load runs, how fast and how patiently.
+#[derive(Clone)]
+pub struct Profile {
+    pub namespace: String,
+    /// The pause of a client between two requests.
+    pub client_interval: Duration,
+    /// The time between two writes of a pacer.
+    pub pacer_interval: Duration,
+    /// The time with load before and after a fault.
+    pub calm: Duration,
+    /// What slow links, disks and CPUs add to timeouts.
+    pub slack: Duration,
+    /// The server is not Kontiki. It may answer with any 5xx status or not at all, and let watches expire.
+    pub foreign: bool,
+}
+
+impl Profile {
+    pub fn config_maps(&self) -> String {
+        format!("/api/v1/namespaces/{}/configmaps", self.namespace)
+    }
+
+    fn timeout_parameter(&self) -> String {
+        format!("timeout={}ms", (SERVER_TIMEOUT + self.slack).as_millis())
+    }
+
+    pub fn request_timeout(&self) -> Duration {
+        REQUEST_TIMEOUT + self.slack
+    }
+
+    pub fn recovery_timeout(&self) -> Duration {
+        RECOVERY_TIMEOUT + 4 * self.slack
+    }
+
+    /// Repeats a request that is no part of the load until the cluster answers it with a status below 500.
+    pub async fn insist<F>(&self, mut request: impl FnMut() -> F) -> anyhow::Result<Answer>
+    where
+        F: Future<Output = anyhow::Result<Answer>>,
+    {
+        let began = Instant::now();
+        loop {
+            let answer = tokio::time::timeout(self.request_timeout(), request()).await.context("no response");
+            match answer.and_then(|answer| answer) {
+                Ok(answer) if answer.status.as_u16() < 500 && answer.status != 429 => return Ok(answer),
+                answer if began.elapsed() > self.recovery_timeout() => return answer?.ok(),
+                _ => tokio::time::sleep(4 * ERROR_BACKOFF).await,
+            }
+        }
+    }
+}
 
 /// Errors by kind, which are not part of the history.
 #[derive(Debug, Default, Clone)]
@@ -83,7 +133,7 @@ impl Errors {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stop {
+pub enum Stop {
     No,
     Clients,
     /// Watchers stop after this revision.
@@ -92,28 +142,91 @@ enum Stop {
 
 /// The endpoint that a client uses.
 pub struct Endpoint {
+    pub name: String,
     pub client: Client,
     pub balanced: bool,
 }
 
-/// Running clients and watchers.
+/// The endpoint of each client, watcher and pacer.
+pub struct Endpoints {
+    pub clients: Vec<Endpoint>,
+    pub watchers: Vec<Endpoint>,
+    pub pacers: Vec<Endpoint>,
+}
+
+/// What the workers of a round have in common.
+struct Shared {
+    profile: Profile,
+    round: usize,
+    began: Instant,
+    keys: Vec<String>,
+    values: AtomicU64,
+}
+
+impl Shared {
+    /// Microseconds since the start of the round.
+    fn now(&self) -> u64 {
+        self.began.elapsed().as_micros() as u64
+    }
+
+    /// The prefix of the names of the round's objects.
+    fn prefix(&self) -> String {
+        format!("r{}-", self.round)
+    }
+
+    fn list_path(&self) -> String {
+        let profile = &self.profile;
+        format!("{}?labelSelector=round={}&{}", profile.config_maps(), self.round, profile.timeout_parameter())
+    }
+}
+
+/// Running clients, pacers and watchers. They end on drop.
 pub struct Load {
     pub started: Timestamp,
-    began: Instant,
+    shared: Arc<Shared>,
+    /// The time of the first acknowledged write.
+    warm: u64,
     stop: watch::Sender<Stop>,
-    clients: Vec<JoinHandle<Account>>,
+    progress: Progress,
+    clients: Vec<JoinHandle<anyhow::Result<Account>>>,
     watchers: Vec<JoinHandle<anyhow::Result<Watched>>>,
-    keys: Arc<[String]>,
-    label: String,
+}
+
+/// Shows whether the cluster accepts writes.
+#[derive(Clone)]
+pub struct Progress {
+    /// The latest time at which an acknowledged write was sent.
+    latest: watch::Receiver<Instant>,
+    timeout: Duration,
+}
+
+impl Progress {
+    /// Waits for the acknowledgement of a write that is sent from now on.
+    pub async fn next_write(&mut self) -> anyhow::Result<()> {
+        let now = Instant::now();
+        match tokio::time::timeout(self.timeout, self.latest.wait_for(|sent| *sent > now)).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => bail!("no write succeeded within {:?}", self.timeout),
+        }
+    }
 }
 
 /// The record of one client.
 #[derive(Default)]
-struct Account {
+pub struct Account {
     operations: Vec<(String, Operation)>,
     contents: Vec<(u64, String)>,
     failures: Vec<Failure>,
     errors: Errors,
+}
+
+impl Account {
+    pub fn add(&mut self, more: Account) {
+        self.operations.extend(more.operations);
+        self.contents.extend(more.contents);
+        self.failures.extend(more.failures);
+        self.errors.add(more.errors);
+    }
 }
 
 /// The result of a round.
@@ -124,76 +237,96 @@ pub struct Finished {
     pub revision: u64,
 }
 
-pub async fn prepare(client: &Client) -> anyhow::Result<()> {
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
-    client.post("/api/v1/namespaces", &namespace).await?.ok().map(drop)
+/// Creates the namespace.
+pub async fn prepare(profile: &Profile, client: &Client) -> anyhow::Result<()> {
+    let labels = json!({"app.kubernetes.io/managed-by": "kontiki-chaos"});
+    let metadata = json!({"name": profile.namespace, "labels": labels});
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+    let answer = profile.insist(|| client.post("/api/v1/namespaces", &namespace)).await?;
+    // An attempt without a response may have succeeded.
+    if answer.status != StatusCode::CONFLICT {
+        answer.ok().with_context(|| format!("creating the namespace {}", profile.namespace))?;
+    }
+    Ok(())
 }
 
 impl Load {
-    /// `admin` uses the load balancer.
+    /// Returns when the first write was acknowledged. `admin` uses the load balancer.
     pub async fn start(
+        profile: &Profile,
         admin: &Client,
-        clients: Vec<Endpoint>,
-        watchers: Vec<Client>,
+        endpoints: Endpoints,
         seed: u64,
         round: usize,
     ) -> anyhow::Result<Load> {
-        let list = admin.get(CONFIG_MAPS).await?.ok()?.json()?;
+        let path = profile.config_maps();
+        let list = profile.insist(|| admin.get(&path)).await?.ok()?.json()?;
         let revision = revision_of(&list).context("the list has no resourceVersion")?;
         let (began, started) = (Instant::now(), Timestamp::now());
         let (stop, stopping) = watch::channel(Stop::No);
-        let keys: Arc<[String]> = (0..KEYS).map(|number| format!("r{round}-{number}")).collect();
-        let label = format!("round={round}");
+        let (acknowledged, latest) = watch::channel(began);
+        let keys = (0..KEYS).map(|number| format!("r{round}-{number}")).collect();
+        let shared = Arc::new(Shared { profile: profile.clone(), round, began, keys, values: AtomicU64::new(1) });
+        let watchers = endpoints.watchers.into_iter();
         let watchers = watchers
-            .into_iter()
-            .map(|client| tokio::spawn(watcher(client, revision, format!("r{round}-"), began, stopping.clone())))
+            .map(|endpoint| tokio::spawn(watcher(endpoint.client, revision, shared.clone(), stopping.clone())))
             .collect();
-        let values = Arc::new(AtomicU64::new(1));
-        let clients = clients
-            .into_iter()
-            .zip(0..)
-            .map(|(endpoint, number)| {
-                let worker = Worker {
-                    number,
-                    endpoint,
-                    began,
-                    round,
-                    keys: keys.clone(),
-                    label: label.clone(),
-                    values: values.clone(),
-                    rng: StdRng::seed_from_u64(seed.wrapping_add(number)),
-                    account: Account::default(),
-                };
-                tokio::spawn(worker.run(stopping.clone()))
-            })
-            .collect();
-        Ok(Load { started, began, stop, clients, watchers, keys, label })
+        let worker = |endpoint, number: usize| Worker {
+            number: number as u64,
+            endpoint: Arc::new(endpoint),
+            shared: shared.clone(),
+            account: Account::default(),
+        };
+        let mut clients = Vec::new();
+        for endpoint in endpoints.clients {
+            let rng = StdRng::seed_from_u64(seed.wrapping_add(clients.len() as u64));
+            clients.push(tokio::spawn(worker(endpoint, clients.len()).run(rng, stopping.clone())));
+        }
+        let pacers = endpoints.pacers.len() as u32;
+        for (endpoint, turn) in endpoints.pacers.into_iter().zip(0..) {
+            let (model, offset) = (worker(endpoint, clients.len()), profile.pacer_interval * turn / pacers);
+            clients.push(tokio::spawn(pacer::run(model, offset, acknowledged.clone(), stopping.clone())));
+        }
+        let progress = Progress { latest, timeout: profile.recovery_timeout() };
+        let mut load = Load { started, shared, warm: 0, stop, progress, clients, watchers };
+        load.progress.next_write().await?;
+        load.warm = load.shared.now();
+        Ok(load)
     }
 
-    pub async fn finish(self, admin: &Client, round: usize) -> anyhow::Result<Finished> {
-        self.stop.send(Stop::Clients)?;
-        let (mut history, mut errors) = (History::default(), Errors::default());
-        for client in self.clients {
-            let account = client.await?;
-            history.operations.extend(account.operations);
-            history.contents.extend(account.contents);
-            history.failures.extend(account.failures);
-            errors.add(account.errors);
+    pub fn progress(&self) -> Progress {
+        self.progress.clone()
+    }
+
+    pub async fn finish(mut self, admin: &Client) -> anyhow::Result<Finished> {
+        let (shared, profile) = (&self.shared, &self.shared.profile);
+        let measured = Some(self.warm..shared.now());
+        self.stop.send_replace(Stop::Clients);
+        let mut account = Account::default();
+        for client in &mut self.clients {
+            account.add(client.await??);
         }
-        // A final event that every watcher must receive.
-        let last = object("last", round, 0);
-        let last = admin.post(CONFIG_MAPS, &last).await?.ok()?.json()?;
+        let Account { operations, contents, failures, errors } = account;
+        let watches_may_expire = profile.foreign;
+        let mut history =
+            History { operations, contents, failures, measured, watches_may_expire, watchers: Vec::new() };
+        // A final event that every watcher must receive. Each attempt has another name.
+        let (path, mut last) = (profile.config_maps(), object("", shared.round, 0));
+        last["metadata"]["generateName"] = "last-".into();
+        let last = profile.insist(|| admin.post(&path, &last)).await?.ok()?.json()?;
         let revision = revision_of(&last).context("the object has no resourceVersion")?;
-        self.stop.send(Stop::At(revision))?;
-        for (number, watcher) in self.watchers.into_iter().enumerate() {
-            let seen = tokio::time::timeout(WATCH_CATCH_UP_TIMEOUT, watcher).await;
+        self.stop.send_replace(Stop::At(revision));
+        for (number, watcher) in self.watchers.iter_mut().enumerate() {
+            let seen = tokio::time::timeout(profile.recovery_timeout(), watcher).await;
             history.watchers.push(seen.with_context(|| format!("watcher {number} did not receive the last event"))???);
         }
-        let called = self.began.elapsed().as_micros() as u64;
-        let list = admin.get(&format!("{CONFIG_MAPS}?labelSelector={}", self.label)).await?.ok()?.json()?;
-        let returned = self.began.elapsed().as_micros() as u64;
+        let (called, path) = (shared.now(), shared.list_path());
+        let list = profile.insist(|| admin.get(&path)).await?.ok()?.json()?;
+        let returned = shared.now();
+        let keys: BTreeSet<&String> = history.operations.iter().map(|(key, _)| key).collect();
+        let keys: Vec<String> = keys.into_iter().cloned().collect();
         history.operations.extend(
-            reads(&list, &self.keys).map(|(key, found)| {
+            reads(&list, &keys).map(|(key, found)| {
                 (key, Operation { client: u64::MAX, called, returned, action: Action::Read(found) })
             }),
         );
@@ -201,14 +334,34 @@ impl Load {
     }
 }
 
-pub async fn clean_up(admin: &Client) -> anyhow::Result<()> {
-    admin.delete(CONFIG_MAPS).await?.ok().map(drop)
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.clients.iter().for_each(JoinHandle::abort);
+        self.watchers.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// Deletes the objects of all rounds.
+pub async fn clean_up(profile: &Profile, admin: &Client) -> anyhow::Result<()> {
+    let path = format!("{}?labelSelector=round", profile.config_maps());
+    // A server may delete one object after the other, which takes long on slow links.
+    let list = profile.insist(|| admin.get(&path)).await?.ok()?.json()?;
+    let names = list["items"].as_array().into_iter().flatten().filter_map(|item| item["metadata"]["name"].as_str());
+    let paths: Vec<String> = names.map(|name| format!("{}/{name}", profile.config_maps())).collect();
+    for batch in paths.chunks(CONCURRENT_DELETIONS) {
+        for answer in try_join_all(batch.iter().map(|path| profile.insist(|| admin.delete(path)))).await? {
+            if answer.status != StatusCode::NOT_FOUND {
+                answer.ok()?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Makes a linearizable read at one replica. Returns the status code, or `None` without a response.
-pub async fn probe(replica: &Client, timeout: &str) -> Option<StatusCode> {
-    let path = format!("{CONFIG_MAPS}/probe?timeout={timeout}");
-    let answer = tokio::time::timeout(REQUEST_TIMEOUT, replica.get(&path)).await;
+pub async fn probe(profile: &Profile, replica: &Client, timeout: &str) -> Option<StatusCode> {
+    let path = format!("{}/probe?timeout={timeout}", profile.config_maps());
+    let answer = tokio::time::timeout(profile.request_timeout(), replica.get(&path)).await;
     answer.ok()?.ok().map(|answer| answer.status)
 }
 
@@ -243,16 +396,12 @@ fn object(name: &str, round: usize, value: u64) -> Value {
     })
 }
 
-struct Worker {
+/// Sends one request after the other, and records them.
+pub struct Worker {
     number: u64,
-    endpoint: Endpoint,
-    began: Instant,
-    round: usize,
-    keys: Arc<[String]>,
-    label: String,
-    values: Arc<AtomicU64>,
-    rng: StdRng,
-    account: Account,
+    endpoint: Arc<Endpoint>,
+    shared: Arc<Shared>,
+    pub account: Account,
 }
 
 /// The result of a request.
@@ -279,32 +428,54 @@ enum Verb {
 }
 
 impl Worker {
-    async fn run(mut self, stopping: watch::Receiver<Stop>) -> Account {
-        let keys = self.keys.clone();
+    pub fn profile(&self) -> &Profile {
+        &self.shared.profile
+    }
+
+    /// Another worker of the same client, for concurrent requests.
+    pub fn twin(&self) -> Worker {
+        let (endpoint, shared) = (self.endpoint.clone(), self.shared.clone());
+        Worker { number: self.number, endpoint, shared, account: Account::default() }
+    }
+
+    /// The name of an object that no other client uses.
+    pub fn own_key(&self, index: usize) -> String {
+        format!("{}c{}-{index}", self.shared.prefix(), self.number)
+    }
+
+    /// The path of an object, or of all without a key.
+    fn path(&self, key: Option<&str>) -> String {
+        let key = key.map(|key| format!("/{key}")).unwrap_or_default();
+        format!("{}{key}?{}", self.profile().config_maps(), self.profile().timeout_parameter())
+    }
+
+    async fn run(mut self, mut rng: StdRng, stopping: watch::Receiver<Stop>) -> anyhow::Result<Account> {
+        let shared = self.shared.clone();
         while *stopping.borrow() == Stop::No {
-            let Ok((what, _)) = MIX.choose_weighted(&mut self.rng, |(_, weight)| *weight) else { break };
-            let Some(key) = keys.choose(&mut self.rng) else { break };
+            let (what, _) = MIX.choose_weighted(&mut rng, |(_, weight)| *weight)?;
+            let key = shared.keys.choose(&mut rng).context("there are no keys")?;
             let failures = self.account.errors.count();
             match what {
                 Verb::Get => drop(self.get(key).await),
                 Verb::List => self.list().await,
-                Verb::Create => self.create(key).await,
+                Verb::Create => drop(self.create(key).await),
                 Verb::Update => self.update(key).await,
-                Verb::Patch => self.patch(key).await,
+                Verb::Patch => drop(self.patch(key).await),
                 Verb::Delete => self.delete(key).await,
             }
-            let pause = if self.account.errors.count() == failures { REQUEST_INTERVAL } else { ERROR_BACKOFF };
-            tokio::time::sleep(pause.mul_f64(self.rng.random_range(0.5..1.5))).await;
+            let backoff = if self.account.errors.count() == failures { Duration::ZERO } else { ERROR_BACKOFF };
+            let pause = shared.profile.client_interval.max(backoff);
+            tokio::time::sleep(pause.mul_f64(rng.random_range(0.5..1.5))).await;
         }
-        self.account
+        Ok(self.account)
     }
 
     fn now(&self) -> u64 {
-        self.began.elapsed().as_micros() as u64
+        self.shared.now()
     }
 
     fn new_value(&self) -> u64 {
-        self.values.fetch_add(1, Ordering::Relaxed)
+        self.shared.values.fetch_add(1, Ordering::Relaxed)
     }
 
     fn record(&mut self, key: &str, called: u64, action: Action) {
@@ -322,20 +493,23 @@ impl Worker {
     async fn send(&mut self, method: Method, path: &str, content_type: &str, body: Option<&Value>) -> Sent {
         let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
         let called = self.now();
-        let sent =
-            tokio::time::timeout(REQUEST_TIMEOUT, self.endpoint.client.send(method, path, content_type, bytes)).await;
+        let (timeout, foreign) = (self.profile().request_timeout(), self.profile().foreign);
+        let sent = tokio::time::timeout(timeout, self.endpoint.client.send(method, path, content_type, bytes)).await;
+        let is_retryable = |answer: &Answer| match answer.status.as_u16() {
+            429 | 500.. if foreign => true,
+            429 | 503 | 504 => answer.json().is_ok_and(|body| body["kind"] == "Status"),
+            _ => false,
+        };
         let errors = &mut self.account.errors;
         let (result, what) = match sent {
-            Ok(Ok(answer)) => match answer.status.as_u16() {
-                429 | 503 | 504 if answer.json().is_ok_and(|body| body["kind"] == "Status") => {
-                    let reason = answer.json().map(|mut body| body["reason"].take()).unwrap_or_default();
-                    let code = answer.status.as_u16();
-                    let what = format!("{code} {}", reason.as_str().unwrap_or_default());
-                    *errors.retryable.entry(what.clone()).or_default() += 1;
-                    (if code == 429 { Sent::Refused } else { Sent::Lost }, what)
-                }
-                _ => return Sent::Answer(answer),
-            },
+            Ok(Ok(answer)) if is_retryable(&answer) => {
+                let reason = answer.json().map(|mut body| body["reason"].take()).unwrap_or_default();
+                let code = answer.status.as_u16();
+                let what = format!("{code} {}", reason.as_str().unwrap_or_default()).trim_end().to_owned();
+                *errors.retryable.entry(what.clone()).or_default() += 1;
+                (if code == 429 { Sent::Refused } else { Sent::Lost }, what)
+            }
+            Ok(Ok(answer)) => return Sent::Answer(answer),
             Ok(Err(error)) => {
                 let refused = error.downcast_ref::<hyper_util::client::legacy::Error>();
                 let result = if refused.is_some_and(hyper_util::client::legacy::Error::is_connect) {
@@ -349,7 +523,7 @@ impl Worker {
             }
             Err(_) => {
                 errors.unanswered += 1;
-                (Sent::Lost, format!("no response within {REQUEST_TIMEOUT:?}"))
+                (Sent::Lost, format!("no response within {timeout:?}"))
             }
         };
         self.failed(called, what);
@@ -373,7 +547,7 @@ impl Worker {
 
     async fn get(&mut self, key: &str) -> Option<Version> {
         let called = self.now();
-        let path = format!("{CONFIG_MAPS}/{key}?{TIMEOUT_PARAMETER}");
+        let path = self.path(Some(key));
         let Sent::Answer(answer) = self.send(Method::GET, &path, "", None).await else { return None };
         let found = match (answer.status.as_u16(), answer.json()) {
             (200, Ok(object)) => {
@@ -392,14 +566,14 @@ impl Worker {
 
     async fn list(&mut self) {
         let called = self.now();
-        let path = format!("{CONFIG_MAPS}?labelSelector={}&{TIMEOUT_PARAMETER}", self.label);
+        let path = self.shared.list_path();
         let Sent::Answer(answer) = self.send(Method::GET, &path, "", None).await else { return };
         match (answer.status.as_u16(), answer.json()) {
             (200, Ok(list)) => {
                 for item in list["items"].as_array().into_iter().flatten() {
                     self.saw(item);
                 }
-                for (key, found) in reads(&list, &self.keys.clone()) {
+                for (key, found) in reads(&list, &self.shared.clone().keys) {
                     self.record(&key, called, Action::Read(found));
                 }
             }
@@ -407,12 +581,12 @@ impl Worker {
         }
     }
 
-    /// Sends a write and records it.
-    async fn write(&mut self, what: &str, key: &str, request: Write) {
+    /// Sends a write and records it. Returns whether its precondition held, or `None` after an error.
+    async fn write(&mut self, what: &str, key: &str, request: Write) -> Option<bool> {
         let Write { method, path, content_type, body, expects, value, refusals } = request;
         let called = self.now();
         let outcome = match self.send(method, &path, content_type, body.as_ref()).await {
-            Sent::Refused => return,
+            Sent::Refused => return None,
             Sent::Lost => Outcome::Unknown,
             Sent::Answer(answer) if answer.status.is_success() => match answer.json() {
                 Ok(object) if value.is_some() => {
@@ -428,31 +602,32 @@ impl Worker {
             }
         };
         self.record(key, called, Action::Write { expects, value, outcome });
+        (outcome != Outcome::Unknown).then_some(outcome != Outcome::Refused)
     }
 
-    async fn create(&mut self, key: &str) {
+    pub async fn create(&mut self, key: &str) -> Option<bool> {
         let value = self.new_value();
         let request = Write {
             method: Method::POST,
-            path: format!("{CONFIG_MAPS}?{TIMEOUT_PARAMETER}"),
+            path: self.path(None),
             content_type: JSON,
-            body: Some(object(key, self.round, value)),
+            body: Some(object(key, self.shared.round, value)),
             expects: Expects::Nothing,
             value: Some(value),
             refusals: &[409],
         };
-        self.write("create", key, request).await;
+        self.write("create", key, request).await
     }
 
     /// Updates the object that was just read, conditional on its revision.
     async fn update(&mut self, key: &str) {
         let Some(Version { revision: Some(revision), .. }) = self.get(key).await else { return };
         let value = self.new_value();
-        let mut body = object(key, self.round, value);
+        let mut body = object(key, self.shared.round, value);
         body["metadata"]["resourceVersion"] = revision.to_string().into();
         let request = Write {
             method: Method::PUT,
-            path: format!("{CONFIG_MAPS}/{key}?{TIMEOUT_PARAMETER}"),
+            path: self.path(Some(key)),
             content_type: JSON,
             body: Some(body),
             expects: Expects::Revision(revision),
@@ -462,7 +637,7 @@ impl Worker {
         self.write("update", key, request).await;
     }
 
-    async fn patch(&mut self, key: &str) {
+    pub async fn patch(&mut self, key: &str) -> Option<bool> {
         let value = self.new_value();
         let merge = json!({"data": {"value": value.to_string()}});
         let (content_type, body) = match value % 3 {
@@ -475,20 +650,20 @@ impl Worker {
         };
         let request = Write {
             method: Method::PATCH,
-            path: format!("{CONFIG_MAPS}/{key}?{TIMEOUT_PARAMETER}"),
+            path: self.path(Some(key)),
             content_type,
             body: Some(body),
             expects: Expects::Something,
             value: Some(value),
             refusals: &[404],
         };
-        self.write("patch", key, request).await;
+        self.write("patch", key, request).await
     }
 
     async fn delete(&mut self, key: &str) {
         let request = Write {
             method: Method::DELETE,
-            path: format!("{CONFIG_MAPS}/{key}?{TIMEOUT_PARAMETER}"),
+            path: self.path(Some(key)),
             content_type: JSON,
             body: None,
             expects: Expects::Something,
@@ -516,11 +691,11 @@ struct Write {
 async fn watcher(
     client: Client,
     after: u64,
-    prefix: String,
-    began: Instant,
+    shared: Arc<Shared>,
     mut stopping: watch::Receiver<Stop>,
 ) -> anyhow::Result<Watched> {
-    let now = || began.elapsed().as_micros() as u64;
+    let (now, prefix) = (|| shared.now(), shared.prefix());
+    let (config_maps, timeout) = (shared.profile.config_maps(), shared.profile.request_timeout());
     let mut watched = Watched::default();
     let mut revision = after;
     let mut disconnected = None;
@@ -528,8 +703,8 @@ async fn watcher(
         if matches!(*stopping.borrow(), Stop::At(last) if revision >= last) {
             return Ok(watched);
         }
-        let path = format!("{CONFIG_MAPS}?watch=true&allowWatchBookmarks=true&resourceVersion={revision}");
-        let opened = tokio::time::timeout(REQUEST_TIMEOUT, client.open(Method::GET, &path, "", Bytes::new())).await;
+        let path = format!("{config_maps}?watch=true&allowWatchBookmarks=true&resourceVersion={revision}");
+        let opened = tokio::time::timeout(timeout, client.open(Method::GET, &path, "", Bytes::new())).await;
         let response = match opened {
             Ok(Ok(response)) if response.status().is_success() => response,
             Ok(Ok(response)) if response.status() == StatusCode::GONE => {
@@ -537,7 +712,7 @@ async fn watcher(
                 return Ok(watched);
             }
             _ => {
-                disconnected.get_or_insert_with(now);
+                disconnected.get_or_insert(now());
                 tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             }

@@ -10,7 +10,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-use super::clients::probe;
+use super::clients::{Profile, Progress, probe};
 use crate::cluster::Cluster;
 use crate::rig::Need;
 
@@ -24,14 +24,18 @@ pub struct Fault {
     pub removes: bool,
     /// Replicas stop responding, but their connections stay open.
     pub mute: bool,
+    /// The drill `mixed` chooses it.
+    pub mixed: bool,
     pub inject: Inject,
 }
 
-type Inject = fn(&mut Stage) -> BoxFuture<'_, anyhow::Result<String>>;
+type Inject = for<'a> fn(&'a mut Stage<'_>) -> BoxFuture<'a, anyhow::Result<String>>;
 
 /// The state in which a fault runs. A fault returns a short description of what it did.
-pub struct Stage {
-    pub cluster: Cluster,
+pub struct Stage<'a> {
+    pub cluster: &'a mut Cluster,
+    pub profile: Profile,
+    pub progress: Progress,
     pub rng: StdRng,
     /// The duration of the fault.
     pub hold: Duration,
@@ -46,6 +50,7 @@ const PLAIN: Fault = Fault {
     planned: false,
     removes: false,
     mute: false,
+    mixed: true,
     inject: |stage| kill_leader(stage).boxed(),
 };
 
@@ -54,6 +59,21 @@ pub const FAULTS: &[Fault] = &[
         name: "kill-leader",
         about: "kill -9 the leader, and restart it after a new election",
         inject: |stage| kill_leader(stage).boxed(),
+        ..PLAIN
+    },
+    Fault {
+        name: "silent-leader",
+        about: "the machine of the leader goes silent until another one leads: no process runs, no packet passes",
+        needs: &[Need::Network],
+        mute: true,
+        inject: |stage| silent_leader(stage).boxed(),
+        ..PLAIN
+    },
+    Fault {
+        name: "stop-leader",
+        about: "stop the leader with SIGTERM, and restart it",
+        planned: true,
+        inject: |stage| stop_leader(stage).boxed(),
         ..PLAIN
     },
     Fault {
@@ -105,9 +125,23 @@ pub const FAULTS: &[Fault] = &[
     },
     Fault {
         name: "slow-disk",
-        about: "delay every sync of a replica by up to 200 ms",
+        about: "delay every sync of a replica by 50 to 600 ms",
         needs: &[Need::Shim],
         inject: |stage| slow_disk(stage).boxed(),
+        ..PLAIN
+    },
+    Fault {
+        name: "stall-disk",
+        about: "no sync of the leader or a follower ends for 5 s",
+        needs: &[Need::Shim],
+        inject: |stage| stall_disk(stage).boxed(),
+        ..PLAIN
+    },
+    Fault {
+        name: "stall-all-disks",
+        about: "no sync of any replica ends for 5 s",
+        needs: &[Need::Shim],
+        inject: |stage| stall_all_disks(stage).boxed(),
         ..PLAIN
     },
     Fault {
@@ -167,12 +201,22 @@ pub const FAULTS: &[Fault] = &[
         inject: |stage| replace(stage).boxed(),
         ..PLAIN
     },
+    Fault {
+        name: "none",
+        about: "no fault: run the load for --hold, and count elections",
+        mixed: false,
+        inject: |stage| none(stage).boxed(),
+        ..PLAIN
+    },
 ];
+
+/// The duration of a stall, unless `--hold` is longer.
+const STALL_DURATION: Duration = Duration::from_secs(5);
 
 /// The time in which a partitioned replica must detect the partition.
 const PARTITION_DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Stage {
+impl Stage<'_> {
     fn violation(&mut self, text: String) {
         self.violations.push(text);
     }
@@ -211,18 +255,47 @@ impl Stage {
     }
 }
 
-async fn kill_leader(stage: &mut Stage) -> anyhow::Result<String> {
+async fn kill_leader(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let leader = stage.cluster.leader().await?;
     let killed = Instant::now();
     stage.cluster.kill(leader)?;
-    let successor = stage.cluster.leader().await?;
+    // Polling for the leader would disturb the election.
+    stage.progress.next_write().await?;
     let took = killed.elapsed().as_millis();
+    let successor = stage.cluster.leader().await?;
     stage.cluster.start_again(leader)?;
     let (leader, successor) = (stage.cluster.name(leader), stage.cluster.name(successor));
     Ok(format!("killed {leader}, {successor} leads (observed after {took} ms)"))
 }
 
-async fn kill_follower(stage: &mut Stage) -> anyhow::Result<String> {
+async fn silent_leader(stage: &mut Stage<'_>) -> anyhow::Result<String> {
+    let leader = stage.cluster.leader().await?;
+    let (out, into) = links(stage, leader);
+    let links = [out, into].concat();
+    stage.cluster.pause(leader, true)?;
+    // Otherwise its kernel would still acknowledge data and accept connections.
+    stage.cluster.set_links(&links, false)?;
+    stage.cluster.wait_suspended(leader).await?;
+    stage.progress.next_write().await?;
+    stage.cluster.set_links(&links, true)?;
+    stage.cluster.pause(leader, false)?;
+    let successor = stage.cluster.leader().await?;
+    Ok(format!("silenced {}, {} leads", stage.cluster.name(leader), stage.cluster.name(successor)))
+}
+
+async fn stop_leader(stage: &mut Stage<'_>) -> anyhow::Result<String> {
+    let leader = stage.cluster.leader().await?;
+    restart(stage.cluster, leader).await?;
+    let successor = stage.cluster.leader().await?;
+    Ok(format!("stopped {}, {} leads", stage.cluster.name(leader), stage.cluster.name(successor)))
+}
+
+async fn none(stage: &mut Stage<'_>) -> anyhow::Result<String> {
+    stage.hold().await;
+    Ok("no fault".into())
+}
+
+async fn kill_follower(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let follower = stage.follower().await?;
     stage.cluster.kill(follower)?;
     stage.hold().await;
@@ -230,7 +303,7 @@ async fn kill_follower(stage: &mut Stage) -> anyhow::Result<String> {
     Ok(format!("killed {}", stage.cluster.name(follower)))
 }
 
-async fn restart_all(stage: &mut Stage) -> anyhow::Result<String> {
+async fn restart_all(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     for index in stage.cluster.all() {
         stage.cluster.kill(index)?;
     }
@@ -240,7 +313,7 @@ async fn restart_all(stage: &mut Stage) -> anyhow::Result<String> {
     Ok("killed all".into())
 }
 
-async fn pause(stage: &mut Stage) -> anyhow::Result<String> {
+async fn pause(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (victim, role) = stage.leader_or_any().await?;
     stage.cluster.pause(victim, true)?;
     stage.hold().await;
@@ -256,7 +329,7 @@ fn links(stage: &Stage, index: usize) -> (Vec<Link>, Vec<Link>) {
     stage.others(index).into_iter().map(|other| ((index, other), (other, index))).unzip()
 }
 
-async fn isolate_leader(stage: &mut Stage) -> anyhow::Result<String> {
+async fn isolate_leader(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let leader = stage.cluster.leader().await?;
     let others = stage.others(leader);
     let (out, into) = links(stage, leader);
@@ -271,7 +344,7 @@ async fn isolate_leader(stage: &mut Stage) -> anyhow::Result<String> {
     Ok(format!("partitioned {leader}, {successor} leads (observed after {took} ms)"))
 }
 
-async fn isolate_follower(stage: &mut Stage) -> anyhow::Result<String> {
+async fn isolate_follower(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let follower = stage.follower().await?;
     let (out, into) = links(stage, follower);
     let links = [out, into].concat();
@@ -283,19 +356,17 @@ async fn isolate_follower(stage: &mut Stage) -> anyhow::Result<String> {
 }
 
 /// Checks that a partitioned replica is not ready and refuses linearizable reads.
-async fn isolated(stage: &mut Stage, index: usize, since: Instant) {
+async fn isolated(stage: &mut Stage<'_>, index: usize, since: Instant) {
     let client = stage.cluster.replica_client(index);
+    let timeout = PARTITION_DETECTION_TIMEOUT + stage.profile.slack;
     while stage.cluster.is_ready(index).await {
-        if since.elapsed() > PARTITION_DETECTION_TIMEOUT {
-            stage.violation(format!(
-                "{} is partitioned, but still ready after {PARTITION_DETECTION_TIMEOUT:?}",
-                stage.cluster.name(index)
-            ));
+        if since.elapsed() > timeout {
+            stage.violation(format!("{} is partitioned, but still ready after {timeout:?}", stage.cluster.name(index)));
             break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let code = probe(&client, "1s").await.map(|code| code.as_u16());
+    let code = probe(&stage.profile, &client, "1s").await.map(|code| code.as_u16());
     if !matches!(code, Some(503 | 504)) {
         let name = stage.cluster.name(index);
         stage.violation(format!("{name} is partitioned, but answers a linearizable read with {code:?}"));
@@ -303,7 +374,7 @@ async fn isolated(stage: &mut Stage, index: usize, since: Instant) {
     tokio::time::sleep(stage.hold.saturating_sub(since.elapsed())).await;
 }
 
-async fn one_way(stage: &mut Stage) -> anyhow::Result<String> {
+async fn one_way(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (victim, role) = stage.leader_or_any().await?;
     let (out, into) = links(stage, victim);
     let (links, what) = if stage.rng.random_bool(0.5) { (out, "can't send") } else { (into, "can't receive") };
@@ -313,7 +384,7 @@ async fn one_way(stage: &mut Stage) -> anyhow::Result<String> {
     Ok(format!("{}, {role}, {what}", stage.cluster.name(victim)))
 }
 
-async fn cut_link(stage: &mut Stage) -> anyhow::Result<String> {
+async fn cut_link(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let leader = stage.cluster.leader().await?;
     let follower = stage.follower().await?;
     let links = [(leader, follower), (follower, leader)];
@@ -323,22 +394,49 @@ async fn cut_link(stage: &mut Stage) -> anyhow::Result<String> {
     Ok(format!("cut {}, the leader, from {}", stage.cluster.name(leader), stage.cluster.name(follower)))
 }
 
-async fn slow_disk(stage: &mut Stage) -> anyhow::Result<String> {
+async fn slow_disk(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (victim, role) = stage.leader_or_any().await?;
-    let delay = Duration::from_millis(stage.rng.random_range(20..=200));
-    stage.cluster.faults(victim)?.delay_syncs(delay)?;
+    let delay = Duration::from_millis(stage.rng.random_range(50..=600));
+    let usual = stage.cluster.conditions.sync_delay();
+    stage.cluster.faults(victim)?.delay_syncs(usual + delay)?;
     stage.note(victim, &format!("syncs take {} ms more", delay.as_millis()));
     stage.hold().await;
-    stage.cluster.faults(victim)?.delay_syncs(Duration::ZERO)?;
+    stage.cluster.faults(victim)?.delay_syncs(usual)?;
     stage.note(victim, "syncs are fast again");
     Ok(format!("each sync of {}, {role}, took {} ms more", stage.cluster.name(victim), delay.as_millis()))
 }
 
-async fn failed_sync(stage: &mut Stage) -> anyhow::Result<String> {
+async fn stall_disk(stage: &mut Stage<'_>) -> anyhow::Result<String> {
+    let (victim, role) = stage.leader_or_any().await?;
+    let took = stall(stage, &[victim]).await?;
+    Ok(format!("the disk of {}, {role}, stalled for {took:?}", stage.cluster.name(victim)))
+}
+
+async fn stall_all_disks(stage: &mut Stage<'_>) -> anyhow::Result<String> {
+    let took = stall(stage, &stage.cluster.all()).await?;
+    Ok(format!("all disks stalled for {took:?}"))
+}
+
+/// Stalls by a long delay, because `--sync-stalls` could end a stall of its own kind early.
+async fn stall(stage: &Stage<'_>, victims: &[usize]) -> anyhow::Result<Duration> {
+    let duration = stage.hold.max(STALL_DURATION);
+    for victim in victims {
+        stage.cluster.faults(*victim)?.delay_syncs(2 * duration)?;
+        stage.note(*victim, "disk stalls");
+    }
+    tokio::time::sleep(duration).await;
+    for victim in victims {
+        stage.cluster.faults(*victim)?.delay_syncs(stage.cluster.conditions.sync_delay())?;
+        stage.note(*victim, "disk goes on");
+    }
+    Ok(duration)
+}
+
+async fn failed_sync(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (victim, role) = stage.leader_or_any().await?;
     stage.cluster.faults(victim)?.fail_syncs(true)?;
     stage.note(victim, "syncs fail");
-    let ended = stage.cluster.ends_within(victim, Duration::from_secs(15)).await?;
+    let ended = stage.cluster.ends_within(victim, Duration::from_secs(15) + stage.profile.slack).await?;
     stage.cluster.faults(victim)?.fail_syncs(false)?;
     let name = stage.cluster.name(victim).to_owned();
     if !ended {
@@ -349,7 +447,7 @@ async fn failed_sync(stage: &mut Stage) -> anyhow::Result<String> {
     Ok(format!("syncs of {name}, {role}, failed"))
 }
 
-async fn full_disk(stage: &mut Stage) -> anyhow::Result<String> {
+async fn full_disk(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (victim, role) = stage.leader_or_any().await?;
     let victims = if stage.rng.random_bool(0.3) { stage.cluster.all() } else { vec![victim] };
     for victim in &victims {
@@ -373,7 +471,7 @@ async fn full_disk(stage: &mut Stage) -> anyhow::Result<String> {
     })
 }
 
-async fn power_cut(stage: &mut Stage) -> anyhow::Result<String> {
+async fn power_cut(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (victim, role) = stage.leader_or_any().await?;
     let victims = if stage.rng.random_bool(0.5) { stage.cluster.all() } else { vec![victim] };
     stage.cluster.cut_power(&victims).await?;
@@ -386,7 +484,7 @@ async fn power_cut(stage: &mut Stage) -> anyhow::Result<String> {
     })
 }
 
-async fn clock_jump(stage: &mut Stage) -> anyhow::Result<String> {
+async fn clock_jump(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (victim, role) = stage.leader_or_any().await?;
     let hour = if stage.rng.random_bool(0.5) { 3600 } else { -3600 };
     let direction = if hour > 0 { "ahead" } else { "behind" };
@@ -398,9 +496,9 @@ async fn clock_jump(stage: &mut Stage) -> anyhow::Result<String> {
     Ok(format!("{}, {role}, was an hour {direction}", stage.cluster.name(victim)))
 }
 
-async fn rolling_restart(stage: &mut Stage) -> anyhow::Result<String> {
+async fn rolling_restart(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     for index in stage.cluster.all() {
-        restart(&mut stage.cluster, index).await?;
+        restart(stage.cluster, index).await?;
     }
     Ok("restarted all, one after the other".into())
 }
@@ -410,19 +508,19 @@ async fn restart(cluster: &mut Cluster, index: usize) -> anyhow::Result<()> {
     cluster.start_again(index)?;
     cluster.wait_ready(index).await?;
     // The load balancer must detect it, too.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    tokio::time::sleep(Duration::from_millis(300) + 2 * cluster.conditions.step()).await;
     Ok(())
 }
 
 /// Restarts one of the replicas that don't run this binary yet with it. `None` if all of them do.
-pub async fn upgrade(stage: &mut Stage, binary: &Path) -> anyhow::Result<Option<String>> {
+pub async fn upgrade(stage: &mut Stage<'_>, binary: &Path) -> anyhow::Result<Option<String>> {
     let Some(&index) = stage.cluster.outdated(binary).choose(&mut stage.rng) else { return Ok(None) };
     stage.cluster.install(index, binary);
-    restart(&mut stage.cluster, index).await?;
+    restart(stage.cluster, index).await?;
     Ok(Some(format!("upgraded {}", stage.cluster.name(index))))
 }
 
-async fn transfer(stage: &mut Stage) -> anyhow::Result<String> {
+async fn transfer(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let mut leaders = vec![stage.cluster.leader().await?];
     for _ in 0..3 {
         stage.cluster.kontiki(&["leader", "transfer"]).await?;
@@ -433,7 +531,7 @@ async fn transfer(stage: &mut Stage) -> anyhow::Result<String> {
     Ok(format!("led: {}", names.join(", ")))
 }
 
-async fn churn(stage: &mut Stage) -> anyhow::Result<String> {
+async fn churn(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (old, role) = stage.leader_or_any().await?;
     let new = stage.cluster.join().await?;
     stage.cluster.stop(old).await?;
@@ -441,7 +539,7 @@ async fn churn(stage: &mut Stage) -> anyhow::Result<String> {
     Ok(format!("{} joined, {}, {role}, was removed", stage.cluster.name(new), stage.cluster.name(old)))
 }
 
-async fn replace(stage: &mut Stage) -> anyhow::Result<String> {
+async fn replace(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (old, role) = stage.leader_or_any().await?;
     stage.cluster.kill(old)?;
     stage.cluster.remove(old).await?;

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::Args;
 use super::clients::Errors;
 use super::faults::Fault;
 use crate::client::RETRIED;
-use crate::drill::page::Timeline;
+use crate::drill::page::{Timeline, plural};
 use crate::history::Verdict;
 
 pub struct Round {
@@ -20,6 +21,11 @@ pub struct Round {
     pub took: Duration,
     /// The longest time without an acknowledged write.
     pub gap: Duration,
+    /// The durations of the pacers' acknowledged writes.
+    pub latencies: Vec<Duration>,
+    /// The terms that began since the previous round: elections, whether won or not, and transfers. `None` if the
+    /// cluster doesn't tell.
+    pub elections: Option<usize>,
     pub verdict: Verdict,
     pub errors: Errors,
     /// All violations with their evidence.
@@ -35,20 +41,22 @@ const LEGEND: &str = "\
 failed: rounds with violations; acked: acknowledged writes; lost, doubled: writes that were lost or applied twice; order:
 objects without a linearizable order; watch: missed, repeated or unordered events; retry: retryable errors; other: other
 errors; cut: connections that broke during a request; no resp: requests without a response; via LB: requests that failed
-through the load balancer; gap: longest time without an acknowledged write in ms, by percentile of rounds";
+through the load balancer; gap: longest time without an acknowledged write in ms, by percentile of rounds;
+elect: elections and transfers of the leadership (new terms); wr: duration of a write in ms, by percentile of writes";
 
 /// The maximum number of violations that are printed for a round.
 const MAX_PRINTED_VIOLATIONS: usize = 20;
 
 impl Round {
-    pub fn print(&self, number: usize) {
+    fn print(&self, number: usize) {
         let Round { fault, note, took, gap, verdict, errors, violations, .. } = self;
         eprintln!(
-            "{number:>3}: {}: {note}; ready after {} ms; {} writes, {} ms without; {} retryable errors, {} cut; {}",
+            "{number:>3}: {}: {note}; ready after {} ms; {} writes, {} ms without; {}{} retryable errors, {} cut; {}",
             fault.name,
             took.as_millis(),
             verdict.acknowledged,
             gap.as_millis(),
+            self.elections.map(|count| format!("{}; ", plural(count, "election"))).unwrap_or_default(),
             errors.retryable(),
             errors.cut,
             if violations.is_empty() { "clean" } else { "FAILED" }
@@ -60,8 +68,14 @@ impl Round {
 }
 
 pub struct Report {
-    seed: u64,
+    pub seed: u64,
+    /// The cluster in words.
+    pub cluster: String,
+    /// Whether the states of the replicas are compared after each round.
+    pub compares_replicas: bool,
     pub rounds: Vec<Round>,
+    /// The error that ended the drill early.
+    pub error: Option<String>,
 }
 
 /// The totals of the rounds with one fault, or of all rounds.
@@ -87,16 +101,22 @@ impl<'a> Sum<'a> {
 
     /// A percentile of the gaps in milliseconds.
     pub fn gap(&self, percent: usize) -> usize {
-        let mut gaps: Vec<usize> = self.rounds.iter().map(|round| round.gap.as_millis() as usize).collect();
-        gaps.sort_unstable();
-        let index = (gaps.len() * percent).div_ceil(100).saturating_sub(1);
-        gaps.get(index).copied().unwrap_or_default()
+        percentile(self.rounds.iter().map(|round| round.gap).collect(), percent)
+    }
+
+    /// A percentile of the durations of writes in milliseconds.
+    pub fn latency(&self, percent: usize) -> usize {
+        percentile(self.rounds.iter().flat_map(|round| &round.latencies).copied().collect(), percent)
+    }
+
+    pub fn elections(&self) -> Option<usize> {
+        self.rounds.iter().filter_map(|round| round.elections).reduce(|sum, count| sum + count)
     }
 
     pub fn columns(&self) -> Vec<Column> {
         let (count, errors) = (|what: fn(&Round) -> usize| self.count(what), &self.errors);
-        let column = |(name, heading, title, value)| Column { name, heading, title, value };
-        [
+        let column = |(name, heading, title, value)| Column { name, heading, title, value: Some(value) };
+        let first = [
             ("rounds", "rounds", "Rounds", self.rounds.len()),
             (
                 "failedRounds",
@@ -132,30 +152,77 @@ impl<'a> Sum<'a> {
             ("gapMillisecondsP50", "gap p50", "Longest time without a write, median (ms)", self.gap(50)),
             ("gapMillisecondsP99", "gap p99", "Longest time without a write, 99th percentile (ms)", self.gap(99)),
             ("gapMillisecondsMax", "gap max", "Longest time without a write, maximum (ms)", self.gap(100)),
-        ]
-        .map(column)
-        .into()
+        ];
+        let elections =
+            Column { name: "elections", heading: "elect", title: "Elections and transfers", value: self.elections() };
+        let last = [
+            ("writeMillisecondsP50", "wr p50", "Duration of a write, median (ms)", self.latency(50)),
+            ("writeMillisecondsP99", "wr p99", "Duration of a write, 99th percentile (ms)", self.latency(99)),
+            ("refused", "", "Connections that were refused", errors.refused),
+            ("failedRequests", "", "Failed requests of all kinds", errors.count()),
+            ("watchEvents", "", "Received watch events", count(|round| round.watch_events)),
+            ("watchesResumed", "", "Resumed watches", count(|round| round.resumed)),
+        ];
+        first.map(column).into_iter().chain([elections]).chain(last.map(column)).collect()
     }
+}
+
+/// The nearest rank, in milliseconds.
+fn percentile(mut times: Vec<Duration>, percent: usize) -> usize {
+    times.sort_unstable();
+    let index = (times.len() * percent).div_ceil(100).saturating_sub(1);
+    times.get(index).map_or(0, |time| time.as_millis() as usize)
 }
 
 /// A figure of the output.
 pub struct Column {
     /// In JSON.
     pub name: &'static str,
-    /// In text.
+    /// In text. Empty if the table lacks the column.
     pub heading: &'static str,
     /// In HTML.
     pub title: &'static str,
-    pub value: usize,
+    /// `None` if it is unknown.
+    pub value: Option<usize>,
 }
 
 impl Report {
     pub fn new(seed: u64) -> Report {
-        Report { seed, rounds: Vec::new() }
+        Report { seed, cluster: "a cluster".into(), compares_replicas: true, rounds: Vec::new(), error: None }
+    }
+
+    /// Adds a finished round, and prints it.
+    pub fn add(&mut self, args: &Args, mut round: Round) {
+        if let Some((count, most)) = round.elections.zip(args.max_elections).filter(|(count, most)| count > most) {
+            round.violations.push(format!("{}; --max-elections is {most}", plural(count, "election")));
+        }
+        round.print(self.rounds.len() + 1);
+        self.rounds.push(round);
     }
 
     pub fn failed(&self) -> bool {
-        self.rounds.iter().any(|round| !round.violations.is_empty())
+        self.error.is_some() || self.rounds.iter().any(|round| !round.violations.is_empty())
+    }
+
+    /// The result in a few sentences.
+    pub fn verdict(&self) -> String {
+        let failed = self.rounds.iter().filter(|round| !round.violations.is_empty()).count();
+        let rounds = plural(self.rounds.len(), "round");
+        let violated = format!("{failed} of {rounds} violated a guarantee.");
+        match &self.error {
+            Some(error) if failed > 0 => format!("{violated} The drill ended early: {error}"),
+            Some(error) => format!("The drill ended after {rounds}: {error}"),
+            None if failed > 0 => violated,
+            None => format!(
+                "No acknowledged write was lost or applied twice. All reads and writes of an object have a linearizable \
+                 order. {}.",
+                match self.compares_replicas {
+                    true =>
+                        "Every watcher received every event once and in order, and all replicas ended with the same state",
+                    false => "Every watcher received its events once, in order and without a gap",
+                }
+            ),
+        }
     }
 
     /// The totals by fault in alphabetical order, and of all rounds.
@@ -170,12 +237,19 @@ impl Report {
     }
 
     pub fn print(&self) {
+        self.print_table();
+        println!("{}: {}", if self.failed() { "FAILED" } else { "PASSED" }, self.verdict());
+    }
+
+    fn print_table(&self) {
         let sums = self.sums();
         let Some((_, first)) = sums.first() else { return };
-        let head: String = first.columns().iter().map(|column| format!(" {:>7}", column.heading)).collect();
+        let shown = |sum: &Sum| sum.columns().into_iter().filter(|column| !column.heading.is_empty());
+        let head: String = shown(first).map(|column| format!(" {:>7}", column.heading)).collect();
         println!("{:<16}{head}", "fault");
         for (name, sum) in &sums {
-            let line: String = sum.columns().iter().map(|column| format!(" {:>7}", column.value)).collect();
+            let cells = shown(sum).map(|column| column.value.map_or("-".into(), |value| value.to_string()));
+            let line: String = cells.map(|cell| format!(" {cell:>7}")).collect();
             println!("{name:<16}{line}");
         }
         let all = Sum::of(self.rounds.iter());
@@ -201,6 +275,8 @@ impl Report {
         json!({
             "seed": self.seed,
             "failed": self.failed(),
+            "verdict": self.verdict(),
+            "error": self.error,
             "retriedRequests": retried(),
             "faults": faults,
             "rounds": rounds.collect::<Vec<_>>(),

@@ -4,6 +4,7 @@ mod network;
 mod proxy;
 mod shim;
 mod volume;
+mod wire;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -16,6 +17,7 @@ pub use self::network::Network;
 pub use self::shim::Faults;
 use self::shim::Shim;
 pub use self::volume::Volume;
+pub use self::wire::Quality;
 
 /// The parts of the environment that a fault needs. Without any, replicas run directly on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,7 +62,7 @@ pub struct Place {
     /// The command prefix that starts a process in the replica's network.
     pub enter: Vec<String>,
     pub environment: Vec<(String, String)>,
-    pub faults: Option<Faults>,
+    pub faults: Option<Arc<Faults>>,
     pub volume: Option<Volume>,
 }
 
@@ -72,24 +74,27 @@ impl Place {
 }
 
 impl Rig {
-    pub fn new(needs: &BTreeSet<Need>, dir: &Path) -> anyhow::Result<Rig> {
-        let network = match needs.contains(&Need::Network) {
-            false => Network::Shared,
-            true if is_root() => Network::namespaces().context("network namespaces for the replicas")?,
-            true => Network::proxied(),
+    /// `links` is the quality of the links between replicas, unless they are perfect.
+    pub fn new(needs: &BTreeSet<Need>, links: Option<Quality>, dir: &Path) -> anyhow::Result<Rig> {
+        let network = match (links, needs.contains(&Need::Network)) {
+            // Many kernels lack netem, so namespaces can't delay packets.
+            (Some(quality), _) => Network::proxied(quality),
+            (None, false) => Network::Shared,
+            (None, true) if is_root() => Network::namespaces().context("network namespaces for the replicas")?,
+            (None, true) => Network::proxied(Quality::default()),
         };
         let shim = needs.contains(&Need::Shim).then(|| Shim::build(dir)).transpose()?;
         Ok(Rig { network, shim, disks: needs.contains(&Need::Disk) })
     }
 
     /// Creates the environment for the replica with this index and data directory.
-    pub async fn place(&mut self, index: usize, name: &str, data_dir: &Path) -> anyhow::Result<Place> {
+    pub fn place(&mut self, index: usize, name: &str, data_dir: &Path) -> anyhow::Result<Place> {
         std::fs::create_dir_all(data_dir)?;
-        let mut place = self.network.attach(index).await?;
+        let mut place = self.network.attach(index)?;
         if let Some(shim) = &self.shim {
             let faults = shim.faults(name)?;
             place.environment = shim.environment(&faults);
-            place.faults = Some(faults);
+            place.faults = Some(Arc::new(faults));
         }
         if self.disks {
             place.volume = Some(Volume::mount(data_dir)?);

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 
-use super::Place;
 use super::proxy::Proxies;
+use super::{Place, Quality};
 use crate::ports;
 
 pub enum Network {
@@ -21,8 +21,8 @@ impl Network {
         Namespaces::new().map(Network::Namespaces)
     }
 
-    pub fn proxied() -> Network {
-        Network::Proxied(Proxies::default())
+    pub fn proxied(quality: Quality) -> Network {
+        Network::Proxied(Proxies::new(quality))
     }
 
     /// A description for the output.
@@ -30,11 +30,11 @@ impl Network {
         match self {
             Network::Shared => "one network",
             Network::Namespaces(_) => "a network namespace for each replica",
-            Network::Proxied(_) => "a proxy in front of each peer port (network namespaces need root)",
+            Network::Proxied(_) => "a proxy in front of each peer port",
         }
     }
 
-    pub async fn attach(&mut self, index: usize) -> anyhow::Result<Place> {
+    pub fn attach(&mut self, index: usize) -> anyhow::Result<Place> {
         if let Network::Namespaces(namespaces) = self {
             return namespaces.attach(index);
         }
@@ -51,16 +51,24 @@ impl Network {
             volume: None,
         };
         if let Network::Proxied(proxies) = self {
-            place.peer = proxies.add(index, local(ports[1])).await?;
+            place.peer = proxies.add(index, local(ports[1]))?;
             place.peer_listen = Some(local(ports[1]));
         }
         Ok(place)
     }
 
     /// Registers the process that runs the replica.
-    pub fn started(&self, index: usize, pid: u32) {
+    pub fn started(&self, index: usize, pid: u32) -> anyhow::Result<()> {
+        match self {
+            Network::Proxied(proxies) => proxies.started(index, pid),
+            _ => Ok(()),
+        }
+    }
+
+    /// Registers that the process of the replica ends, so that connections to it are refused.
+    pub fn ended(&self, index: usize) {
         if let Network::Proxied(proxies) = self {
-            proxies.started(index, pid);
+            proxies.ended(index);
         }
     }
 

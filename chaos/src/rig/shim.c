@@ -1,4 +1,4 @@
-/* Preloaded into a replica by kontiki-chaos. What the drill wants is in a file of three numbers that both have mapped. */
+/* Preloaded into a replica by kontiki-chaos. What the drill wants is in a file of four numbers that both have mapped. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -15,6 +15,7 @@ struct faults {
     volatile int64_t clock_ahead_ns;
     volatile int64_t sync_delay_us;
     volatile int64_t sync_fails;
+    volatile int64_t sync_stalls;
 };
 
 static struct faults none;
@@ -105,6 +106,8 @@ static int before_sync(void) {
         usleep(step);
         waited += step;
     }
+    while (faults->sync_stalls)
+        usleep(2000);
     if (faults->sync_fails) {
         errno = EIO;
         return -1;

@@ -40,7 +40,7 @@ impl Shim {
     pub fn faults(&self, name: &str) -> anyhow::Result<Faults> {
         let path = self.dir.join(format!("{name}.faults"));
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-        file.set_len(8 * 3)?;
+        file.set_len(8 * 4)?;
         Ok(Faults { path, file })
     }
 
@@ -70,6 +70,11 @@ impl Faults {
     /// Adds this delay to every sync.
     pub fn delay_syncs(&self, delay: Duration) -> anyhow::Result<()> {
         self.set(1, i64::try_from(delay.as_micros())?)
+    }
+
+    /// Lets every sync wait until this is called with `false`.
+    pub fn stall_syncs(&self, stall: bool) -> anyhow::Result<()> {
+        self.set(3, stall.into())
     }
 
     /// Lets every sync fail with `EIO`.

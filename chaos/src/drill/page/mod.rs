@@ -9,7 +9,7 @@ use std::fmt::{self, Display, Write};
 
 use jiff::Timestamp;
 
-pub use self::timeline::Timeline;
+pub use self::timeline::{Events, Timeline};
 use super::report::{Report, Round, Sum};
 
 const STYLE: &str = include_str!("page.css");
@@ -67,14 +67,14 @@ impl Display for Grouped {
     }
 }
 
-fn plural(count: usize, what: &str) -> String {
+pub fn plural(count: usize, what: &str) -> String {
     format!("{} {what}{}", Grouped(count), if count == 1 { "" } else { "s" })
 }
 
 pub fn render(report: &Report, run: &Run) -> Result<String, fmt::Error> {
     let mut page = String::new();
     let failed = report.rounds.iter().filter(|round| !round.violations.is_empty()).count();
-    let (class, verdict) = if failed == 0 { ("passed", "Passed") } else { ("failed", "Failed") };
+    let (class, verdict) = if report.failed() { ("failed", "Failed") } else { ("passed", "Passed") };
     write!(
         page,
         r#"<!DOCTYPE html>
@@ -102,11 +102,14 @@ pub fn render(report: &Report, run: &Run) -> Result<String, fmt::Error> {
     write_figures(&mut page, report)?;
     page.push_str("</header>\n");
     let shown = shown(report);
-    write_timeline(&mut page, report, &shown)?;
+    if !shown.is_empty() {
+        write_timeline(&mut page, report, &shown)?;
+    }
     write_rounds(&mut page, report, &shown)?;
     write_totals(&mut page, report)?;
     let check = run.check.as_ref().map(|check| format!("\n{check}")).unwrap_or_default();
     let timelines: Vec<&Timeline> = shown.iter().filter_map(|index| report.rounds[*index].timeline.as_ref()).collect();
+    let script = if shown.is_empty() { "" } else { SCRIPT };
     // The data must not end the script element.
     let data = serde_json::to_string(&timelines).map_err(|_| fmt::Error)?.replace('<', "\\u003c");
     write!(
@@ -119,7 +122,7 @@ pub fn render(report: &Report, run: &Run) -> Result<String, fmt::Error> {
 </main>
 <script type="application/json" id="data">{data}</script>
 <script>
-{SCRIPT}</script>
+{script}</script>
 </body>
 </html>
 "#,
@@ -130,19 +133,11 @@ pub fn render(report: &Report, run: &Run) -> Result<String, fmt::Error> {
 }
 
 fn write_verdict(page: &mut String, report: &Report, failed: usize) -> fmt::Result {
+    writeln!(page, "<p class=\"lead\">{}</p>", Text(report.verdict()))?;
     if failed == 0 {
-        return writeln!(
-            page,
-            "<p class=\"lead\">No acknowledged write was lost or applied twice. All reads and writes of an object have \
-             a linearizable order. Every watcher received every event once and in order, and all replicas ended with \
-             the same state.</p>"
-        );
+        return Ok(());
     }
-    writeln!(
-        page,
-        "<p class=\"lead\">{} violated a guarantee.</p>\n<ul class=\"violations\">",
-        Text(format!("{failed} of {}", plural(report.rounds.len(), "round")))
-    )?;
+    page.push_str("<ul class=\"violations\">\n");
     for (round, number) in report.rounds.iter().zip(1..) {
         for violation in round.violations.iter().take(MAX_VIOLATIONS) {
             writeln!(page, "<li><b>Round {number}</b> {}</li>", Text(violation))?;
@@ -160,12 +155,13 @@ fn write_figures(page: &mut String, report: &Report) -> fmt::Result {
     let failures = sum.errors.count();
     let resumed: usize = report.rounds.iter().map(|round| round.resumed).sum();
     let events: usize = report.rounds.iter().map(|round| round.watch_events).sum();
+    let elections = sum.elections().map(|count| format!("; {}", plural(count, "election"))).unwrap_or_default();
     page.push_str("<dl class=\"figures\">\n");
     for (title, value, detail) in [
         (
             "Longest time without a write",
             format!("{} ms", Grouped(sum.gap(100))),
-            format!("median of the rounds: {} ms", Grouped(sum.gap(50))),
+            format!("median of the rounds: {} ms, p99: {} ms{elections}", Grouped(sum.gap(50)), Grouped(sum.gap(99))),
         ),
         (
             "Acknowledged writes",
@@ -241,7 +237,7 @@ fn write_rounds(page: &mut String, report: &Report, shown: &[usize]) -> fmt::Res
         r#"<section>
 <h2>Rounds</h2>
 <div class="scroll"><table>
-<thead><tr><th class="text">Round</th><th class="text">Fault</th><th>Without a write</th><th class="wide">All ready after</th><th class="wide">Writes</th><th class="wide">Failed requests</th><th>Result</th></tr></thead>
+<thead><tr><th class="text">Round</th><th class="text">Fault</th><th>Without a write</th><th class="wide">Elections</th><th class="wide">All ready after</th><th class="wide">Writes</th><th class="wide">Failed requests</th><th>Result</th></tr></thead>
 <tbody>
 "#,
     );
@@ -256,11 +252,12 @@ fn write_rounds(page: &mut String, report: &Report, shown: &[usize]) -> fmt::Res
         writeln!(
             page,
             "<tr><th>{number}</th><td class=\"text\">{}: {}</td><td class=\"gap\" style=\"--share:{:.0}%\">{} ms</td>\
-             <td class=\"wide\">{} ms</td><td class=\"wide\">{}</td><td class=\"wide\">{}</td><td class=\"{class}\">{outcome}</td></tr>",
+             <td class=\"wide\">{}</td><td class=\"wide\">{} ms</td><td class=\"wide\">{}</td><td class=\"wide\">{}</td><td class=\"{class}\">{outcome}</td></tr>",
             round.fault.name,
             Text(&round.note),
             100.0 * round.gap.as_secs_f64() / longest.max(f64::MIN_POSITIVE),
             Grouped(round.gap.as_millis() as usize),
+            round.elections.map_or("unknown".into(), |count| count.to_string()),
             Grouped(round.took.as_millis() as usize),
             Grouped(round.verdict.acknowledged),
             Grouped(round.errors.count()),
@@ -281,7 +278,11 @@ fn write_totals(page: &mut String, report: &Report) -> fmt::Result {
     for (row, column) in columns.first().into_iter().flatten().enumerate() {
         write!(page, "<tr><th>{}</th>", column.title)?;
         for columns in &columns {
-            write!(page, "<td>{}</td>", Grouped(columns[row].value))?;
+            write!(
+                page,
+                "<td>{}</td>",
+                columns[row].value.map_or("unknown".into(), |value| Grouped(value).to_string())
+            )?;
         }
         page.push_str("</tr>\n");
     }

@@ -7,12 +7,19 @@ use jiff::Timestamp;
 use kontiki_chaos::linearizability::{Action, Expects, Operation, Outcome};
 use serde::Serialize;
 
-use crate::cluster::Cluster;
 use crate::history::{History, longest_gap};
-use crate::journal::{State, periods};
+use crate::journal::{Changes, State, periods};
 
 /// The unit of all times in microseconds. Smaller differences are invisible, and would enlarge the file.
 const UNIT: u64 = 100;
+
+/// What is known about the replicas since the start of the drill.
+#[derive(Default)]
+pub struct Events {
+    pub notes: Vec<(Timestamp, String)>,
+    /// By name.
+    pub replicas: Vec<(String, Changes)>,
+}
 
 /// Times are in [`UNIT`]s since the start of the round.
 #[derive(Serialize)]
@@ -71,7 +78,7 @@ impl Timeline {
     /// `endpoints` are those of the clients and of the watchers.
     pub fn new(
         history: &History,
-        cluster: &Cluster,
+        events: Events,
         began: Timestamp,
         clients: Vec<String>,
         watchers: Vec<String>,
@@ -81,12 +88,11 @@ impl Timeline {
         let length = returned.chain(history.failures.iter().map(|failure| failure.returned)).max().unwrap_or(0);
         let ended = began + std::time::Duration::from_micros(length);
         let since = |at: Timestamp| u64::try_from(at.as_microsecond() - began.as_microsecond()).unwrap_or(0) / UNIT;
-        let mut notes = cluster.journal.notes();
+        let mut notes = events.notes;
         let mut replicas = Vec::new();
-        for index in 0..cluster.size() {
-            let name = cluster.name(index);
+        for (name, changes) in events.replicas {
             let mut described = Vec::new();
-            for period in periods(&cluster.changes(index), began, ended) {
+            for period in periods(&changes, began, ended) {
                 let (state, text) = match period.state {
                     State::Down => ("down", "down".to_owned()),
                     State::Suspended => ("down", "suspended".to_owned()),
@@ -104,7 +110,7 @@ impl Timeline {
             }
             // Replicas that were removed in an earlier round.
             if described.iter().any(|(.., state, _)| *state != "down") {
-                replicas.push(Replica { name: name.to_owned(), periods: described });
+                replicas.push(Replica { name, periods: described });
             }
         }
         notes.retain(|(at, _)| *at >= began && *at <= ended);
@@ -145,7 +151,7 @@ fn client(history: &History, number: u64, endpoint: String, labels: &mut Vec<Lab
     // A list is a read of every key.
     let (mut once, mut lists) = (BTreeSet::new(), BTreeSet::new());
     for operation in operations.clone() {
-        if !once.insert(operation.called) {
+        if !once.insert(operation.called) && matches!(operation.action, Action::Read(_)) {
             lists.insert(operation.called);
         }
     }

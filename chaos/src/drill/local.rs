@@ -1,0 +1,123 @@
+//! A drill on a test cluster, which it starts on this machine. Each round ends with a comparison of all replicas.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use futures_util::future::try_join_all;
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use super::clients;
+use super::faults::{self, Fault, Stage};
+use super::page::Events;
+use super::report::{Report, Round};
+use super::round::{self, Running};
+use super::{Args, Records};
+use crate::cluster::{self, Cluster, Status};
+use crate::rig::Need;
+
+/// Timeout for the replicas to reach the same state after the last write.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub async fn drill(
+    args: &Args,
+    faults: &[&'static Fault],
+    records: &mut Records,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let needs = faults.iter().flat_map(|fault| fault.needs).copied();
+    let needs: BTreeSet<Need> = needs.chain(args.conditions.need()).collect();
+    let cluster = cluster::Args { dir: Some(records.dir().to_owned()), ..args.cluster.clone() };
+    let mut cluster = Cluster::start_under(&cluster, &needs, args.conditions).await?;
+    eprintln!(
+        "{} replicas behind {}, {}; logs in {}; seed {}",
+        cluster.all().len(),
+        cluster.access.server,
+        cluster.network(),
+        cluster.dir().display(),
+        report.seed
+    );
+    report.cluster = format!("{} replicas ({})", args.cluster.replicas, cluster.network());
+    if let Some(binary) = &args.upgrade_to {
+        ensure!(
+            !cluster.outdated(binary).is_empty(),
+            "--upgrade-to is the binary that the replicas start with: set --binary"
+        );
+    }
+    let profile = args.profile();
+    clients::prepare(&profile, &cluster.access.client()).await?;
+    let mut term = cluster.own_status(cluster.leader().await?).await?.term;
+    for number in 1..=args.repeat {
+        let (fault, rng) = args.fault_of(number, faults, report.seed);
+        let round = round(&mut cluster, fault, args, records, rng, number, &mut term).await;
+        report.add(args, round.with_context(|| format!("round {number}, {}", fault.name))?);
+    }
+    Ok(())
+}
+
+/// `term` is the latest one of the cluster, before and after the round.
+async fn round(
+    cluster: &mut Cluster,
+    fault: &'static Fault,
+    args: &Args,
+    records: &mut Records,
+    mut rng: StdRng,
+    number: usize,
+    term: &mut u64,
+) -> anyhow::Result<Round> {
+    let profile = args.profile();
+    let replicas = cluster.all().into_iter().filter(|_| !fault.removes);
+    let replicas: Vec<_> =
+        replicas.map(|index| (cluster.name(index).to_owned(), cluster.replica_access(index))).collect();
+    let endpoints = round::endpoints(args, &cluster.access, &replicas);
+    let running = Running::start(&profile, &cluster.access.client(), endpoints, rng.random(), number).await?;
+    let began = Instant::now();
+    let mut stage =
+        Stage { cluster, rng, hold: args.hold(), progress: running.progress(), profile, violations: Vec::new() };
+    let mut notes = Vec::new();
+    if let Some(binary) = &args.upgrade_to {
+        notes.extend(faults::upgrade(&mut stage, binary).await?);
+    }
+    notes.push((fault.inject)(&mut stage).await?);
+    let Stage { cluster, violations, .. } = stage;
+    for index in cluster.all() {
+        cluster.wait_ready(index).await?;
+    }
+    let took = began.elapsed();
+    let events = || Events {
+        notes: cluster.journal.notes(),
+        replicas: (0..cluster.size()).map(|index| (cluster.name(index).to_owned(), cluster.changes(index))).collect(),
+    };
+    let (mut round, revision) = running.finish(args, records, fault, events).await?;
+    (round.note, round.took) = (notes.join("; "), took);
+    round.violations.extend(violations);
+    match settled(cluster, revision).await {
+        Ok(states) => {
+            if states.iter().any(|state| state.state_hash != states[0].state_hash || state.diverged) {
+                round.violations.push(format!("the replicas differ: {states:?}"));
+            }
+            let latest = states.iter().map(|state| state.term).fold(*term, u64::max);
+            round.elections = Some((latest - std::mem::replace(term, latest)) as usize);
+        }
+        Err(violation) => round.violations.push(violation),
+    }
+    Ok(round)
+}
+
+/// Waits until all replicas have the same revision, at least this one, and returns their states.
+async fn settled(cluster: &Cluster, revision: u64) -> Result<Vec<Status>, String> {
+    let began = Instant::now();
+    loop {
+        // Replicas write occasionally, for instance leases, so only hashes of the same revision can be compared.
+        match try_join_all(cluster.all().into_iter().map(|index| cluster.own_status(index))).await {
+            Ok(all) if all.iter().all(|state| state.revision == all[0].revision && state.revision >= revision) => {
+                return Ok(all);
+            }
+            states if began.elapsed() > SETTLE_TIMEOUT + 4 * cluster.conditions.slack() => {
+                return Err(format!("not all replicas reached revision {revision}: {states:?}"));
+            }
+            _ => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The files of a drill: histories, and the directory with logs, which stays if the drill fails.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use tempfile::TempDir;
+
+use super::Args;
+use crate::history::History;
+
+/// The histories with violations, in the directory.
+const FAILED_HISTORIES: &str = "failed.jsonl";
+
+pub struct Records {
+    /// The file of `--history`.
+    pub histories: Option<File>,
+    dir: PathBuf,
+    temporary: Option<TempDir>,
+}
+
+impl Records {
+    /// Fails if a file can't be written, which would otherwise show only after the last round.
+    pub fn open(args: &Args) -> anyhow::Result<Records> {
+        if let Some(dir) = &args.cluster.dir {
+            std::fs::create_dir_all(dir).with_context(|| format!("--dir {}", dir.display()))?;
+        }
+        if let Some(path) = &args.report {
+            check_writable(path).with_context(|| format!("--report {}", path.display()))?;
+        }
+        let create = |path: &PathBuf| File::create(path).with_context(|| format!("--history {}", path.display()));
+        let histories = args.history.as_ref().map(create).transpose()?;
+        Ok(match &args.cluster.dir {
+            Some(dir) => Records { histories, dir: dir.clone(), temporary: None },
+            None => {
+                let temporary = TempDir::with_prefix("kontiki-drill-");
+                let temporary = temporary.context("creating a temporary directory; set --dir or TMPDIR")?;
+                Records { histories, dir: temporary.path().to_owned(), temporary: Some(temporary) }
+            }
+        })
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Saves a history with violations.
+    pub fn keep(&self, history: &History) -> anyhow::Result<()> {
+        let mut file = File::options().create(true).append(true).open(self.dir.join(FAILED_HISTORIES))?;
+        Ok(writeln!(file, "{}", serde_json::to_string(history)?)?)
+    }
+
+    /// Removes a temporary directory, unless it has the records of a failed drill.
+    pub fn close(self, failed: bool) {
+        if failed && std::fs::read_dir(&self.dir).is_ok_and(|mut files| files.next().is_some()) {
+            eprintln!("the logs are kept in {}", self.temporary.map_or(self.dir, TempDir::keep).display());
+        }
+    }
+}
+
+/// Leaves an earlier file as it is, and no new one.
+fn check_writable(path: &Path) -> std::io::Result<()> {
+    match File::create_new(path) {
+        Ok(_) => std::fs::remove_file(path),
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+            File::options().append(true).open(path).map(drop)
+        }
+        Err(error) => Err(error),
+    }
+}
