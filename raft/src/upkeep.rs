@@ -76,6 +76,8 @@ impl Upkeep {
         };
         #[cfg(test)]
         let over_budget = if Host::has_bug(Bug::PurgesNeededEntries) { Some(surplus) } else { over_budget };
+        // Entries that can't be purged yet are no reason to end a stream, which on a slow link may never get further.
+        let over_budget = over_budget.min(self.log.checkpoint());
         let members = self.progress();
         let purged = self.log.purged();
         let (upto, late) = purge_upto(surplus, over_budget, purged, &members, abandoned);
