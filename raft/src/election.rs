@@ -31,9 +31,6 @@ use crate::timing::{MAX_TIMEOUT, Measurements};
 use crate::types::{Membership, NodeId, TypeConfig, Vote};
 use crate::watch;
 
-/// How long a leader may be without answers of a quorum, and how long the agreement to an election is valid.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// A handle; clones refer to the same replica.
 #[derive(Clone)]
 pub(crate) struct Elections {
@@ -63,6 +60,11 @@ impl Elections {
         &self.route.peers.local().measurements
     }
 
+    /// How long a leader may be without answers of a quorum, and how long the agreement to an election is valid.
+    fn quorum_timeout(&self) -> Duration {
+        3 * self.measurements().floors.election_max + self.measurements().slack()
+    }
+
     fn may_lead(&self) -> bool {
         self.route.horizon().is_reached() && !self.standing.has_diverged()
     }
@@ -76,6 +78,9 @@ impl Elections {
                 let server = changes.borrow_and_update();
                 (server.state, server.vote, server.membership_config.membership().clone())
             };
+            if state != ServerState::Leader && self.detector().leader() == Some(self.id()) {
+                self.detector().expect_winner(Duration::ZERO);
+            }
             let is_only_voter = membership.voter_ids().eq([self.id()]);
             let act = async {
                 match state {
@@ -144,8 +149,7 @@ impl Elections {
             if is_voter && self.may_lead() {
                 let term = log.vote().map_or(0, |vote| vote.leader_id.term);
                 let request = VoteRequest::new(Vote::new(term + 1, self.id()), log.last());
-                let within = QUORUM_TIMEOUT + self.measurements().slack();
-                if timeout(within, self.poll(&request, membership)).await.is_err() {
+                if timeout(self.quorum_timeout(), self.poll(&request, membership)).await.is_err() {
                     continue;
                 }
                 if self.detector().agrees()
@@ -225,7 +229,7 @@ impl Elections {
         let interval = measurements.floors.heartbeat;
         let (mut unanswered, mut unacknowledged) = (Lapse::new(), Lapse::new());
         let mut late = Vec::new();
-        while unanswered.lasted < QUORUM_TIMEOUT + measurements.slack() && unacknowledged.lasted < MAX_TIMEOUT {
+        while unanswered.lasted < self.quorum_timeout() && unacknowledged.lasted < MAX_TIMEOUT {
             self.detector().leads(self.id());
             let began = Instant::now();
             // A leader that can't serve stays silent, and steps down if nobody replaces it.
@@ -267,7 +271,6 @@ impl Elections {
             Some(node) => Vote::new(own.leader_id.term, node),
             None => Vote::new(own.leader_id.term + 1, 0),
         };
-        self.detector().expect_winner(Duration::ZERO);
         loop {
             let request = VoteRequest { vote: next, last_log_id: self.route.log.last(), leadership_transfer: true };
             // It is refused if the log has grown meanwhile.

@@ -31,9 +31,9 @@
 //!
 //! - `replica` starts everything else. `repair` replaces a damaged state before that. `recover`, `restore` and `verify`
 //!   work on stopped replicas.
-//! - `service` answers peers. `monitor`, `contact`, `upkeep`, `space`, `audit`, `scrub`, `reseal` and `raise` are background tasks:
-//!   leadership and quorum, meetings and addresses, flushes and purges, free disk space, comparison of states, the search for damage, encryption
-//!   with new keys, and feature levels.
+//! - `service` answers peers. The background tasks are `election`, `monitor` (leader and quorum), `contact` (meetings and
+//!   addresses), `upkeep` (flushes and purges), `space` (free disk space), `audit` (comparison of states), `scrub` (the
+//!   search for damage), `reseal` (encryption with new keys) and `raise` (feature levels).
 //! - `membership`, `proposer`, `barrier` and `observer` execute the requests of callers through `route`.
 //! - `peer` has the connections to other replicas, `machine` the store, `log` the Raft log.
 //! - `config`, `identity`, `operation`, `status`, `format`, `trace` and `types` are data. `tasks`, `strand`, `host` and `watch`
