@@ -83,7 +83,6 @@ pub(crate) enum Cause {
 pub(crate) struct Ballot<'a> {
     detector: &'a Detector,
     candidate: LeaderId,
-    began: Instant,
 }
 
 impl Detector {
@@ -263,7 +262,7 @@ impl Detector {
             return None;
         }
         state.ballots.push(candidate);
-        Some(Ballot { detector: self, candidate, began: Instant::now() })
+        Some(Ballot { detector: self, candidate })
     }
 }
 
@@ -274,13 +273,6 @@ impl State {
             return false;
         }
         Instant::now() < self.promised_until
-    }
-}
-
-impl Ballot<'_> {
-    /// The vote was given.
-    pub(crate) fn cast(self) {
-        self.detector.expect_winner(self.began.elapsed());
     }
 }
 

@@ -22,13 +22,13 @@ use openraft::errors::RaftError;
 use openraft::raft::{VoteRequest, VoteResponse};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::detector::{Cause, Detector};
+use crate::detector::{Ballot, Cause, Detector};
 use crate::route::Route;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 use crate::standing::Standing;
 use crate::timing::{MAX_TIMEOUT, Measurements};
-use crate::types::{Membership, NodeId, TypeConfig, Vote};
+use crate::types::{LeaderId, Membership, NodeId, TypeConfig, Vote};
 use crate::watch;
 
 /// A handle; clones refer to the same replica.
@@ -119,7 +119,7 @@ impl Elections {
     }
 
     async fn follow(&self, membership: &Membership) {
-        let Route { peers, metrics, .. } = &self.route;
+        let Route { raft, peers, metrics, .. } = &self.route;
         loop {
             let (cause, leader) = match self.detector().suspicion().await {
                 Cause::Refused(leader) => ("refused", Some(leader)),
@@ -130,17 +130,23 @@ impl Elections {
             if let Some(leader) = leader {
                 tracing::info!(leader = peers.name_of(leader), cause, "suspecting the leader");
             }
-            tokio::select! {
+            let ballot = tokio::select! {
                 biased;
-                () = self.detector().trust() => {}
-                () = self.campaign(membership) => {}
-            }
+                () = self.detector().trust() => continue,
+                ballot = self.canvass(membership) => ballot,
+            };
+            metrics.elections.inc();
+            self.detector().expect_winner(Duration::ZERO);
+            drop(raft.trigger().elect(false).await);
+            // Snapshots reach the core through another queue, so the ballot lasts until the core has the vote.
+            drop(raft.with_raft_state(|_| ()).await);
+            drop(ballot);
         }
     }
 
-    /// Returns when this replica has started an election.
-    async fn campaign(&self, membership: &Membership) {
-        let Route { raft, log, metrics, .. } = &self.route;
+    /// Waits until this replica may start an election.
+    async fn canvass(&self, membership: &Membership) -> Ballot<'_> {
+        let Route { raft, log, .. } = &self.route;
         loop {
             sleep_until(self.detector().promised_until()).await;
             // A voter whose removal is not committed may have the newest log.
@@ -152,13 +158,12 @@ impl Elections {
                 if timeout(self.quorum_timeout(), self.poll(&request, membership)).await.is_err() {
                     continue;
                 }
+                // Raft's core chooses the term, so the ballot keeps every leader out.
                 if self.detector().agrees()
                     && self.may_lead()
-                    && let Some(ballot) = self.detector().ballot(request.vote.leader_id)
+                    && let Some(ballot) = self.detector().ballot(LeaderId { term: u64::MAX, node_id: NodeId::MAX })
                 {
-                    metrics.elections.inc();
-                    drop(raft.trigger().elect(false).await);
-                    return ballot.cast();
+                    return ballot;
                 }
             }
             sleep(self.measurements().floors.heartbeat).await;
@@ -228,22 +233,26 @@ impl Elections {
         let (Route { raft, peers, tasks, transferred, .. }, measurements) = (&self.route, self.measurements());
         let interval = measurements.floors.heartbeat;
         let (mut unanswered, mut unacknowledged) = (Lapse::new(), Lapse::new());
-        let mut late = Vec::new();
+        let (mut late, mut hung) = (Vec::new(), Lapse::new());
         while unanswered.lasted < self.quorum_timeout() && unacknowledged.lasted < MAX_TIMEOUT {
             self.detector().leads(self.id());
             let began = Instant::now();
             // A leader that can't serve stays silent, and steps down if nobody replaces it.
-            let serves = self.route.horizon().is_reached() && transferred.load(Ordering::Acquire) < vote.leader_id.term;
+            let serves = self.route.horizon().is_reached()
+                && transferred.load(Ordering::Acquire) < vote.leader_id.term
+                && hung.lasted < self.quorum_timeout();
             if serves {
                 // openraft sends a heartbeat only after the answer to the last one. That takes long on a slow link, and
                 // waits for the follower's disk and for both cores. Probes show meanwhile that both sides are alive.
-                for id in late.drain(..) {
+                for &id in &late {
                     let peers = peers.clone();
                     tasks.spawn(async move { peers.probe(id, Some(vote)).await });
                 }
                 drop(raft.trigger().heartbeat().await);
             }
-            sleep(interval).await;
+            let core_answers =
+                async { late.is_empty() || timeout(interval, raft.with_raft_state(|_| ())).await.is_ok() };
+            hung.advance(interval, tokio::join!(core_answers, sleep(interval)).0);
             let prompt = measurements.acknowledged_since(began);
             late =
                 membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.id() && !prompt.contains(id)).collect();

@@ -201,7 +201,7 @@ impl Service {
             return Ok(self.clone().append_stream(node, caller.process.get().copied(), body));
         }
         if path == SNAPSHOT {
-            return self.snapshot(body).await;
+            return self.snapshot(caller.process.get().copied(), body).await;
         }
         if path == STATE {
             return self.state(body).await;
@@ -356,11 +356,15 @@ impl Service {
         applied.is_ok_and(|membership| membership.log_id().is_some() && membership.get_node(&node).is_none())
     }
 
-    /// Every append passes here before Raft's core sees it.
     fn check_append(&self, append: &AppendEntriesRequest<TypeConfig>, process: Option<u64>) -> Result<(), Rejected> {
         let entries = append.prev_log_id.into_iter().chain(append.entries.iter().map(|entry| entry.log_id));
         self.check_entries(&append.vote, entries)?;
-        match self.local().heard(&append.vote, process) {
+        self.hear(&append.vote, process)
+    }
+
+    /// Every append and snapshot passes here before Raft's core sees it, because its answer renews the leader's lease.
+    fn hear(&self, vote: &Vote, process: Option<u64>) -> Result<(), Rejected> {
+        match self.local().heard(vote, process) {
             true => Ok(()),
             false => Err(stopped("this replica is voting for another leader")),
         }
@@ -454,17 +458,17 @@ impl Service {
 
     /// Runs in a separate task. If the connection breaks, the received part is retained, and a complete snapshot is
     /// installed.
-    async fn snapshot(self: &Arc<Service>, body: Body) -> Result<Body, Rejected> {
+    async fn snapshot(self: &Arc<Service>, process: Option<u64>, body: Body) -> Result<Body, Rejected> {
         let (reply, answer) = oneshot::channel();
         let service = self.clone();
         self.tasks.spawn(async move {
             // An error means that the leader is gone.
-            let _ = reply.send(service.take_snapshot(body).await);
+            let _ = reply.send(service.take_snapshot(process, body).await);
         });
         answer.await.map_err(stopped)?
     }
 
-    async fn take_snapshot(&self, body: Body) -> Result<Body, Rejected> {
+    async fn take_snapshot(&self, process: Option<u64>, body: Body) -> Result<Body, Rejected> {
         let Ok(_only) = self.snapshots.try_acquire() else {
             return Err(Rejected(StatusCode::TOO_MANY_REQUESTS, "another snapshot is being received".into()));
         };
@@ -482,6 +486,7 @@ impl Service {
         let meta = SnapshotMeta { last_log_id: Some(log_id(position)), last_membership };
         tracing::info!(revision = ready.revision(), index = position.index, "installing a snapshot");
         let snapshot = Snapshot { meta, snapshot: Image::In(Box::new(ready)) };
+        self.hear(&vote, process)?;
         let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
         answer_vote(&response.vote)
     }

@@ -13,6 +13,8 @@ use crate::types::{LeaderId, NodeId};
 
 /// The longest time that a replica waits for a leader or for an election.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the round trip to each member is measured.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The time in which half of a long gap is forgotten.
 const GAP_HALF_LIFE: Duration = Duration::from_secs(30);
 /// A gap of this many timeouts is an outage. It says nothing about the gaps of a working leader.
@@ -74,6 +76,10 @@ struct Peer {
 }
 
 impl Peer {
+    fn answers(&self) -> bool {
+        self.probed.is_some_and(|at| at.elapsed() < 2 * PROBE_INTERVAL + 3 * self.round_trip.get())
+    }
+
     fn gap(&self) -> Duration {
         let faded =
             |(gap, at): (Duration, Instant)| gap.mul_f64(0.5f64.powf(at.elapsed().div_duration_f64(GAP_HALF_LIFE)));
@@ -98,12 +104,13 @@ impl Measurements {
     }
 
     /// What every timeout of an exchange with peers adds to its floor: three round trips and two syncs of the slowest.
+    /// Peers that have ceased to answer don't count. A disk may have been very slow before its machine died.
     pub(crate) fn slack(&self) -> Duration {
         let slowest = |(round_trip, sync): (Duration, Duration), peer: &Peer| {
             (round_trip.max(peer.round_trip.get()), sync.max(peer.sync))
         };
         let own = (Duration::ZERO, self.sync());
-        let (round_trip, sync) = self.peers.lock().values().fold(own, slowest);
+        let (round_trip, sync) = self.peers.lock().values().filter(|peer| peer.answers()).fold(own, slowest);
         (3 * round_trip + 2 * sync).min(MAX_TIMEOUT)
     }
 
@@ -204,8 +211,8 @@ mod tests {
         assert_eq!(measurements.timeout(7), MAX_TIMEOUT);
     }
 
-    #[test]
-    fn slack_follows_the_second_slow_sample_up_to_the_ceiling() {
+    #[tokio::test(start_paused = true)]
+    async fn slack_follows_the_second_slow_sample_up_to_the_ceiling() {
         let measurements = measurements();
         for (round_trip, expected) in [(1, 3), (600, 3), (600, 1_800), (1, 1_800), (1, 3)] {
             measurements.probed(7, millis(round_trip));
@@ -213,9 +220,11 @@ mod tests {
         }
         measurements.reported(7, millis(250));
         assert_eq!(measurements.slack(), millis(503));
+        measurements.probed(8, millis(1));
         measurements.reported(8, Duration::MAX);
         assert_eq!(measurements.slack(), MAX_TIMEOUT);
-        measurements.retain(|id| *id == 7);
-        assert_eq!(measurements.slack(), millis(503));
+        advance(millis(5_000)).await;
+        measurements.probed(7, millis(1));
+        assert_eq!(measurements.slack(), millis(503), "only peers that answer count");
     }
 }

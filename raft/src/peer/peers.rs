@@ -9,15 +9,15 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use hyper::StatusCode;
 use kontiki_storage::{Basis, Revision, Store, Witness, codec};
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
 use super::link::{CONNECT_TIMEOUT, Link};
 use super::local::Local;
 use super::message::{
-    CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, STATE, STATUS, StateCall,
-    VoteAnswer, VoteCall, WITNESS, frame,
+    APPEND, AppendAnswer, AppendCall, CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer,
+    READ_INDEX, STATE, STATUS, StateCall, VoteAnswer, VoteCall, WITNESS, frame,
 };
 use super::transport::{PeerError, Transport};
 use crate::config::{Config, StartError};
@@ -27,12 +27,10 @@ use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::operation::{Operation, Step};
 use crate::status::{ReplicaStatus, Unreachable};
-use crate::timing::MAX_TIMEOUT;
+use crate::timing::{MAX_TIMEOUT, PROBE_INTERVAL};
 use crate::types::{Batch, Member, NodeId, TypeConfig, Vote};
 use crate::watch;
 
-/// How often the round trip to each member is measured.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for the outcome of a batch. The leader may change earlier.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a read index before the leader is asked again. All local readers wait for this answer.
@@ -122,12 +120,21 @@ impl Peers {
         let local = &self.0.local;
         let Some(peer) = self.get(id).filter(|peer| peer.control.is_open()) else { return };
         let began = Instant::now();
-        match peer.control.request(PROBE, &local.probe(leads), MAX_TIMEOUT).await {
-            Ok(answer) => local.note(id, answer),
-            Err(PeerError::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
+        let answer = match peer.control.request(PROBE, &local.probe(leads), MAX_TIMEOUT).await {
+            Ok(answer) => Some(answer),
+            Err(PeerError::Refused { status: StatusCode::NOT_FOUND, .. }) => None,
             Err(_) => return,
-        }
+        };
         local.measurements.probed(id, began.elapsed());
+        match (answer, leads) {
+            (Some(answer), _) => local.note(id, answer),
+            // An earlier release knows no other sign of life than an append. Its answer doesn't matter.
+            (None, Some(vote)) => {
+                let empty = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+                drop(peer.control.request::<_, AppendAnswer>(APPEND, &AppendCall::of(&empty), MAX_TIMEOUT).await);
+            }
+            (None, None) => {}
+        }
     }
 
     pub(crate) async fn pre_vote(
