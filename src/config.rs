@@ -30,6 +30,8 @@ pub struct Config {
     pub join: Option<Join>,
     pub pki_dir: Option<PathBuf>,
     pub lease_reads: bool,
+    /// The faults that this replica carries out on request.
+    pub allowed_faults: BTreeSet<Fault>,
     pub listen: SocketAddr,
     /// The address at which other machines reach the API of this replica.
     pub advertise: SocketAddr,
@@ -64,6 +66,22 @@ pub struct Config {
     /// File with a `TracingConfiguration`.
     pub tracing_file: Option<PathBuf>,
     pub settings: Settings,
+}
+
+/// A fault that a drill can request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Fault {
+    Transfer,
+    Crash,
+    Pause,
+    Isolate,
+}
+
+impl std::fmt::Display for Fault {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
 }
 
 /// Scheduled snapshots.

@@ -49,6 +49,7 @@ mod tests {
             ("post", "/kontiki/tokens", ("create", "tokens", "")),
             ("delete", "/kontiki/members/n1", ("delete", "members", "n1")),
             ("post", "/kontiki/members/n1/promote", ("create", "members", "n1")),
+            ("post", "/kontiki/faults/crash", ("create", "faults", "crash")),
         ] {
             let found = match target(verb, path) {
                 (verb, Target::Resource { group: GROUP, resource, name, .. }) => (verb, resource, name),

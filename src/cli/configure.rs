@@ -61,6 +61,7 @@ pub fn configure(flags: ServeFlags) -> Result<Config, ConfigError> {
         join,
         pki_dir: flags.pki_dir,
         lease_reads: flags.leader_lease_reads,
+        allowed_faults: flags.allow_faults.into_iter().collect(),
         listen: SocketAddr::new(flags.bind_address, flags.secure_port),
         advertise,
         extra_names: names(flags.tls_san).into_iter().chain(flags.external_hostname).collect(),

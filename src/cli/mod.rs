@@ -34,6 +34,7 @@ pub use configure::configure;
 pub use serve::ServeFlags;
 
 use crate::config::{is_address, is_name};
+use crate::server::faults::pause;
 
 /// A Kubernetes API server with built-in replicated storage, which needs no etcd.
 #[derive(Parser)]
@@ -92,6 +93,9 @@ enum Command {
     Auth(auth::AuthCommand),
     /// Print the version
     Version(version::VersionFlags),
+    /// Stop the replica that starts this command, and continue it later
+    #[command(name = pause::SUBCOMMAND, hide = true)]
+    PauseParent { pid: i32, milliseconds: u64 },
 }
 
 /// Runs the command. Errors are printed to stderr.
@@ -127,6 +131,7 @@ pub fn run() -> ExitCode {
         Command::Recover(flags) => recover::run(flags),
         Command::Auth(command) => auth::run(command),
         Command::Version(flags) => version::run(flags),
+        Command::PauseParent { pid, milliseconds } => pause::parent(pid, Duration::from_millis(milliseconds)),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -79,6 +79,10 @@ pub struct ServeFlags {
     /// if machines are never suspended and their monotonic clocks run at nearly the same speed
     #[arg(long, help_heading = REPLICA)]
     pub leader_lease_reads: bool,
+    /// Faults that this replica carries out when `kontiki-chaos drill` asks for them. Allow crash only if a supervisor
+    /// restarts the process. Default: none
+    #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = REPLICA)]
+    pub allow_faults: Vec<crate::config::Fault>,
 
     /// IP address on which to listen for --secure-port. 0.0.0.0 and :: mean all interfaces
     #[arg(long, value_name = "ip", default_value = "0.0.0.0", help_heading = SECURE)]

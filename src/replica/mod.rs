@@ -52,7 +52,7 @@ use crate::server::descriptors::{Descriptors, raise_limit};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
 use crate::server::zpages::Pages;
-use crate::server::{Server, isolation, listen, service, tls};
+use crate::server::{Server, faults, isolation, listen, service, tls};
 use crate::traces;
 use bootstrap::Scope;
 use join::Joining;
@@ -151,6 +151,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         address: address.to_string(),
         shared_pki: pki.cluster.dir.clone(),
         joining: Default::default(),
+        allowed_faults: config.allowed_faults.clone(),
         impersonation: Default::default(),
         health: Health::default(),
         pages: Pages::new(config.flags.clone()),
@@ -292,6 +293,7 @@ async fn get_ready(
     }
     keeper.write_files().await;
     server.health.set_bootstrapped();
+    tokio::spawn(server.stopping.clone().run_until_cancelled_owned(faults::carry_out_orders(server.clone())));
     loops::start(server, identity.clone(), config.snapshots.clone());
     tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(keeper.run()));
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(isolation::watch(server.clone())));

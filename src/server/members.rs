@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::faults::{self, FAULTS};
 use super::health::CLUSTER_HEADER;
 use super::paths::{pretty, with_type};
 use super::settings::{Published, Values};
@@ -76,6 +77,9 @@ pub struct Welcome {
 
 /// Answers a request, or returns `None` if the path doesn't exist.
 pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) -> Result<Option<Response<Body>>> {
+    if let Some(rest) = path.strip_prefix(FAULTS) {
+        return faults::answer(server, head, rest, query).await;
+    }
     if let Some(id) = path.strip_prefix(TOKENS).and_then(|rest| rest.strip_prefix('/')) {
         allow(head, &Method::DELETE)?;
         delete_token(server, id).await?;

@@ -4,6 +4,7 @@ pub mod aggregator;
 pub mod descriptors;
 pub mod discovery;
 pub mod fairness;
+pub mod faults;
 pub mod goaway;
 pub mod handle;
 pub mod health;
@@ -52,6 +53,8 @@ pub struct Server {
     pub shared_pki: PathBuf,
     /// Serializes the addition of replicas.
     pub joining: tokio::sync::Mutex<()>,
+    /// `--allow-faults`.
+    pub allowed_faults: std::collections::BTreeSet<crate::config::Fault>,
     pub impersonation: impersonate::Remembered,
     pub health: Health,
     /// `/statusz` and `/flagz`.

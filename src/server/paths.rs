@@ -166,6 +166,7 @@ fn index(server: &Server) -> Response<Body> {
         STATUSZ,
         "/version",
         AUTHORITY,
+        super::faults::FAULTS,
         JOIN,
         LEADER,
         MEMBERS,

@@ -1,0 +1,102 @@
+//! The record of the latest fault that was requested.
+
+use std::time::Duration;
+
+use kontiki_api::error::{ApiError, Result};
+use kontiki_api::time::unix_now;
+use kontiki_raft::Replica;
+use kontiki_storage::{Condition, Outcome, Revision, Transaction, View, Write};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::STORE_TIMEOUT;
+use crate::config::Fault;
+use crate::store;
+
+const TABLE: &str = "_faults";
+const KEY: &str = "_faults/latest";
+/// The leader deletes the record this long after the end of its fault. That frees the lock of a replica that never
+/// returns, and voids an order that its replica would find much later.
+const LIFETIME: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Order {
+    pub id: String,
+    pub fault: Fault,
+    /// The name of the victim.
+    pub replica: String,
+    duration_milliseconds: u64,
+    pub state: State,
+    /// Why the order was refused or has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    Requested,
+    Refused,
+    Accepted,
+    Failed,
+    Ended,
+}
+
+/// An order, and the revision that wrote it.
+pub struct Stored {
+    pub order: Order,
+    pub revision: Revision,
+}
+
+impl Order {
+    pub fn new(fault: Fault, replica: String, duration: Duration) -> Order {
+        let (id, duration_milliseconds) = (uuid::Uuid::new_v4().to_string(), duration.as_millis() as u64);
+        Order { id, fault, replica, duration_milliseconds, state: State::Requested, reason: None }
+    }
+
+    pub fn duration(&self) -> Duration {
+        Duration::from_millis(self.duration_milliseconds)
+    }
+
+    /// Whether it holds the lock.
+    pub fn is_open(&self) -> bool {
+        matches!(self.state, State::Requested | State::Accepted)
+    }
+
+    /// Replaces the record of this revision, or none. Returns `None` if the record has changed.
+    pub async fn store(self, replica: &Replica, previous: Option<Revision>) -> Result<Option<Stored>> {
+        let unchanged = previous.map_or(Condition::Absent(KEY.into()), |revision| Condition::At(KEY.into(), revision));
+        let value = serde_json::to_vec(&self).map_err(ApiError::internal)?.into();
+        let expires_at = Some(unix_now() + (self.duration() + LIFETIME).as_secs());
+        let put = Write::Put { key: KEY.into(), value, revision_at: None, expires_at };
+        let transaction = Transaction { conditions: vec![unchanged], writes: vec![put] };
+        Ok(match store::propose(replica, transaction, Instant::now() + STORE_TIMEOUT).await? {
+            Outcome::Committed { revision } => Some(Stored { order: self, revision }),
+            _ => None,
+        })
+    }
+}
+
+impl Stored {
+    pub fn read(view: &View) -> Option<Stored> {
+        let record = view.get(KEY)?;
+        Some(Stored { order: serde_json::from_slice(&record.value).ok()?, revision: record.modified })
+    }
+
+    /// Stores the next state. Returns `None` if the record has changed.
+    pub async fn advance(&self, replica: &Replica, state: State, reason: Option<String>) -> Result<Option<Stored>> {
+        Order { state, reason, ..self.order.clone() }.store(replica, Some(self.revision)).await
+    }
+}
+
+/// Waits until the local state has a record that is newer than this revision, and returns it.
+pub async fn changed(replica: &Replica, after: Revision) -> Stored {
+    let news = replica.store().news(TABLE);
+    loop {
+        let next = news.next();
+        if let Some(stored) = Stored::read(&replica.store().view()).filter(|stored| stored.revision > after) {
+            return stored;
+        }
+        next.await;
+    }
+}
