@@ -73,6 +73,10 @@ struct UserEntry {
     client_key_data: Option<String>,
     client_key: Option<String>,
     token: Option<String>,
+    #[serde(rename = "tokenFile")]
+    token_file: Option<String>,
+    #[serde(alias = "auth-provider")]
+    exec: Option<serde::de::IgnoredAny>,
 }
 
 fn named<T: Clone>(list: &[Named<T>], name: &str) -> anyhow::Result<T> {
@@ -80,29 +84,39 @@ fn named<T: Clone>(list: &[Named<T>], name: &str) -> anyhow::Result<T> {
     found.map(|entry| entry.value.clone()).with_context(|| format!("the kubeconfig has no entry {name:?}"))
 }
 
-fn pem(data: Option<&str>, file: Option<&str>) -> anyhow::Result<Option<Vec<u8>>> {
+/// A file is relative to `dir`, the directory of the kubeconfig.
+fn content(dir: &Path, data: Option<&str>, file: Option<&str>) -> anyhow::Result<Option<Vec<u8>>> {
     Ok(match (data, file) {
         (Some(data), _) => Some(BASE64_STANDARD.decode(data)?),
-        (None, Some(file)) => Some(std::fs::read(file).with_context(|| file.to_owned())?),
+        (None, Some(file)) => Some(std::fs::read(dir.join(file)).with_context(|| file.to_owned())?),
         (None, None) => None,
     })
 }
 
 impl Access {
     pub fn read(path: &Path) -> anyhow::Result<Access> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("kubeconfig {}", path.display()))?;
+        Access::parse(path).with_context(|| format!("kubeconfig {}", path.display()))
+    }
+
+    fn parse(path: &Path) -> anyhow::Result<Access> {
+        let (text, dir) = (std::fs::read_to_string(path)?, path.parent().unwrap_or(path));
         let config: Kubeconfig = serde_yaml_ng::from_str(&text)?;
         let context = named(&config.contexts, &config.current)?;
         let cluster = named(&config.clusters, &context.cluster)?;
         let user = named(&config.users, &context.user)?;
         let mut roots = rustls::RootCertStore::empty();
-        let ca = pem(cluster.certificate_authority_data.as_deref(), cluster.certificate_authority.as_deref())?;
+        let ca = content(dir, cluster.certificate_authority_data.as_deref(), cluster.certificate_authority.as_deref())?;
         for certificate in CertificateDer::pem_slice_iter(&ca.context("the kubeconfig has no CA")?) {
             roots.add(certificate?)?;
         }
         let tls = rustls::ClientConfig::builder().with_root_certificates(roots);
-        let certificate = pem(user.client_certificate_data.as_deref(), user.client_certificate.as_deref())?;
-        let key = pem(user.client_key_data.as_deref(), user.client_key.as_deref())?;
+        let certificate = content(dir, user.client_certificate_data.as_deref(), user.client_certificate.as_deref())?;
+        let key = content(dir, user.client_key_data.as_deref(), user.client_key.as_deref())?;
+        let token_file = content(dir, None, user.token_file.as_deref())?;
+        let token = token_file.map(|token| String::from_utf8_lossy(&token).trim().to_owned()).or(user.token);
+        if user.exec.is_some() && token.is_none() && certificate.is_none() {
+            bail!("credential plugins are not supported: use a client certificate or a token");
+        }
         let tls = match (certificate, key) {
             (Some(certificate), Some(key)) => {
                 let chain = CertificateDer::pem_slice_iter(&certificate).collect::<Result<Vec<_>, _>>()?;
@@ -110,7 +124,7 @@ impl Access {
             }
             _ => tls.with_no_client_auth(),
         };
-        Ok(Access { server: cluster.server.trim_end_matches('/').to_owned(), tls, token: user.token })
+        Ok(Access { server: cluster.server.trim_end_matches('/').to_owned(), tls, token })
     }
 
     /// The same credentials for another server.

@@ -24,6 +24,7 @@ use crate::rig::{Faults, Need, Network, Place, Rig, Volume};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the status request to a replica.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(clap::Args, Clone)]
@@ -45,6 +46,29 @@ pub struct Args {
     pub serve_flags: Vec<String>,
 }
 
+impl Args {
+    pub fn binary(&self) -> anyhow::Result<PathBuf> {
+        let binary = match &self.binary {
+            Some(binary) => binary.clone(),
+            None => std::env::current_exe()?.with_file_name("kontiki"),
+        };
+        if !binary.exists() {
+            bail!("{}: no such file; use --binary to set the path of the kontiki binary", binary.display());
+        }
+        Ok(binary)
+    }
+}
+
+/// The flags of `kontiki-chaos cluster`.
+#[derive(clap::Args)]
+pub struct RunArgs {
+    #[command(flatten)]
+    cluster: Args,
+    /// Restart a replica a second after it has ended, as a supervisor does
+    #[arg(long)]
+    restart: bool,
+}
+
 /// The status of a replica as in `kontiki status -o json`. An unreachable replica has no role.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -58,12 +82,12 @@ pub struct Status {
 }
 
 #[derive(Deserialize)]
-struct Statuses {
-    replicas: Vec<Status>,
+pub struct Statuses {
+    pub replicas: Vec<Status>,
 }
 
 /// The endpoint of the status.
-const STATUS: &str = "/kontiki/status";
+pub const STATUS: &str = "/kontiki/status";
 
 struct Replica {
     name: String,
@@ -107,13 +131,7 @@ impl Cluster {
         if args.replicas == 0 {
             bail!("--replicas must be at least 1");
         }
-        let binary = match &args.binary {
-            Some(binary) => binary.clone(),
-            None => std::env::current_exe()?.with_file_name("kontiki"),
-        };
-        if !binary.exists() {
-            bail!("{}: no such file; use --binary to set the path of the kontiki binary", binary.display());
-        }
+        let binary = args.binary()?;
         let (dir, temporary) = match &args.dir {
             Some(dir) => (dir.clone(), None),
             None => {
@@ -451,17 +469,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a pause has taken effect. A thread in a system call stops when that has returned.
+    /// Waits until a pause has taken effect.
     pub async fn wait_suspended(&self, index: usize) -> anyhow::Result<()> {
         let Some(pid) = self.pid(index) else { return Ok(()) };
-        let began = Instant::now();
-        while !process::is_stopped(pid)? {
-            if began.elapsed() > self.start_timeout() {
-                bail!("{} doesn't stop", self.name(index));
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        Ok(())
+        process::wait_stopped(pid, self.start_timeout()).await
     }
 
     /// Kills the replicas at the same moment. Their disks lose everything that was not synced.
@@ -550,12 +561,27 @@ impl Drop for Replica {
     }
 }
 
-pub async fn run(args: Args) -> anyhow::Result<()> {
-    let cluster = Cluster::start(&args, &BTreeSet::new()).await?;
+pub async fn run(args: RunArgs) -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(&args.cluster, &BTreeSet::new()).await?;
     println!("{} replicas behind {}", cluster.all().len(), cluster.access.server);
     println!("data and logs: {}", cluster.dir().display());
     println!("process ids: {}", cluster.pids().iter().map(u32::to_string).collect::<Vec<_>>().join(" "));
     println!("export KUBECONFIG={}", cluster.kubeconfig.display());
-    process::interrupted().await?;
-    Ok(())
+    tokio::select! {
+        result = process::interrupted() => Ok(result?),
+        result = supervise(&mut cluster), if args.restart => result,
+    }
+}
+
+async fn supervise(cluster: &mut Cluster) -> anyhow::Result<()> {
+    loop {
+        tokio::time::sleep(5 * POLL_INTERVAL).await;
+        for index in cluster.all() {
+            if cluster.ends_within(index, Duration::ZERO).await? {
+                tokio::time::sleep(RESTART_DELAY).await;
+                cluster.start_again(index)?;
+                eprintln!("restarted {}", cluster.name(index));
+            }
+        }
+    }
 }

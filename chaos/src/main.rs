@@ -6,6 +6,7 @@ mod client;
 mod cluster;
 mod conditions;
 mod drill;
+mod etcd;
 mod history;
 mod journal;
 mod load;
@@ -30,12 +31,13 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run a cluster with a load balancer until interrupted
-    Cluster(cluster::Args),
+    Cluster(cluster::RunArgs),
     /// Measure rate, latency and server CPU time per operation. Works with any kube-apiserver
     Load(load::Args),
     /// Measure restarts, memory and the transfer of a snapshot with a large state
     Measure(measure::Args),
-    /// Inject faults under load and check consistency. Exit code 1: violations, 2: not supported on this machine
+    /// Inject faults under load and check consistency, on a test cluster or on your own (--kubeconfig).
+    /// Exit code 1: violations, 2: not supported on this machine
     /// (each fault has a line `SKIPPED FAULT: REASON`) or a usage error
     Drill(Box<drill::Args>),
     /// Check the histories that a drill has saved

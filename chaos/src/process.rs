@@ -2,9 +2,9 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{self, SignalKind};
@@ -54,8 +54,18 @@ pub fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
+/// Waits until SIGSTOP has taken effect. A thread in a system call stops when that has returned.
+pub async fn wait_stopped(pid: u32, timeout: Duration) -> anyhow::Result<()> {
+    let began = Instant::now();
+    while !is_stopped(pid)? {
+        ensure!(began.elapsed() < timeout, "process {pid} doesn't stop");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    Ok(())
+}
+
 /// Whether all threads of a process were stopped by a signal.
-pub fn is_stopped(pid: u32) -> anyhow::Result<bool> {
+fn is_stopped(pid: u32) -> anyhow::Result<bool> {
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
         // The thread may have ended meanwhile.
         let Ok(stat) = std::fs::read_to_string(thread?.path().join("stat")) else { continue };

@@ -51,13 +51,18 @@ impl Cluster {
 
     /// Also sets environment variables of the replicas.
     pub fn start_with(replicas: usize, serve_flags: &[&str], environment: &[(&str, &str)]) -> Cluster {
+        Cluster::launch(replicas, serve_flags, environment, &[])
+    }
+
+    /// Also passes flags to `kontiki-chaos cluster`.
+    pub fn launch(replicas: usize, serve_flags: &[&str], environment: &[(&str, &str)], flags: &[&str]) -> Cluster {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(program("kontiki-chaos"));
         command.args(["cluster", "--replicas", &replicas.to_string(), "--dir"]).arg(dir.path().join("cluster"));
         for flag in serve_flags {
             command.args(["--serve-flag", flag]);
         }
-        command.envs(environment.iter().copied());
+        command.args(flags).envs(environment.iter().copied());
         let mut chaos = command.stdout(Stdio::piped()).spawn().expect("kontiki-chaos");
         let mut lines = BufReader::new(chaos.stdout.take().expect("its output")).lines();
         let (mut server, mut pids) = (String::new(), Vec::new());

@@ -237,11 +237,15 @@ pub struct Finished {
     pub revision: u64,
 }
 
-/// Creates the namespace.
-pub async fn prepare(profile: &Profile, client: &Client) -> anyhow::Result<()> {
+pub fn namespace(profile: &Profile) -> Value {
     let labels = json!({"app.kubernetes.io/managed-by": "kontiki-chaos"});
     let metadata = json!({"name": profile.namespace, "labels": labels});
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+    json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+}
+
+/// Creates the namespace.
+pub async fn prepare(profile: &Profile, client: &Client) -> anyhow::Result<()> {
+    let namespace = namespace(profile);
     let answer = profile.insist(|| client.post("/api/v1/namespaces", &namespace)).await?;
     // An attempt without a response may have succeeded.
     if answer.status != StatusCode::CONFLICT {

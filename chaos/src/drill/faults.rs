@@ -26,7 +26,34 @@ pub struct Fault {
     pub mute: bool,
     /// The drill `mixed` chooses it.
     pub mixed: bool,
+    /// How it is done on a test cluster.
     pub inject: Inject,
+    /// How it is done on a cluster that is known by a kubeconfig.
+    pub remote: Remote,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Remote {
+    Impossible,
+    /// The victim is asked for the server's fault of this name.
+    Request(&'static str, Victim),
+    /// Nothing happens.
+    Wait,
+    /// The operator causes the fault.
+    External,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Victim {
+    Leader,
+    Follower,
+    Either,
+}
+
+impl Remote {
+    pub fn only_watches(self) -> bool {
+        matches!(self, Remote::Wait | Remote::External)
+    }
 }
 
 type Inject = for<'a> fn(&'a mut Stage<'_>) -> BoxFuture<'a, anyhow::Result<String>>;
@@ -51,6 +78,7 @@ const PLAIN: Fault = Fault {
     removes: false,
     mute: false,
     mixed: true,
+    remote: Remote::Impossible,
     inject: |stage| kill_leader(stage).boxed(),
 };
 
@@ -59,6 +87,7 @@ pub const FAULTS: &[Fault] = &[
         name: "kill-leader",
         about: "kill -9 the leader, and restart it after a new election",
         inject: |stage| kill_leader(stage).boxed(),
+        remote: Remote::Request("crash", Victim::Leader),
         ..PLAIN
     },
     Fault {
@@ -67,6 +96,7 @@ pub const FAULTS: &[Fault] = &[
         needs: &[Need::Network],
         mute: true,
         inject: |stage| silent_leader(stage).boxed(),
+        remote: Remote::Request("pause", Victim::Leader),
         ..PLAIN
     },
     Fault {
@@ -80,6 +110,7 @@ pub const FAULTS: &[Fault] = &[
         name: "kill-follower",
         about: "kill -9 a follower, and restart it later",
         inject: |stage| kill_follower(stage).boxed(),
+        remote: Remote::Request("crash", Victim::Follower),
         ..PLAIN
     },
     Fault {
@@ -93,6 +124,7 @@ pub const FAULTS: &[Fault] = &[
         about: "suspend the leader or a follower, and resume it (SIGSTOP, SIGCONT)",
         mute: true,
         inject: |stage| pause(stage).boxed(),
+        remote: Remote::Request("pause", Victim::Either),
         ..PLAIN
     },
     Fault {
@@ -100,6 +132,7 @@ pub const FAULTS: &[Fault] = &[
         about: "partition the leader from the other replicas; clients still reach it",
         needs: &[Need::Network],
         inject: |stage| isolate_leader(stage).boxed(),
+        remote: Remote::Request("isolate", Victim::Leader),
         ..PLAIN
     },
     Fault {
@@ -107,6 +140,7 @@ pub const FAULTS: &[Fault] = &[
         about: "partition a follower from the other replicas; clients still reach it",
         needs: &[Need::Network],
         inject: |stage| isolate_follower(stage).boxed(),
+        remote: Remote::Request("isolate", Victim::Follower),
         ..PLAIN
     },
     Fault {
@@ -184,6 +218,7 @@ pub const FAULTS: &[Fault] = &[
         about: "transfer the leadership three times (kontiki leader transfer)",
         planned: true,
         inject: |stage| transfer(stage).boxed(),
+        remote: Remote::Request("transfer", Victim::Leader),
         ..PLAIN
     },
     Fault {
@@ -206,6 +241,16 @@ pub const FAULTS: &[Fault] = &[
         about: "no fault: run the load for --hold, and count elections",
         mixed: false,
         inject: |stage| none(stage).boxed(),
+        remote: Remote::Wait,
+        ..PLAIN
+    },
+    Fault {
+        name: "external",
+        about: "with --kubeconfig: only watch while you cause a fault. Works with any Kubernetes API server",
+        mute: true,
+        mixed: false,
+        inject: |stage| none(stage).boxed(),
+        remote: Remote::External,
         ..PLAIN
     },
 ];

@@ -48,10 +48,10 @@ pub async fn drill(
     let profile = args.profile();
     clients::prepare(&profile, &cluster.access.client()).await?;
     let mut term = cluster.own_status(cluster.leader().await?).await?.term;
-    for number in 1..=args.repeat {
+    for number in 1..=args.repeat() {
         let (fault, rng) = args.fault_of(number, faults, report.seed);
         let round = round(&mut cluster, fault, args, records, rng, number, &mut term).await;
-        report.add(args, round.with_context(|| format!("round {number}, {}", fault.name))?);
+        report.add(args.limit(round.with_context(|| format!("round {number}, {}", fault.name))?));
     }
     Ok(())
 }
@@ -74,7 +74,7 @@ async fn round(
     let running = Running::start(&profile, &cluster.access.client(), endpoints, rng.random(), number).await?;
     let began = Instant::now();
     let mut stage =
-        Stage { cluster, rng, hold: args.hold(), progress: running.progress(), profile, violations: Vec::new() };
+        Stage { cluster, rng, hold: args.hold(fault), progress: running.progress(), profile, violations: Vec::new() };
     let mut notes = Vec::new();
     if let Some(binary) = &args.upgrade_to {
         notes.extend(faults::upgrade(&mut stage, binary).await?);

@@ -2,7 +2,9 @@
 //! has its own objects, clients and history.
 
 mod clients;
+mod comparison;
 mod faults;
+mod live;
 mod local;
 mod pacer;
 mod page;
@@ -16,16 +18,17 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
-use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::builder::{ArgPredicate, PossibleValue, PossibleValuesParser, TypedValueParser};
 use jiff::Timestamp;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use self::clients::Profile;
-use self::faults::{FAULTS, Fault};
-use self::page::Run;
+use self::faults::{FAULTS, Fault, Remote};
+use self::live::Live;
+use self::page::{Run, plural};
 use self::records::Records;
-use self::report::Report;
+use self::report::{Report, Round};
 use crate::cluster;
 use crate::conditions::Conditions;
 use crate::history::{History, judge};
@@ -39,20 +42,26 @@ pub struct Args {
     faults: Vec<Drill>,
     #[command(flatten)]
     cluster: cluster::Args,
-    /// Number of rounds
-    #[arg(long, default_value_t = 20)]
-    repeat: usize,
+    /// Number of rounds [default: 20; with --kubeconfig, one for each fault, and 5 for `mixed`]
+    #[arg(long)]
+    repeat: Option<usize>,
     /// Upgrade from --binary to this `kontiki` binary under load: one replica in each round, before the fault
     #[arg(long, value_name = "BINARY")]
     upgrade_to: Option<PathBuf>,
     /// Random seed for faults, victims and requests. Default: a random seed, which is printed
     #[arg(long)]
     seed: Option<u64>,
-    /// Duration of a fault in milliseconds
-    #[arg(long, default_value_t = 2000)]
-    hold: u64,
-    /// Time with load before and after a fault in milliseconds. Slow links and disks extend it
-    #[arg(long, value_name = "MS", default_value_t = 400)]
+    /// Duration of a fault in milliseconds [default: 2000; for `external`, 60000]
+    #[arg(long)]
+    hold: Option<u64>,
+    /// Time with load before and after a fault in milliseconds. Slow links and disks extend it. With --kubeconfig, the
+    /// default is 2000
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 400,
+        default_value_if("kubeconfig", ArgPredicate::IsPresent, "2000")
+    )]
     calm: u64,
     /// Number of clients. Half of them use the load balancer, the others one replica each
     #[arg(long, default_value_t = 8)]
@@ -75,9 +84,45 @@ pub struct Args {
     /// Output format
     #[arg(short, long, value_enum)]
     output: Option<Output>,
+    /// Run the drill on the cluster of this kubeconfig instead of a test cluster. Its replicas carry out the faults, if
+    /// --allow-faults allows them: kill-leader, kill-follower, silent-leader, pause, isolate-leader, isolate-follower
+    /// and transfer
+    #[arg(long, value_name = "FILE", help_heading = OWN_CLUSTER, conflicts_with_all = ONLY_FOR_TEST_CLUSTERS)]
+    kubeconfig: Option<PathBuf>,
+    /// Requests per second. Half of them are the writes that measure the time without a write
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=2000))]
+    #[arg(requires = "kubeconfig", help_heading = OWN_CLUSTER)]
+    rate: u32,
+    /// Check that the drill is possible and print its plan, but change nothing
+    #[arg(long, requires = "kubeconfig", help_heading = OWN_CLUSTER)]
+    dry_run: bool,
+    /// Afterwards, run the same rounds on a cluster of this etcd and --kube-apiserver, and compare the results
+    #[arg(long, value_name = "BINARY", requires = "kube_apiserver", help_heading = COMPARISON)]
+    etcd: Option<PathBuf>,
+    /// The kube-apiserver for --etcd
+    #[arg(long, value_name = "BINARY", requires = "etcd", help_heading = COMPARISON)]
+    kube_apiserver: Option<PathBuf>,
     #[command(flatten)]
     conditions: Conditions,
 }
+
+const OWN_CLUSTER: &str = "Your own cluster";
+const COMPARISON: &str = "Comparison with etcd";
+const ONLY_FOR_TEST_CLUSTERS: [&str; 13] = [
+    "replicas",
+    "binary",
+    "listen",
+    "serve_flags",
+    "upgrade_to",
+    "etcd",
+    "kube_apiserver",
+    "delay",
+    "jitter",
+    "loss",
+    "sync_delay",
+    "sync_stalls",
+    "starve_cpu",
+];
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Output {
@@ -109,8 +154,33 @@ impl Args {
         (faults[index], rng)
     }
 
-    fn hold(&self) -> Duration {
-        Duration::from_millis(self.hold)
+    /// The faults that were asked for. The machine or the cluster may not support all of them.
+    fn candidates(&self) -> Vec<&'static Fault> {
+        let is_mixed =
+            |fault: &&Fault| fault.mixed && (self.kubeconfig.is_none() || fault.remote != Remote::Impossible);
+        self.in_turn().unwrap_or_else(|| FAULTS.iter().filter(is_mixed).collect())
+    }
+
+    fn repeat(&self) -> usize {
+        self.repeat.unwrap_or_else(|| match self.kubeconfig {
+            Some(_) => self.in_turn().map_or(5, |faults| faults.len()),
+            None => 20,
+        })
+    }
+
+    fn hold(&self, fault: &Fault) -> Duration {
+        Duration::from_millis(self.hold.unwrap_or(if fault.remote == Remote::External { 60_000 } else { 2000 }))
+    }
+
+    /// Adds the violations of `--max-gap` and `--max-elections` to a round.
+    fn limit(&self, mut round: Round) -> Round {
+        if let Some(most) = self.max_gap.filter(|most| round.gap > Duration::from_millis(*most)) {
+            round.violations.push(format!("no write succeeded for {} ms; --max-gap is {most}", round.gap.as_millis()));
+        }
+        if let Some((count, most)) = round.elections.zip(self.max_elections).filter(|(count, most)| count > most) {
+            round.violations.push(format!("{}; --max-elections is {most}", plural(count, "election")));
+        }
+        round
     }
 
     /// The load on a test cluster.
@@ -134,32 +204,64 @@ const PACER_INTERVAL: Duration = Duration::from_millis(9);
 const EXIT_UNSUPPORTED: u8 = 2;
 
 pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    let (began, report) = (Timestamp::now(), Report::new(args.seed.unwrap_or_else(rand::random)));
+    match &args.kubeconfig {
+        Some(kubeconfig) => on_own_cluster(&args, kubeconfig, report, began).await,
+        None => on_test_cluster(&args, report, began).await,
+    }
+}
+
+async fn on_own_cluster(
+    args: &Args,
+    kubeconfig: &Path,
+    mut report: Report,
+    began: Timestamp,
+) -> anyhow::Result<ExitCode> {
+    ensure!(args.repeat() > 0, "--repeat must be at least 1");
+    if args.dry_run {
+        Records::check(args)?;
+        Live::connect(args, kubeconfig).await?.print_plan(args, report.seed);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let cluster = Live::connect(args, kubeconfig).await?;
+    let mut records = Records::open(args)?;
+    let result = cluster.drill(args, &mut records, &mut report).await;
+    conclude(args, records, report, began, result)
+}
+
+async fn on_test_cluster(args: &Args, mut report: Report, began: Timestamp) -> anyhow::Result<ExitCode> {
+    let is_external = args.candidates().iter().any(|fault| fault.remote == Remote::External);
+    ensure!(!is_external, "the fault `external` needs --kubeconfig");
     if let Some(binary) = &args.upgrade_to {
         ensure!(binary.exists(), "--upgrade-to: {}: no such file", binary.display());
         let replicas = args.cluster.replicas;
         ensure!(
-            args.repeat >= replicas,
+            args.repeat() >= replicas,
             "--upgrade-to upgrades one replica in each round: set --repeat to at least {replicas}"
         );
     }
     args.conditions.validate()?;
-    let faults = supported(&args);
+    comparison::validate(args)?;
+    let faults = supported(args);
     if faults.is_empty() {
         return Ok(ExitCode::from(EXIT_UNSUPPORTED));
     }
-    let mut records = Records::open(&args)?;
-    let (began, mut report) = (Timestamp::now(), Report::new(args.seed.unwrap_or_else(rand::random)));
+    let mut records = Records::open(args)?;
+    let drill = async {
+        local::drill(args, &faults, &mut records, &mut report).await?;
+        comparison::drill(args, &faults, &records, &mut report).await.context("the comparison with etcd")
+    };
     let result = tokio::select! {
-        result = local::drill(&args, &faults, &mut records, &mut report) => result,
+        result = drill => result,
         // Returning runs the destructors that clean up.
         _ = interrupted() => bail!("interrupted"),
     };
-    conclude(&args, records, report, began, result)
+    conclude(args, records, report, began, result)
 }
 
 /// The faults that this machine supports.
 fn supported(args: &Args) -> Vec<&'static Fault> {
-    let mut faults = args.in_turn().unwrap_or_else(|| FAULTS.iter().filter(|fault| fault.mixed).collect());
+    let mut faults = args.candidates();
     faults.retain(|fault| {
         let missing = fault.needs.iter().copied().chain(args.conditions.need()).find_map(|need| need.missing());
         // Usage errors have the same exit code, so scripts and tests rely on this line.
@@ -177,7 +279,7 @@ fn conclude(
     result: anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
     report.error = result.as_ref().err().map(|error| format!("{error:#}"));
-    records.close(report.failed());
+    records.close(&report);
     match args.output {
         Some(Output::Json) => println!("{:#}", report.json()),
         None if report.rounds.is_empty() => {}

@@ -8,10 +8,12 @@ use anyhow::Context;
 use tempfile::TempDir;
 
 use super::Args;
+use super::report::Report;
 use crate::history::History;
 
 /// The histories with violations, in the directory.
 const FAILED_HISTORIES: &str = "failed.jsonl";
+const REPORT: &str = "report.json";
 
 pub struct Records {
     /// The file of `--history`.
@@ -22,13 +24,19 @@ pub struct Records {
 
 impl Records {
     /// Fails if a file can't be written, which would otherwise show only after the last round.
+    pub fn check(args: &Args) -> anyhow::Result<()> {
+        for (flag, path) in [("--report", &args.report), ("--history", &args.history)] {
+            let Some(path) = path else { continue };
+            check_writable(path).with_context(|| format!("{flag} {}", path.display()))?;
+        }
+        Ok(())
+    }
+
     pub fn open(args: &Args) -> anyhow::Result<Records> {
         if let Some(dir) = &args.cluster.dir {
             std::fs::create_dir_all(dir).with_context(|| format!("--dir {}", dir.display()))?;
         }
-        if let Some(path) = &args.report {
-            check_writable(path).with_context(|| format!("--report {}", path.display()))?;
-        }
+        Records::check(args)?;
         let create = |path: &PathBuf| File::create(path).with_context(|| format!("--history {}", path.display()));
         let histories = args.history.as_ref().map(create).transpose()?;
         Ok(match &args.cluster.dir {
@@ -39,6 +47,11 @@ impl Records {
                 Records { histories, dir: temporary.path().to_owned(), temporary: Some(temporary) }
             }
         })
+    }
+
+    /// The records of another cluster, in a subdirectory.
+    pub fn within(&self, name: &str) -> Records {
+        Records { histories: None, dir: self.dir.join(name), temporary: None }
     }
 
     pub fn dir(&self) -> &Path {
@@ -52,7 +65,14 @@ impl Records {
     }
 
     /// Removes a temporary directory, unless it has the records of a failed drill.
-    pub fn close(self, failed: bool) {
+    pub fn close(self, report: &Report) {
+        let failed = report.failed() || report.etcd.as_ref().is_some_and(|etcd| etcd.failed());
+        if failed
+            && !report.rounds.is_empty()
+            && let Err(error) = std::fs::write(self.dir.join(REPORT), format!("{:#}\n", report.json()))
+        {
+            eprintln!("{}: {error}", self.dir.join(REPORT).display());
+        }
         if failed && std::fs::read_dir(&self.dir).is_ok_and(|mut files| files.next().is_some()) {
             eprintln!("the logs are kept in {}", self.temporary.map_or(self.dir, TempDir::keep).display());
         }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::Args;
 use super::clients::Errors;
 use super::faults::Fault;
 use crate::client::RETRIED;
@@ -76,6 +75,8 @@ pub struct Report {
     pub rounds: Vec<Round>,
     /// The error that ended the drill early.
     pub error: Option<String>,
+    /// The same rounds on etcd with kube-apiserver. Their violations don't fail the drill.
+    pub etcd: Option<Box<Report>>,
 }
 
 /// The totals of the rounds with one fault, or of all rounds.
@@ -111,6 +112,12 @@ impl<'a> Sum<'a> {
 
     pub fn elections(&self) -> Option<usize> {
         self.rounds.iter().filter_map(|round| round.elections).reduce(|sum, count| sum + count)
+    }
+
+    /// The columns by which systems are compared.
+    pub fn compared(&self) -> Vec<Column> {
+        const HEADINGS: [&str; 8] = ["rounds", "failed", "via LB", "gap p50", "gap p99", "gap max", "elect", "wr p50"];
+        self.columns().into_iter().filter(|column| HEADINGS.contains(&column.heading)).collect()
     }
 
     pub fn columns(&self) -> Vec<Column> {
@@ -186,16 +193,30 @@ pub struct Column {
     pub value: Option<usize>,
 }
 
+impl Column {
+    pub fn text(&self) -> String {
+        self.value.map_or("-".into(), |value| value.to_string())
+    }
+}
+
+fn cells(columns: Vec<Column>, text: impl Fn(&Column) -> String) -> String {
+    columns.iter().map(|column| format!(" {:>7}", text(column))).collect()
+}
+
 impl Report {
     pub fn new(seed: u64) -> Report {
-        Report { seed, cluster: "a cluster".into(), compares_replicas: true, rounds: Vec::new(), error: None }
+        Report {
+            seed,
+            cluster: "a cluster".into(),
+            compares_replicas: true,
+            rounds: Vec::new(),
+            error: None,
+            etcd: None,
+        }
     }
 
     /// Adds a finished round, and prints it.
-    pub fn add(&mut self, args: &Args, mut round: Round) {
-        if let Some((count, most)) = round.elections.zip(args.max_elections).filter(|(count, most)| count > most) {
-            round.violations.push(format!("{}; --max-elections is {most}", plural(count, "election")));
-        }
+    pub fn add(&mut self, round: Round) {
         round.print(self.rounds.len() + 1);
         self.rounds.push(round);
     }
@@ -238,19 +259,37 @@ impl Report {
 
     pub fn print(&self) {
         self.print_table();
+        self.print_comparison();
         println!("{}: {}", if self.failed() { "FAILED" } else { "PASSED" }, self.verdict());
+    }
+
+    /// The totals of each fault on Kontiki and on etcd, with the names of the fault and of the system.
+    pub fn comparison(&self) -> Vec<(&'static str, &'static str, Sum<'_>)> {
+        let Some(etcd) = &self.etcd else { return Vec::new() };
+        let systems = [("Kontiki", self.sums()), ("etcd", etcd.sums())].into_iter();
+        let rows = systems.flat_map(|(system, sums)| sums.into_iter().map(move |(fault, sum)| (fault, system, sum)));
+        let mut rows: Vec<_> = rows.filter(|(fault, ..)| *fault != "all").collect();
+        rows.sort_by_key(|(fault, ..)| *fault);
+        rows
+    }
+
+    fn print_comparison(&self) {
+        let rows = self.comparison();
+        let Some((.., first)) = rows.first() else { return };
+        println!("\n{:<16}{:<8}{}", "fault", "system", cells(first.compared(), |column| column.heading.into()));
+        for (fault, system, sum) in &rows {
+            println!("{fault:<16}{system:<8}{}", cells(sum.compared(), Column::text));
+        }
+        println!();
     }
 
     fn print_table(&self) {
         let sums = self.sums();
         let Some((_, first)) = sums.first() else { return };
-        let shown = |sum: &Sum| sum.columns().into_iter().filter(|column| !column.heading.is_empty());
-        let head: String = shown(first).map(|column| format!(" {:>7}", column.heading)).collect();
-        println!("{:<16}{head}", "fault");
+        let shown = |sum: &Sum| sum.columns().into_iter().filter(|column| !column.heading.is_empty()).collect();
+        println!("{:<16}{}", "fault", cells(shown(first), |column| column.heading.into()));
         for (name, sum) in &sums {
-            let cells = shown(sum).map(|column| column.value.map_or("-".into(), |value| value.to_string()));
-            let line: String = cells.map(|cell| format!(" {cell:>7}")).collect();
-            println!("{name:<16}{line}");
+            println!("{name:<16}{}", cells(shown(sum), Column::text));
         }
         let all = Sum::of(self.rounds.iter());
         println!("retryable errors: {:?}", all.errors.retryable);
@@ -279,6 +318,7 @@ impl Report {
             "error": self.error,
             "retriedRequests": retried(),
             "faults": faults,
+            "etcd": self.etcd.as_ref().map(|etcd| etcd.json()),
             "rounds": rounds.collect::<Vec<_>>(),
         })
     }

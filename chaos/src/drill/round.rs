@@ -13,11 +13,12 @@ use super::{Args, Records};
 use crate::client::{Access, Client};
 use crate::history::{judge, longest_gap};
 
+/// The number of pacers if all use the load balancer, which spreads their connections over the replicas.
+pub const BALANCED_PACERS: usize = 3;
+
 /// Distributes clients and watchers: half of them use the load balancer, the others one replica each. Every replica has
 /// a pacer. Without `replicas`, all of them use the load balancer.
 pub fn endpoints(args: &Args, balancer: &Access, replicas: &[(String, Access)]) -> Endpoints {
-    /// With connections of their own, which a load balancer spreads over the replicas.
-    const BALANCED_PACERS: usize = 3;
     let balanced = || Endpoint { name: "load balancer".into(), client: balancer.client(), balanced: true };
     let direct =
         |(name, access): &(String, Access)| Endpoint { name: name.clone(), client: access.client(), balanced: false };
@@ -91,9 +92,6 @@ impl Running {
         let gap = longest_gap(&history);
         let gap = Duration::from_micros(gap.end - gap.start);
         let mut violations: Vec<String> = verdict.violations().collect();
-        if !violations.is_empty() {
-            records.keep(&history)?;
-        }
         violations.extend(errors.other.iter().map(|(text, count)| format!("{count} times {text}")));
         if errors.unanswered > 0 && !fault.mute && !profile.foreign {
             let (count, timeout) = (errors.unanswered, profile.request_timeout());
@@ -103,8 +101,8 @@ impl Running {
             let failed = errors.balanced.iter();
             violations.extend(failed.map(|(text, count)| format!("{count} times through the load balancer: {text}")));
         }
-        if let Some(most) = args.max_gap.filter(|most| gap > Duration::from_millis(*most)) {
-            violations.push(format!("no write succeeded for {} ms; --max-gap is {most}", gap.as_millis()));
+        if !violations.is_empty() {
+            records.keep(&history)?;
         }
         let writes = history.operations.iter().map(|(_, operation)| operation).filter(|operation| {
             pacers.contains(&operation.client)

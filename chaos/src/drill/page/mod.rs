@@ -107,6 +107,7 @@ pub fn render(report: &Report, run: &Run) -> Result<String, fmt::Error> {
     }
     write_rounds(&mut page, report, &shown)?;
     write_totals(&mut page, report)?;
+    write_comparison(&mut page, report)?;
     let check = run.check.as_ref().map(|check| format!("\n{check}")).unwrap_or_default();
     let timelines: Vec<&Timeline> = shown.iter().filter_map(|index| report.rounds[*index].timeline.as_ref()).collect();
     let script = if shown.is_empty() { "" } else { SCRIPT };
@@ -293,6 +294,26 @@ fn write_totals(page: &mut String, report: &Report) -> fmt::Result {
         writeln!(page, "<p class=\"small\">Retryable errors by status: {}</p>", Text(errors.join(", ")))?;
     }
     page.push_str("</section>\n");
+    Ok(())
+}
+
+fn write_comparison(page: &mut String, report: &Report) -> fmt::Result {
+    let rows = report.comparison();
+    let Some((.., first)) = rows.first() else { return Ok(()) };
+    page.push_str("<section>\n<h2>Compared with etcd and kube-apiserver</h2>\n");
+    page.push_str("<div class=\"scroll\"><table class=\"totals\">\n<thead><tr><th></th>");
+    for (fault, system, _) in &rows {
+        write!(page, "<th>{fault}<br>{system}</th>")?;
+    }
+    page.push_str("</tr></thead>\n<tbody>\n");
+    for (index, column) in first.compared().iter().enumerate() {
+        write!(page, "<tr><th>{}</th>", column.title)?;
+        for (.., sum) in &rows {
+            write!(page, "<td>{}</td>", sum.compared()[index].text())?;
+        }
+        page.push_str("</tr>\n");
+    }
+    page.push_str("</tbody>\n</table></div>\n</section>\n");
     Ok(())
 }
 

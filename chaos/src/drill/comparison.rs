@@ -1,0 +1,97 @@
+//! The same rounds with the same clients on etcd with kube-apiserver. A fault hits the etcd member that leads. Its
+//! kube-apiserver keeps running, which saves slow restarts and can only favour etcd.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use rand::Rng;
+use rustix::process::Signal;
+
+use super::clients::{self, Profile, Progress};
+use super::faults::Fault;
+use super::page::Events;
+use super::report::Report;
+use super::round::{self, Running};
+use super::{Args, Records};
+use crate::etcd::{Binaries, Etcd};
+
+const FAULTS: [&str; 4] = ["kill-leader", "silent-leader", "stop-leader", "none"];
+
+/// Checks the arguments, before Kontiki's rounds take their time.
+pub fn validate(args: &Args) -> anyhow::Result<()> {
+    for (flag, binary) in [("--etcd", &args.etcd), ("--kube-apiserver", &args.kube_apiserver)] {
+        let Some(binary) = binary else { return Ok(()) };
+        let output = std::process::Command::new(binary).arg("--version").output();
+        let output = output.with_context(|| format!("{flag} {}", binary.display()))?;
+        ensure!(output.status.success(), "{flag}: `{} --version` has ended with {}", binary.display(), output.status);
+        eprintln!("{}", String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default());
+    }
+    let is_supported = args.candidates().iter().all(|fault| FAULTS.contains(&fault.name));
+    ensure!(is_supported, "--etcd works only with the faults {}", FAULTS.join(", "));
+    // Go makes system calls without the C library, in which the shim intercepts them.
+    ensure!(args.conditions.need().is_none(), "--etcd doesn't work with --sync-delay and --sync-stalls");
+    Ok(())
+}
+
+/// Adds etcd's rounds to the report, if the arguments ask for them.
+pub async fn drill(
+    args: &Args,
+    faults: &[&'static Fault],
+    records: &Records,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let (Some(etcd), Some(kube_apiserver)) = (&args.etcd, &args.kube_apiserver) else { return Ok(()) };
+    let binaries = Binaries { etcd, kube_apiserver, kontiki: &args.cluster.binary()? };
+    let mut records = records.within("etcd");
+    eprintln!("starting etcd and kube-apiserver; logs in {}", records.dir().display());
+    let mut cluster = Etcd::start(&binaries, args.cluster.replicas, args.conditions, records.dir()).await?;
+    let (profile, admin) = (Profile { foreign: true, ..args.profile() }, cluster.access.client());
+    clients::prepare(&profile, &admin).await?;
+    let report = report.etcd.insert(Box::new(Report::new(report.seed)));
+    report.compares_replicas = false;
+    let (_, mut term) = cluster.leader().await?;
+    for number in 1..=args.repeat() {
+        let (fault, mut rng) = args.fault_of(number, faults, report.seed);
+        let round = async {
+            let endpoints = round::endpoints(args, &cluster.access, &cluster.apiservers());
+            let running = Running::start(&profile, &admin, endpoints, rng.random(), number).await?;
+            let began = Instant::now();
+            let note = inject(&mut cluster, fault, args.hold(fault), running.progress()).await?;
+            cluster.wait_ready().await?;
+            let took = began.elapsed();
+            let (mut round, _) = running.finish(args, &mut records, fault, Events::default).await?;
+            let (_, latest) = cluster.leader().await?;
+            (round.note, round.took) = (note, took);
+            round.elections = Some(latest.saturating_sub(std::mem::replace(&mut term, latest)) as usize);
+            anyhow::Ok(round)
+        };
+        report.add(round.await.with_context(|| format!("round {number}, {}", fault.name))?);
+    }
+    Ok(())
+}
+
+async fn inject(cluster: &mut Etcd, fault: &Fault, hold: Duration, mut progress: Progress) -> anyhow::Result<String> {
+    let (leader, _) = cluster.leader().await?;
+    let done = match fault.name {
+        "none" => {
+            tokio::time::sleep(hold).await;
+            return Ok("etcd, no fault".into());
+        }
+        "silent-leader" => {
+            cluster.pause_member(leader).await?;
+            progress.next_write().await?;
+            cluster.resume_member(leader)?;
+            "silenced"
+        }
+        name => {
+            let (signal, done) =
+                if name == "kill-leader" { (Signal::KILL, "killed") } else { (Signal::TERM, "stopped") };
+            cluster.end_member(leader, signal).await?;
+            progress.next_write().await?;
+            cluster.start_member(leader)?;
+            done
+        }
+    };
+    let (successor, _) = cluster.leader().await?;
+    Ok(format!("{done} etcd on {}, {} leads", cluster.name(leader), cluster.name(successor)))
+}

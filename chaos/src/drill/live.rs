@@ -1,0 +1,360 @@
+//! A drill on a running cluster, which is known only by a kubeconfig. The load runs at a gentle rate in a namespace of
+//! its own, and the replicas carry out the faults on request.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use http::{Method, StatusCode};
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use serde_json::{Value, json};
+
+use super::clients::{self, Profile};
+use super::faults::{Fault, Remote, Victim};
+use super::page::{Events, plural};
+use super::report::{Report, Round};
+use super::round::{self, BALANCED_PACERS, Running};
+use super::{Args, Output, Records};
+use crate::client::{Access, Client};
+use crate::cluster::{STATUS, Status, Statuses};
+use crate::journal::Journal;
+use crate::process::interrupted;
+
+const FAULTS: &str = "/kontiki/faults";
+/// Added to timeouts, because nothing is known about the links and disks of the cluster.
+const SLACK: Duration = Duration::from_secs(7);
+/// Timeout for a request for a fault, which waits for the victim.
+const FAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time in which a namespace controller usually removes a namespace.
+const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A cluster on which the faults are possible.
+pub struct Live {
+    access: Access,
+    admin: Client,
+    profile: Profile,
+    faults: Vec<&'static Fault>,
+    /// The replicas before the drill. Empty if the cluster doesn't tell.
+    replicas: Vec<Status>,
+    journal: Journal,
+}
+
+impl Live {
+    /// Checks with dry runs that the drill is possible. Changes nothing.
+    pub async fn connect(args: &Args, kubeconfig: &Path) -> anyhow::Result<Live> {
+        let access = Access::read(kubeconfig)?;
+        let admin = access.client();
+        // Half of the requests are those of pacers.
+        let interval = |senders: usize| Duration::from_secs(2 * senders as u64) / args.rate;
+        let mut profile = Profile {
+            namespace: format!("kontiki-drill-{:08x}", rand::random::<u32>()),
+            client_interval: interval(args.clients),
+            pacer_interval: interval(BALANCED_PACERS),
+            calm: Duration::from_millis(args.calm),
+            slack: SLACK,
+            foreign: false,
+        };
+        let status = tokio::time::timeout(profile.request_timeout(), admin.get(STATUS)).await.context("no response");
+        let status = status.and_then(|status| status).with_context(|| access.server.clone())?;
+        let only_watches = args.in_turn().is_some_and(|faults| faults.iter().all(|fault| fault.remote.only_watches()));
+        let replicas = match status.status {
+            StatusCode::NOT_FOUND | StatusCode::FORBIDDEN if only_watches => {
+                eprintln!("{STATUS}: {}; elections aren't counted, and errors with 5xx are accepted", status.status);
+                ensure!(args.max_elections.is_none(), "--max-elections needs {STATUS}");
+                profile.foreign = true;
+                Vec::new()
+            }
+            StatusCode::NOT_FOUND => bail!("{} is not Kontiki: use the fault `external`", access.server),
+            _ => serde_json::from_slice::<Statuses>(&status.ok().context(STATUS)?.body)?.replicas,
+        };
+        let mut live = Live { access, admin, profile, faults: Vec::new(), replicas, journal: Journal::default() };
+        for fault in args.candidates() {
+            match (live.try_out(args, fault).await, args.in_turn()) {
+                (Ok(()), _) => live.faults.push(fault),
+                (Err(error), Some(_)) => return Err(error.context(fault.name)),
+                (Err(error), None) => eprintln!("SKIPPED {}: {error:#}", fault.name),
+            }
+        }
+        ensure!(!live.faults.is_empty(), "none of the faults is possible on this cluster");
+        let namespace = clients::namespace(&live.profile);
+        let created = live.profile.insist(|| live.admin.post("/api/v1/namespaces?dryRun=All", &namespace)).await?;
+        created.ok().context("creating a namespace")?;
+        Ok(live)
+    }
+
+    async fn try_out(&self, args: &Args, fault: &Fault) -> anyhow::Result<()> {
+        match fault.remote {
+            Remote::Impossible => bail!("this fault needs a test cluster: leave out --kubeconfig"),
+            Remote::Wait | Remote::External => Ok(()),
+            Remote::Request(name, victim) => {
+                let victim = choose(victim, &self.replicas, &mut rand::rng())?;
+                self.request(&format!("{}&dryRun=All", path(name, &victim.name, args.hold(fault)))).await?;
+                self.latest_fault().await.map(drop)
+            }
+        }
+    }
+
+    /// `--dry-run`.
+    pub fn print_plan(&self, args: &Args, seed: u64) {
+        let rounds = (1..=args.repeat()).map(|number| args.fault_of(number, &self.faults, seed).0);
+        let rounds: Vec<_> = rounds.map(|fault| (fault.name, action(fault, args.hold(fault)))).collect();
+        match args.output {
+            Some(Output::Json) => {
+                let rounds = rounds.iter().map(|(fault, action)| json!({ "fault": fault, "action": action }));
+                let plan = json!({
+                    "seed": seed,
+                    "server": self.access.server,
+                    "replicas": self.replicas.iter().map(|replica| &replica.name).collect::<Vec<_>>(),
+                    "requestsPerSecond": args.rate,
+                    "rounds": rounds.collect::<Vec<_>>(),
+                });
+                println!("{plan:#}");
+            }
+            None => {
+                println!("Plan for {}, seed {seed}:", self.describe());
+                println!("  create a namespace like {}", self.profile.namespace);
+                println!("  read and write ConfigMaps in it, up to {} requests a second", args.rate);
+                for ((fault, action), number) in rounds.iter().zip(1..) {
+                    println!("  round {number}, {fault}: {action}");
+                }
+                println!("  delete the namespace\nThis was a dry run. Nothing has changed.");
+            }
+        }
+    }
+
+    fn describe(&self) -> String {
+        match self.replicas.len() {
+            0 => format!("the cluster at {}", self.access.server),
+            count => format!("{} at {}", plural(count, "replica"), self.access.server),
+        }
+    }
+
+    pub async fn drill(&self, args: &Args, records: &mut Records, report: &mut Report) -> anyhow::Result<()> {
+        (report.cluster, report.compares_replicas) = (self.describe(), false);
+        eprintln!("{}, namespace {}; seed {}", self.describe(), self.profile.namespace, report.seed);
+        let result = self.rounds(args, records, report).await;
+        let removed = tokio::select! {
+            removed = self.remove_namespace() => removed,
+            _ = interrupted() => Err(anyhow::anyhow!("interrupted")),
+        };
+        let removed = removed.with_context(|| format!("run `kubectl delete namespace {}`", self.profile.namespace));
+        if let (Err(_), Err(error)) = (&result, &removed) {
+            eprintln!("{error:#}");
+        }
+        result.and(removed)
+    }
+
+    async fn rounds(&self, args: &Args, records: &mut Records, report: &mut Report) -> anyhow::Result<()> {
+        let mut term = self.replicas.iter().map(|replica| replica.term).max();
+        let mut interrupts = Interrupts::listen()?;
+        interrupts.abort(clients::prepare(&self.profile, &self.admin)).await?;
+        for number in 1..=args.repeat() {
+            let (fault, rng) = args.fault_of(number, &self.faults, report.seed);
+            let round = self.round(args, records, fault, rng, number, &mut interrupts).await;
+            let (mut round, replicas) = round.with_context(|| format!("round {number}, {}", fault.name))?;
+            let latest = replicas.iter().map(|replica| replica.term).chain(term).max();
+            round.elections = latest.zip(term).map(|(latest, before)| (latest - before) as usize);
+            term = latest;
+            report.add(args.limit(round));
+            // Don't go on hurting a cluster that has a problem.
+            if report.failed() || interrupts.happened {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Also returns the replicas after the round.
+    async fn round(
+        &self,
+        args: &Args,
+        records: &mut Records,
+        fault: &'static Fault,
+        mut rng: StdRng,
+        number: usize,
+        interrupts: &mut Interrupts,
+    ) -> anyhow::Result<(Round, Vec<Status>)> {
+        let endpoints = round::endpoints(args, &self.access, &[]);
+        let running = Running::start(&self.profile, &self.admin, endpoints, rng.random(), number);
+        let running = interrupts.abort(running).await?;
+        let (began, hold) = (Instant::now(), args.hold(fault));
+        let note = match fault.remote {
+            Remote::Request(name, victim) => interrupts.abort(self.inject(name, victim, hold, &mut rng)).await?,
+            _ => {
+                let invitation = if fault.remote == Remote::External { "Cause the fault now. " } else { "" };
+                eprintln!("{invitation}Watching for {hold:?}, or until Ctrl-C.");
+                interrupts.sleep(hold).await;
+                format!("watched for {:.1} s", began.elapsed().as_secs_f64())
+            }
+        };
+        let took = began.elapsed();
+        let events = || Events { notes: self.journal.notes(), ..Events::default() };
+        let (mut round, _) = interrupts.abort(running.finish(args, records, fault, events)).await?;
+        (round.note, round.took) = (note, took);
+        let replicas = interrupts.abort(self.statuses()).await?;
+        let diverged = replicas.iter().filter(|replica| replica.diverged);
+        round.violations.extend(diverged.map(|replica| format!("the state of {} has diverged", replica.name)));
+        Ok((round, replicas))
+    }
+
+    /// Asks for a fault, and waits until it has ended and its victim is healthy.
+    async fn inject(&self, name: &str, victim: Victim, hold: Duration, rng: &mut StdRng) -> anyhow::Result<String> {
+        let before = self.statuses().await?;
+        let victim = choose(victim, &before, rng)?;
+        let order = self.request(&path(name, &victim.name, hold)).await?;
+        self.journal.note(format!("{} accepts the fault {name}", victim.name));
+        let deadline = Instant::now() + hold + self.profile.recovery_timeout();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let latest = self.latest_fault().await?;
+            let state = latest["state"].as_str().filter(|_| latest["id"] == order["id"]);
+            ensure!(!matches!(state, Some("Failed" | "Refused")), "{}: {}", victim.name, latest["reason"]);
+            // Without its record, the fault has expired or another one has followed it.
+            if state != Some("Accepted") {
+                let after = self.statuses().await?;
+                let is_back = after.iter().any(|replica| replica.name == victim.name && is_healthy(replica));
+                if let (true, Ok(leader)) = (is_back, choose(Victim::Leader, &after, rng)) {
+                    self.journal.note(format!("{} is back, {} leads", victim.name, leader.name));
+                    let role = if victim.role == "Leader" { "the leader" } else { "a follower" };
+                    return Ok(format!("{name} on {}, {role}; {} leads", victim.name, leader.name));
+                }
+            }
+            let hint = if name == "crash" { ": does a supervisor restart it?" } else { "" };
+            ensure!(Instant::now() < deadline, "{} hasn't come back{hint}", victim.name);
+        }
+    }
+
+    /// Never repeated, because a request without a response may have been accepted.
+    async fn request(&self, path: &str) -> anyhow::Result<Value> {
+        let answer = self.admin.send(Method::POST, path, "", bytes::Bytes::new());
+        let answer = tokio::time::timeout(FAULT_REQUEST_TIMEOUT, answer).await.context("no response")??;
+        let body = answer.json().unwrap_or_default();
+        match body["message"].as_str() {
+            _ if answer.status.is_success() => Ok(body),
+            Some(message) => bail!("{message}"),
+            None if answer.status == StatusCode::NOT_FOUND => bail!("this release of Kontiki carries out no faults"),
+            None => answer.ok().map(|_| body),
+        }
+    }
+
+    async fn latest_fault(&self) -> anyhow::Result<Value> {
+        let answer = self.profile.insist(|| self.admin.get(FAULTS)).await?.ok().context(FAULTS)?;
+        Ok(answer.json()?["latest"].take())
+    }
+
+    async fn statuses(&self) -> anyhow::Result<Vec<Status>> {
+        if self.profile.foreign {
+            return Ok(Vec::new());
+        }
+        let answer = self.profile.insist(|| self.admin.get(STATUS)).await?.ok().context(STATUS)?;
+        Ok(serde_json::from_slice::<Statuses>(&answer.body)?.replicas)
+    }
+
+    async fn remove_namespace(&self) -> anyhow::Result<()> {
+        let (profile, admin) = (&self.profile, &self.admin);
+        let path = format!("/api/v1/namespaces/{}", profile.namespace);
+        let exists =
+            async |path: &str| anyhow::Ok(profile.insist(|| admin.get(path)).await?.status != StatusCode::NOT_FOUND);
+        if !exists(&path).await? {
+            return Ok(());
+        }
+        let emptied = clients::clean_up(profile, admin).await;
+        // kube-controller-manager creates this account in every namespace.
+        let has_controllers = exists(&format!("{path}/serviceaccounts/default")).await?;
+        profile.insist(|| admin.delete(&path)).await?.ok()?;
+        if emptied.is_ok() && !has_controllers {
+            // Nobody else would remove the finalizer.
+            let mut namespace = profile.insist(|| admin.get(&path)).await?.json()?;
+            namespace["spec"]["finalizers"] = json!([]);
+            let finalize = format!("{path}/finalize");
+            profile.insist(|| admin.put(&finalize, &namespace)).await?;
+        }
+        let began = Instant::now();
+        while exists(&path).await? {
+            if began.elapsed() > NAMESPACE_TIMEOUT {
+                eprintln!("the namespace {} is deleted, but still terminating", profile.namespace);
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+/// SIGINT and SIGTERM. They end a wait for an external fault, and abort everything else.
+struct Interrupts {
+    signals: [tokio::signal::unix::Signal; 2],
+    happened: bool,
+}
+
+impl Interrupts {
+    fn listen() -> std::io::Result<Interrupts> {
+        use tokio::signal::unix::{SignalKind, signal};
+        Ok(Interrupts {
+            signals: [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?],
+            happened: false,
+        })
+    }
+
+    async fn next(&mut self) {
+        let [interrupt, terminate] = &mut self.signals;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        self.happened = true;
+    }
+
+    async fn sleep(&mut self, duration: Duration) {
+        let _ = tokio::time::timeout(duration, self.next()).await;
+    }
+
+    async fn abort<T>(&mut self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+        tokio::select! {
+            result = work => result,
+            () = self.next() => bail!("interrupted"),
+        }
+    }
+}
+
+fn is_healthy(replica: &Status) -> bool {
+    matches!(replica.role.as_str(), "Leader" | "Follower")
+}
+
+fn choose<'a>(victim: Victim, replicas: &'a [Status], rng: &mut impl Rng) -> anyhow::Result<&'a Status> {
+    let followers: Vec<&Status> = replicas.iter().filter(|replica| replica.role == "Follower").collect();
+    if victim == Victim::Leader || victim == Victim::Either && (followers.is_empty() || rng.random_bool(0.5)) {
+        let leaders = replicas.iter().filter(|replica| replica.role == "Leader");
+        return leaders.max_by_key(|replica| replica.term).context("the cluster has no leader");
+    }
+    followers.choose(rng).copied().context("the cluster has no healthy follower")
+}
+
+/// Whether the server's fault of this name has a duration.
+fn lasts(name: &str) -> bool {
+    matches!(name, "pause" | "isolate")
+}
+
+fn path(name: &str, replica: &str, hold: Duration) -> String {
+    let duration = if lasts(name) { format!("&duration={}ms", hold.as_millis()) } else { String::new() };
+    format!("{FAULTS}/{name}?replica={replica}{duration}")
+}
+
+/// What happens in a round, in words.
+fn action(fault: &Fault, hold: Duration) -> String {
+    let Remote::Request(name, victim) = fault.remote else { return format!("only watch for {hold:?}") };
+    let victim = match victim {
+        Victim::Leader => "the leader",
+        Victim::Follower => "a follower",
+        Victim::Either => "the leader or a follower",
+    };
+    match name {
+        "transfer" => format!("ask {victim} to transfer the leadership"),
+        "crash" => format!("ask {victim} to crash, and wait until its supervisor has restarted it"),
+        "isolate" => format!("ask {victim} to drop all traffic of other replicas for {hold:?}"),
+        _ => format!("ask {victim} to {name} for {hold:?}"),
+    }
+}

@@ -1,0 +1,264 @@
+//! The control plane with which Kontiki is compared: etcd members, each with a kube-apiserver that uses only this
+//! member, as kubeadm arranges them. Timeouts are the defaults. Everything is stopped on drop.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use http_body_util::{BodyExt, Full};
+use hyper_util::client::legacy;
+use hyper_util::rt::TokioExecutor;
+use rcgen::{CertificateParams, Issuer, KeyPair};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::balancer::Balancer;
+use crate::client::Access;
+use crate::conditions::{Conditions, Disturbances};
+use crate::rig::Rig;
+use crate::{ports, process};
+
+/// Three kube-apiservers need a long time to start on a small machine.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub struct Binaries<'a> {
+    pub etcd: &'a Path,
+    pub kube_apiserver: &'a Path,
+    /// For the certificates and the load balancer.
+    pub kontiki: &'a Path,
+}
+
+/// A process that can be started again. It is killed on drop.
+struct Process {
+    command: Command,
+    log: PathBuf,
+    child: Option<Child>,
+}
+
+impl Process {
+    fn new(binary: &Path, flags: &[String], dir: &Path, log: &str) -> Process {
+        let mut command = Command::new(binary);
+        command.args(flags).stdin(Stdio::null());
+        Process { command, log: dir.join(log), child: None }
+    }
+
+    fn start(&mut self) -> anyhow::Result<u32> {
+        let log = File::options().create(true).append(true).open(&self.log)?;
+        let child = self.command.stdout(log.try_clone()?).stderr(log).spawn();
+        Ok(self.child.insert(child.with_context(|| self.command.get_program().display().to_string())?).id())
+    }
+
+    fn ensure_running(&mut self) -> anyhow::Result<()> {
+        match self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
+            Some(status) => {
+                bail!("{} has ended with {status}; see {}", self.command.get_program().display(), self.log.display())
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+struct Machine {
+    name: String,
+    etcd: Process,
+    etcd_url: String,
+    apiserver: Process,
+    access: Access,
+}
+
+pub struct Etcd {
+    machines: Vec<Machine>,
+    /// Access through the load balancer.
+    pub access: Access,
+    _balancer: Balancer,
+    _disturbances: Disturbances,
+    rig: Rig,
+}
+
+impl Etcd {
+    pub async fn start(
+        binaries: &Binaries<'_>,
+        size: usize,
+        conditions: Conditions,
+        dir: &Path,
+    ) -> anyhow::Result<Etcd> {
+        std::fs::create_dir_all(dir)?;
+        let pki = dir.join("pki");
+        let made = Command::new(binaries.kontiki).args(["pki", "init", "--pki-dir"]).arg(&pki).output()?;
+        ensure!(made.status.success(), "kontiki pki init: {}", String::from_utf8_lossy(&made.stderr));
+        issue_serving_certificate(&pki)?;
+        let admin = pki.join("admin.kubeconfig");
+        let access = Access::read(&admin)?;
+        let mut rig = Rig::new(&BTreeSet::new(), conditions.links(), dir)?;
+        let mut places = Vec::new();
+        for index in 0..size {
+            let name = format!("n{}", index + 1);
+            places.push((rig.place(index, &name, &dir.join(&name))?, name));
+        }
+        let members: Vec<String> = places.iter().map(|(place, name)| format!("{name}=http://{}", place.peer)).collect();
+        let (mut machines, pki) = (Vec::new(), pki.display());
+        for (place, name) in &places {
+            let etcd_url = format!("http://{}", SocketAddr::from((Ipv4Addr::LOCALHOST, ports::reserve()?)));
+            let etcd = [
+                format!("--name={name}"),
+                format!("--data-dir={}", dir.join(name).join("etcd").display()),
+                format!("--listen-client-urls={etcd_url}"),
+                format!("--advertise-client-urls={etcd_url}"),
+                format!("--listen-peer-urls=http://{}", place.peer_listen.unwrap_or(place.peer)),
+                format!("--initial-advertise-peer-urls=http://{}", place.peer),
+                format!("--initial-cluster={}", members.join(",")),
+                // The default since etcd 3.5. Without it, a member that returns causes another election.
+                "--pre-vote".into(),
+            ];
+            let apiserver = [
+                format!("--etcd-servers={etcd_url}"),
+                format!("--bind-address={}", place.ip),
+                format!("--advertise-address={}", place.ip),
+                format!("--secure-port={}", place.secure_port),
+                format!("--client-ca-file={pki}/ca.crt"),
+                format!("--tls-cert-file={pki}/serving.crt"),
+                format!("--tls-private-key-file={pki}/serving.key"),
+                format!("--service-account-key-file={pki}/sa.pub"),
+                format!("--service-account-signing-key-file={pki}/sa.key"),
+                "--service-account-issuer=https://kubernetes.default.svc".into(),
+                "--service-cluster-ip-range=10.96.0.0/16".into(),
+                "--authorization-mode=Node,RBAC".into(),
+                // Endpoints can't have loopback addresses.
+                "--endpoint-reconciler-type=none".into(),
+            ];
+            machines.push(Machine {
+                etcd: Process::new(binaries.etcd, &etcd, dir, &format!("{name}-etcd.log")),
+                apiserver: Process::new(binaries.kube_apiserver, &apiserver, dir, &format!("{name}-apiserver.log")),
+                access: access.at(&format!("https://{}", place.address())),
+                name: name.clone(),
+                etcd_url,
+            });
+        }
+        let addresses: Vec<SocketAddr> = places.iter().map(|(place, _)| place.address()).collect();
+        let listen = (Ipv4Addr::LOCALHOST, 0).into();
+        let balancer = Balancer::start(binaries.kontiki, listen, &admin, &addresses, &dir.join("balancer.log")).await?;
+        let access = access.at(&format!("https://{}", balancer.address));
+        let _disturbances = conditions.start(&Default::default());
+        let mut cluster = Etcd { machines, access, _balancer: balancer, _disturbances, rig };
+        (0..size).try_for_each(|index| cluster.start_member(index))?;
+        cluster.leader().await?;
+        for machine in &mut cluster.machines {
+            machine.apiserver.start()?;
+        }
+        cluster.wait_ready().await?;
+        Ok(cluster)
+    }
+
+    /// The name of each machine, and the access to its kube-apiserver.
+    pub fn apiservers(&self) -> Vec<(String, Access)> {
+        self.machines.iter().map(|machine| (machine.name.clone(), machine.access.clone())).collect()
+    }
+
+    pub fn name(&self, index: usize) -> &str {
+        &self.machines[index].name
+    }
+
+    pub fn start_member(&mut self, index: usize) -> anyhow::Result<()> {
+        let pid = self.machines[index].etcd.start()?;
+        self.rig.network.started(index, pid)
+    }
+
+    fn pid(&self, index: usize) -> anyhow::Result<u32> {
+        self.machines[index].etcd.child.as_ref().map(Child::id).context("the member is not running")
+    }
+
+    /// Ends a member with this signal, and waits for its exit.
+    pub async fn end_member(&mut self, index: usize, signal: Signal) -> anyhow::Result<()> {
+        process::signal(self.pid(index)?, signal)?;
+        let (etcd, began) = (&mut self.machines[index].etcd, Instant::now());
+        while etcd.ensure_running().is_ok() {
+            ensure!(began.elapsed() < START_TIMEOUT, "etcd doesn't stop; see {}", etcd.log.display());
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        etcd.child = None;
+        self.rig.network.ended(index);
+        Ok(())
+    }
+
+    pub async fn pause_member(&self, index: usize) -> anyhow::Result<()> {
+        process::signal(self.pid(index)?, Signal::STOP)?;
+        process::wait_stopped(self.pid(index)?, START_TIMEOUT).await
+    }
+
+    pub fn resume_member(&self, index: usize) -> anyhow::Result<()> {
+        process::signal(self.pid(index)?, Signal::CONT)
+    }
+
+    /// Waits until all members name the same leader. Returns its index and its term.
+    pub async fn leader(&mut self) -> anyhow::Result<(usize, u64)> {
+        let began = Instant::now();
+        loop {
+            if let Ok(all) = try_join_all(self.machines.iter().map(|machine| status(&machine.etcd_url))).await
+                && let Some(index) =
+                    all.iter().position(|own| all.iter().all(|it| it["leader"] == own["header"]["member_id"]))
+            {
+                let term = all[index]["raftTerm"].as_str().and_then(|term| term.parse().ok());
+                return Ok((index, term.context("the status of etcd has no term")?));
+            }
+            self.keep_waiting(began, "etcd has no leader").await?;
+        }
+    }
+
+    /// Waits until every kube-apiserver and the load balancer are ready.
+    pub async fn wait_ready(&mut self) -> anyhow::Result<()> {
+        let began = Instant::now();
+        let all = self.machines.iter().map(|machine| &machine.access).chain([&self.access]);
+        for client in all.map(Access::client).collect::<Vec<_>>() {
+            let ready = || tokio::time::timeout(4 * STATUS_TIMEOUT, client.get("/readyz"));
+            while !matches!(ready().await, Ok(Ok(answer)) if answer.status.is_success()) {
+                self.keep_waiting(began, "a kube-apiserver is not ready").await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn keep_waiting(&mut self, began: Instant, problem: &str) -> anyhow::Result<()> {
+        for machine in &mut self.machines {
+            machine.etcd.ensure_running()?;
+            machine.apiserver.ensure_running()?;
+        }
+        ensure!(began.elapsed() < START_TIMEOUT, "{problem} after {START_TIMEOUT:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+}
+
+/// The status of a member, from the JSON gateway of its API.
+async fn status(url: &str) -> anyhow::Result<Value> {
+    let client = legacy::Client::builder(TokioExecutor::new()).build_http();
+    let request = http::Request::post(format!("{url}/v3/maintenance/status")).body(Full::new(Bytes::from("{}")))?;
+    let response = tokio::time::timeout(STATUS_TIMEOUT, client.request(request)).await??;
+    ensure!(response.status().is_success(), "{url}: {}", response.status());
+    Ok(serde_json::from_slice(&response.into_body().collect().await?.to_bytes())?)
+}
+
+fn issue_serving_certificate(pki: &Path) -> anyhow::Result<()> {
+    let read = |name: &str| std::fs::read_to_string(pki.join(name));
+    let issuer = Issuer::from_ca_cert_pem(&read("ca.crt")?, KeyPair::from_pem(&read("ca.key")?)?)?;
+    let key = KeyPair::generate()?;
+    let certificate = CertificateParams::new([Ipv4Addr::LOCALHOST.to_string()])?.signed_by(&key, &issuer)?;
+    std::fs::write(pki.join("serving.crt"), certificate.pem())?;
+    Ok(std::fs::write(pki.join("serving.key"), key.serialize_pem())?)
+}
