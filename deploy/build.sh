@@ -1,8 +1,8 @@
-# The common part of deploy/package and deploy/image: reads their flags and builds the binary.
+# The common part of deploy/package and deploy/image: reads their flags and builds the binaries.
 #   --arch amd64|arm64   for another architecture than that of this machine
-#   --binary FILE        an existing binary
+#   --binary FILE        an existing binary, with kontiki-chaos beside it
 #   --out DIR            the directory for the result, dist by default
-# Sets $arch, $machine, $binary, $out, $version, and $work, a temporary directory.
+# Sets $arch, $machine, $binary, $binaries, $out, $version, and $work, a temporary directory.
 arch=$(dpkg --print-architecture) binary="" out=""
 while [ $# -gt 0 ]; do
   case "$1" in
@@ -35,8 +35,15 @@ if [ -z "$binary" ]; then
     [ -d "$(rustc --print target-libdir --target "$CARGO_BUILD_TARGET")" ] ||
       die "the Rust toolchain has no standard library for $arch, run: rustup target add $CARGO_BUILD_TARGET"
   fi
-  cargo build --release --locked --bin kontiki
+  cargo build --release --locked -p kontiki -p kontiki-chaos --bins
   binary="$CARGO_TARGET_DIR/${CARGO_BUILD_TARGET:+$CARGO_BUILD_TARGET/}release/kontiki"
+fi
+# The files for /usr/bin, by name.
+declare -A binaries=([kontiki]=$binary)
+if [ -x "${binary%/*}/kontiki-chaos" ]; then
+  binaries[kontiki-chaos]=${binary%/*}/kontiki-chaos
+else
+  echo "$0: kontiki-chaos is left out, because it is not beside $binary" >&2
 fi
 out=${out:-$PWD/dist}
 mkdir -p "$out"

@@ -139,6 +139,12 @@ fn runbook_works_on_fresh_machines() {
     runbook.follow("Rotate certificates", None);
     runbook.machines["n1"].run_until(&format!("test -e /var/lib/kontiki/pki/apiserver.crt && {serial}"), "apiserver");
     assert_ne!(runbook.machines["n1"].run(serial), before);
+    // The package has the drill, and its faults work within the restrictions of the service.
+    for name in ["n1", "n2", "n3"] {
+        runbook.machines[name]
+            .run("echo 'allow-faults: [crash, pause]' >>/etc/kontiki/kontiki.yaml; systemctl restart kontiki");
+    }
+    runbook.machines["n1"].run("kontiki-chaos drill kill-leader pause --kubeconfig /var/lib/kontiki/admin.kubeconfig");
     runbook.follow("Rehearse a failover", None);
     kubectl(&runbook, BALANCER, "get configmap kept");
     kubectl(&runbook, VIRTUAL, "get configmap kept");
@@ -220,6 +226,8 @@ fn image_contains_all_that_the_binary_needs() {
         assert!(unpacked.unwrap().success());
         let output = Command::new("chroot").arg(&root).args(["/usr/bin/kontiki", "version"]).output().unwrap();
         assert!(output.stdout.starts_with(b"kontiki "), "{output:?}");
+        let output = Command::new("chroot").arg(&root).args(["/usr/bin/kontiki-chaos", "--version"]).output().unwrap();
+        assert!(output.stdout.starts_with(b"kontiki-chaos "), "{output:?}");
         std::fs::remove_dir_all(&root).unwrap();
     }
 }
