@@ -55,7 +55,16 @@ pub fn canonical(text: &str) -> Result<Cow<'_, str>, String> {
 pub fn canonical_micro(text: &str) -> Result<Cow<'_, str>, String> {
     let printed = parse_micro(text)?;
     // Text of this length has six fractional digits and no offset.
-    Ok(if text.len() == 27 { Cow::Borrowed(text) } else { Cow::Owned(printed.to_micro_string()) })
+    Ok(if text.len() == 27 && !text.contains(',') {
+        Cow::Borrowed(text)
+    } else {
+        Cow::Owned(printed.to_micro_string())
+    })
+}
+
+/// Whether a canonical time is Go's zero value, which it encodes as null.
+pub fn is_zero(text: &str) -> bool {
+    matches!(text, "0001-01-01T00:00:00Z" | "0001-01-01T00:00:00.000000Z")
 }
 
 impl Time {
@@ -228,7 +237,8 @@ fn read(text: &str, layout: &'static str) -> Result<Time, String> {
         scan.fraction()
     } else {
         let held = scan.rest;
-        let exact = held.len() >= 7 && held.starts_with('.') && held.as_bytes()[1..7].iter().all(u8::is_ascii_digit);
+        let exact =
+            held.len() >= 7 && held.starts_with(['.', ',']) && held.as_bytes()[1..7].iter().all(u8::is_ascii_digit);
         if !exact {
             return scan.mismatch(held, ".000000");
         }

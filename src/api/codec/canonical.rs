@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use serde_json::{Map, Value};
 
+use super::base64;
 use super::bounds::objects_in;
 use crate::schema::{Field, Node, Struct, Type, Unknown};
 use crate::{quantity, time};
@@ -25,7 +26,7 @@ pub fn canonicalize(node: Node<'_>, value: &mut Value) {
                 let item = node.at(item);
                 for value in list {
                     if value.is_null() && !item.def().nullable {
-                        *value = zero(item);
+                        *value = zero_element(item);
                     }
                     canonicalize(item, value);
                 }
@@ -36,7 +37,7 @@ pub fn canonicalize(node: Node<'_>, value: &mut Value) {
                 let item = node.at(item);
                 for (_, value) in map.iter_mut() {
                     if value.is_null() && !item.def().nullable {
-                        *value = zero(item);
+                        *value = zero_element(item);
                     }
                     canonicalize(item, value);
                 }
@@ -56,10 +57,16 @@ pub fn canonicalize(node: Node<'_>, value: &mut Value) {
                     time::canonical_micro(text).ok().and_then(|new| changed(text, new))
                 }
                 (Type::Duration, Value::String(text)) => time::parse_duration(text).ok().map(time::print_duration),
+                (Type::Bytes, Value::String(text)) if !base64::looks_canonical(text) => {
+                    base64::canonical(text).ok().map(Cow::into_owned)
+                }
                 _ => None,
             };
             if let Some(text) = printed {
                 *value = Value::String(text);
+            }
+            if matches!(node.ty(), Type::Time | Type::MicroTime) && value.as_str().is_some_and(time::is_zero) {
+                *value = Value::Null;
             }
         }
     }
@@ -145,13 +152,18 @@ fn is_zero(node: Node<'_>, value: &Value) -> bool {
                 None => false,
             })
         }
-        (Type::Time, Value::String(text)) => text == "0001-01-01T00:00:00Z",
+        (Type::Time, Value::String(text)) => time::is_zero(text),
         _ => *value == zero(node),
     }
 }
 
 fn zero_of_field(field: &Field, node: Node<'_>) -> Value {
     if field.pointer { Value::Null } else { zero(node) }
+}
+
+/// The value of an element of a list or a map that is null. Upstream stores protobuf, in which nil bytes are empty.
+pub fn zero_element(node: Node<'_>) -> Value {
+    if node.ty() == Type::Bytes { "".into() } else { zero(node) }
 }
 
 /// Returns the JSON encoding of the type's zero value in Go.

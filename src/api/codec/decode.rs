@@ -4,12 +4,11 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value};
 
+use super::base64;
 use super::bounds::{Report, deeper, objects_in};
-use super::canonical::{complete, says_nothing, zero};
+use super::canonical::{complete, says_nothing, zero, zero_element};
 use super::json::{self, Parser, Step, Syntax};
 use crate::schema::{Field, Node, Struct, StructId, Type, Unknown};
 use crate::{quantity, time};
@@ -231,7 +230,7 @@ impl<'t> Decoder<'t> {
             }
             (Type::Bytes, b'"') => {
                 let text = self.parser.string()?;
-                Ok(self.bytes(&text))
+                Ok(self.own(base64::canonical(&text).map(Cow::into_owned)))
             }
             (Type::Bytes, b'[') => self.byte_list(path, depth),
             (Type::Quantity, _) => self.quantity(depth),
@@ -252,7 +251,8 @@ impl<'t> Decoder<'t> {
                     Type::MicroTime => time::canonical_micro(&text).map(Cow::into_owned),
                     _ => time::parse_duration(&text).map(time::print_duration),
                 };
-                Ok(self.own(read))
+                // Go encodes the zero time as null.
+                Ok(self.own(read).filter(|time| !time.as_str().is_some_and(time::is_zero)))
             }
             (Type::Time | Type::MicroTime | Type::Duration, _) => self.wrong("string", path, depth),
             (Type::FieldsV1 | Type::RawExtension | Type::Json, _) => self.parser.untyped(depth).map(Some),
@@ -299,6 +299,8 @@ impl<'t> Decoder<'t> {
                     (_, value) => drop(map.insert(key.into_owned(), value)),
                 },
                 Some(value) if !says_nothing(field, inner, &value) => drop(map.insert(key.into_owned(), value)),
+                // In Go, null resets what can be nil, and times. It leaves other values as they are.
+                None if again && (field.pointer || zero(inner).is_null()) => drop(map.remove(&*key)),
                 _ => {}
             }
         }
@@ -372,7 +374,7 @@ impl<'t> Decoder<'t> {
 
     /// The value of an element that is null.
     fn zero(&mut self, item: Node<'_>) -> Result<Value, Syntax> {
-        let value = zero(item);
+        let value = zero_element(item);
         self.parser.objects.add(objects_in(&value))?;
         Ok(value)
     }
@@ -385,19 +387,6 @@ impl<'t> Decoder<'t> {
             quantity::canonical(self.parser.skip(depth)?).map(Cow::into_owned)
         };
         Ok(self.own(read.map_err(|error| error.to_string())))
-    }
-
-    /// Decodes base64 and ignores line breaks, like Go.
-    fn bytes(&mut self, text: &str) -> Option<Value> {
-        if BASE64.decode(text).is_ok() {
-            return Some(Value::String(text.to_owned()));
-        }
-        let joined: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
-        if BASE64.decode(&joined).is_ok() {
-            return Some(Value::String(joined));
-        }
-        self.fail(|| format!("illegal base64 data at input byte {}", illegal_base64(text.as_bytes())));
-        None
     }
 
     /// Decodes a list of numbers from 0 to 255 as bytes, like Go.
@@ -414,10 +403,11 @@ impl<'t> Decoder<'t> {
                         Err(_) => self.mismatch(&format!("number {text}"), "uint8", path),
                     }
                 }
+                b'n' => bytes.push(self.parser.literal("null").map(|()| 0)?),
                 _ => drop(self.wrong("uint8", path, depth)?),
             }
         }
-        Ok(Some(Value::String(BASE64.encode(bytes))))
+        Ok(Some(Value::String(base64::encode(&bytes))))
     }
 
     /// Decodes a JSON schema or its alternative: a bool, or a list of schemas or strings. Upstream has custom decoders
@@ -467,34 +457,4 @@ impl<'t> Decoder<'t> {
             }
         }
     }
-}
-
-/// Returns the offset at which Go's decoder of padded base64 reports an error.
-fn illegal_base64(text: &[u8]) -> usize {
-    let mut quantum = 0;
-    let mut at = 0;
-    let line_break = |b: &u8| matches!(b, b'\r' | b'\n');
-    while at < text.len() {
-        match text[at] {
-            b'\r' | b'\n' => {}
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' => quantum = (quantum + 1) % 4,
-            b'=' if quantum == 2 || quantum == 3 => {
-                let mut next = at + 1;
-                if quantum == 2 {
-                    next += text[next..].iter().take_while(|b| line_break(b)).count();
-                    match text.get(next) {
-                        None => return text.len(),
-                        Some(b'=') => next += 1,
-                        Some(_) => return next,
-                    }
-                }
-                next += text[next..].iter().take_while(|b| line_break(b)).count();
-                return next;
-            }
-            _ => return at,
-        }
-        at += 1;
-    }
-    // The input ends within a group of four characters. Go reports the offset of the group.
-    text.len() - quantum
 }

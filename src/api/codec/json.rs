@@ -40,12 +40,13 @@ pub(super) fn decode_within(bytes: &[u8], depth: usize) -> Result<Value> {
     Ok(value)
 }
 
-/// Decodes JSON without duplicate keys. Returns None if the text is anything else.
-pub(super) fn decode_unambiguous(text: &str) -> Option<Value> {
+/// Decodes JSON that means the same as YAML. Returns None if the text is anything else, has duplicate keys, or has
+/// numbers so large that YAML may read them as integers.
+pub(super) fn decode_as_yaml(text: &str) -> Option<Value> {
     let mut parser = Parser::new(text, text.as_bytes());
     let value = parser.untyped(0).ok()?;
     parser.end().ok()?;
-    (!parser.repeated).then_some(value)
+    (!parser.repeated && !parser.has_large_float).then_some(value)
 }
 
 /// Decodes any JSON value and reports `duplicate field "…"` for each duplicate key.
@@ -112,6 +113,8 @@ pub(super) struct Parser<'t> {
     at: usize,
     /// An object has a duplicate key.
     repeated: bool,
+    /// A number was decoded as a float although it has no fraction.
+    has_large_float: bool,
     pub(super) objects: Objects,
 }
 
@@ -123,7 +126,15 @@ pub(super) enum Step<T> {
 
 impl<'t> Parser<'t> {
     pub(super) fn new(text: &'t str, sent: &'t [u8]) -> Self {
-        Parser { text, bytes: text.as_bytes(), sent, at: 0, repeated: false, objects: Objects::default() }
+        Parser {
+            text,
+            bytes: text.as_bytes(),
+            sent,
+            at: 0,
+            repeated: false,
+            has_large_float: false,
+            objects: Objects::default(),
+        }
     }
 
     /// Returns the original byte at the current position.
@@ -436,7 +447,10 @@ impl<'t> Parser<'t> {
             b'-' | b'0'..=b'9' => {
                 let number = self.number()?;
                 match number_of(number) {
-                    Some(number) => Value::Number(number),
+                    Some(number) => {
+                        self.has_large_float |= number.is_f64() && number.as_f64().is_some_and(|f| f.fract() == 0.0);
+                        Value::Number(number)
+                    }
                     None => {
                         return Err(Syntax(format!(
                             "json: cannot unmarshal number {number} into Go value of type float64"

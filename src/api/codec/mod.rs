@@ -1,5 +1,6 @@
 //! Encodes and decodes objects as JSON, YAML and protobuf, driven by the schema table.
 
+pub mod base64;
 pub mod bounds;
 pub mod canonical;
 pub mod decode;

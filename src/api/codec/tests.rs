@@ -273,3 +273,27 @@ proptest! {
         prop_assert_eq!(decode_untyped(&bytes).is_err(), matches!(decode(pod, &bytes), Err(Error::Syntax(_))));
     }
 }
+
+/// Generated bodies that an earlier release read differently from kube-apiserver, with the results of the latter.
+#[test]
+fn generated_bodies_are_read_like_in_kube_apiserver() {
+    for line in include_str!("../../../tests/differential/bodies/known.jsonl").lines() {
+        let row = super::decode_untyped(line.as_bytes()).expect("JSON");
+        let text = |name: &str| row[name].as_str().expect("a string");
+        let body: Vec<u8> = text("body").chars().map(|byte| byte as u8).collect();
+        let (group, version) = text("apiVersion").split_once('/').unwrap_or(("", text("apiVersion")));
+        let read = match text("kind") {
+            "Any" => super::from_yaml(&body).ok().map(|yaml| yaml.value),
+            kind => {
+                let target = super::Target { group, version, kind };
+                super::decode_body(target, super::Media::Json, &body, super::Validation::Ignore).ok().map(|read| read.0)
+            }
+        };
+        // The server does this to the text of a custom resource.
+        let mut fields = super::decode_untyped(read.unwrap_or_default().to_string().as_bytes()).expect("JSON");
+        if let Some(fields) = fields.as_object_mut() {
+            fields.retain(|name, _| !matches!(name.as_str(), "apiVersion" | "kind" | "metadata"));
+        }
+        assert_eq!(fields, row["fields"], "{line}");
+    }
+}

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value};
 
 use crate::codec::bounds::{MAX_OBJECTS, Report, TooManyObjects, objects_in};
-use crate::codec::canonical::{changed, complete, says_nothing, zero};
+use crate::codec::canonical::{changed, complete, says_nothing, zero_element};
 use crate::codec::decode;
 use crate::codec::go::go_kind;
 use crate::schema::{Field, Node, Struct, Type, Unknown};
@@ -156,7 +156,7 @@ impl Fit {
             return self.value(node, value, way);
         }
         if !node.def().nullable {
-            *value = zero(node);
+            *value = zero_element(node);
         }
         self.count(objects_in(value).max(1))
     }
