@@ -26,7 +26,7 @@ use super::policy::{Level, Stage, Verdict, is_confidential};
 use super::{Received, Sink, Texts, send, send_last, send_unattended};
 use crate::auth::User;
 use crate::config::{AuditFormat, AuditTruncation};
-use crate::request::RequestInfo;
+use crate::request::{RequestInfo, query};
 
 const MAX_USER_AGENT_BYTES: usize = 1024;
 /// Requests that take longer have annotations with the time in the parts of the server.
@@ -112,7 +112,7 @@ impl Trail {
             verdict,
             long_running,
             audit_id: header(Some(audit_id)),
-            request_uri: head.uri.path_and_query().map_or("/", |uri| uri.as_str()).to_owned(),
+            request_uri: query::target(head).to_owned(),
             user: user.cloned(),
             source_ips: source_ips(&head.headers, address),
             user_agent,

@@ -48,6 +48,7 @@ pub struct Metrics {
     /// The remaining lifetime of client certificates.
     pub certificates: Histogram,
     pub handshake_errors: IntCounter,
+    pub long_request_lines: IntCounter,
     undecodable: IntCounterVec,
     own_certificates: IntGaugeVec,
     pub connections: IntGauge,
@@ -307,6 +308,13 @@ impl Metrics {
                 "apiserver_storage_decode_errors_total",
                 "Number of failures to decode a stored object.",
                 &["group", "resource"],
+            ),
+            long_request_lines: register(
+                &registry,
+                IntCounter::new(
+                    "kontiki_long_request_lines_exceeded_total",
+                    "Number of request lines of HTTP/1 that exceeded the limit on the length or on the number of long ones.",
+                ),
             ),
             handshake_errors: register(
                 &registry,

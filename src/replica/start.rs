@@ -193,7 +193,7 @@ fn hints(config: &Config, past: Past) -> Vec<String> {
 
 fn bind(address: SocketAddr, threads: &Threads) -> Result<TcpListener, ConfigError> {
     let _runtime = threads.listener.runtime().enter();
-    listen::bind(address).map_err(|error| no_listener("--secure-port", "--bind-address", address, &error))
+    listen::bind_dual_stack(address).map_err(|error| no_listener("--secure-port", "--bind-address", address, &error))
 }
 
 /// `port` and `host` are the flags of the port and the address.

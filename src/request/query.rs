@@ -3,8 +3,27 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use http::request::Parts;
+use tokio::sync::OwnedSemaphorePermit;
+
 /// A query with more parameters counts as empty, as in Go.
 const MAX_PARAMETERS: usize = 10_000;
+
+/// The path and the query of a request, as its extension, if they don't fit into an [`http::Uri`].
+#[derive(Clone)]
+pub struct LongTarget {
+    pub text: Arc<str>,
+    /// Limits the number of such requests.
+    pub _slot: Arc<OwnedSemaphorePermit>,
+}
+
+/// Returns the path and the query of a request.
+pub fn target(head: &Parts) -> &str {
+    match head.extensions.get::<LongTarget>() {
+        Some(long) => &long.text,
+        None => head.uri.path_and_query().map_or("/", |target| target.as_str()),
+    }
+}
 
 /// Clones share the parameters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,6 +36,10 @@ pub struct Query {
 }
 
 impl Query {
+    pub fn of(head: &Parts) -> Query {
+        Query::read(target(head).split_once('?').map(|(_, query)| query))
+    }
+
     pub fn read(raw: Option<&str>) -> Query {
         let raw = raw.unwrap_or_default();
         // Most requests have none, and then the default takes no memory.

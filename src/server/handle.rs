@@ -69,7 +69,7 @@ pub async fn handle(
 ) -> (Response<Body>, Sending) {
     let started = Instant::now();
     let (head, body) = request.into_parts();
-    let query = Query::read(head.uri.query());
+    let query = Query::of(&head);
     let info = Arc::new(RequestInfo::read(&head.method, head.uri.path(), &query));
     let audit_id = audit_id(&head.headers);
     let verb = metrics::verb(&info, &head.headers);
@@ -381,7 +381,7 @@ impl Exchange {
         let (body, client) = match self.info.verb {
             _ if connects(&self.info) => {
                 let running = self.begin_long_running(&user)?;
-                let client = ClientRequest::new(&mut self.head, take(body)?, peer.address.ip(), Some(running));
+                let client = ClientRequest::new(&mut self.head, take(body)?, peer.address.ip(), Some(running))?;
                 (Bytes::new(), Some(Box::new(client)))
             }
             Verb::Get | Verb::List | Verb::Watch => (Bytes::new(), None),
@@ -444,7 +444,7 @@ impl Exchange {
         }
         let running = is_long_running(&self.info).then(|| self.begin_long_running(&user)).transpose()?;
         self.head.headers.insert(AUDIT_ID, self.audit_id.clone());
-        let client = ClientRequest::new(&mut self.head, take(body)?, peer.address.ip(), running);
+        let client = ClientRequest::new(&mut self.head, take(body)?, peer.address.ip(), running)?;
         let answered = self.server.aggregator.forward(service, &user, client, &self.info, &self.query).await;
         answered.or_else(|error| match error.code {
             429 => Err(error),

@@ -1,7 +1,7 @@
 //! The listener: accepts TCP connections, runs the TLS handshake and serves HTTP.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -31,6 +31,7 @@ use super::handle::handle;
 use super::health;
 use super::outgoing::Outgoing;
 use super::socket::Socket;
+use super::target::{Targets, Tickets};
 use crate::auth::Peer;
 use crate::connections::{Connection, Connections, Place};
 use crate::metrics::METRICS;
@@ -70,8 +71,22 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     options
         .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL / 12))?;
     options.set_tcp_notsent_lowat(UNSENT_BYTES)?;
+    if address.is_ipv6() {
+        options.set_only_v6(false)?;
+    }
     socket.bind(address)?;
     socket.listen(BACKLOG)
+}
+
+/// Like [`bind`], but `0.0.0.0` and `::` both mean all addresses of the IP families that the machine has, as in Go.
+pub fn bind_dual_stack(address: SocketAddr) -> io::Result<TcpListener> {
+    if !address.ip().is_unspecified() {
+        return bind(address);
+    }
+    match bind((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind((Ipv4Addr::UNSPECIFIED, address.port()).into()),
+        bound => bound,
+    }
 }
 
 /// Accepts connections until the server stops. Connections that are queued at that point are accepted too, since their
@@ -86,6 +101,7 @@ pub async fn serve(
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(connections.clone().end_unread()));
     let take = |stream: TcpStream, address: SocketAddr, socket| {
         let is_local = stream.local_addr().is_ok_and(|own| own.ip() == address.ip());
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let place = connections.enter(socket, address.ip(), is_local);
         let (server, tls) = (server.clone(), TlsAcceptor::from(tls.load_full()));
         place.connection.clone().spawn(connection(server, tls, stream, address, streams, place));
@@ -238,7 +254,9 @@ async fn serve_http1(
     builder.max_buf_size(HEADER_BYTES).max_headers(MAX_HEADERS).title_case_headers(true);
     let own = place.connection.clone();
     let answers = service(server, peer, own.clone());
-    let last = service_fn(|request| {
+    let tickets = Tickets::default();
+    let last = service_fn(|mut request| {
+        tickets.redeem(&mut request);
         let (token, own, answered) = (ending.token.clone(), own.clone(), answers(request));
         async move {
             let mut response = answered.await?;
@@ -250,7 +268,7 @@ async fn serve_http1(
             Ok::<_, std::convert::Infallible>(response)
         }
     });
-    let io = TokioIo::new(SlottedStream::new(stream, place));
+    let io = TokioIo::new(Targets::new(SlottedStream::new(stream, place), tickets.clone()));
     let mut connection = std::pin::pin!(builder.serve_connection(io, last).with_upgrades());
     tokio::select! {
         result = connection.as_mut() => return result,

@@ -19,6 +19,7 @@ pub mod service;
 pub mod settings;
 pub mod socket;
 pub mod state_metrics;
+pub mod target;
 pub mod tls;
 pub mod work;
 pub mod zpages;

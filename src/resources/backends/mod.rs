@@ -42,6 +42,7 @@ pub use services::proxied;
 pub use translate::Streams;
 
 use crate::remote::client::Outgoing;
+use crate::request::query::LongTarget;
 use crate::resources::long_running::Running;
 use crate::resources::respond::{Body, BoxError};
 use client::Place;
@@ -62,8 +63,16 @@ pub struct ClientRequest {
 }
 
 impl ClientRequest {
-    pub fn new(head: &mut Parts, body: Incoming, address: IpAddr, long_running: Option<Running>) -> ClientRequest {
-        ClientRequest {
+    pub fn new(
+        head: &mut Parts,
+        body: Incoming,
+        address: IpAddr,
+        long_running: Option<Running>,
+    ) -> Result<ClientRequest> {
+        if head.extensions.get::<LongTarget>().is_some() {
+            return Err(ApiError::new(414, "", "a request with a URL of more than 64 KiB can't be forwarded"));
+        }
+        Ok(ClientRequest {
             method: head.method.clone(),
             uri: head.uri.clone(),
             headers: headers(head),
@@ -71,7 +80,7 @@ impl ClientRequest {
             upgrade: head.extensions.remove(),
             address,
             long_running,
-        }
+        })
     }
 }
 

@@ -246,7 +246,11 @@ fn gzip_offered(headers: &HeaderMap) -> bool {
 
 pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     let accepted = headers.get(http::header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    accepted.split(',').any(|coding| coding.split(';').next().is_some_and(|coding| coding.trim() == "gzip"))
+    accepted.split(',').any(|coding| {
+        let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
+        let is_refused = weight.split_once('=').is_some_and(|(_, weight)| weight.trim().parse() == Ok(0.0));
+        name.trim() == "gzip" && !is_refused
+    })
 }
 
 /// Whether to indent JSON: on request, or for tools that show the response to a person, such as curl and browsers.
