@@ -1,5 +1,6 @@
 //! The configuration of a replica: the validated flags of `kontiki serve`.
 
+pub mod fields;
 pub mod file;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -339,7 +340,7 @@ pub struct Settings {
     pub service_ranges: Vec<IpNet>,
     /// `--service-node-port-range`.
     pub node_ports: RangeInclusive<u16>,
-    /// `--event-ttl`.
+    /// `--event-ttl`. Less than a second: events don't expire.
     pub event_ttl: Duration,
     /// `--min-request-timeout`: a watch without `timeoutSeconds` gets a random timeout between this value and twice
     /// this value.

@@ -26,9 +26,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Endpoint;
 
 use crate::config::ConfigError;
-use crate::config::file::File;
+use crate::config::file::{ALL_VERSIONS, File, Kind};
 use crate::metrics::add;
 
+const KIND: Kind = (&[ALL_VERSIONS[0], ALL_VERSIONS[1], ALL_VERSIONS[2], ""], "TracingConfiguration");
 /// The header that carries a [`Trace`].
 const HEADER: &str = "traceparent";
 const SERVICE_NAME: &str = "apiserver";
@@ -59,7 +60,7 @@ impl Configuration {
     pub fn read(path: &Path) -> Result<Configuration, ConfigError> {
         let fix = "see https://kubernetes.io/docs/concepts/cluster-administration/system-traces/";
         let file = File { flag: "--tracing-config-file", path: path.to_owned(), fix };
-        let configuration: Configuration = file.read((&["apiserver.config.k8s.io"], "TracingConfiguration"))?;
+        let configuration: Configuration = file.read(KIND)?;
         let errors = configuration.validate();
         if errors.is_empty() { Ok(configuration) } else { Err(file.error(aggregate(errors.kept()))) }
     }
@@ -87,8 +88,9 @@ impl Configuration {
     /// The collector. The endpoint is a name of gRPC: `host:port`, `dns:///host:port`, `unix:///path` or
     /// `unix-abstract:///name`.
     fn endpoint(&self) -> Result<Endpoint, String> {
-        let name = self.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT);
+        let name = self.endpoint.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT_ENDPOINT);
         let address = match name.split_once("://") {
+            None if name.starts_with("unix:/") => name.to_owned(),
             None => format!("http://{name}"),
             // The authority is the DNS server to ask. The one of the operating system is used.
             Some(("dns", rest)) => format!("http://{}", rest.split_once('/').map_or(rest, |(_, host)| host)),

@@ -1,13 +1,14 @@
 //! The audit policy (`--audit-policy-file`): decides how much of a request is recorded.
 
-use kontiki_api::codec::from_yaml;
+use kontiki_api::codec::yaml::{Scalars, from_yaml_file};
 use kontiki_api::field::{Errors, Path, aggregate};
 use kontiki_api::kinds::names;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::auth::User;
-use crate::config::file::remove_nulls;
+use crate::config::fields;
+use crate::config::file::ignored_from;
 use crate::request::RequestInfo;
 
 /// How much of a request is recorded.
@@ -158,18 +159,18 @@ impl Policy {
     /// # Errors
     /// The text is not a valid policy. Validation errors are those of kube-apiserver.
     pub fn parse(text: &[u8]) -> Result<(Policy, Vec<String>), String> {
-        let mut yaml = from_yaml(text)?;
-        remove_nulls(&mut yaml.value);
+        let (yaml, unread) = from_yaml_file(text, Scalars::Typed)?;
         let text_of = |field: &str| yaml.value.get(field).and_then(Value::as_str).unwrap_or_default();
         let (version, kind) = (text_of("apiVersion"), text_of("kind"));
-        if version != API_VERSION || kind != "Policy" {
+        if version != API_VERSION || !matches!(kind, "Policy" | "") {
             return Err(format!(
                 "no kind {kind:?} is registered for version {version:?}; a Policy of {API_VERSION} is expected"
             ));
         }
         let mut warnings = yaml.repeated;
+        warnings.extend(unread.map(ignored_from));
         find_unknown(&yaml.value, "", &FIELDS, &mut warnings);
-        let file: File = serde_json::from_value(yaml.value).map_err(|error| format!("failed decoding: {error}"))?;
+        let file: File = fields::decode(yaml.value).map_err(|error| format!("failed decoding: {error}"))?;
         let mut errors = Errors::default();
         let path = Path::new("rules");
         for (index, rule) in file.rules.iter().enumerate() {
@@ -253,7 +254,7 @@ impl Rule {
                 resource == info.resource && (subresource == info.subresource || subresource == "*")
             }
         };
-        self.resources.iter().any(|resources| resources.group == info.group && resources.resources.iter().any(named))
+        self.resources.iter().any(|resources| resources.has_group(info) && resources.resources.iter().any(named))
     }
 
     fn validate(&self, path: &Path<'_>, errors: &mut Errors) {
@@ -278,7 +279,8 @@ impl Rule {
         }
         let resources = path.child("resources");
         for item in &self.resources {
-            let problems = if item.group.is_empty() { Vec::new() } else { names::dns_subdomain(&item.group) };
+            let problems =
+                if matches!(&*item.group, "" | "*") { Vec::new() } else { names::dns_subdomain(&item.group) };
             if !problems.is_empty() {
                 errors.invalid(&resources.child("group"), item.group.as_str(), problems.join(","));
             }
@@ -305,6 +307,10 @@ fn check_stages(stages: &[String], path: &Path<'_>, errors: &mut Errors) {
 }
 
 impl GroupResources {
+    fn has_group(&self, info: &RequestInfo) -> bool {
+        self.group == info.group || self.group == "*"
+    }
+
     fn has(&self, info: &RequestInfo) -> bool {
         let fits = |pattern: &String| match pattern.split_once('/') {
             None => pattern == "*" || *pattern == info.resource && info.subresource.is_empty(),
@@ -314,7 +320,7 @@ impl GroupResources {
             }
         };
         let name = info.selected_name().unwrap_or(&info.name);
-        self.group == info.group
+        self.has_group(info)
             && (self.resources.is_empty()
                 || (self.resource_names.is_empty() || has(&self.resource_names, name))
                     && self.resources.iter().any(fits))

@@ -13,7 +13,7 @@ use kontiki_api::time::{parse_duration, print_duration};
 use serde::Deserialize;
 
 use super::webhook::{Authority, ReviewVersion};
-use crate::config::file::File;
+use crate::config::file::{ALL_VERSIONS, File};
 use crate::config::{Authorization, AuthorizationMode, AuthorizationWebhook, ConfigError};
 use crate::credentials::kubeconfig::Kubeconfig;
 use crate::remote::callouts::Webhook;
@@ -72,9 +72,9 @@ struct WebhookEntry {
 impl Default for WebhookEntry {
     fn default() -> WebhookEntry {
         WebhookEntry {
-            authorized_ttl: "5m".into(),
+            authorized_ttl: String::new(),
             cache_authorized_requests: true,
-            unauthorized_ttl: "30s".into(),
+            unauthorized_ttl: String::new(),
             cache_unauthorized_requests: true,
             timeout: String::new(),
             subject_access_review_version: String::new(),
@@ -111,8 +111,7 @@ pub fn file(path: &Path) -> File {
 pub fn read(config: &Authorization, content: &[u8]) -> Result<Vec<Member>, ConfigError> {
     if let Some(path) = &config.file {
         let file = file(path);
-        let configuration: Configuration =
-            file.decode(content, (&["apiserver.config.k8s.io"], "AuthorizationConfiguration"))?;
+        let configuration: Configuration = file.decode(content, (ALL_VERSIONS, "AuthorizationConfiguration"))?;
         return members(configuration).map_err(|errors| file.error(aggregate(errors.kept())));
     }
     let member = |mode: &AuthorizationMode| match (mode, &config.webhook) {
@@ -193,7 +192,7 @@ fn members(configuration: Configuration) -> Result<Vec<Member>, Errors> {
 /// Validates a webhook. Upstream reports its fields beside `webhook`, not within. Returns `None` if there are errors.
 fn authority(name: String, entry: WebhookEntry, path: &Field<'_>, errors: &mut Errors) -> Option<Authority> {
     let before = errors.count();
-    let mut duration = |field: &str, text: &str, most: Option<Duration>| {
+    let mut duration = |field: &str, text: &str, default: Option<Duration>, most: Option<Duration>| {
         let at = path.child(field);
         let nanos = match parse_duration(text) {
             _ if text.is_empty() => 0,
@@ -206,15 +205,18 @@ fn authority(name: String, entry: WebhookEntry, path: &Field<'_>, errors: &mut E
         let parsed = u64::try_from(nanos).map(Duration::from_nanos).ok();
         let limit = if most.is_some() { "must be > 0s and <= 30s" } else { "must be > 0s" };
         match parsed {
-            Some(Duration::ZERO) => errors.required(&at, ""),
+            Some(Duration::ZERO) => match default {
+                Some(default) => return default,
+                None => errors.required(&at, ""),
+            },
             Some(parsed) if most.is_none_or(|most| parsed <= most) => return parsed,
             _ => errors.invalid(&at, print_duration(nanos), limit),
         }
         Duration::ZERO
     };
-    let timeout = duration("timeout", &entry.timeout, Some(MAX_TIMEOUT));
-    let authorized_ttl = duration("authorizedTTL", &entry.authorized_ttl, None);
-    let unauthorized_ttl = duration("unauthorizedTTL", &entry.unauthorized_ttl, None);
+    let timeout = duration("timeout", &entry.timeout, None, Some(MAX_TIMEOUT));
+    let authorized_ttl = duration("authorizedTTL", &entry.authorized_ttl, Some(Duration::from_secs(300)), None);
+    let unauthorized_ttl = duration("unauthorizedTTL", &entry.unauthorized_ttl, Some(Duration::from_secs(30)), None);
     let at = path.child("subjectAccessReviewVersion");
     let version = VERSIONS.iter().find(|(name, _)| *name == entry.subject_access_review_version);
     match entry.subject_access_review_version.as_str() {
@@ -336,14 +338,14 @@ mod tests {
     #[test]
     fn webhook_fields_are_validated() {
         let webhook = json!({
-            "timeout": "31s", "authorizedTTL": "0s", "subjectAccessReviewVersion": "v2",
+            "timeout": "31s", "authorizedTTL": "-1s", "unauthorizedTTL": "0s", "subjectAccessReviewVersion": "v2",
             "connectionInfo": {"type": "KubeConfigFile", "kubeConfigFile": "relative"},
             "matchConditions": [{"expression": "request.user == 'a'"}, {"expression": "request.nothing"}],
         });
         let errors = errors(json!([{"type": "Webhook", "name": "w", "webhook": webhook}]));
         let expected = [
             "authorizers[0].timeout: Invalid value: \"31s\": must be > 0s and <= 30s",
-            "authorizers[0].authorizedTTL: Required value",
+            "authorizers[0].authorizedTTL: Invalid value: \"-1s\": must be > 0s",
             "authorizers[0].subjectAccessReviewVersion: Unsupported value: \"v2\": supported values: \"v1\", \"v1beta1\"",
             "authorizers[0].matchConditionSubjectAccessReviewVersion: Required value: required if match conditions are \
              specified",

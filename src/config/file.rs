@@ -3,15 +3,20 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use kontiki_api::codec::from_yaml;
+use kontiki_api::codec::yaml::{Scalars, from_yaml_file};
 use kontiki_api::object::Fields;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::ConfigError;
+use super::{ConfigError, fields};
 
-/// The accepted API groups and the kind of a configuration.
+/// The accepted values of `apiVersion`, and the kind of a configuration. If an empty version is accepted, both fields may
+/// be missing.
 pub type Kind = (&'static [&'static str], &'static str);
+
+/// The versions of the configurations of authentication and authorization.
+pub const ALL_VERSIONS: &[&str] =
+    &["apiserver.config.k8s.io/v1", "apiserver.config.k8s.io/v1beta1", "apiserver.config.k8s.io/v1alpha1"];
 
 /// A configuration file and the flag that names it, which errors quote.
 #[derive(Debug, Clone)]
@@ -43,37 +48,34 @@ impl File {
 
     /// Decodes the content of the file.
     pub fn decode<T: DeserializeOwned>(&self, content: &[u8], kind: Kind) -> Result<T, ConfigError> {
-        let yaml = from_yaml(content).map_err(|e| self.error(e))?;
-        match yaml.repeated.first() {
-            Some(repeated) => Err(self.error(repeated)),
-            None => self.typed(yaml.value, kind),
-        }
+        self.typed(self.parse(content)?, kind)
     }
 
-    /// Checks the kind of a configuration and decodes its fields. Without groups, the kind may be missing.
-    pub fn typed<T: DeserializeOwned>(&self, mut value: Value, (groups, kind): Kind) -> Result<T, ConfigError> {
-        let api_version = value.take_at(&["apiVersion"]).unwrap_or_default();
-        let given = value.take_at(&["kind"]).unwrap_or_default();
-        let group = api_version.as_str().and_then(|text| text.split_once('/')).map(|(group, _)| group);
-        let is_right = given == kind && group.is_some_and(|group| groups.contains(&group));
-        let is_untyped = given.is_null() && api_version.is_null();
-        if !(is_right || is_untyped && groups.is_empty()) {
-            let problem = format!("no kind {given} is registered for version {api_version}; {kind} is expected");
-            return Err(self.error(problem));
+    /// Parses the content of the file. Like kube-apiserver, it reads only the first document.
+    pub fn parse(&self, content: &[u8]) -> Result<Value, ConfigError> {
+        let (yaml, unread) = from_yaml_file(content, Scalars::Typed).map_err(|e| self.error(e))?;
+        if let Some(line) = unread {
+            tracing::warn!("{}: {}: {}", self.flag, self.path.display(), ignored_from(line));
         }
-        remove_nulls(&mut value);
-        serde_json::from_value(value).map_err(|e| self.error(e))
+        yaml.repeated.first().map_or(Ok(yaml.value), |repeated| Err(self.error(repeated)))
+    }
+
+    /// Checks the kind of a configuration and decodes its fields.
+    pub fn typed<T: DeserializeOwned>(&self, mut value: Value, (versions, kind): Kind) -> Result<T, ConfigError> {
+        let mut take = |field| value.take_at(&[field]).filter(|found| !found.is_null()).unwrap_or_else(|| "".into());
+        let (version, given) = (take("apiVersion"), take("kind"));
+        let is_kind = given == kind || given == "" && versions.contains(&"");
+        if !is_kind || !versions.iter().any(|known| version == *known) {
+            let expected = if kind.is_empty() { "none".into() } else { format!("{kind} of {}", versions[0]) };
+            return Err(
+                self.error(format!("no kind {given} is registered for version {version}; {expected} is expected"))
+            );
+        }
+        fields::decode(value).map_err(|e| self.error(e))
     }
 }
 
-/// Removes fields without a value. `users:` means the same as no `users`, as in kube-apiserver.
-pub fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, value| !value.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
+/// The warning about a second document.
+pub fn ignored_from(line: usize) -> String {
+    format!("everything from line {line} on is ignored: only the first document counts")
 }

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
+use kontiki_api::codec::base64;
 use kontiki_api::field::{Errors, Path, aggregate};
 use kontiki_api::time::{parse_duration, print_duration};
 use serde::Deserialize;
@@ -15,7 +14,9 @@ use super::providers::{Cipher, Provider};
 use crate::config::ConfigError;
 use crate::config::file::{File, Kind};
 
-const KIND: Kind = (&["apiserver.config.k8s.io"], "EncryptionConfiguration");
+const KIND: Kind = (&["apiserver.config.k8s.io/v1"], "EncryptionConfiguration");
+/// The name before Kubernetes 1.13, which kube-apiserver still accepts.
+const LEGACY_KIND: Kind = (&["v1"], "EncryptionConfig");
 const AES_KEY_BYTES: &[usize] = &[16, 24, 32];
 const SECRETBOX_KEY_BYTES: &[usize] = &[32];
 const DEFAULT_KMS_TIMEOUT: &str = "3s";
@@ -84,14 +85,16 @@ impl Rule {
         let group = table.split_once('.').map_or("", |(_, group)| group);
         self.resources.iter().any(|resource| match resource.strip_prefix("*.") {
             Some(selected) => selected == "*" || selected == group,
-            None => resource == table,
+            None => resource.strip_suffix('.').unwrap_or(resource) == table,
         })
     }
 }
 
 /// Decodes and validates the content of a file.
 pub fn read(file: &File, content: &[u8]) -> Result<Vec<Rule>, ConfigError> {
-    let configuration: EncryptionConfiguration = file.decode(content, KIND)?;
+    let value = file.parse(content)?;
+    let kind = if value["kind"] == LEGACY_KIND.1 { LEGACY_KIND } else { KIND };
+    let configuration: EncryptionConfiguration = file.typed(value, kind)?;
     let mut errors = Errors::default();
     let rules = compile(configuration, &mut errors);
     if errors.is_empty() { Ok(rules) } else { Err(file.error(aggregate(errors.kept()))) }
@@ -103,7 +106,7 @@ fn compile(configuration: EncryptionConfiguration, errors: &mut Errors) -> Vec<R
         errors.required(&root, "at least one resources is required");
     }
     let mut kms_names = Vec::new();
-    let mut rules = Vec::new();
+    let mut rules: Vec<Rule> = Vec::new();
     for (i, Resources { resources, providers: entries }) in configuration.resources.into_iter().enumerate() {
         let at = root.index(i);
         let (named, provided) = (at.child("resources"), at.child("providers"));
@@ -114,6 +117,12 @@ fn compile(configuration: EncryptionConfiguration, errors: &mut Errors) -> Vec<R
         for (j, resource) in resources.iter().enumerate() {
             if let Some(problem) = problem_of(resource) {
                 errors.invalid(&named.index(j), resource, problem);
+            }
+            let group = resource.split_once('.').map_or("", |(_, group)| group);
+            let masks =
+                |earlier: &&String| matches!(earlier.strip_prefix("*."), Some(all) if all == "*" || all == group);
+            if let Some(earlier) = rules.iter().flat_map(|rule| &rule.resources).find(masks) {
+                errors.invalid(&named.index(j), resource, format!("resource is masked by earlier rule {earlier:?}"));
             }
         }
         if entries.is_empty() {
@@ -222,7 +231,7 @@ impl NamedKey {
             errors.required(&at, "secret is a mandatory field for a key");
             return None;
         }
-        let Ok(secret) = BASE64_STANDARD.decode(&self.secret) else {
+        let Ok(secret) = base64::decode(&self.secret) else {
             errors.invalid(&at, "REDACTED", "secrets must be base64 encoded");
             return None;
         };
@@ -235,6 +244,18 @@ impl NamedKey {
         }
         Some(Provider::Key { cipher, name: self.name, secret })
     }
+}
+
+/// The socket of a URL after `unix:`. A name that begins with `@` is abstract, and `/@` is the way to write that in a URL.
+fn socket_of(url: &str) -> String {
+    let path = url.split(['?', '#']).next().unwrap_or_default();
+    let path = path
+        .strip_prefix("//localhost")
+        .filter(|path| path.starts_with('/'))
+        .or(path.strip_prefix("//"))
+        .unwrap_or(path);
+    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+    path.strip_prefix('/').filter(|name| name.starts_with('@')).unwrap_or(&path).to_owned()
 }
 
 impl KmsEntry {
@@ -261,12 +282,12 @@ impl KmsEntry {
             errors.invalid(&path.child("timeout"), shown, "timeout should be a positive value");
         }
         let at = path.child("endpoint");
-        let socket = match self.endpoint.split_once("://") {
+        let socket = match self.endpoint.split_once(':') {
             _ if self.endpoint.is_empty() => {
                 errors.invalid(&at, "", "endpoint is a mandatory field for a kms");
                 None
             }
-            Some(("unix", socket)) => Some(socket),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("unix") => Some(socket_of(rest)),
             other => {
                 let scheme = other.map_or("", |(scheme, _)| scheme);
                 let why = format!("unsupported scheme \"{scheme}\" for KMS provider, only unix is supported");
@@ -288,7 +309,7 @@ impl KmsEntry {
                 errors.invalid(&at, version, why);
             }
         }
-        Some(Provider::Kms(Kms::new(self.name, socket?, Duration::from_nanos(timeout.ok()?))))
+        Some(Provider::Kms(Kms::new(self.name, &socket?, Duration::from_nanos(timeout.ok()?))))
     }
 }
 
@@ -321,6 +342,15 @@ mod tests {
             ("deployments.apps", 2),
         ] {
             assert_eq!(rules.iter().position(|rule| rule.selects(table)), Some(expected), "{table}");
+        }
+    }
+
+    #[test]
+    fn endpoints_are_urls() {
+        for (url, socket) in
+            [("///a/b", "/a/b"), ("/a/b", "/a/b"), ("///@a", "@a"), ("//localhost/a%20b?c", "/a b"), ("//a", "a")]
+        {
+            assert_eq!(socket_of(url), socket);
         }
     }
 

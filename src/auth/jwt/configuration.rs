@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::rules::{Check, Extra, Mapping, Rules};
 use crate::config::ConfigError;
-use crate::config::file::{File, Kind};
+use crate::config::file::{ALL_VERSIONS, File, Kind};
 use crate::remote::egress::{self, Network};
 
 const MAX_ISSUERS: usize = 64;
@@ -112,7 +112,7 @@ impl Anonymous {
 impl AuthenticationConfiguration {
     /// Decodes the content of a configuration file without validating it.
     pub fn decode(file: &File, content: &[u8]) -> Result<AuthenticationConfiguration, ConfigError> {
-        let kind: Kind = (&["apiserver.config.k8s.io"], "AuthenticationConfiguration");
+        let kind: Kind = (ALL_VERSIONS, "AuthenticationConfiguration");
         let decoded: AuthenticationConfiguration = file.decode(content, kind)?;
         let has_prefix = |authenticator: &JwtAuthenticator| authenticator.claim_mappings.uid.prefix.is_some();
         match decoded.jwt.iter().position(has_prefix) {

@@ -75,7 +75,14 @@ struct Uds {
 pub fn read(path: &Path) -> Result<HashMap<Network, Option<Proxy>>, ConfigError> {
     let fix = "see https://kubernetes.io/docs/tasks/extend-kubernetes/setup-konnectivity/";
     let file = File { flag: "--egress-selector-config-file", path: path.to_owned(), fix };
-    let configuration: Configuration = file.read((&["apiserver.k8s.io"], "EgressSelectorConfiguration"))?;
+    const ALPHA: &str = "apiserver.k8s.io/v1alpha1";
+    let value = file.parse(&file.content()?)?;
+    let is_alpha = value["apiVersion"] == ALPHA;
+    let mut configuration: Configuration =
+        file.typed(value, (&["apiserver.k8s.io/v1beta1", ALPHA], "EgressSelectorConfiguration"))?;
+    for selection in configuration.egress_selections.iter_mut().filter(|it| is_alpha && it.name == "master") {
+        selection.name = "controlplane".into();
+    }
     let mut errors = Errors::default();
     let networks = configuration.compile(&mut errors);
     if errors.is_empty() { Ok(networks) } else { Err(file.error(aggregate(errors.kept()))) }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::config::ConfigError;
 use crate::config::file::{File, Kind};
@@ -48,9 +48,19 @@ struct PluginConfiguration {
 
 impl Configuration {
     pub fn read(path: &Path) -> Result<Configuration, ConfigError> {
-        let kind: Kind = (&["apiserver.config.k8s.io", "apiserver.k8s.io"], "AdmissionConfiguration");
+        let kind: Kind = (&["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"], "AdmissionConfiguration");
         let file = file(path);
-        let Plugins { plugins } = file.read(kind)?;
+        let value = file.parse(&file.content()?)?;
+        // Before there was an `AdmissionConfiguration`, two plugins had their configuration at the top of the file.
+        let legacy = |(name, key): (&str, &str)| {
+            let configuration = Some(json!({ key: value.get(key)? }));
+            Some(PluginConfiguration { name: name.into(), path: PathBuf::new(), configuration })
+        };
+        let keys = [("PodNodeSelector", "podNodeSelectorPluginConfig"), ("ImagePolicyWebhook", "imagePolicy")];
+        let mut plugins: Vec<_> = keys.into_iter().filter_map(legacy).collect();
+        if plugins.is_empty() || value["kind"] == kind.1 {
+            Plugins { plugins } = file.typed(value, kind)?;
+        }
         Ok(Configuration { file, plugins })
     }
 
@@ -68,7 +78,9 @@ impl Configuration {
         if found.path.as_os_str().is_empty() {
             return Ok(None);
         }
-        self.file.beside(&found.path).read(kind).map(Some)
+        let file = self.file.beside(&found.path);
+        let content = file.content()?;
+        if content.is_empty() { Ok(None) } else { file.decode(&content, kind).map(Some) }
     }
 
     /// Creates an error about the configuration of a plugin.
@@ -79,8 +91,6 @@ impl Configuration {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -97,9 +107,10 @@ mod tests {
              - {name: A, path: own.yaml}\n- {name: B, configuration: {apiVersion: x.io/v1, kind: K, b: 2}}\n",
         );
         let configuration = Configuration::read(&path).unwrap_or_else(|error| panic!("{error}"));
-        let of = |plugin| configuration.of::<Value>(plugin, (&["x.io"], "K")).unwrap_or_else(|error| panic!("{error}"));
+        let of =
+            |plugin| configuration.of::<Value>(plugin, (&["x.io/v1"], "K")).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!((of("A"), of("B"), of("C")), (Some(json!({"a": 1})), Some(json!({"b": 2})), None));
-        assert!(configuration.of::<Value>("A", (&["y.io"], "K")).is_err());
+        assert!(configuration.of::<Value>("A", (&["x.io/v2"], "K")).is_err());
         for wrong in ["kind: AdmissionConfiguration\n", "apiVersion: apiserver.config.k8s.io/v1\nkind: Other\n", "a: ["]
         {
             assert!(Configuration::read(&write("wrong.yaml", wrong)).is_err(), "{wrong}");

@@ -17,7 +17,7 @@ use crate::config::ConfigError;
 use crate::config::file::Kind;
 
 pub(super) const NAME: &str = "EventRateLimit";
-const KIND: Kind = (&["eventratelimit.admission.k8s.io"], "Configuration");
+const KIND: Kind = (&["eventratelimit.admission.k8s.io/v1alpha1"], "Configuration");
 const DEFAULT_CACHE_SIZE: usize = 4096;
 
 pub(super) const PLUGIN: Plugin = Plugin {

@@ -64,7 +64,7 @@ impl NodeSelectors {
             #[serde(default)]
             pod_node_selector_plugin_config: BTreeMap<String, String>,
         }
-        let kind: Kind = (&[], "");
+        let kind: Kind = (&[""], "");
         let found = configuration.of::<File>(NODE_SELECTOR_NAME, kind)?;
         let mut allowed = BTreeMap::new();
         for (namespace, selector) in found.map(|file| file.pod_node_selector_plugin_config).unwrap_or_default() {
@@ -141,7 +141,7 @@ pub struct Tolerations {
 
 impl Tolerations {
     pub fn read(configuration: &Configuration) -> std::result::Result<Tolerations, ConfigError> {
-        let kind: Kind = (&["podtolerationrestriction.admission.k8s.io"], "Configuration");
+        let kind: Kind = (&["podtolerationrestriction.admission.k8s.io/v1alpha1"], "Configuration");
         Ok(configuration.of(TOLERATIONS_NAME, kind)?.unwrap_or_default())
     }
 }

@@ -100,7 +100,14 @@ fn is_given(name: &str) -> Vec<String> {
 impl Settings {
     pub fn read(configuration: &Configuration) -> Result<Settings, ConfigError> {
         const NAME: &str = "PodSecurity";
-        let kind: Kind = (&["pod-security.admission.config.k8s.io"], "PodSecurityConfiguration");
+        let kind: Kind = (
+            &[
+                "pod-security.admission.config.k8s.io/v1",
+                "pod-security.admission.config.k8s.io/v1beta1",
+                "pod-security.admission.config.k8s.io/v1alpha1",
+            ],
+            "PodSecurityConfiguration",
+        );
         let File { defaults, exemptions } = configuration.of(NAME, kind)?.unwrap_or_default();
         let error = |field: &str, value: &str, why: &str| {
             configuration.error(NAME, format!("{field}: Invalid value: {value:?}: {why}"))

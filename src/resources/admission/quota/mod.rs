@@ -50,8 +50,9 @@ struct LimitedResource {
 
 impl Limited {
     pub fn read(configuration: &Configuration) -> std::result::Result<Limited, ConfigError> {
-        let newest: Kind = (&["apiserver.config.k8s.io"], "ResourceQuotaConfiguration");
-        let older: Kind = (&["resourcequota.admission.k8s.io"], "Configuration");
+        let newest: Kind = (&["apiserver.config.k8s.io/v1"], "ResourceQuotaConfiguration");
+        let older: Kind =
+            (&["resourcequota.admission.k8s.io/v1beta1", "resourcequota.admission.k8s.io/v1alpha1"], "Configuration");
         let found = configuration.of(NAME, newest).or_else(|error| configuration.of(NAME, older).map_err(|_| error));
         Ok(found?.unwrap_or_default())
     }
