@@ -16,9 +16,10 @@ use crate::server::aggregator::services::AUTOMANAGED;
 
 /// The beginnings of keys that kube-apiserver maintains for itself. Allocated addresses and ports are derived from the
 /// services, and the leases are those of API servers that no longer run.
-const NOT_NEEDED: &[&str] = &["leases/kube-system/apiserver-", "masterleases/", "peerserverleases/", "ranges/"];
+const NOT_NEEDED: &[&str] = &["masterleases/", "peerserverleases/", "ranges/"];
 /// Every kube-apiserver renews a key with its address here. It expires after 15 seconds.
 const RUNNING_SERVERS: &str = "masterleases/";
+const IDENTITY: &str = "apiserver.kubernetes.io/identity";
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions/";
 const SERVICES: &str = "services";
 
@@ -64,7 +65,7 @@ pub fn convert(contents: Contents, prefix: &str, now: u64) -> Import {
                 continue;
             }
         };
-        if is_unserved(&object) {
+        if is_unserved(&object) || is_server_lease(path, &object) {
             continue;
         }
         if stored.table == SERVICES {
@@ -123,6 +124,11 @@ fn is_unserved(object: &Value) -> bool {
         && BUILTIN.version(object.text_at(&["spec", "group"]), object.text_at(&["spec", "version"])).is_none()
 }
 
+/// Whether the object is the lease by which a kube-apiserver announces itself. Users' leases may have similar names.
+fn is_server_lease(path: &str, object: &Value) -> bool {
+    path.starts_with("leases/kube-system/") && object.text_at(&["metadata", "labels", IDENTITY]) == "kube-apiserver"
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -156,6 +162,20 @@ mod tests {
         let object: Value = serde_json::from_slice(&import.records[1].value).unwrap();
         assert_eq!(object["metadata"]["resourceVersion"], "12");
         assert_eq!((import.running_servers, import.refused.len()), (vec!["10.0.0.1".to_owned()], 0));
+    }
+
+    #[test]
+    fn only_leases_of_api_servers_are_dropped() {
+        let lease = |name: &str, labels: Value| {
+            let metadata = json!({"name": name, "namespace": "kube-system", "labels": labels});
+            json!({"kind": "Lease", "apiVersion": "coordination.k8s.io/v1", "metadata": metadata})
+        };
+        let import = import(&[
+            ("leases/kube-system/apiserver-abc", lease("apiserver-abc", json!({IDENTITY: "kube-apiserver"}))),
+            ("leases/kube-system/apiserver-proxy", lease("apiserver-proxy", json!({}))),
+        ]);
+        let keys: Vec<_> = import.records.iter().map(|record| record.key.as_str()).collect();
+        assert_eq!(keys, ["leases.coordination.k8s.io/kube-system/apiserver-proxy"]);
     }
 
     #[test]
