@@ -2,8 +2,12 @@
 //!
 //! A module imports only from those below it: `cli`, `balancer`, `etcd`, `replica`, `server`, `resources`, `connections`,
 //! `audit`, `auth`, `encryption`, `remote`, `store`, `compute`, `scheduler`, `reload`, `traces`, `metrics`, `config`, `backup`,
-//! `credentials`, `request`, and the crate `kontiki-api` in `src/api`. `tests/architecture.rs` checks that.
+//! `credentials`, `request`, `terminal`, and the crate `kontiki-api` in `src/api`. `tests/architecture.rs` checks that.
 #![forbid(unsafe_code)]
+
+// Its macros are visible only in the modules that follow.
+#[macro_use]
+mod terminal;
 
 pub mod audit;
 pub mod auth;

@@ -26,6 +26,7 @@ const LAYERS: &[&str] = &[
     "backup",
     "credentials",
     "request",
+    "terminal",
 ];
 
 fn sources(dir: &Path, found: &mut Vec<PathBuf>) {

@@ -170,8 +170,6 @@ fn row(event: &Value) -> [String; 7] {
         or_dash(event.text_at(&["objectRef", "name"])),
         event.int_at(&["responseStatus", "code"]).map_or("-".to_owned(), |code| code.to_string()),
     ]
-    // Names come from clients, and must not control the terminal.
-    .map(|cell| cell.replace(char::is_control, "\u{fffd}"))
 }
 
 impl QueryFlags {

@@ -15,6 +15,7 @@ use crate::auth::authorize::Target;
 use crate::auth::explain::{Granted, Objects};
 use crate::auth::{AUTHENTICATED, Attributes, User, split_account};
 use crate::credentials::kubeconfig::Kubeconfig;
+use crate::terminal::inline;
 
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
@@ -134,7 +135,7 @@ fn text(attributes: &Attributes<'_>, status: &Value, objects: &Objects) -> Strin
     for (title, field) in [("reason", "reason"), ("error", "evaluationError")] {
         let value = status.text_at(&[field]);
         if !value.is_empty() {
-            text += &format!("{title}: {value}\n");
+            text += &format!("{title}: {}\n", inline(value));
         }
     }
     let granted = objects.granted(attributes);
@@ -153,7 +154,7 @@ fn text(attributes: &Attributes<'_>, status: &Value, objects: &Objects) -> Strin
         if !roles.is_empty() {
             let shown = roles.iter().take(MAX_SUGGESTIONS).map(String::as_str).collect::<Vec<_>>().join(", ");
             let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            text += &format!("Roles that would allow it: {shown}{more}\n");
+            text += &format!("Roles that would allow it: {}{more}\n", inline(&shown));
         }
     }
     text

@@ -1,5 +1,6 @@
 //! The authentication flags of `kontiki serve`, with the names and defaults of kube-apiserver.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -34,19 +35,19 @@ pub struct AuthenticationFlags {
     #[arg(long, value_name = "file")]
     pub requestheader_client_ca_file: Option<PathBuf>,
     /// Accepted common names of front proxy certificates. Default: any name
-    #[arg(long, value_name = "strings", value_delimiter = ',', requires = "requestheader_client_ca_file")]
+    #[arg(long, value_name = "strings", value_delimiter = ',')]
     pub requestheader_allowed_names: Vec<String>,
     /// Headers with the user name. The first one with a value is used
-    #[arg(long, value_name = "strings", value_delimiter = ',', requires = "requestheader_client_ca_file")]
+    #[arg(long, value_name = "strings", value_delimiter = ',')]
     pub requestheader_username_headers: Vec<String>,
     /// Headers with the user's UID
-    #[arg(long, value_name = "strings", value_delimiter = ',', requires = "requestheader_client_ca_file")]
+    #[arg(long, value_name = "strings", value_delimiter = ',')]
     pub requestheader_uid_headers: Vec<String>,
     /// Headers with the user's groups
-    #[arg(long, value_name = "strings", value_delimiter = ',', requires = "requestheader_client_ca_file")]
+    #[arg(long, value_name = "strings", value_delimiter = ',')]
     pub requestheader_group_headers: Vec<String>,
     /// Prefixes of headers with extra attributes of the user
-    #[arg(long, value_name = "strings", value_delimiter = ',', requires = "requestheader_client_ca_file")]
+    #[arg(long, value_name = "strings", value_delimiter = ',')]
     pub requestheader_extra_headers_prefix: Vec<String>,
     /// File with the client certificate that identifies this server to aggregated API servers. By default, the
     /// cluster's front-proxy CA issues one
@@ -129,7 +130,7 @@ pub struct AuthenticationFlags {
 
 /// A flag's value of the form `key=value`.
 fn pair(text: &str) -> Result<(String, String), String> {
-    let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
+    let pair = text.split_once('=').map(|(key, value)| (key.trim(), value.trim())).filter(|(key, _)| !key.is_empty());
     pair.map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or_else(|| "expected key=value".to_owned())
 }
 
@@ -224,13 +225,25 @@ impl AuthenticationFlags {
             groups_claim,
             groups_prefix,
             signing_algorithms,
-            required_claims: self.oidc_required_claim.clone(),
+            // The last value of a claim counts.
+            required_claims: BTreeMap::from_iter(self.oidc_required_claim.clone()).into_iter().collect(),
         }))
     }
 }
 
 fn front_proxy(flags: &AuthenticationFlags) -> Result<FrontProxy, ConfigError> {
     let Some(client_ca_file) = flags.requestheader_client_ca_file.clone() else {
+        for (flag, values) in [
+            ("allowed-names", &flags.requestheader_allowed_names),
+            ("username-headers", &flags.requestheader_username_headers),
+            ("uid-headers", &flags.requestheader_uid_headers),
+            ("group-headers", &flags.requestheader_group_headers),
+            ("extra-headers-prefix", &flags.requestheader_extra_headers_prefix),
+        ] {
+            if !values.is_empty() {
+                tracing::warn!("--requestheader-{flag} has no effect without --requestheader-client-ca-file");
+            }
+        }
         let one = |name: &str| vec![name.to_owned()];
         return Ok(FrontProxy {
             allowed_names: one(pki::FRONT_PROXY_CLIENT),

@@ -66,8 +66,9 @@ fn interval(text: &str) -> Result<Duration, String> {
     if interval >= Duration::from_millis(10) { Ok(interval) } else { Err("the minimum is 10ms".into()) }
 }
 
-pub fn run(flags: BalancerFlags) -> anyhow::Result<()> {
+pub fn run(flags: BalancerFlags, warnings: &[String]) -> anyhow::Result<()> {
     flags.logging.start();
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     flags.file.log();
     let kubeconfig = flags.kubeconfig.map(Access::Kubeconfig);
     let access =

@@ -1,7 +1,7 @@
 //! Validates the flags of `kontiki serve` and converts them into a [`Config`]. Errors name the flag and the fix.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -12,7 +12,14 @@ use crate::backup::cipher::Key;
 use crate::config::*;
 use crate::server::tls;
 
-pub fn configure(flags: ServeFlags) -> Result<Config, ConfigError> {
+/// Stands for no timeout. It can be doubled and added to any instant.
+const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
+    flags.bind_address = flags.bind_address.to_canonical();
+    if flags.request_timeout.is_zero() {
+        return Err(error("--request-timeout", "with 0, every request would time out", "use a duration like 1m"));
+    }
     if flags.secure_port == 0 {
         return Err(error("--secure-port", "0 is not a valid port", "choose one between 1 and 65535"));
     }
@@ -26,7 +33,7 @@ pub fn configure(flags: ServeFlags) -> Result<Config, ConfigError> {
         let fix = "run `kontiki pki init --pki-dir DIR` once and copy the directory to every replica";
         return Err(error("--pki-dir", "the replicas of a cluster must share their CAs", fix));
     }
-    let advertise = SocketAddr::new(advertise(&flags)?, flags.advertise_port.unwrap_or(flags.secure_port));
+    let advertise = SocketAddr::new(advertise(&flags), flags.advertise_port.unwrap_or(flags.secure_port));
     check_ranges(&flags.service_cluster_ip_range)?;
     let seats = flags.max_requests_inflight.checked_add(flags.max_mutating_requests_inflight);
     if flags.enable_priority_and_fairness && matches!(seats, None | Some(0)) {
@@ -46,10 +53,10 @@ pub fn configure(flags: ServeFlags) -> Result<Config, ConfigError> {
         flags: BTreeMap::new(),
         told: BTreeSet::new(),
         settings: Settings {
-            service_ranges: flags.service_cluster_ip_range,
+            service_ranges: flags.service_cluster_ip_range.iter().map(IpNet::trunc).collect(),
             node_ports: flags.service_node_port_range,
             event_ttl: flags.event_ttl,
-            min_request_timeout: Duration::from_secs(flags.min_request_timeout),
+            min_request_timeout: timeout(Duration::from_secs(flags.min_request_timeout)),
             request_timeout: flags.request_timeout,
             ..Settings::default()
         },
@@ -82,7 +89,7 @@ pub fn configure(flags: ServeFlags) -> Result<Config, ConfigError> {
             authority_file: flags.kubelet_certificate_authority,
             address_types: flags.kubelet_preferred_address_types,
             port: flags.kubelet_port,
-            timeout: flags.kubelet_timeout,
+            timeout: timeout(flags.kubelet_timeout),
         },
         authorization,
         audit: flags.audit.configure()?,
@@ -95,6 +102,11 @@ pub fn configure(flags: ServeFlags) -> Result<Config, ConfigError> {
             configuration_file: flags.admission_control_config_file.filter(|path| !path.as_os_str().is_empty()),
         },
     })
+}
+
+/// In kube-apiserver, a timeout of 0 is none.
+fn timeout(given: Duration) -> Duration {
+    if given.is_zero() { NO_TIMEOUT } else { given.min(NO_TIMEOUT) }
 }
 
 fn authorization(flags: &ServeFlags) -> Result<Authorization, ConfigError> {
@@ -215,32 +227,29 @@ fn check_address(flag: &'static str, address: &str) -> Result<(), ConfigError> {
     Err(error(flag, format!("{address:?} is not a valid address"), "use host:port, with a port between 1 and 65535"))
 }
 
-fn advertise(flags: &ServeFlags) -> Result<IpAddr, ConfigError> {
-    match flags.advertise_address {
-        Some(address) if address.is_unspecified() => {
-            let problem = format!("{address} is not reachable for clients");
-            Err(error("--advertise-address", problem, "use an address of this machine, or remove the flag"))
-        }
-        Some(address) => Ok(address),
-        None if flags.bind_address.is_unspecified() => {
-            // Without a default route, as in isolated networks, the address for other replicas is the best guess.
-            let peer = flags.peer_address.as_deref().and_then(|address| address.parse::<SocketAddr>().ok());
-            let found = default_address().or(peer.map(|address| address.ip()));
-            Ok(found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)))
-        }
-        None => Ok(flags.bind_address),
-    }
+fn advertise(flags: &ServeFlags) -> IpAddr {
+    let given = [flags.advertise_address, Some(flags.bind_address)].into_iter().flatten();
+    given.map(|address| address.to_canonical()).find(|address| !address.is_unspecified()).unwrap_or_else(|| {
+        // The endpoints of the kubernetes service need an address of its family.
+        let prefers_ipv6 = flags.service_cluster_ip_range.first().is_some_and(|range| range.addr().is_ipv6());
+        let routed = default_address(prefers_ipv6).or_else(|| default_address(!prefers_ipv6));
+        // Without a default route, as in isolated networks, the address for other replicas is the best guess.
+        let peer = flags.peer_address.as_deref().and_then(|address| address.parse::<SocketAddr>().ok());
+        routed.or(peer.map(|address| address.ip())).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+    })
 }
 
 /// Returns the source address of packets to other machines, if there is a default route.
-fn default_address() -> Option<IpAddr> {
-    // Connecting a UDP socket sends nothing. 192.0.2.1 is reserved for documentation (RFC 5737).
-    let probe = || -> std::io::Result<IpAddr> {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
-        Ok(socket.local_addr()?.ip())
+fn default_address(is_ipv6: bool) -> Option<IpAddr> {
+    // Connecting a UDP socket sends nothing. The addresses are reserved for documentation (RFC 5737 and RFC 3849).
+    let (any, remote): (IpAddr, IpAddr) = match is_ipv6 {
+        true => (Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()),
+        false => (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(192, 0, 2, 1).into()),
     };
-    probe().ok()
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((remote, 9)).ok()?;
+    let own = socket.local_addr().ok()?.ip();
+    Some(own).filter(|own| !matches!(own, IpAddr::V6(own) if own.is_unicast_link_local() || own.is_loopback()))
 }
 
 fn check_ranges(ranges: &[IpNet]) -> Result<(), ConfigError> {
@@ -276,6 +285,7 @@ mod tests {
         let three = "--initial-cluster n1=127.0.0.1:7001,n2=127.0.0.1:7002,n3=127.0.0.1:7003 --pki-dir k";
         for (line, flag, fix) in [
             ("--secure-port 0", "--secure-port", "choose"),
+            ("--request-timeout 0", "--request-timeout", "1m"),
             ("--name N1", "--name", "lower case"),
             ("--initial-cluster n1=127.0.0.1:7001 --name n1", "--pki-dir", "kontiki pki init"),
             ("--initial-cluster n1 --name n1", "--initial-cluster", "name=host:port"),
@@ -312,7 +322,7 @@ mod tests {
         assert_eq!((given.allowed_names.len(), given.username_headers.len(), given.group_headers.len()), (0, 2, 0));
         assert!(proxy(&format!("{ca} --requestheader-group-headers=a,,b")).unwrap_err().contains("is empty"));
         assert!(proxy(&format!("{ca} --requestheader-group-headers=a:b")).unwrap_err().contains("X-Remote-Group"));
-        assert!(proxy("--requestheader-group-headers=a").is_err());
+        assert_eq!(proxy("--requestheader-group-headers=a").unwrap().group_headers, [REMOTE_GROUP]);
     }
 
     #[test]

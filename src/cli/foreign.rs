@@ -3,14 +3,11 @@
 //! Flags that request existing behaviour are ignored with a warning, so that the command lines of kubeadm, kind and k3s
 //! work unchanged. All others are refused at start, with the missing feature and the flags to remove.
 
-use std::ffi::OsString;
-
 use Syntax::{Switch, Value};
-use clap::CommandFactory;
-use clap::error::{Error, ErrorKind};
 use kontiki_api::discovery::Registry;
 
 use super::gates;
+use super::pflag::Flag;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Syntax {
@@ -121,6 +118,26 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("tls-sni-cert-key", "additional serving certificates (SNI)"),
 ];
 
+/// Flags whose values are `key=value,...`.
+const MAPS: &[&str] = &["feature-gates", "runtime-config"];
+
+/// Flags whose values are added to earlier ones.
+const LISTS: &[&str] = &[
+    "admission-control",
+    "allow-metric-labels",
+    "cors-allowed-origins",
+    "disabled-metrics",
+    "emulated-version",
+    "etcd-servers",
+    "etcd-servers-overrides",
+    "min-compatibility-version",
+    "strict-transport-security-directives",
+    "tls-curve-preferences",
+    "tls-sni-cert-key",
+    "vmodule",
+    "watch-cache-sizes",
+];
+
 /// How a flag of kube-apiserver is treated.
 #[derive(Debug, PartialEq)]
 enum Verdict {
@@ -190,16 +207,18 @@ fn is_default_gate(part: &str) -> bool {
 /// matches the served APIs.
 fn is_served(part: &str) -> bool {
     let (api, value) = part.split_once('=').unwrap_or((part, "true"));
-    let asked = match (ON.contains(&value), OFF.contains(&value)) {
+    let asked = match (ON.contains(&value) || value.is_empty(), OFF.contains(&value)) {
         (true, _) => true,
         (_, true) => false,
         _ => return false,
     };
     let registry = Registry::builtin();
     let unstable = |stage| registry.resources().any(|resource| resource.version.contains(stage));
+    // Other names of the core group.
+    let api = if matches!(api, "api/v1" | "api/legacy" | "/v1") { "v1" } else { api };
     let mut names = api.split('/');
     match (names.next().unwrap_or_default(), names.next(), names.next()) {
-        ("api", Some("ga" | "legacy"), None) => asked,
+        ("api", Some("ga"), None) => asked,
         ("api", Some(stage @ ("alpha" | "beta")), None) => !asked && !unstable(stage),
         ("api", ..) => false,
         (version, None, None) => asked == registry.version("", version).is_some(),
@@ -209,52 +228,59 @@ fn is_served(part: &str) -> bool {
     }
 }
 
-/// Whether a flag without `=` syntax the next argument as its value.
-fn syntax(name: &str) -> Syntax {
+/// Whether a flag needs no value.
+pub fn is_switch(name: &str) -> bool {
     let ignored = IGNORED.iter().map(|(flag, syntax, _)| (*flag, *syntax));
     let mut known = ignored.chain(IGNORED_VALUES.iter().map(|(flag, syntax, ..)| (*flag, *syntax)));
-    known.find(|(flag, _)| *flag == name).map_or(Value, |(_, syntax)| syntax)
+    known.any(|known| known == (name, Switch))
 }
 
-/// Removes the ignored flags from the arguments of `kontiki serve`. Returns the remaining arguments and a warning for
-/// each ignored flag. The error lists all refused flags.
-pub fn remove_ignored(arguments: Vec<OsString>) -> Result<(Vec<OsString>, Vec<String>), Error> {
-    let (mut rest, mut warnings) = (Vec::new(), Vec::new());
-    let mut refused: Vec<(String, Vec<String>)> = Vec::new();
-    let serving = arguments.get(1).is_some_and(|command| command == "serve");
-    let mut arguments = arguments.into_iter().peekable();
-    while let Some(argument) = arguments.next() {
-        let flag = argument.to_str().and_then(|text| text.strip_prefix("--")).filter(|_| serving);
-        let (name, value) = flag.map_or(("", None), |flag| match flag.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (flag, None),
-        });
-        let next = arguments.peek().and_then(|next| next.to_str()).filter(|next| !next.starts_with("--"));
-        let next = next.filter(|_| value.is_none() && syntax(name) == Value);
-        let apart = next.is_some();
-        match verdict(name, value.or(next).unwrap_or("true")) {
-            None => {
-                rest.push(argument);
-                continue;
+/// Whether all values of a repeated flag count.
+pub fn collects(name: &str) -> bool {
+    MAPS.contains(&name) || LISTS.contains(&name)
+}
+
+/// Joins the values of each map. The last value of a key counts.
+fn merge_maps(flags: &mut Vec<Flag>) {
+    for map in MAPS {
+        let values: Vec<Flag> = flags.extract_if(.., |flag| flag.name == *map).collect();
+        if values.is_empty() {
+            continue;
+        }
+        let mut entries: Vec<String> = Vec::new();
+        for flag in values {
+            for entry in flag.value.to_string_lossy().split(',') {
+                let entry = entry.split('=').map(str::trim).collect::<Vec<_>>().join("=");
+                let key = |entry: &str| entry.trim_start_matches("kube:").split('=').next().map(str::to_owned);
+                entries.retain(|earlier| key(earlier) != key(&entry));
+                entries.push(entry);
             }
-            Some(Ignored(why)) => warnings.push(format!("--{name} has no effect: {why}")),
+        }
+        flags.push(Flag { name: (*map).into(), value: entries.join(",").into() });
+    }
+}
+
+/// Removes the ignored flags from those of `kontiki serve`, and adds a warning for each. The error lists all refused
+/// flags.
+pub fn remove_ignored(mut flags: Vec<Flag>, warnings: &mut Vec<String>) -> Result<Vec<Flag>, String> {
+    merge_maps(&mut flags);
+    let mut rest = Vec::new();
+    let mut refused: Vec<(String, Vec<String>)> = Vec::new();
+    for flag in flags {
+        match verdict(&flag.name, &flag.value.to_string_lossy()) {
+            None => rest.push(flag),
+            Some(Ignored(why)) => warnings.push(format!("--{} has no effect: {why}", flag.name)),
             Some(Refused(why, what)) => match refused.iter_mut().find(|(other, _)| *other == why) {
                 Some((_, all)) => all.push(what),
                 None => refused.push((why, vec![what])),
             },
         }
-        if apart {
-            arguments.next();
-        }
     }
     if refused.is_empty() {
-        return Ok((rest, warnings));
+        return Ok(rest);
     }
     let lines = refused.iter().map(|(why, what)| format!("{why}: remove {}", enumeration(what)));
-    let mut command = super::Cli::command();
-    command.build();
-    let serve = command.find_subcommand_mut("serve").expect("serve is a command");
-    Err(serve.error(ErrorKind::UnknownArgument, lines.collect::<Vec<_>>().join("\n       ")))
+    Err(lines.collect::<Vec<_>>().join("\n       "))
 }
 
 /// `a`, `a and b`, `a, b and c`.
@@ -267,19 +293,22 @@ fn enumeration(names: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
+    use super::super::{Cli, pflag};
     use super::*;
 
     fn split(line: &str) -> Result<(Vec<String>, Vec<String>), String> {
-        let (rest, warnings) =
-            remove_ignored(line.split(' ').map(OsString::from).collect()).map_err(|error| error.to_string())?;
-        Ok((rest.into_iter().map(|argument| argument.into_string().unwrap()).collect(), warnings))
+        let line = pflag::read(Cli::command(), line.split(' ').map(Into::into).collect());
+        let line = line.map_err(|error| error.to_string())?;
+        Ok((line.arguments.into_iter().map(|argument| argument.into_string().unwrap()).collect(), line.notes.warnings))
     }
 
     #[test]
     fn ignored_flags_are_removed_with_their_values() {
         let line = "kontiki serve --profiling=false --data-dir d --apiserver-count 3 --watch-cache --secure-port 1";
         let (rest, warnings) = split(line).unwrap();
-        assert_eq!(rest, ["kontiki", "serve", "--data-dir", "d", "--secure-port", "1"]);
+        assert_eq!(rest, ["kontiki", "serve", "--data-dir=d", "--secure-port=1"]);
         assert_eq!(warnings.len(), 3);
         assert_eq!(split("kontiki status --profiling").unwrap().0.len(), 3);
     }
@@ -321,7 +350,7 @@ mod tests {
 
     #[test]
     fn every_flag_of_kube_apiserver_is_known() {
-        let mut command = super::super::Cli::command();
+        let mut command = Cli::command();
         command.build();
         let serve = command.find_subcommand("serve").unwrap();
         for own in serve.get_arguments().filter_map(|argument| argument.get_long()) {
@@ -340,7 +369,7 @@ mod tests {
                     assert!(own || verdict(name, "x").is_some() || matches!(name, "help" | "version"), "--{name}");
                     let ignored = IGNORED.iter().any(|row| row.0 == name);
                     if ignored || IGNORED_VALUES.iter().any(|row| row.0 == name) {
-                        assert_eq!(syntax(name) == Switch, value == "switch", "--{name}");
+                        assert_eq!(is_switch(name), value == "switch", "--{name}");
                     }
                 }
                 _ => {}

@@ -9,7 +9,7 @@ const LOGS: &str = "Logs flags";
 pub struct Logging {
     /// Log level: 3 logs requests, 6 adds debug messages, 8 adds traces
     #[arg(short, long = "v", value_name = "Level", default_value_t = 0, help_heading = LOGS)]
-    v: u8,
+    v: u32,
     /// Log format
     #[arg(long, value_name = "string", default_value = "text", help_heading = LOGS)]
     logging_format: LogFormat,
@@ -32,7 +32,9 @@ impl Logging {
             _ => "debug,kontiki=trace,kontiki_raft=trace,kontiki_storage=trace",
         };
         let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level));
-        let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+        // Reporting a failure to write to stderr would panic.
+        let builder =
+            tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
         match self.logging_format {
             LogFormat::Text => builder.with_ansi(false).init(),
             LogFormat::Json => builder.json().init(),

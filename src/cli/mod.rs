@@ -16,6 +16,7 @@ mod kubeconfig;
 mod live;
 mod logging;
 mod member;
+mod pflag;
 mod pki;
 mod recover;
 mod serve;
@@ -35,6 +36,7 @@ pub use serve::ServeFlags;
 
 use crate::config::{is_address, is_name};
 use crate::server::faults::pause;
+use crate::terminal;
 
 /// A Kubernetes API server with built-in replicated storage, which needs no etcd.
 #[derive(Parser)]
@@ -100,13 +102,12 @@ enum Command {
 
 /// Runs the command. Errors are printed to stderr.
 pub fn run() -> ExitCode {
-    let arguments = config_file::insert(std::env::args_os().collect());
-    let parsed = arguments.and_then(foreign::remove_ignored).and_then(|(arguments, ignored)| {
-        let matches = Cli::command().try_get_matches_from(arguments)?;
+    let parsed = pflag::read(Cli::command(), std::env::args_os().collect()).and_then(|line| {
+        let matches = line.cli.try_get_matches_from(line.arguments)?;
         let values = matches.subcommand_matches("serve").cloned().unwrap_or_default();
-        Ok((Cli::from_arg_matches(&matches)?, values, ignored))
+        Ok((Cli::from_arg_matches(&matches)?, values, line.notes))
     });
-    let (cli, values, ignored) = match parsed {
+    let (cli, values, notes) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => {
             // `--help` also ends up here, with exit code 0.
@@ -116,8 +117,8 @@ pub fn run() -> ExitCode {
         }
     };
     let result = match cli.command {
-        Command::Serve(flags) => serve::run(*flags, &values, &ignored),
-        Command::Balancer(flags) => balancer::run(flags),
+        Command::Serve(flags) => serve::run(*flags, &values, notes),
+        Command::Balancer(flags) => balancer::run(flags, &notes.warnings),
         Command::Pki(command) => pki::run(command),
         Command::Status(flags) => status::run(flags),
         Command::Member(command) => member::run_member(command),
@@ -133,7 +134,9 @@ pub fn run() -> ExitCode {
         Command::Version(flags) => version::run(flags),
         Command::PauseParent { pid, milliseconds } => pause::parent(pid, Duration::from_millis(milliseconds)),
     };
-    match result {
+    let written =
+        || terminal::failure().map_or(Ok(()), |error| Err(anyhow::anyhow!("failed to write the output: {error}")));
+    match result.and_then(|()| written()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {}", describe(&error));
@@ -179,6 +182,7 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
 
 /// Aligns rows in columns, in the style of kubectl.
 fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    let rows = rows.into_iter().map(|row| row.map(|cell| terminal::inline(&cell).into_owned()));
     let rows: Vec<[String; N]> = std::iter::once(header.map(str::to_owned)).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);

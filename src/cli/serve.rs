@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::parser::ValueSource;
-use clap::{ArgAction, ArgMatches, Args};
+use clap::{Arg, ArgAction, ArgMatches, Args};
 use ipnet::IpNet;
 use kontiki_api::quantity::Quantity;
 
@@ -16,6 +16,7 @@ use super::audit_flags::AuditFlags;
 use super::authentication_flags::AuthenticationFlags;
 use super::config_file::ConfigFile;
 use super::logging::Logging;
+use super::pflag::Notes;
 use super::{configure, duration};
 use crate::config::{AuthorizationMode, Config, TlsVersion};
 use crate::credentials::join_token::Token;
@@ -84,7 +85,7 @@ pub struct ServeFlags {
     #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = REPLICA)]
     pub allow_faults: Vec<crate::config::Fault>,
 
-    /// IP address on which to listen for --secure-port. 0.0.0.0 and :: mean all interfaces
+    /// IP address on which to listen for --secure-port. 0.0.0.0 and :: mean all interfaces, in IPv4 and IPv6
     #[arg(long, value_name = "ip", default_value = "0.0.0.0", help_heading = SECURE)]
     pub bind_address: IpAddr,
     /// Port on which to serve HTTPS
@@ -107,8 +108,8 @@ pub struct ServeFlags {
     /// can't be configured
     #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = SECURE)]
     pub tls_cipher_suites: Vec<String>,
-    /// Maximum number of concurrent requests on an HTTP/2 connection
-    #[arg(long, value_name = "int", default_value_t = 250, help_heading = SECURE)]
+    /// Maximum number of concurrent requests on an HTTP/2 connection. 0 means 100
+    #[arg(long, value_name = "int", default_value_t = 250, value_parser = streams, help_heading = SECURE)]
     pub http2_max_streams_per_connection: u32,
 
     /// IP address at which clients in the cluster reach this replica (endpoint of the kubernetes service). Default:
@@ -137,7 +138,7 @@ pub struct ServeFlags {
     #[arg(long, value_name = "duration", default_value = "1m0s", value_parser = duration, help_heading = GENERIC)]
     pub request_timeout: Duration,
     /// Minimum timeout of watches in seconds. A watch without timeoutSeconds gets a random timeout between this value
-    /// and twice this value
+    /// and twice this value. 0 means no timeout
     #[arg(long, value_name = "int", default_value_t = 1800, help_heading = GENERIC)]
     pub min_request_timeout: u64,
     /// Time to continue serving after SIGTERM while /readyz fails, so that load balancers can remove this replica
@@ -203,7 +204,7 @@ pub struct ServeFlags {
     /// Port of kubelets on nodes whose status doesn't report one
     #[arg(long, value_name = "int", default_value_t = 10250, help_heading = KUBELETS)]
     pub kubelet_port: u16,
-    /// Timeout for connecting to kubelets, pods and services
+    /// Timeout for connecting to kubelets, pods and services. 0 means no timeout
     #[arg(long, value_name = "duration", default_value = "5s", value_parser = duration, help_heading = KUBELETS)]
     pub kubelet_timeout: Duration,
 
@@ -238,7 +239,7 @@ pub struct ServeFlags {
     #[arg(long, value_name = "portRange", default_value = "30000-32767", value_parser = port_range,
           help_heading = MISC)]
     pub service_node_port_range: RangeInclusive<u16>,
-    /// Time to retain events
+    /// Time to retain events. 0 means forever
     #[arg(long, value_name = "duration", default_value = "1h0m0s", value_parser = duration, help_heading = MISC)]
     pub event_ttl: Duration,
 
@@ -267,6 +268,20 @@ const MISC: &str = "Misc flags";
 const EGRESS: &str = "Egress selector flags";
 const TRACES: &str = "Traces flags";
 
+/// Whether an empty value means that a flag is not set, as in kube-apiserver. For Kontiki's own flags it is an error: an
+/// unset variable in `--join=$URL` must not found a cluster. Flags that are repeated for each item have no empty items.
+pub fn may_be_empty(flag: &Arg) -> bool {
+    let is_own = matches!(flag.get_help_heading(), None | Some(REPLICA | SNAPSHOTS));
+    let is_item = matches!(flag.get_action(), ArgAction::Append) && flag.get_value_delimiter().is_none();
+    !is_own && !is_item || flag.get_long() == Some("encryption-provider-config")
+}
+
+/// Like kube-apiserver, takes 100 streams for a number that is not positive.
+fn streams(text: &str) -> Result<u32, std::num::ParseIntError> {
+    let streams: i64 = text.parse()?;
+    Ok(if streams > 0 { u32::try_from(streams).unwrap_or(u32::MAX) } else { 100 })
+}
+
 fn bytes(text: &str) -> Result<usize, String> {
     let bytes = Quantity::parse(text).ok().and_then(|quantity| usize::try_from(quantity.value()).ok());
     bytes
@@ -276,6 +291,7 @@ fn bytes(text: &str) -> Result<usize, String> {
 
 fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let wrong = || "expected a port range like 30000-32767 or 30000+100".to_owned();
+    let text = text.trim();
     let (first, last) = match (text.split_once('-'), text.split_once('+')) {
         (Some((first, last)), _) => (first.parse().map_err(|_| wrong())?, last.parse().map_err(|_| wrong())?),
         (None, Some((first, count))) => {
@@ -313,13 +329,14 @@ fn told(matches: &ArgMatches) -> BTreeSet<String> {
     given.filter_map(|flag| flag.get_long().map(str::to_owned)).collect()
 }
 
-pub fn run(flags: ServeFlags, matches: &ArgMatches, ignored: &[String]) -> anyhow::Result<()> {
+pub fn run(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<()> {
     flags.logging.start();
     flags.file.log();
-    for what in ignored {
+    for what in notes.warnings {
         tracing::warn!("{what}");
     }
-    let config = Config { flags: values(matches), told: told(matches), ..configure(flags)? };
+    let told = told(matches).into_iter().chain(notes.empty_lists).collect();
+    let config = Config { flags: values(matches), told, ..configure(flags)? };
     let runtimes = Runtimes::start(config.cluster.peer_address.is_some())?;
     runtimes.threads.serving.runtime().block_on(replica::run(config, runtimes.threads.clone()))
 }

@@ -189,7 +189,9 @@ pub fn expiry(request: &Request) -> Option<u64> {
     if &*request.resource.table != "events" {
         return None;
     }
-    Some(unix_now() + request.context.settings.event_ttl.as_secs())
+    Some(request.context.settings.event_ttl.as_secs())
+        .filter(|seconds| *seconds > 0)
+        .map(|seconds| unix_now() + seconds)
 }
 
 #[cfg(test)]

@@ -1,0 +1,226 @@
+//! Reads the flags of `serve` and `balancer` like pflag, the parser of kube-apiserver, and rewrites them for clap.
+//!
+//! - `_` in a name is `-`.
+//! - The last value of a flag counts. Lists and maps collect all values.
+//! - An empty text means that the flag is not set. Lists are CSV.
+//! - Booleans and integers have Go's syntax: `T`, `0`, `0x10`, `1_000`.
+//!
+//! The type of a flag is the name of its value in `--help`, as in kube-apiserver.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+
+use clap::error::{Error, ErrorKind};
+use clap::{Arg, ArgAction, Command};
+use kontiki_api::codec::yaml;
+
+use super::{config_file, foreign, serve};
+
+/// The command line, ready for clap.
+pub struct Line {
+    /// The parser for `arguments`, in which each item of a list is an argument of its own.
+    pub cli: Command,
+    pub arguments: Vec<OsString>,
+    pub notes: Notes,
+}
+
+/// What the arguments for clap no longer show.
+#[derive(Default)]
+pub struct Notes {
+    pub warnings: Vec<String>,
+    /// Lists that were given without items.
+    pub empty_lists: Vec<String>,
+}
+
+/// `--name=value`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Flag {
+    pub name: String,
+    pub value: OsString,
+}
+
+/// Go's `strconv.ParseBool`.
+pub fn boolean(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
+
+/// Reads the arguments of the process, and the file of `--config`. Other commands are left to clap.
+pub fn read(mut cli: Command, mut arguments: Vec<OsString>) -> Result<Line, Error> {
+    let mut built = cli.clone();
+    built.build();
+    let name = arguments.get(1).and_then(|name| name.to_str()).unwrap_or_default().to_owned();
+    let command = built.find_subcommand_mut(&name).filter(|command| own(command, config_file::FLAG).is_some());
+    let Some(command) = command else { return Ok(Line { cli, arguments, notes: Notes::default() }) };
+
+    let (given, others) = split(command, arguments.split_off(2));
+    let mut flags = config_file::read(command, &given)?;
+    flags.extend(given);
+    let mut notes = Notes::default();
+    let mut flags = last_values(command, flags, &mut notes);
+    if name == "serve" {
+        flags = foreign::remove_ignored(flags, &mut notes.warnings)
+            .map_err(|refused| command.error(ErrorKind::UnknownArgument, refused))?;
+    }
+    let mut split_lists = Vec::new();
+    for Flag { name: flag, value } in flags {
+        let spelled = |value: &OsStr| [format!("--{flag}=").as_ref(), value].into_iter().collect::<OsString>();
+        let Some(argument) = own(command, &flag) else {
+            arguments.push(spelled(&value));
+            continue;
+        };
+        let is_unset = value.is_empty() && name == "serve" && serve::may_be_empty(argument);
+        match (type_of(argument), value.to_str()) {
+            ("strings", _) if is_unset => notes.empty_lists.push(flag),
+            ("string" | "file" | "path" | "ip" | "portRange", _) if is_unset => {}
+            ("strings", Some(text)) => {
+                let Some(items) = csv(text) else {
+                    let problem = format!("--{flag}: a quote in {text:?} does not enclose a whole item");
+                    return Err(command.error(ErrorKind::InvalidValue, problem));
+                };
+                arguments.extend(items.iter().map(|item| spelled(item.as_ref())));
+                split_lists.push(flag);
+            }
+            ("bool", Some(text)) => match (boolean(text), argument.get_action().takes_values()) {
+                (Some(is_on), true) => arguments.push(spelled(is_on.to_string().as_ref())),
+                (Some(is_on), false) => arguments.extend(is_on.then(|| format!("--{flag}").into())),
+                (None, _) => arguments.push(spelled(&value)),
+            },
+            ("int", Some(text)) => arguments.push(spelled(integer(text).as_deref().unwrap_or(text).as_ref())),
+            ("ip", Some(text)) => arguments.push(spelled(text.trim().as_ref())),
+            _ => arguments.push(spelled(&value)),
+        }
+    }
+    arguments.extend(others);
+    cli = cli.mut_subcommand(&name, |command| {
+        command.mut_args(|argument| match split_lists.iter().any(|list| argument.get_long() == Some(list)) {
+            true => argument.value_delimiter(None),
+            false => argument,
+        })
+    });
+    Ok(Line { cli, arguments, notes })
+}
+
+/// Finds a flag that the command implements.
+pub fn own<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
+    let has_name = |argument: &&Arg| {
+        argument.get_long() == Some(name) || argument.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
+    };
+    command.get_arguments().filter(|argument| !matches!(argument.get_action(), ArgAction::Help)).find(has_name)
+}
+
+fn type_of(argument: &Arg) -> &str {
+    match argument.get_value_names() {
+        Some([name]) if argument.get_action().takes_values() => name,
+        _ => "bool",
+    }
+}
+
+/// Whether the flag is a boolean, which needs no value. `None` if it is unknown.
+pub fn is_switch(command: &Command, name: &str) -> Option<bool> {
+    match own(command, name) {
+        Some(argument) => Some(type_of(argument) == "bool"),
+        None => (command.get_name() == "serve" && foreign::is_foreign(name)).then(|| foreign::is_switch(name)),
+    }
+}
+
+/// Whether all values of a repeated flag count.
+pub fn collects(command: &Command, name: &str) -> bool {
+    match own(command, name) {
+        // One text with commas, such as `--service-cluster-ip-range`.
+        Some(argument) if type_of(argument) == "string" && argument.get_value_delimiter().is_some() => false,
+        Some(argument) => matches!(argument.get_action(), ArgAction::Append),
+        None => foreign::collects(name),
+    }
+}
+
+/// Returns the known flags with their values, and all other arguments, which are `--help` or errors.
+fn split(command: &Command, arguments: Vec<OsString>) -> (Vec<Flag>, Vec<OsString>) {
+    let (mut flags, mut others) = (Vec::new(), Vec::new());
+    let mut arguments = arguments.into_iter().peekable();
+    while let Some(argument) = arguments.next() {
+        let (name, value) = match argument.as_bytes() {
+            // Shell scripts make these from unset variables. kube-apiserver ignores them.
+            [] => continue,
+            b"--" => {
+                others.extend([argument].into_iter().chain(arguments));
+                break;
+            }
+            [b'-', b'-', flag @ ..] => match flag.iter().position(|byte| *byte == b'=') {
+                Some(at) => (&flag[..at], Some(&flag[at + 1..])),
+                None => (flag, None),
+            },
+            b"-v" => (&b"v"[..], None),
+            [b'-', b'v', b'=', level @ ..] | [b'-', b'v', level @ ..] => (&b"v"[..], Some(level)),
+            _ => (&b""[..], None),
+        };
+        let name = String::from_utf8_lossy(name).replace('_', "-");
+        let value = match (is_switch(command, &name), value) {
+            (None, _) => None,
+            (Some(_), Some(value)) => Some(OsStr::from_bytes(value).to_owned()),
+            (Some(true), None) => Some("true".into()),
+            // pflag would take the next flag as the value, and that flag would be lost.
+            (Some(false), None) => arguments.next_if(|next| !next.as_bytes().starts_with(b"--") && next != "-h"),
+        };
+        let name = own(command, &name).and_then(Arg::get_long).map_or(name, str::to_owned);
+        match value {
+            Some(value) => flags.push(Flag { name, value }),
+            None => others.push(argument),
+        }
+    }
+    (flags, others)
+}
+
+/// Removes the values that later ones replace.
+fn last_values(command: &Command, flags: Vec<Flag>, notes: &mut Notes) -> Vec<Flag> {
+    let mut kept: Vec<Flag> = Vec::new();
+    for flag in flags {
+        // A second file would silently replace all flags of the first, so clap refuses it.
+        let replaces = !collects(command, &flag.name) && flag.name != config_file::FLAG;
+        let is_address = own(command, &flag.name).is_some_and(|argument| type_of(argument) == "ip");
+        match kept.iter_mut().find(|earlier| replaces && earlier.name == flag.name) {
+            // pflag keeps the earlier address.
+            Some(_) if is_address && flag.value.is_empty() => {}
+            Some(earlier) if *earlier != flag => {
+                notes.warnings.push(format!("--{} has several values: only the last one counts", flag.name));
+                *earlier = flag;
+            }
+            Some(_) => {}
+            None => kept.push(flag),
+        }
+    }
+    kept
+}
+
+/// Converts an integer in Go's syntax to decimal.
+fn integer(text: &str) -> Option<String> {
+    let separates_digits = !text.contains("__") && !text.ends_with('_') && !text.starts_with('_');
+    yaml::integer(&text.replace('_', "")).filter(|_| separates_digits).map(|number| number.to_string())
+}
+
+/// Splits a record of CSV. An item in quotes may contain commas, and doubled quotes.
+fn csv(text: &str) -> Option<Vec<String>> {
+    let (mut items, mut rest) = (Vec::new(), text.trim_matches(['\r', '\n']));
+    loop {
+        let mut item = String::new();
+        if rest.starts_with('"') {
+            while let Some(quoted) = rest.strip_prefix('"') {
+                let part;
+                (part, rest) = quoted.split_once('"')?;
+                item.push_str(part);
+                item.extend(rest.starts_with('"').then_some('"'));
+            }
+        } else {
+            let (plain, after) = rest.split_at(rest.find([',', '"']).unwrap_or(rest.len()));
+            (item, rest) = (plain.to_owned(), after);
+        }
+        items.push(item);
+        if rest.is_empty() {
+            return Some(items);
+        }
+        rest = rest.strip_prefix(',')?;
+    }
+}

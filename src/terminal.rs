@@ -1,0 +1,74 @@
+//! The output of commands. The macros of this module replace those of the standard library in the whole crate, because
+//! these panic when the reader of a pipe has gone, and pass on control characters.
+//!
+//! Names of objects and users, and messages of servers, come from other people. They must not control the terminal.
+
+use std::borrow::Cow;
+use std::fmt::Arguments;
+use std::io::{self, Write};
+use std::sync::OnceLock;
+
+macro_rules! print {
+    ($($argument:tt)*) => { $crate::terminal::write_output(format_args!($($argument)*)) };
+}
+
+macro_rules! println {
+    ($($argument:tt)*) => { print!("{}\n", format_args!($($argument)*)) };
+}
+
+macro_rules! eprint {
+    ($($argument:tt)*) => { $crate::terminal::write_diagnostic(format_args!($($argument)*)) };
+}
+
+macro_rules! eprintln {
+    ($($argument:tt)*) => { eprint!("{}\n", format_args!($($argument)*)) };
+}
+
+static FAILURE: OnceLock<io::Error> = OnceLock::new();
+
+/// Writes to stdout. A command finishes its work even if this fails.
+pub fn write_output(text: Arguments<'_>) {
+    let mut output = io::stdout().lock();
+    match output.write_all(lines(&text.to_string()).as_bytes()).and_then(|()| output.flush()) {
+        // A reader such as `head` needs no more.
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => drop(FAILURE.set(error)),
+        _ => {}
+    }
+}
+
+/// Writes to stderr. There is no place to report a failure.
+pub fn write_diagnostic(text: Arguments<'_>) {
+    let _ = io::stderr().write_all(lines(&text.to_string()).as_bytes());
+}
+
+/// The first error that has made the output incomplete, such as a full disk.
+pub fn failure() -> Option<&'static io::Error> {
+    FAILURE.get()
+}
+
+/// Escapes text that must stay within its line or column.
+pub fn inline(text: &str) -> Cow<'_, str> {
+    escape(text, controls_terminal)
+}
+
+fn lines(text: &str) -> Cow<'_, str> {
+    escape(text, |c| controls_terminal(c) && !matches!(c, '\n' | '\t'))
+}
+
+/// Control characters, separators of lines, and characters that change the direction of text.
+fn controls_terminal(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// The escapes are those of JSON, so JSON output keeps its meaning.
+fn escape(text: &str, is_escaped: fn(char) -> bool) -> Cow<'_, str> {
+    if !text.contains(is_escaped) {
+        return text.into();
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_escaped(c) { escaped.push_str(&format!("\\u{:04x}", u32::from(c))) } else { escaped.push(c) }
+    }
+    escaped.into()
+}
