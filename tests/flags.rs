@@ -193,6 +193,8 @@ fn wrong_files_are_refused() {
         ("config", "name: [a, b]\n".into(), "name: expected one value"),
         ("config", "- name\n".into(), "expected keys and values"),
         ("config", "name: [\n".into(), "yaml"),
+        ("config", "name:\u{a0}n1\r\nv: 1\r\n".into(), "line 1 has a no-break space"),
+        ("config", "tls-san:\n\t- a\n".into(), "line 2 is indented with a tab"),
         ("config", "name: n1\n---\nanonymous-auth: false\n".into(), "line 3: a second document"),
         ("config", "  name: n1\nanonymous-auth: false\n".into(), "line 2: a second document"),
         ("encryption-provider-config", head("v1beta1", "EncryptionConfiguration"), "no kind"),

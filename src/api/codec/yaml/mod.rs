@@ -61,7 +61,21 @@ pub fn from_yaml_file(bytes: &[u8], scalars: Scalars) -> Result<(Yaml, Option<us
         return Ok((Yaml { value, repeated: Vec::new() }, None));
     }
     let mut parser = Parser::new(&text, scalars);
-    let value = parser.document()?;
+    let value = parser.document().map_err(|error| with_likely_cause(error, &text))?;
     let unread = parser.unread_line();
     Ok((Yaml { value, repeated: parser.repeated.into_vec() }, unread))
+}
+
+/// Adds to an error what editors and web pages put into files, and what go-yaml's messages don't name.
+fn with_likely_cause(error: String, text: &str) -> String {
+    let cause = |line: &str| match line.trim_start_matches(' ') {
+        line if line.starts_with('\t') => Some("is indented with a tab"),
+        line if line.starts_with("```") => Some("is a code fence of Markdown"),
+        line if line.contains('\u{a0}') => Some("has a no-break space, U+00A0"),
+        _ => None,
+    };
+    match (1..).zip(text.lines()).find_map(|(number, line)| Some((number, cause(line)?))) {
+        Some((number, cause)) => format!("{error} (line {number} {cause})"),
+        None => error,
+    }
 }
