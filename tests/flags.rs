@@ -67,7 +67,8 @@ fn flags_are_spelled_as_for_pflag() {
         --tls-min-version=VersionTLS13 --tls-min-version=VersionTLS10 --insecure-port=1 --insecure_port=0 \
         --feature-gates=WatchList=false --feature-gates=WatchList=true --runtime-config=api/v1=true,apps/v1= \
         --service-cluster-ip-range=10.1.0.0/24 --service-cluster-ip-range=10.2.0.7/24 --bind-address= \
-        --api-audiences=\"a,\"\"b\",c --api-audiences= --api-audiences=d --requestheader-username-headers=X-User";
+        --api-audiences=\"a,\"\"b\",c --api-audiences= --api-audiences=d --requestheader-username-headers=X-User \
+        --external-hostname=api.example.com:443 --kubelet-read-only-port=0";
     let (_running, server) = serve(dir.path(), &line.split(' ').chain([""]).collect::<Vec<_>>());
     assert_flags(
         &server,
@@ -83,6 +84,7 @@ fn flags_are_spelled_as_for_pflag() {
             ("bind-address", "127.0.0.1"),
         ],
     );
+    assert!(get(&server, "/.well-known/openid-configuration").contains("https://api.example.com:443/openid/v1/jwks"));
     assert_eq!(audiences(&server), json!(["a,\"b", "c", "d"]));
     assert!(get(&server, "/api/v1/namespaces/default/services/kubernetes").contains("10.2.0.1"));
 }

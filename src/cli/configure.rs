@@ -48,6 +48,11 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
     let front_proxy_files =
         flags.authentication.proxy_client_cert_file.clone().zip(flags.authentication.proxy_client_key_file.clone());
     let snapshots = snapshots(&flags)?;
+    let external = flags.external_hostname.as_deref().map(|name| host_and_port(name, advertise.port()));
+    if let Some((host, port)) = &external {
+        let address = crate::remote::services::join(host, *port);
+        flags.authentication.service_account_jwks_uri.get_or_insert(format!("https://{address}/openid/v1/jwks"));
+    }
     Ok(Config {
         // `kontiki serve` adds them.
         flags: BTreeMap::new(),
@@ -71,7 +76,7 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
         allowed_faults: flags.allow_faults.into_iter().collect(),
         listen: SocketAddr::new(flags.bind_address, flags.secure_port),
         advertise,
-        extra_names: names(flags.tls_san).into_iter().chain(flags.external_hostname).collect(),
+        extra_names: names(flags.tls_san).into_iter().chain(external.map(|(host, _)| host)).collect(),
         serving_files: flags.tls_cert_file.zip(flags.tls_private_key_file),
         front_proxy_files,
         tls_min_version: flags.tls_min_version,
@@ -102,6 +107,14 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
             configuration_file: flags.admission_control_config_file.filter(|path| !path.as_os_str().is_empty()),
         },
     })
+}
+
+/// Splits `host`, `host:port` or an IPv6 address, with or without brackets.
+fn host_and_port(address: &str, default_port: u16) -> (String, u16) {
+    let split = address.rsplit_once(':').filter(|_| address.parse::<IpAddr>().is_err());
+    let (host, port) =
+        split.and_then(|(host, port)| Some((host, port.parse().ok()?))).unwrap_or((address, default_port));
+    (host.trim_matches(['[', ']']).to_owned(), port)
 }
 
 /// In kube-apiserver, a timeout of 0 is none.

@@ -34,6 +34,7 @@ const IGNORED: &[(&str, Syntax, &str)] = &[
     ("etcd-prefix", Value, "there is no etcd"),
     ("etcd-readycheck-timeout", Value, "there is no etcd"),
     ("kubelet-https", Switch, "kubelets are always reached over TLS"),
+    ("kubelet-read-only-port", Value, "kubelets are always reached over TLS"),
     ("lease-reuse-duration-seconds", Value, "objects expire individually"),
     ("livez-grace-period", Value, "/livez succeeds from the start"),
     ("log-flush-frequency", Value, "logs are not buffered"),

@@ -119,7 +119,8 @@ pub struct ServeFlags {
     /// Port at which clients in the cluster reach this replica, if it differs from --secure-port (behind a proxy)
     #[arg(long, value_name = "int", help_heading = GENERIC)]
     pub advertise_port: Option<u16>,
-    /// Host name of the API server for clients. It is included in the serving certificate
+    /// Host name of the API server for clients, optionally with a port. It is included in the serving certificate, and
+    /// in the default of --service-account-jwks-uri
     #[arg(long, value_name = "string", help_heading = GENERIC)]
     pub external_hostname: Option<String>,
     /// Maximum number of concurrent read requests. 0 means no limit. With --enable-priority-and-fairness, the sum of
