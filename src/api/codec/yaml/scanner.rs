@@ -518,7 +518,7 @@ impl<'t> Scanner<'t> {
         let mut empty_lines = self.empty_lines(&mut indent)?;
         while Some(self.at.column) == indent && self.peek_char() != END {
             let is_indented = is_blank(self.peek_char());
-            if !(is_folded && last_break == Some('\n') && !was_indented && !is_indented) {
+            if !is_folded || last_break != Some('\n') || was_indented || is_indented {
                 text.extend(last_break);
             } else if empty_lines.is_empty() {
                 text.push(' ');
