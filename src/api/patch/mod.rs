@@ -7,6 +7,7 @@
 pub mod conform;
 mod json_patch;
 pub mod merge;
+mod ports;
 pub mod print;
 mod strategic;
 
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 
 pub use self::json_patch::{Misfit, run_operations};
 
+use crate::codec::bounds::Report;
 use crate::codec::{self, Target, Validation, decode_untyped};
 use crate::error::{ApiError, Details};
 use crate::field::{Errors, Path, go_quote};
@@ -114,7 +116,7 @@ pub fn undecoded(kind: PatchKind, node: Node<'_>, current: &Value, body: &[u8]) 
         (PatchKind::Merge, object) => merge::merge(object, &read_merge_patch(body, Validation::Ignore).ok()?.0, false),
         (PatchKind::Strategic, Value::Object(original)) => {
             let Ok(Value::Object(patch)) = decode_untyped(body) else { return None };
-            *original = strategic::merge(node, std::mem::take(original), patch).ok()?;
+            *original = strategic::merge(node, std::mem::take(original), patch, &mut Report::of_at_most(0)).ok()?;
         }
         _ => return None,
     }
@@ -306,7 +308,8 @@ fn strategic_merge(
     let Value::Object(original) = current.clone() else {
         return Err(ApiError::internal("an object to patch is a map"));
     };
-    let mut object = Value::Object(strategic::merge(node, original, patch)?);
+    let mut warnings = Report::of_findings();
+    let mut object = Value::Object(strategic::merge(node, original, patch, &mut warnings)?);
     // The merge consumes the patch. Error messages that quote it decode it again.
     let quoted = || match read_map(body) {
         Ok(Some((mut patch, _))) => {
@@ -319,5 +322,7 @@ fn strategic_merge(
     findings.extend(fit.findings());
     // The `apiVersion` and `kind` of the patched object are ignored.
     target.name_kind(&mut object);
-    judge(object, findings, validation, quoted)
+    let mut patched = judge(object, findings, validation, quoted)?;
+    patched.warnings.extend(warnings.into_vec());
+    Ok(patched)
 }

@@ -8,7 +8,9 @@ use std::collections::hash_map::{Entry, HashMap};
 
 use serde_json::{Map, Value};
 
+use super::ports::Ports;
 use super::unprocessable;
+use crate::codec::bounds::Report;
 use crate::codec::go::{MAP, go, go_type};
 use crate::error::ApiError;
 use crate::schema::{Node, Type};
@@ -16,7 +18,7 @@ use crate::schema::{Node, Type};
 type Object = Map<String, Value>;
 type Result<T> = std::result::Result<T, ApiError>;
 
-const PATCH: &str = "$patch";
+pub const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList";
 const SET_ORDER: &str = "$setElementOrder";
@@ -50,7 +52,7 @@ fn unknown_directive(directive: &Value, patch: &Object) -> ApiError {
 }
 
 /// Merges a patch into a map of the type `node`.
-pub fn merge(node: Node<'_>, mut original: Object, mut patch: Object) -> Result<Object> {
+pub fn merge(node: Node<'_>, mut original: Object, mut patch: Object, warnings: &mut Report) -> Result<Object> {
     if let Some(directive) = patch.get(PATCH) {
         return match directive.as_str() {
             Some("replace") => {
@@ -62,7 +64,7 @@ pub fn merge(node: Node<'_>, mut original: Object, mut patch: Object) -> Result<
         };
     }
     retain_keys(&mut original, &mut patch)?;
-    set_orders(node, &mut original, &mut patch)?;
+    set_orders(node, &mut original, &mut patch, warnings)?;
     for (key, change) in patch {
         let (key, deletes) = match key.strip_prefix(DELETE_FROM) {
             Some(name) => (name.strip_prefix('/').ok_or_else(|| bad_format("primitive list"))?.to_owned(), true),
@@ -82,13 +84,16 @@ pub fn merge(node: Node<'_>, mut original: Object, mut patch: Object) -> Result<
             (Value::Object(map), Value::Object(change)) => {
                 let inner = field(node, &key)?;
                 let old = std::mem::take(map);
-                *map = if inner.patch_strategy().replace { change } else { merge(inner, old, change)? };
+                *map = if inner.patch_strategy().replace { change } else { merge(inner, old, change, warnings)? };
             }
             (Value::Array(list), Value::Array(change)) => {
                 let inner = list_field(node, &key)?;
                 let old = std::mem::take(list);
                 *list = if inner.patch_strategy().merge || deletes {
-                    merge_list(inner, old, change, deletes)?
+                    let ports = Ports::of(inner, &old, &change);
+                    let merged = merge_list(inner, old, change, deletes, warnings)?.arranged(inner.merge_key())?;
+                    ports.check(&merged, None, warnings);
+                    merged
                 } else {
                     change
                 };
@@ -179,7 +184,7 @@ fn retain_keys(original: &mut Object, patch: &mut Object) -> Result<()> {
 }
 
 /// Merges and orders the lists that have a `$setElementOrder`.
-fn set_orders(node: Node<'_>, original: &mut Object, patch: &mut Object) -> Result<()> {
+fn set_orders(node: Node<'_>, original: &mut Object, patch: &mut Object, warnings: &mut Report) -> Result<()> {
     let directives: Vec<String> = patch.keys().filter(|name| name.starts_with(SET_ORDER)).cloned().collect();
     for directive in directives {
         let Some(order) = patch.remove(&directive) else { continue };
@@ -198,7 +203,7 @@ fn set_orders(node: Node<'_>, original: &mut Object, patch: &mut Object) -> Resu
         one_type(&[old.as_deref().unwrap_or_default(), change.as_deref().unwrap_or_default()], || {
             old.is_some() || change.is_some()
         })?;
-        let server = places(old.as_deref().unwrap_or_default(), key);
+        let mut server = places(old.as_deref().unwrap_or_default(), key);
         let merged = match (old, change) {
             (None, None) => continue,
             (Some(old), None) => old,
@@ -206,7 +211,17 @@ fn set_orders(node: Node<'_>, original: &mut Object, patch: &mut Object) -> Resu
                 change.retain_mut(strip_directives);
                 change
             }
-            (Some(old), Some(change)) if inner.patch_strategy().merge => merge_list(inner, old, change, false)?,
+            (Some(old), Some(change)) if inner.patch_strategy().merge => {
+                let ports = Ports::of(inner, &old, &change);
+                let merged = merge_list(inner, old, change, false, warnings)?;
+                // Upstream merges within the memory of the server's list, and then reads the order from it. So new
+                // elements count as the server's last ones, as far as deleted ones have made room for them.
+                if key.is_some() && !merged.is_replaced {
+                    server = places(&merged.elements[..merged.elements.len().min(server.len())], key);
+                }
+                ports.check(&merged.elements, Some(&order), warnings);
+                merged.arranged(key)?
+            }
             (Some(_), Some(change)) => change,
         };
         original.insert(name.to_owned(), Value::Array(arrange(merged, &order, &server, key)?));
@@ -270,22 +285,50 @@ fn one_type(lists: &[&[Value]], needed: impl FnOnce() -> bool) -> Result<bool> {
     Ok(first.is_object())
 }
 
-fn merge_list(list: Node<'_>, old: Vec<Value>, patch: Vec<Value>, deletes: bool) -> Result<Vec<Value>> {
+/// A merged list that is not yet in order.
+#[derive(Default)]
+struct Merged {
+    /// The remaining elements of the server's list, followed by the new ones.
+    elements: Vec<Value>,
+    /// The elements that the patch names, and the keys of the server's list.
+    order: Vec<Value>,
+    server: Vec<Value>,
+    is_replaced: bool,
+}
+
+impl Merged {
+    fn arranged(self, key: Option<&str>) -> Result<Vec<Value>> {
+        if self.server.is_empty() && self.order.is_empty() {
+            return Ok(self.elements);
+        }
+        arrange(self.elements, &self.order, &self.server, key)
+    }
+}
+
+fn merge_list(
+    list: Node<'_>,
+    old: Vec<Value>,
+    patch: Vec<Value>,
+    deletes: bool,
+    warnings: &mut Report,
+) -> Result<Merged> {
     if old.is_empty() && patch.is_empty() {
-        return Ok(old);
+        return Ok(Merged::default());
     }
     let key = list.merge_key();
     if !one_type(&[&old, &patch], || true)? {
         if deletes {
             let deleted: HashSet<Value> = patch.into_iter().collect();
-            return Ok(old.into_iter().filter(|element| !deleted.contains(element)).collect());
+            let elements = old.into_iter().filter(|element| !deleted.contains(element)).collect();
+            return Ok(Merged { elements, ..Merged::default() });
         }
         let mut seen = HashSet::new();
-        let merged = old.iter().chain(&patch).filter(|element| seen.insert(*element)).cloned().collect();
-        return arrange(merged, &patch, &old, key);
+        let elements = old.iter().chain(&patch).filter(|element| seen.insert(*element)).cloned().collect();
+        return Ok(Merged { elements, order: patch, server: old, is_replaced: false });
     }
     let Some(key) = key else { return Err(plain("cannot merge lists without merge key for struct")) };
     let item = list.item().unwrap_or(list);
+    let is_replaced = patch.iter().any(|change| change[PATCH] == "replace");
     let (mut merged, patch) = special_elements(old, patch, key)?;
     let server = places(&merged, Some(key));
     let mut found: HashMap<Value, usize> = HashMap::with_capacity(merged.len());
@@ -309,7 +352,7 @@ fn merge_list(list: Node<'_>, old: Vec<Value>, patch: Vec<Value>, deletes: bool)
                     )));
                 }
                 if let Value::Object(element) = &mut merged[*found.get()] {
-                    *element = merge(item, std::mem::take(element), change)?;
+                    *element = merge(item, std::mem::take(element), change, warnings)?;
                 }
             }
             (Entry::Vacant(new), change) => {
@@ -320,7 +363,7 @@ fn merge_list(list: Node<'_>, old: Vec<Value>, patch: Vec<Value>, deletes: bool)
             (Entry::Occupied(_), _) => {}
         }
     }
-    arrange(merged, &order, &server, Some(key))
+    Ok(Merged { elements: merged, order, server, is_replaced })
 }
 
 /// Applies the elements with a `$patch` directive. Returns the rest of the list and of the patch.
