@@ -45,6 +45,20 @@ struct Entry {
     version: (String, i64, Value),
     resources: Vec<Arc<Resource>>,
     state: State,
+    /// Cancelled when the entry is dropped.
+    retired: CancellationToken,
+}
+
+impl Entry {
+    fn has(&self, resource: &Arc<Resource>) -> bool {
+        self.resources.iter().any(|current| Arc::ptr_eq(current, resource))
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.retired.cancel();
+    }
 }
 
 /// State of the CustomResourceDefinition of a custom type.
@@ -76,7 +90,7 @@ impl Index for Definitions {
             return;
         }
         let resources = custom_resources(&Arc::new(Definition::compile(&object)));
-        self.by_key.insert(record.key.clone(), Entry { version, resources, state });
+        self.by_key.insert(record.key.clone(), Entry { version, resources, state, retired: CancellationToken::new() });
         self.generation += 1;
     }
 
@@ -130,16 +144,37 @@ impl Types {
     /// Returns the state of the definition that a custom type was compiled from, or `None` if that definition has been
     /// replaced or is no longer established.
     pub fn state(&self, resource: &Arc<Resource>) -> Option<State> {
-        self.definitions.catch_up();
-        let definitions = self.definitions.read();
-        let entry = definitions.by_key.get(&definition_key(resource))?;
-        entry.resources.iter().any(|current| Arc::ptr_eq(current, resource)).then_some(entry.state)
+        self.read_entry(resource, |entry| entry.has(resource).then_some(entry.state)).flatten()
     }
 
-    /// Whether a resource still matches its definition. Watches end when it doesn't, so that clients see the new
-    /// fields.
+    /// Reads the current entry with the name of a custom type, if there is one.
+    fn read_entry<T>(&self, resource: &Resource, read: impl FnOnce(&Entry) -> T) -> Option<T> {
+        self.definitions.catch_up();
+        self.definitions.read().by_key.get(&definition_key(resource)).map(read)
+    }
+
+    /// Whether a resource still matches its definition.
     pub fn is_current(&self, resource: &Arc<Resource>) -> bool {
         resource.custom().is_none() || self.state(resource).is_some()
+    }
+
+    /// Whether another definition has replaced that of a resource. A watch then sends no more events, because it would
+    /// prune their new fields. The watch of a deleted definition still sends the deletions of its objects.
+    pub fn is_replaced(&self, resource: &Arc<Resource>) -> bool {
+        resource.custom().is_some() && self.read_entry(resource, |entry| !entry.has(resource)) == Some(true)
+    }
+
+    /// Returns a token that is cancelled once the definition of a resource has been replaced or deleted.
+    pub fn retired(&self, resource: &Arc<Resource>) -> CancellationToken {
+        if resource.custom().is_none() {
+            return CancellationToken::new();
+        }
+        let current = self.read_entry(resource, |entry| entry.has(resource).then(|| entry.retired.clone()));
+        current.flatten().unwrap_or_else(|| {
+            let retired = CancellationToken::new();
+            retired.cancel();
+            retired
+        })
     }
 
     /// Returns a condition that fails if the definition of a custom type has changed since the type was compiled.

@@ -67,6 +67,8 @@ pub struct Watch {
     ends: Instant,
     /// Cancelled when the replica stops serving, or sends its clients away.
     dismissed: CancellationToken,
+    /// Cancelled when the definition of a custom type changes or is deleted.
+    retired: CancellationToken,
     context: Arc<Context>,
 }
 
@@ -152,6 +154,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         next_bookmark: next_bookmark(now, now + lasts),
         ends: now + lasts,
         dismissed: context.dismissal.of_watch(),
+        retired: context.types.retired(&request.resource),
         context: context.clone(),
     }))
 }
@@ -205,7 +208,7 @@ impl Watch {
             }
             match &mut self.source {
                 Source::Feed(follower) => match follower.try_next() {
-                    Ok(Some(_)) if !self.context.types.is_current(&self.resource) => self.source = Source::Over,
+                    Ok(Some(_)) if self.context.types.is_replaced(&self.resource) => self.source = Source::Over,
                     Ok(event @ Some(_)) if self.selection.needs_converter(&self.resource) => self.unconverted = event,
                     Ok(Some(event)) => {
                         if let Some(notice) = self.select(event) {
@@ -253,7 +256,7 @@ impl Watch {
                 biased;
                 () = self.dismissed.cancelled() => return None,
                 event = follower.next() => match event {
-                    Ok(_) if !self.context.types.is_current(&self.resource) => return None,
+                    Ok(_) if self.context.types.is_replaced(&self.resource) => return None,
                     Ok(event) if self.selection.needs_converter(&self.resource) => self.unconverted = Some(event),
                     Ok(event) => {
                         if let Some(notice) = self.select(event) { return Some(notice);
@@ -261,6 +264,13 @@ impl Watch {
                     }
                     Err(compacted) => self.terminate(compacted),
                 },
+                () = self.retired.cancelled() => {
+                    follower.catch_up();
+                    let notice = self.ready();
+                    if notice.is_some() || self.unconverted.is_none() {
+                        return notice;
+                    }
+                }
                 () = tokio::time::sleep_until(wakes) => {
                     if Instant::now() >= self.ends {
                         return None;
