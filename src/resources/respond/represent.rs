@@ -221,7 +221,11 @@ impl Representation {
             Shape::Table => {
                 let metadata = json!({ "resourceVersion": versions::revision(source) });
                 out.extend_from_slice(&self.table_head(&metadata, columns));
-                self.write_row(source, None, out)?;
+                let default = table::default_among(&self.table).and_then(|find| {
+                    let object: Value = serde_json::from_slice(&source.stored()).ok()?;
+                    find(&[object]).map(str::to_owned)
+                });
+                self.write_row(source, default.as_deref(), out)?;
                 out.extend_from_slice(b"]}");
             }
         }
