@@ -7,7 +7,7 @@ mod objects;
 use std::hint::black_box;
 use std::time::Instant;
 
-use kontiki_api::codec::{Media, Validation, canonicalize, encode_for_store};
+use kontiki_api::codec::{Media, Validation, encode_for_store};
 use kontiki_api::custom::Definition;
 use kontiki_api::field::Errors;
 use kontiki_api::kinds::Kind;
@@ -47,7 +47,7 @@ fn main() {
     let Ok(decoded) = read() else { return };
     let mut complete = decoded.clone();
     version.default(&mut complete);
-    canonicalize(version.node(), &mut complete);
+    version.canonicalize(&mut complete);
     let Ok((stored, _)) = encode_for_store(&complete) else { return };
     let validate = |object: &Value, old: Option<&Value>| {
         let mut errors = Errors::default();
@@ -66,7 +66,7 @@ fn main() {
     });
     measure("decode an object", || drop(black_box(read())));
     measure("defaults", || version.default(black_box(&mut decoded.clone())));
-    measure("canonicalize", || canonicalize(version.node(), black_box(&mut complete.clone())));
+    measure("canonicalize", || version.canonicalize(black_box(&mut complete.clone())));
     measure("validate", || validate(&complete, None));
     measure("validate an update", || validate(&complete, Some(&complete)));
     measure("read from the store", || assert!(version.is_settled(black_box(&stored))));
@@ -74,7 +74,7 @@ fn main() {
     measure("decode, defaults, canonicalize and validate", || {
         let Ok(mut object) = read() else { return };
         version.default(&mut object);
-        canonicalize(version.node(), &mut object);
+        version.canonicalize(&mut object);
         validate(&object, None);
     });
 
@@ -90,7 +90,7 @@ fn main() {
             return;
         };
         version.default(&mut object);
-        canonicalize(version.node(), &mut object);
+        version.canonicalize(&mut object);
         version.validate(&object, &mut Errors::default());
     }
     let used = resident();

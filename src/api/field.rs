@@ -552,12 +552,17 @@ impl Errors {
     }
 
     pub fn too_long(&mut self, path: &Path<'_>, max: usize) {
-        self.push(ErrorKind::TooLong, path, "", format!("may not be more than {max} bytes"));
+        self.push(ErrorKind::TooLong, path, "", format!("may not be more than {}", counted(max, "byte")));
     }
 
     pub fn too_many(&mut self, path: &Path<'_>, actual: usize, max: usize) {
-        self.push(ErrorKind::TooMany, path, "", format!("{actual}: must have at most {max} items"));
+        self.push(ErrorKind::TooMany, path, "", format!("{actual}: must have at most {}", counted(max, "item")));
     }
+}
+
+/// `1 item`, `2 items`.
+pub fn counted<N: fmt::Display + PartialEq + From<u8>>(count: N, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == N::from(1) { "" } else { "s" })
 }
 
 impl fmt::Display for Errors {

@@ -51,12 +51,9 @@ pub fn to_stored<'o>(request: &Request, object: &'o Value) -> Decided<Cow<'o, Va
 /// Converts a stored object to the working version.
 pub fn from_stored(request: &Request, mut object: Value) -> Decided<Value> {
     let resource = &request.resource;
-    let Some(version) = resource.custom() else { return Ok(object) };
+    let Some((version, definition)) = resource.custom().zip(resource.definition()) else { return Ok(object) };
     // Decode as for reads: apply defaults of fields that were added after the object was stored.
-    let (_, written) = split(object.text_at(&["apiVersion"]));
-    if let Some(written) = resource.definition().and_then(|definition| definition.version(written)).cloned() {
-        written.refresh(&mut object);
-    }
+    definition.refresh(&mut object);
     convert(request, resource, version, object)
 }
 
@@ -72,7 +69,8 @@ pub fn to_version(request: &Request, resource: &Resource, mut object: Value) -> 
     }
 }
 
-fn convert(request: &Request, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
+/// Converts a custom resource to a version of its definition.
+pub fn convert(request: &Request, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
     if object["apiVersion"] == version.api_version() {
         return Ok(object);
     }

@@ -1,6 +1,6 @@
 //! Create: `POST` to a collection, and `PUT` or apply to a name that doesn't exist yet.
 
-use kontiki_api::codec::{Texts, canonicalize, encode_for_store};
+use kontiki_api::codec::{Texts, encode_for_store};
 use kontiki_api::error::{ApiError, Details, Result};
 use kontiki_api::field::Errors;
 use kontiki_api::kinds::{Kind, Requester, meta};
@@ -75,7 +75,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     if rules.facts().counts_generation {
         object.set(&["metadata", "generation"], 1);
     }
-    canonicalize(resource.working_node(), &mut object);
+    resource.canonicalize(&mut object);
     let name = object.text_at(&["metadata", "name"]).to_owned();
     let mut errors = Errors::default();
     meta::validate_create(rules, resource.namespaced, &object, &mut errors);

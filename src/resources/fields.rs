@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 use std::cell::RefCell;
+use std::sync::Arc;
 
-use kontiki_api::discovery::{BUILTIN, Resource, split};
+use kontiki_api::custom::Version;
+use kontiki_api::discovery::{BUILTIN, Resource};
 use kontiki_api::error::ApiError;
 use kontiki_api::managed::scale::Scaled;
 use kontiki_api::managed::{self, Versions, Write};
@@ -15,7 +17,10 @@ use serde_json::Value;
 use super::options::WriteOptions;
 use super::outside::{Decided, Question, Undecided};
 use super::subresource::Face;
+use super::versions::has_converter;
 use super::{Request, convert, input, target};
+
+const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
 
 /// Updates the managed fields of an object. The object is in the working version and not yet admitted.
 pub fn manage(
@@ -34,8 +39,7 @@ pub fn manage(
     let write = write(&converter, options, face, &api_version, request.draw.now());
     match (face, old) {
         (Face::Scale, Some(old)) => {
-            let paths = request.resource.scale_paths();
-            let replicas = paths.as_ref().map_or(&[][..], |paths| &paths.replicas);
+            let replicas = &|version: &str| request.resource.replicas_path(version);
             let scaled = Scaled { object: old, api_version: &api_version, replicas };
             let [mut before, mut after] =
                 [old, &*object].map(|object| face.show(&request.resource, object).into_owned());
@@ -51,8 +55,7 @@ pub fn manage(
 
 /// Copies the managed fields of an object to its scale.
 pub fn lend_to_scale(resource: &Resource, object: &Value, scale: &mut Value) {
-    let paths = resource.scale_paths();
-    let replicas = paths.as_ref().map_or(&[][..], |paths| &paths.replicas);
+    let replicas = &|version: &str| resource.replicas_path(version);
     Scaled { object, api_version: &resource.api_version(), replicas }.lend(scale);
 }
 
@@ -70,8 +73,7 @@ pub fn apply(request: &mut Request, options: &WriteOptions, face: Face, old: Opt
     let (api_version, now) = (resource.api_version(), request.draw.now().to_owned());
     let target = target(&resource, &subresource);
     let mut shown = old.map(|old| face.show(&resource, old));
-    let paths = resource.scale_paths();
-    let replicas = paths.as_ref().map_or(&[][..], |paths| &paths.replicas);
+    let replicas = &|version: &str| resource.replicas_path(version);
     let scaled = old.map(|object| Scaled { object, api_version: &api_version, replicas });
     if let (Face::Scale, Some(scaled), Some(shown)) = (face, scaled, &mut shown) {
         scaled.lend(shown.to_mut());
@@ -79,6 +81,7 @@ pub fn apply(request: &mut Request, options: &WriteOptions, face: Face, old: Opt
     let converter = Converter::new(request);
     let write = write(&converter, options, face, &api_version, &now);
     let applied = managed::apply(write, target, shown.as_deref(), &request.body, options.validation, options.force);
+    let current = old.and_then(|old| converter.convert(old, &api_version));
     if let Some(error) = converter.finish()? {
         return Err(error.into());
     }
@@ -101,7 +104,20 @@ pub fn apply(request: &mut Request, options: &WriteOptions, face: Face, old: Opt
             scaled.take_back(&applied, &mut object);
             Ok(object)
         }
-        _ => face.take(request, applied, old),
+        _ => {
+            if let Some(version) = resource.custom() {
+                version.canonicalize(&mut applied);
+            }
+            match old.zip(current) {
+                // The defaults of this version, or the conversion from it, might change the object with every request.
+                Some((old, current)) if managed::same_content(&current, &applied) => {
+                    let mut object = old.clone();
+                    object.put(MANAGED_FIELDS, applied.take_at(MANAGED_FIELDS));
+                    Ok(object)
+                }
+                _ => face.take(request, applied, old),
+            }
+        }
     }
 }
 
@@ -118,6 +134,11 @@ impl Converter<'_> {
         Converter { request, questions: RefCell::default(), failure: RefCell::default() }
     }
 
+    /// A version of the request's custom type, served or not.
+    fn custom(&self, api_version: &str) -> Option<&Arc<Version>> {
+        self.request.resource.definition()?.api_version(api_version)
+    }
+
     /// Returns the error of a failed conversion, if any. Fails if webhook calls are still pending, because the
     /// comparison is then incomplete.
     fn finish(self) -> Decided<Option<ApiError>> {
@@ -128,28 +149,33 @@ impl Converter<'_> {
 
 impl Versions for Converter<'_> {
     fn node(&self, api_version: &str, kind: &str) -> Option<Node<'_>> {
-        self.request.registry.node(api_version, kind)
+        match self.custom(api_version) {
+            Some(version) => Some(version.node()),
+            None => self.request.registry.node(api_version, kind),
+        }
     }
 
     fn convert<'o>(&self, object: &'o Value, api_version: &str) -> Option<Cow<'o, Value>> {
         if object.text_at(&["apiVersion"]) == api_version {
             return Some(Cow::Borrowed(object));
         }
-        let (group, version) = split(api_version);
-        let registry = &self.request.registry;
-        match registry.find(group, version, &self.request.resource.plural).filter(|found| found.custom().is_some()) {
-            None => registry.convert(object, api_version),
-            Some(resource) => match convert::to_version(self.request, resource, object.clone()) {
-                Ok(converted) => Some(Cow::Owned(converted)),
-                Err(Undecided::Refused(error)) => {
-                    self.failure.borrow_mut().get_or_insert(error);
-                    None
-                }
-                Err(Undecided::Asks(questions)) => {
-                    self.questions.borrow_mut().extend(questions);
-                    None
-                }
-            },
+        let Some(version) = self.custom(api_version) else { return self.request.registry.convert(object, api_version) };
+        let mut object = object.clone();
+        if !has_converter(&self.request.resource) {
+            // The fields that this version lacks aren't pruned, because an applied object is converted back.
+            object.set(&["apiVersion"], api_version);
+            return Some(Cow::Owned(object));
+        }
+        match convert::convert(self.request, &self.request.resource, version, object) {
+            Ok(converted) => Some(Cow::Owned(converted)),
+            Err(Undecided::Refused(error)) => {
+                self.failure.borrow_mut().get_or_insert(error);
+                None
+            }
+            Err(Undecided::Asks(questions)) => {
+                self.questions.borrow_mut().extend(questions);
+                None
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use kontiki_api::codec::{canonicalize, encode_for_store};
+use kontiki_api::codec::encode_for_store;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::meta;
@@ -95,7 +95,7 @@ pub fn decide(
     keep(&mut object, &old, "generation");
     face.prepare(rules, &mut object, &old);
     keep_system_fields(&mut object, &old);
-    canonicalize(resource.working_node(), &mut object);
+    resource.canonicalize(&mut object);
     managed::keep_times(&old, &mut object);
     let old_texts = input::texts_of(&resource, record);
     let texts = input::texts(request, face, &old_texts);

@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use bytes::Bytes;
 use kontiki_api::codec::{encode_for_store, protobuf};
 use kontiki_api::custom::Conversion;
-use kontiki_api::discovery::{Resource, split};
+use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::schema::builtin;
@@ -264,12 +264,8 @@ fn convert(resource: &Resource, mut object: Value) -> Result<Value> {
         resource.rules().from_storage(&mut object, &resource.version);
         return Ok(object);
     };
-    let written = object.text_at(&["apiVersion"]).rsplit_once('/').map_or("", |(_, version)| version);
-    let is_requested = written == version.name;
-    if let Some(written) = definition.version(written) {
-        written.refresh(&mut object);
-    }
-    if !is_requested {
+    definition.refresh(&mut object);
+    if object["apiVersion"] != version.api_version() {
         match &definition.conversion {
             Conversion::None => version.convert(&mut object),
             Conversion::Webhook(_) => return Err(ApiError::internal("the object has not been converted")),
@@ -336,9 +332,7 @@ pub async fn prepare(callouts: &Callouts, resource: &Arc<Resource>, sources: Vec
         let (batch, objects) = compute::run(move || {
             let read = |source: Source| {
                 let mut object = source.decode().ok()?;
-                let (_, written) = split(object.text_at(&["apiVersion"]));
-                let written = definition.as_ref().and_then(|definition| definition.version(written)).cloned();
-                written.inspect(|written| written.refresh(&mut object));
+                definition.as_ref()?.refresh(&mut object);
                 Some((source, object))
             };
             batch.into_iter().filter_map(read).unzip::<_, _, Vec<_>, Vec<_>>()
@@ -386,7 +380,7 @@ pub async fn prepare_fields(
 /// Converts the objects of a response to the version of the request, if they need a converter.
 pub async fn converted(request: &Request, answer: Answer) -> Result<Answer> {
     let (resource, callouts) = (&request.resource, &request.context.callouts);
-    let Some(version) = resource.custom() else { return Ok(answer) };
+    let Some((version, definition)) = resource.custom().zip(resource.definition()) else { return Ok(answer) };
     match answer {
         Answer::List(mut list) => {
             let sources = list.records.iter().cloned().map(Source::Record).collect();
@@ -401,17 +395,18 @@ pub async fn converted(request: &Request, answer: Answer) -> Result<Answer> {
             };
             Ok(Answer::Object { code, object })
         }
-        // The object that a dry run would have stored.
+        // The object that a dry run would have stored. It is shown as if it had been read back.
         Answer::Object { code, object: Object::Made(mut object) }
-            if object.text_at(&["kind"]) == version.kind
-                && object.text_at(&["apiVersion"]) != version.api_version() =>
+            if definition.api_version(object.text_at(&["apiVersion"])).is_some() =>
         {
-            match resource.definition().map(|definition| &definition.conversion) {
-                Some(Conversion::Webhook(configuration)) => {
+            definition.refresh(&mut object);
+            match &definition.conversion {
+                _ if object["apiVersion"] == version.api_version() => {}
+                Conversion::Webhook(configuration) => {
                     let converted = Call::new(callouts, configuration, version).convert(vec![object]).await?;
                     object = converted.into_iter().next().unwrap_or_default();
                 }
-                _ => version.convert(&mut object),
+                Conversion::None => version.convert(&mut object),
             }
             Ok(Answer::Object { code, object: Object::Made(object) })
         }

@@ -11,8 +11,7 @@ pub fn is_meta(name: &str) -> bool {
     matches!(name, "apiVersion" | "kind" | "metadata")
 }
 
-/// Prunes the fields that the schema doesn't specify, and reports them. Nulls are also pruned if the field is neither
-/// nullable nor has a default.
+/// Prunes the fields that the schema doesn't specify, and reports them.
 pub fn prune(shape: &Shape, object: &mut Value, unknown: &mut Report) {
     let mut found = Pruner { unknown };
     if let Value::Object(map) = object {
@@ -64,9 +63,6 @@ impl Pruner<'_> {
             let path = path.child(name);
             match (shape.field(name), &shape.others) {
                 (Some(field), _) => {
-                    if value.is_null() {
-                        return field.nullable || field.default.is_some();
-                    }
                     self.value(value, Some(field), false, &path);
                     true
                 }
@@ -87,6 +83,19 @@ impl Pruner<'_> {
 
     fn report(&mut self, path: &Path<'_>) {
         self.unknown.add(|| path.to_string());
+    }
+}
+
+/// Prunes the fields that are null although they are neither nullable nor have a default.
+pub fn prune_nulls(shape: &Shape, value: &mut Value) {
+    match (value, &shape.items) {
+        (Value::Object(map), _) => map.retain(|name, value| {
+            let Some(field) = shape.field(name) else { return true };
+            prune_nulls(field, value);
+            !value.is_null() || field.nullable || field.default.is_some()
+        }),
+        (Value::Array(list), Some(items)) => list.iter_mut().for_each(|item| prune_nulls(items, item)),
+        _ => {}
     }
 }
 
@@ -216,7 +225,7 @@ mod tests {
         }});
         let mut nulls = json!({"plain": null, "nullable": null, "default": null, "free": {"a": null}});
         let shape = Shape::of(&schema);
-        prune(&shape, &mut nulls, &mut Report::of_findings());
+        prune_nulls(&shape, &mut nulls);
         default(&shape, &mut nulls);
         assert_eq!(nulls, json!({"nullable": null, "default": "x", "free": {"a": null}}));
     }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::coerce::{is_meta, is_pruned};
-use super::embedded;
+use super::embedded::{self, Malformed};
 use super::rules::Rules;
 use super::shape::Shape;
 use super::validate::validate;
@@ -49,7 +49,7 @@ fn check_default(shape: &Shape, schema: &Value, default: &Value, inside: Inside,
         if !is_pruned(shape, default) {
             errors.invalid(path, default, "must not have unknown fields");
         }
-        match embedded::coerce(shape, &mut default.clone(), path, &mut Report::of_at_most(0)) {
+        match embedded::coerce(shape, &mut default.clone(), Malformed::Refuse, path, &mut Report::of_at_most(0)) {
             Ok(()) => embedded::check(shape, default, path, &mut found),
             Err(wrong) => found.append(wrong),
         }

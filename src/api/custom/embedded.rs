@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::coerce::is_meta;
 use super::shape::{Others, Shape};
 use crate::codec::bounds::Report;
-use crate::codec::decode;
+use crate::codec::{canonicalize, decode};
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::{meta, names};
 use crate::object::Fields;
@@ -29,8 +29,47 @@ pub fn metadata(value: &mut Value, path: &str, unknown: &mut Report) -> Result<(
     Ok(())
 }
 
+/// Converts the metadata of a whole object to the canonical form of built-in kinds.
+pub fn canonicalize_metadata(object: &mut Value) {
+    if let Some((node, metadata)) = METADATA.zip(object.get_mut("metadata")) {
+        canonicalize(node, metadata);
+    }
+}
+
+/// Drops the fields of metadata that can't be decoded, and decodes the others.
+pub fn repair_metadata(value: &mut Value) {
+    let decodes = |value: &mut Value| metadata(value, "", &mut Report::of_at_most(0)).is_ok();
+    if !decodes(value)
+        && let Value::Object(map) = value
+    {
+        map.retain(|name, field| decodes(&mut json!({ name: field })));
+        decodes(value);
+    }
+}
+
+/// What happens to an `apiVersion`, `kind` or `metadata` that can't be decoded.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Malformed {
+    Refuse,
+    /// It stays, so that [`check`] reports it.
+    Keep,
+    /// It is dropped. The object was stored before the schema declared the embedded resource.
+    Drop,
+}
+
+/// Like [`coerce`], without errors and reports. `malformed` is not [`Malformed::Refuse`].
+pub fn coerce_quietly(shape: &Shape, value: &mut Value, malformed: Malformed) {
+    let _ = coerce(shape, value, malformed, &Path::new(""), &mut Report::of_at_most(0));
+}
+
 /// Decodes the metadata of the embedded resources in an object. Its unknown fields are added to `unknown`.
-pub fn coerce(shape: &Shape, value: &mut Value, path: &Path<'_>, unknown: &mut Report) -> Result<(), Errors> {
+pub fn coerce(
+    shape: &Shape,
+    value: &mut Value,
+    malformed: Malformed,
+    path: &Path<'_>,
+    unknown: &mut Report,
+) -> Result<(), Errors> {
     if !shape.has.embedded {
         return Ok(());
     }
@@ -41,20 +80,30 @@ pub fn coerce(shape: &Shape, value: &mut Value, path: &Path<'_>, unknown: &mut R
     };
     match value {
         Value::Object(map) => {
+            if shape.embedded && malformed == Malformed::Drop {
+                map.retain(|name, value| !matches!(&**name, "apiVersion" | "kind") || value.is_string());
+            }
             for (name, value) in map.iter_mut() {
                 let at = path.child(name);
                 if shape.embedded && is_meta(name) {
-                    if name != "metadata" {
-                        if !value.is_string() {
-                            return invalid(&at, value, "must be a string");
+                    let decoded = match (&**name, malformed) {
+                        ("metadata", Malformed::Drop) => {
+                            repair_metadata(value);
+                            Ok(())
                         }
-                    } else if let Err(why) = metadata(value, &at.to_string(), unknown) {
+                        // The schema decides whether an applied null is valid.
+                        ("metadata", Malformed::Keep) if value.is_null() && shape.field(name).is_some() => Ok(()),
+                        ("metadata", _) => metadata(value, &at.to_string(), unknown),
+                        _ if value.is_string() => Ok(()),
+                        _ => Err("must be a string".to_owned()),
+                    };
+                    if let (Err(why), Malformed::Refuse) = (decoded, malformed) {
                         return invalid(&at, value, &why);
                     }
                 }
                 match (shape.property(name), &shape.others) {
-                    (Some(field), _) => coerce(field, value, &at, unknown)?,
-                    (None, Others::As(values)) => coerce(values, value, &path.key(name), unknown)?,
+                    (Some(field), _) => coerce(field, value, malformed, &at, unknown)?,
+                    (None, Others::As(values)) => coerce(values, value, malformed, &path.key(name), unknown)?,
                     _ => {}
                 }
             }
@@ -63,7 +112,7 @@ pub fn coerce(shape: &Shape, value: &mut Value, path: &Path<'_>, unknown: &mut R
         Value::Array(list) => match &shape.items {
             Some(items) => {
                 let mut list = list.iter_mut().enumerate();
-                list.try_for_each(|(i, item)| coerce(items, item, &path.index(i), unknown))
+                list.try_for_each(|(i, item)| coerce(items, item, malformed, &path.index(i), unknown))
             }
             None => Ok(()),
         },
@@ -120,6 +169,9 @@ fn check_resource(resource: &Value, path: &Path<'_>, errors: &mut Errors) {
         }
     }
     if let Some(metadata) = resource.at(&["metadata"]) {
+        if let Err(why) = self::metadata(&mut metadata.clone(), "", &mut Report::of_at_most(0)) {
+            return errors.invalid(&path.child("metadata"), metadata, why);
+        }
         let mut named = json!({ "metadata": metadata });
         if metadata.text_at(&["name"]).is_empty() {
             // An embedded resource doesn't need a name.
@@ -146,7 +198,7 @@ mod tests {
         let run = |resource: Value| {
             let mut object = json!({"tpl": resource});
             let mut unknown = Report::of_findings();
-            let coerced = coerce(&shape, &mut object, &Path::new(""), &mut unknown);
+            let coerced = coerce(&shape, &mut object, Malformed::Refuse, &Path::new(""), &mut unknown);
             coerced.map(|()| (object, unknown.into_vec())).map_err(|errors| errors.to_string())
         };
         let (object, unknown) =

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use serde_json::{Value, json};
 
 use super::Definition;
-use crate::codec::{Media, Target, Validation, canonicalize};
+use crate::codec::{Media, Target, Validation};
 use crate::error::ApiError;
 use crate::field::Errors;
 use crate::fixtures::golden;
@@ -121,7 +121,7 @@ impl State {
                     } else {
                         version.prepare_update(&mut object, old);
                     }
-                    canonicalize(version.node(), &mut object);
+                    version.canonicalize(&mut object);
                     if status {
                         meta::validate_subresource_update(version.namespaced, &object, old, &mut errors);
                         version.validate_status_update(&object, old, &mut errors);
@@ -140,7 +140,7 @@ impl State {
                         object.set(&["metadata", "name"], name);
                     }
                     version.prepare_create(&mut object);
-                    canonicalize(version.node(), &mut object);
+                    version.canonicalize(&mut object);
                     meta::validate_create(&**version, version.namespaced, &object, &mut errors);
                     version.validate(&object, &mut errors);
                     warnings.extend(version.warnings(&object, None));

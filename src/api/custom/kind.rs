@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::embedded::Malformed;
 use super::validate::{NOWHERE, validate};
 use super::{Version, coerce, embedded, unique};
 use crate::codec::go::{go, go_type};
@@ -28,7 +29,12 @@ impl Kind for Version {
     }
 
     fn default(&self, object: &mut Value) {
-        coerce::default(self.compiled.shape(), object);
+        let shape = self.compiled.shape();
+        coerce::default(shape, object);
+        // A default may contain metadata.
+        if shape.has.defaults {
+            embedded::coerce_quietly(shape, object, Malformed::Keep);
+        }
     }
 
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {

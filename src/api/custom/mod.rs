@@ -45,6 +45,7 @@ use crate::kinds::apiextensions::schemas::PRESERVE;
 use crate::object::Fields;
 use crate::schema::{Node, Schema, TypeId};
 use columns::Column;
+use embedded::Malformed;
 use rules::Rules;
 use shape::Shape;
 
@@ -73,7 +74,7 @@ pub struct Definition {
     pub group: String,
     pub names: Names,
     pub namespaced: bool,
-    /// The versions that are served or stored, in the order of the definition.
+    /// In the order of the definition. Objects and field managers may still have a version that is no longer served.
     pub versions: Vec<Arc<Version>>,
     pub conversion: Conversion,
 }
@@ -103,9 +104,6 @@ impl Definition {
         let mut versions = Vec::with_capacity(all.len());
         for version in all {
             let is = |field: &str| version.bool_at(&[field]) == Some(true);
-            if !is("served") && !is("storage") {
-                continue;
-            }
             let schema = version.at(&["schema", "openAPIV3Schema"]).unwrap_or(&Value::Null);
             let text = if keeps_unknown { preserving(schema).to_string() } else { schema.to_string() };
             let digest = Sha256::digest(&text).into();
@@ -137,6 +135,18 @@ impl Definition {
 
     pub fn version(&self, name: &str) -> Option<&Arc<Version>> {
         self.versions.iter().find(|version| version.name == name)
+    }
+
+    /// The version with this `apiVersion`.
+    pub fn api_version(&self, api_version: &str) -> Option<&Arc<Version>> {
+        self.version(api_version.strip_prefix(&self.group)?.strip_prefix('/')?)
+    }
+
+    /// Updates a stored object to the current schema of the version in which it was written.
+    pub fn refresh(&self, object: &mut Value) {
+        if let Some(written) = self.api_version(object.text_at(&["apiVersion"])) {
+            written.refresh(object);
+        }
     }
 
     /// The storage version.
@@ -288,7 +298,7 @@ impl Version {
         self.deprecation.as_deref()
     }
 
-    /// The schema that patches and managed fields use.
+    /// The schema that field management uses. [`Version::canonicalize`] decides what is stored.
     pub fn node(&self) -> Node<'_> {
         let (schema, root) = self.compiled.schema();
         schema.node(*root)
@@ -299,7 +309,9 @@ impl Version {
     pub fn refresh(&self, object: &mut Value) {
         let shape = self.compiled.shape();
         coerce::prune(shape, object, &mut Report::of_at_most(0));
+        coerce::prune_nulls(shape, object);
         coerce::default(shape, object);
+        embedded::coerce_quietly(shape, object, Malformed::Drop);
     }
 
     /// Whether [`Version::refresh`] and encoding would leave stored JSON as it is, and the object was written in this
@@ -313,7 +325,8 @@ impl Version {
     /// Converts an object from another version, for definitions with the conversion strategy `None`.
     pub fn convert(&self, object: &mut Value) {
         object.set(&["apiVersion"], self.api_version());
-        coerce::prune(self.compiled.shape(), object, &mut Report::of_at_most(0));
+        coerce::prune_nulls(self.compiled.shape(), object);
+        self.canonicalize(object);
     }
 }
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::{Map, json};
 
 use super::*;
-use crate::codec::{Media, Validation, canonicalize, encode_for_store};
+use crate::codec::{Media, Validation, encode_for_store};
 use crate::field::Errors;
 use crate::growth::excess;
 use crate::kinds::Kind;
@@ -118,7 +118,7 @@ proptest! {
         let body = object(spec, status).to_string();
         if let Ok((mut object, _)) = VERSION.decode(Media::Json, body.as_bytes(), Validation::Warn) {
             VERSION.default(&mut object);
-            canonicalize(VERSION.node(), &mut object);
+            VERSION.canonicalize(&mut object);
             let mut errors = Errors::default();
             VERSION.validate(&object, &mut errors);
             if errors.is_empty() {
@@ -149,7 +149,7 @@ fn cpu_time_is_linear_in_object_size() {
         let work = |body: &String| {
             let Ok((mut object, _)) = VERSION.decode(Media::Json, body.as_bytes(), Validation::Warn) else { return };
             VERSION.default(&mut object);
-            canonicalize(VERSION.node(), &mut object);
+            VERSION.canonicalize(&mut object);
             let mut errors = Errors::default();
             VERSION.validate(&object, &mut errors);
             VERSION.validate_update(&object, &object, &mut errors);
@@ -182,7 +182,7 @@ fn cpu_time_is_linear_in_definition_size() {
         let version = version_of(schema);
         let mut object = object(json!({}), Value::Null);
         version.default(&mut object);
-        canonicalize(version.node(), &mut object);
+        version.canonicalize(&mut object);
         version.validate(&object, &mut Errors::default());
         version.openapi(Form::V3);
     };

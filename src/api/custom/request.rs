@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::embedded::Malformed;
 use super::{Version, coerce, embedded};
 use crate::codec::bounds::{Objects, Report};
 use crate::codec::request::summary;
@@ -106,6 +107,15 @@ impl Version {
         self.coerce(object, MAX_FINDINGS)
     }
 
+    /// Converts an object to the form in which it is validated and stored, whichever verb or admission plugin has produced
+    /// it. Nulls stay: decoding a body has pruned them, and those of an applied configuration are validated.
+    pub fn canonicalize(&self, object: &mut Value) {
+        let shape = self.compiled.shape();
+        coerce::prune(shape, object, &mut Report::of_at_most(0));
+        embedded::canonicalize_metadata(object);
+        embedded::coerce_quietly(shape, object, Malformed::Keep);
+    }
+
     /// Applies a JSON patch or a merge patch to an object of this version. Defaults aren't applied to the result yet.
     pub fn patch(
         &self,
@@ -145,9 +155,11 @@ impl Version {
         take(found);
         let mut found = report();
         coerce::prune(shape, object, &mut found);
+        coerce::prune_nulls(shape, object);
         take(found);
         let mut found = report();
-        embedded::coerce(shape, object, &Path::new(""), &mut found).map_err(|errors| errors.to_string())?;
+        embedded::coerce(shape, object, Malformed::Refuse, &Path::new(""), &mut found)
+            .map_err(|errors| errors.to_string())?;
         take(found);
         unknown.truncate(most);
         Ok(unknown)

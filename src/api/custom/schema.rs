@@ -1,14 +1,17 @@
-//! Converts the schema of a custom resource into the form of the built-in schemas, which patches and managed fields
-//! use.
+//! Converts the schema of a custom resource into the form of the built-in schemas, for field management.
+//!
+//! The result decides who owns what, and which configurations can be applied, as kube-openapi's `schemaconv` does. It never
+//! decides what is stored: only [`super::coerce`] prunes. It allows more fields than pruning keeps.
 
 use crate::schema::{self, ListType, Schema, Struct, StructId, TypeDef, TypeId, Unknown, builtin};
 
+use super::coerce::is_meta;
 use super::shape::{Others, Shape, Type};
 
 /// Returns the schema and the type of its root object.
 pub fn build(shape: &Shape) -> (Schema, TypeId) {
     let mut builder = Builder { schema: Schema::default(), metadata: None };
-    let root = builder.add(shape, true);
+    let root = builder.add(shape, true, false);
     builder.schema.finish();
     (builder.schema, root)
 }
@@ -19,37 +22,29 @@ struct Builder {
 }
 
 impl Builder {
-    fn add(&mut self, shape: &Shape, root: bool) -> TypeId {
+    /// `open`: an enclosing schema preserves unknown fields.
+    fn add(&mut self, shape: &Shape, root: bool, open: bool) -> TypeId {
+        let open = open || shape.preserve;
         let mut def = match shape.of {
-            _ if root || shape.embedded => self.structure(shape, true),
+            _ if root || shape.embedded => self.structure(shape, true, open),
+            // Validation reports the wrong type of a value with a format.
+            Type::String if shape.has_format => TypeDef::new(schema::Type::IntOrString, "string"),
             Type::String => TypeDef::new(schema::Type::String, "string"),
             Type::Boolean => TypeDef::new(schema::Type::Bool, "bool"),
             Type::Integer => TypeDef::new(schema::Type::Int64, "int64"),
             Type::Number => TypeDef::new(schema::Type::Float, "float64"),
             Type::Array => match &shape.items {
                 Some(items) => {
-                    let items = self.add(items, false);
+                    let items = self.add(items, false, open);
                     TypeDef::new(schema::Type::List(items), "[]interface {}")
                 }
                 None => any(),
             },
-            Type::Object | Type::Any if !shape.fields.is_empty() => self.structure(shape, false),
-            Type::Object | Type::Any => match &shape.others {
-                Others::As(values) => {
-                    let values = self.add(values, false);
-                    TypeDef::new(schema::Type::Map(values), MAP)
-                }
-                Others::Allowed(_) => {
-                    let values = self.schema.add_type(any());
-                    TypeDef::new(schema::Type::Map(values), MAP)
-                }
-                Others::Unsaid if shape.of == Type::Object => self.structure(shape, false),
-                Others::Unsaid => any(),
-            },
+            Type::Object => self.structure(shape, false, open),
+            Type::Any => TypeDef { untyped: true, ..self.structure(shape, false, open) },
             Type::IntegerOrString => any(),
         };
-        // Decoding a body drops invalid nulls. Those of an applied configuration stay, and fail the validation.
-        def.nullable = true;
+        def.nullable = shape.nullable;
         def.embedded_resource = root || shape.embedded;
         def.atomic = shape.atomic;
         if shape.of == Type::Array && shape.list != ListType::Atomic {
@@ -59,12 +54,13 @@ impl Builder {
         self.schema.add_type(def)
     }
 
-    fn structure(&mut self, shape: &Shape, resource: bool) -> TypeDef {
+    fn structure(&mut self, shape: &Shape, resource: bool, open: bool) -> TypeDef {
         let mut entry = Struct::new("");
         entry.unknown = match &shape.others {
-            _ if shape.preserve => Unknown::Keep,
-            Others::As(values) => Unknown::As(self.add(values, false)),
+            Others::As(values) => Unknown::As(self.add(values, false, open)),
             Others::Allowed(_) => Unknown::Keep,
+            // controller-gen describes the `metadata` of a template as an object without properties.
+            Others::Unsaid if open || (shape.fields.is_empty() && !resource) => Unknown::Keep,
             Others::Unsaid => Unknown::Drop,
         };
         let id = self.schema.add_struct(entry);
@@ -79,10 +75,10 @@ impl Builder {
             }
         }
         for (name, inner) in &shape.fields {
-            if resource && matches!(&**name, "apiVersion" | "kind" | "metadata") {
+            if resource && is_meta(name) {
                 continue;
             }
-            let ty = self.add(inner, false);
+            let ty = self.add(inner, false, open);
             let mut field = field(name.to_string().into(), ty);
             // Defaults are only used for the keys of lists of type map, which are scalars.
             field.default = inner.default.as_deref().filter(|value| !value.is_object() && !value.is_array()).cloned();
@@ -108,7 +104,7 @@ fn any() -> TypeDef {
     TypeDef::new(schema::Type::Json, "interface {}")
 }
 
-/// A field that is encoded even if it is empty: custom resources distinguish empty from absent fields.
+/// An optional field: custom resources distinguish empty from absent fields.
 fn field(name: schema::Name, ty: TypeId) -> schema::Field {
     schema::Field { pointer: true, omit_empty: true, ..schema::Field::new(name, ty) }
 }
@@ -118,46 +114,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::codec::canonicalize;
-    use crate::patch::conform::conform;
-
-    #[test]
-    fn canonical_objects_keep_empty_fields() {
-        let shape = Shape::of(&json!({"type": "object", "properties": {
-            "spec": {"type": "object", "properties": {
-                "list": {"type": "array", "items": {"type": "string"}},
-                "map": {"type": "object", "additionalProperties": {"type": "string", "nullable": true}},
-                "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
-                "any": {"x-kubernetes-preserve-unknown-fields": true},
-                "either": {"x-kubernetes-int-or-string": true},
-                "null": {"type": "string", "nullable": true},
-                "text": {"type": "string"},
-                "count": {"type": "integer"},
-                "tpl": {"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true},
-            }},
-        }}));
-        let (schema, root) = build(&shape);
-        let object = json!({
-            "apiVersion": "a/v1", "kind": "A", "metadata": {"name": "a"},
-            "spec": {"list": [null], "map": {"k": null}, "free": {"x": null}, "any": [], "either": 5_000_000_000_i64,
-                     "null": null, "text": "", "count": 0, "tpl": {"kind": "B", "x": {}}},
-        });
-        let mut canonical = object.clone();
-        canonicalize(schema.node(root), &mut canonical);
-        assert_eq!(canonical, object);
-        let mut bare = json!({"spec": {}});
-        canonicalize(schema.node(root), &mut bare);
-        assert_eq!(bare, json!({"spec": {}}));
-    }
-
-    #[test]
-    fn applied_nulls_are_left_for_validation() {
-        let (schema, root) = build(&Shape::of(&json!({"type": "object", "properties": {"text": {"type": "string"}}})));
-        let mut object = json!({"text": null});
-        assert!(conform(schema.node(root), &mut object).is_ok_and(|fit| fit.is_perfect()));
-        canonicalize(schema.node(root), &mut object);
-        assert_eq!(object, json!({"text": null}));
-    }
 
     #[test]
     fn map_lists_have_keys_with_defaults() {

@@ -4,8 +4,10 @@
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::Value;
 
-use super::coerce::is_meta;
+use super::coerce::{is_meta, prune_nulls};
+use super::embedded::repair_metadata;
 use super::shape::{Others, Shape};
 
 /// Whether an object stays as it is when it is pruned and defaulted. In rare cases returns false although it does.
@@ -32,16 +34,21 @@ enum Field<'s> {
     /// It stays as it is.
     Free,
     In(Place<'s>, bool),
+    /// The `apiVersion`, `kind` or `metadata` of an embedded resource.
+    Embedded {
+        schema: Option<&'s Shape>,
+        is_metadata: bool,
+    },
     Changes,
 }
 
 impl<'s> Place<'s> {
     fn of_field(self, shape: &'s Shape, name: &str) -> Field<'s> {
         if self.resource && is_meta(name) {
-            return if shape.field(name).is_some_and(|field| field.has.defaults) {
-                Field::Changes
-            } else {
-                Field::Free
+            return match shape.field(name) {
+                Some(field) if field.has.defaults => Field::Changes,
+                field if shape.embedded => Field::Embedded { schema: field, is_metadata: name == "metadata" },
+                _ => Field::Free,
             };
         }
         match (shape.property(name), &shape.others) {
@@ -124,6 +131,17 @@ impl<'de> Visitor<'de> for Place<'_> {
                 Field::In(place, has_default) => {
                     map.next_value_seed(place)?;
                     defaulted += usize::from(has_default);
+                }
+                Field::Embedded { schema, is_metadata } => {
+                    let stored: Value = map.next_value()?;
+                    let mut read = stored.clone();
+                    schema.inspect(|schema| prune_nulls(schema, &mut read));
+                    if is_metadata {
+                        repair_metadata(&mut read);
+                    }
+                    if read != stored || stored.is_null() || !(is_metadata || stored.is_string()) {
+                        return Err(A::Error::custom("malformed metadata"));
+                    }
                 }
                 Field::Changes => return Err(A::Error::custom("an unknown field")),
             }

@@ -165,6 +165,8 @@ pub struct Shape {
     pub embedded: bool,
     /// `x-kubernetes-map-type: atomic`.
     pub atomic: bool,
+    /// The schema has a format other than `byte`, whether it is validated or not.
+    pub has_format: bool,
     pub list: ListType,
     pub has: Has,
     /// Sorted by name.
@@ -218,6 +220,7 @@ impl Shape {
             preserve: is_set(schema, PRESERVE),
             embedded,
             atomic: schema.text_at(&[MAP_TYPE]) == "atomic",
+            has_format: !matches!(schema.text_at(&["format"]), "" | "byte"),
             list,
             has,
             fields: fields.into(),

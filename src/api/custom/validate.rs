@@ -12,7 +12,7 @@ use super::formats::Format;
 use super::shape::{Check, Others, Shape, Type};
 use super::unique::{Keyed, is_unchanged};
 use crate::codec::go;
-use crate::field::{ErrorKind, Errors, Lazy, Path, Raw, Shown, go_quote};
+use crate::field::{ErrorKind, Errors, Lazy, Path, Raw, Shown, counted, go_quote};
 use crate::kinds::go_regex;
 
 /// The path of errors that name no field.
@@ -242,7 +242,7 @@ impl Run<'_> {
         for check in checks {
             match check {
                 Check::MaxLength(max) if length() > *max => {
-                    self.fail(ErrorKind::TooLong, name, "", format!("may not be more than {max} bytes"));
+                    self.fail(ErrorKind::TooLong, name, "", format!("may not be more than {}", counted(*max, "byte")));
                     break;
                 }
                 Check::MinLength(min) if length() < *min => {
@@ -367,7 +367,12 @@ impl Run<'_> {
                     self.wrong(name, size, &format!("have at least {min} items"));
                 }
                 Check::MaxItems(max) if size > *max => {
-                    self.fail(ErrorKind::TooMany, name, "", format!("{size}: must have at most {max} items"));
+                    self.fail(
+                        ErrorKind::TooMany,
+                        name,
+                        "",
+                        format!("{size}: must have at most {}", counted(*max, "item")),
+                    );
                 }
                 _ => {}
             }
@@ -394,7 +399,12 @@ impl Run<'_> {
                     self.wrong(name, size, &format!("have at least {min} properties"));
                 }
                 Check::MaxProperties(max) if size > *max => {
-                    self.fail(ErrorKind::TooMany, name, "", format!("{size}: must have at most {max} items"));
+                    self.fail(
+                        ErrorKind::TooMany,
+                        name,
+                        "",
+                        format!("{size}: must have at most {}", counted(*max, "item")),
+                    );
                 }
                 _ => {}
             }

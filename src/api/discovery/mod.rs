@@ -18,6 +18,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 pub use self::custom_types::{resources as custom_resources, table_of};
+use crate::codec::canonicalize;
 use crate::custom::{self, Definition, compare_versions};
 use crate::kinds::autoscaling::scale::Paths;
 use crate::kinds::{self, Kind};
@@ -172,6 +173,14 @@ impl Resource {
         if self.custom().is_some() { self.node() } else { self.stored_node() }
     }
 
+    /// Converts an object of the working version to the form in which it is validated and stored.
+    pub fn canonicalize(&self, object: &mut Value) {
+        match self.custom() {
+            Some(version) => version.canonicalize(object),
+            None => canonicalize(self.stored_node(), object),
+        }
+    }
+
     /// The version of the definition, for custom resources.
     pub fn custom(&self) -> Option<&Arc<custom::Version>> {
         match &self.origin {
@@ -194,6 +203,15 @@ impl Resource {
             Origin::BuiltIn { .. } => Paths::of_workload(&self.group, &self.kind),
             Origin::Custom { version, .. } => version.scale.as_ref().map(Paths::of_custom),
         }
+    }
+
+    /// The path of the replicas field in any version of this type, if that version has a scale subresource.
+    pub fn replicas_path(&self, api_version: &str) -> Option<Vec<&str>> {
+        let paths = match self.definition() {
+            Some(definition) => definition.api_version(api_version)?.scale.as_ref().map(Paths::of_custom),
+            None => self.scale_paths(),
+        };
+        paths.map(|paths| paths.replicas)
     }
 
     /// The definition, for custom resources.
@@ -340,17 +358,18 @@ impl Versions for Registry {
             return Some(Cow::Borrowed(object));
         }
         let (kind, (group, version)) = (object.text_at(&["kind"]), split(api_version));
-        if let Some(custom) = self.find_kind(group, version, kind).and_then(|resource| resource.custom()) {
-            // Managed fields only need the names of the fields, so the conversion webhook isn't called.
-            let mut converted = object.clone();
-            custom.convert(&mut converted);
+        let node = self.node(api_version, kind)?;
+        let mut converted = object.clone();
+        if self.find_kind(group, version, kind).is_some_and(|resource| resource.custom().is_some()) {
+            // Field management sees the fields that this version lacks, so that it doesn't lose them on its way back.
+            converted.set(&["apiVersion"], api_version);
             return Some(Cow::Owned(converted));
         }
-        let mut converted = object.clone();
         kinds::find(split(said).0, kind)?.to_storage(&mut converted);
         if converted.text_at(&["apiVersion"]) != api_version {
             kinds::find(group, kind)?.from_storage(&mut converted, version);
         }
+        canonicalize(node, &mut converted);
         Some(Cow::Owned(converted))
     }
 }

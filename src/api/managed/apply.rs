@@ -26,7 +26,8 @@ const KUBECTL: &str = "kubectl";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Applies the configuration in a request body. `live` is the existing object in the stored version, or None on create.
-/// The result is in the version of `target` and in canonical form, with managed fields, before defaults are applied.
+/// The result is in the version of `target`, with managed fields, before defaults are applied. It is in canonical form,
+/// except that a custom resource has not been pruned.
 pub fn apply(
     write: Write<'_>,
     target: Target<'_>,
@@ -63,9 +64,9 @@ pub fn apply(
 }
 
 /// Merges the configuration in a request body into the existing object, without removing anything. Messages show the
-/// empty maps of the result, but not those that were emptied. Returns `None` if the two can't be merged.
+/// empty maps of the result, but not those that were emptied. Returns `None` if the body isn't YAML.
 pub fn merged(node: Node<'_>, live: &Value, body: &[u8]) -> Option<Value> {
-    merge::merge(node, live, &from_yaml(body).ok()?.value).ok()
+    Some(merge::merge(node, live, &from_yaml(body).ok()?.value))
 }
 
 /// An error that upstream returns without a status reason, as an internal server error.
@@ -91,7 +92,7 @@ impl<'a> Applier<'a> {
         if configuration.at(&["metadata", "managedFields"]).is_some() {
             return Err(ApiError::bad_request("metadata.managedFields must be nil"));
         }
-        let no_schema = || ApiError::internal(format!("no schema for kind {:?}", target.kind));
+        let no_schema = || self.no_schema();
         let node = write.versions.node(write.api_version, target.kind).ok_or_else(no_schema)?;
         typed::check(node, configuration)
             .map_err(|why| plain(format!("failed to create typed patch object ({}): {why}", self.named())))?;
@@ -134,6 +135,10 @@ impl<'a> Applier<'a> {
         Ok(object)
     }
 
+    fn no_schema(self) -> ApiError {
+        ApiError::internal(format!("no schema for kind {:?}", self.target.kind))
+    }
+
     /// Formats the identity of the configuration as `NAMESPACE/NAME; GROUP/VERSION, Kind=KIND`.
     fn named(self) -> String {
         let Target { group, version, kind } = self.target;
@@ -144,17 +149,13 @@ impl<'a> Applier<'a> {
     /// Merges the configuration. Returns the new object and its managed fields, or the conflicts.
     fn attempt(self, node: Node<'_>, current: &Value, force: bool) -> Result<(Value, Vec<Value>), Failure> {
         let Applier { write, live, configuration, .. } = self;
-        let failed = |what: &str| {
-            let what = format!("failed to {what}: ");
-            move |why: String| Failure::Error(plain(what + &why))
-        };
         let mut managed = live.map(entries_of).unwrap_or_default();
         if let Some(live) = live.filter(|_| managed.is_empty()) {
             let before = Write { manager: BEFORE_FIRST, ..write };
             track(before, None, live, &mut managed);
         }
-        let mut object = merge::merge(node, current, configuration).map_err(failed("merge config"))?;
-        let mut fields = typed::fields(node, configuration).map_err(failed("get field set"))?;
+        let mut object = merge::merge(node, current, configuration);
+        let mut fields = typed::fields(node, configuration);
         reset::filter(write.reset, &mut fields);
         let id = write.id(Operation::Apply);
         let last = managed.iter().position(|entry| entries::id(entry) == id).map(|index| managed.remove(index));
@@ -164,7 +165,11 @@ impl<'a> Applier<'a> {
             object = self.prune(object, &managed, last);
             managed.pop();
         }
-        let changes = changes(write, Some(current), &object, &mut managed).map_err(failed("compare objects"))?;
+        if has_null(configuration) {
+            merge::clear(node, &mut object, configuration, owned_in(write.api_version, &managed).as_ref());
+        }
+        let changes = changes(write, Some(current), &object, &mut managed);
+        let changes = changes.ok_or_else(|| Failure::Error(self.no_schema()))?;
         if !force {
             let conflicts: Vec<Conflict> = managed
                 .iter()
@@ -189,7 +194,7 @@ impl<'a> Applier<'a> {
             managed.push(own);
         }
         if changed {
-            conform::conform(node, &mut object).map_err(|why| {
+            decode(node, &mut object).map_err(|why| {
                 let Target { group, version, kind } = self.target;
                 let why = format!("unable to convert unstructured object to {group}/{version}, Kind={kind}: {why}");
                 let named = self.named();
@@ -228,19 +233,14 @@ impl<'a> Applier<'a> {
             let (Some((node, whole)), Some((_, part))) = (see(&whole, version), see(&pruned, version)) else {
                 continue;
             };
-            let (Ok(mut gone), Ok(left)) = (typed::fields(node, &whole), typed::fields(node, &part)) else { continue };
-            gone = typed::name_fields(node, &gone);
-            set::subtract(&mut gone, &typed::name_fields(node, &left));
+            let mut gone = missing(node, &whole, &part);
             set::subtract(&mut gone, &typed::name_fields(node, &fields));
             pruned = whole;
             typed::remove(node, &mut pruned, &gone);
         }
         // Restore removed fields that were not in the last configuration.
-        if let Some((_, part)) = see(&pruned, version)
-            && let (Ok(mut gone), Ok(left)) = (typed::fields(then, &whole), typed::fields(then, &part))
-        {
-            gone = typed::name_fields(then, &gone);
-            set::subtract(&mut gone, &typed::name_fields(then, &left));
+        if let Some((_, part)) = see(&pruned, version) {
+            let gone = missing(then, &whole, &part);
             pruned = whole;
             typed::remove(then, &mut pruned, &set::intersection(&gone, &said));
         }
@@ -261,8 +261,8 @@ impl<'a> Applier<'a> {
                 return None;
             }
             typed::check(node, &said).ok()?;
-            let mut fields = typed::fields(node, &said).ok()?;
-            let changes = super::compare::compare(node, &said, current).ok()?;
+            let mut fields = typed::fields(node, &said);
+            let changes = super::compare::compare(node, &said, current);
             for other in [&changes.modified, &changes.added, &changes.removed] {
                 set::subtract(&mut fields, other);
             }
@@ -276,6 +276,43 @@ impl<'a> Applier<'a> {
         }
         conflicts
     }
+}
+
+/// Returns the fields of `whole` that `part` lacks.
+fn missing(node: Node<'_>, whole: &Value, part: &Value) -> Set {
+    let [mut all, left] = [whole, part].map(|object| typed::name_fields(node, &typed::fields(node, object)));
+    set::subtract(&mut all, &left);
+    all
+}
+
+/// Converts a merged object to the types of its schema. Of a custom resource, only the metadata has such types: its
+/// other values stay as they were sent, and are validated.
+fn decode(node: Node<'_>, object: &mut Value) -> Result<(), String> {
+    let typed = match node.def().embedded_resource {
+        true => node.field("metadata").zip(object.at_mut(&["metadata"])),
+        false => Some((node, object)),
+    };
+    typed.map_or(Ok(()), |(node, value)| conform::conform(node, value).map(drop))
+}
+
+fn has_null(value: &Value) -> bool {
+    match value {
+        Value::Object(map) => map.values().any(has_null),
+        Value::Array(list) => list.iter().any(has_null),
+        other => other.is_null(),
+    }
+}
+
+/// Returns the fields of all entries, or None if one of them has the paths of another version.
+fn owned_in(api_version: &str, managed: &[Value]) -> Option<Set> {
+    let mut all = Set::new();
+    for entry in managed {
+        if entry.text_at(&["apiVersion"]) != api_version {
+            return None;
+        }
+        set::unite(&mut all, entries::fields(entry).cloned().unwrap_or_default());
+    }
+    Some(all)
 }
 
 /// Returns the group, version and kind of a configuration.

@@ -14,12 +14,12 @@ pub struct Comparison {
     pub modified: Set,
 }
 
-/// Compares two objects. Fails if an element of an associative list has no valid key.
-pub fn compare(node: Node<'_>, old: &Value, new: &Value) -> Result<Comparison, String> {
+/// Compares two objects.
+pub fn compare(node: Node<'_>, old: &Value, new: &Value) -> Comparison {
     let mut changes = Changes::default();
-    walk(Shape::Typed(node), Some(old), Some(new), &mut changes)?;
+    walk(Shape::Typed(node), Some(old), Some(new), &mut changes);
     let Changes { added, removed, modified } = changes;
-    Ok(Comparison { added: added.into_set(), removed: removed.into_set(), modified: modified.into_set() })
+    Comparison { added: added.into_set(), removed: removed.into_set(), modified: modified.into_set() }
 }
 
 /// The changes of a value and its descendants.
@@ -49,16 +49,14 @@ impl Changes {
     }
 }
 
-type Done = Result<(), String>;
-
-fn walk(shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>, out: &mut Changes) -> Done {
+fn walk(shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>, out: &mut Changes) {
     let mut leaf = false;
     let (before, after) = (old.map(|old| shape.form(Some(old))), new.map(|new| shape.form(Some(new))));
     if let Some(form) = before.filter(|form| after.is_none_or(|after| after != *form)) {
-        leaf = as_form(form, shape, old, new, out)?;
+        leaf = as_form(form, shape, old, new, out);
     }
     if let Some(form) = after {
-        leaf = as_form(form, shape, old, new, out)?;
+        leaf = as_form(form, shape, old, new, out);
     }
     match (old, new) {
         _ if leaf => {}
@@ -66,30 +64,23 @@ fn walk(shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>, out: &mut Ch
         (_, None) => out.removed.mark(),
         _ => {}
     }
-    Ok(())
 }
 
 /// Compares two values as the given form. Returns whether they were compared as a whole.
-fn as_form(
-    form: Form,
-    shape: Shape<'_>,
-    old: Option<&Value>,
-    new: Option<&Value>,
-    out: &mut Changes,
-) -> Result<bool, String> {
+fn as_form(form: Form, shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>, out: &mut Changes) -> bool {
     match form {
         Form::List => {
             let (before, after) = (elements(old), elements(new));
             if !before.is_empty() || !after.is_empty() {
-                list(shape, before, after, out)?;
-                return Ok(false);
+                list(shape, before, after, out);
+                return false;
             }
         }
         Form::Map => {
             let (before, after) = (old.and_then(Value::as_object), new.and_then(Value::as_object));
             if before.is_some_and(|map| !map.is_empty()) || after.is_some_and(|map| !map.is_empty()) {
-                map(shape, before, after, out)?;
-                return Ok(false);
+                map(shape, before, after, out);
+                return false;
             }
         }
         Form::Scalar | Form::AtomicList | Form::AtomicMap => {}
@@ -100,37 +91,31 @@ fn as_form(
         (Some(old), Some(new)) if old != new => out.modified.mark(),
         _ => {}
     }
-    Ok(true)
+    true
 }
 
 fn elements(list: Option<&Value>) -> &[Value] {
     list.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-fn map(
-    shape: Shape<'_>,
-    old: Option<&Map<String, Value>>,
-    new: Option<&Map<String, Value>>,
-    out: &mut Changes,
-) -> Done {
-    let mut member = |name: &str, old: Option<&Value>, new: Option<&Value>| -> Done {
+fn map(shape: Shape<'_>, old: Option<&Map<String, Value>>, new: Option<&Map<String, Value>>, out: &mut Changes) {
+    let mut member = |name: &str, old: Option<&Value>, new: Option<&Value>| {
         // Fast path: most members are unchanged.
         if let (Some(old), Some(new)) = (old, new)
             && !old.is_object()
             && old == new
         {
-            return Ok(());
+            return;
         }
         let mut below = Changes::default();
-        walk(shape.member(name).0, old, new, &mut below)?;
+        walk(shape.member(name).0, old, new, &mut below);
         out.attach(|| super::set::field(name), below);
-        Ok(())
     };
     // Both maps are sorted by name.
     let (mut old, mut new) = (old.into_iter().flatten().peekable(), new.into_iter().flatten().peekable());
     loop {
         let order = match (old.peek(), new.peek()) {
-            (None, None) => return Ok(()),
+            (None, None) => return,
             (Some(_), None) => std::cmp::Ordering::Less,
             (None, Some(_)) => std::cmp::Ordering::Greater,
             (Some((ours, _)), Some((theirs, _))) => ours.cmp(theirs),
@@ -138,38 +123,37 @@ fn map(
         let ours = if order.is_le() { old.next() } else { None };
         let theirs = if order.is_ge() { new.next() } else { None };
         if let Some((name, _)) = ours.or(theirs) {
-            member(name, ours.map(|(_, value)| value), theirs.map(|(_, value)| value))?;
+            member(name, ours.map(|(_, value)| value), theirs.map(|(_, value)| value));
         }
     }
 }
 
-fn list(shape: Shape<'_>, old: &[Value], new: &[Value], out: &mut Changes) -> Done {
+fn list(shape: Shape<'_>, old: &[Value], new: &[Value], out: &mut Changes) {
     if old == new {
-        return Ok(());
+        return;
     }
     let item = shape.item();
     let one = |element: String, old: Option<&Value>, new: Option<&Value>, out: &mut Changes| {
         let mut below = Changes::default();
-        walk(item, old, new, &mut below)?;
+        walk(item, old, new, &mut below);
         out.attach(|| element, below);
-        Done::Ok(())
     };
     // If all elements are unique and in the same positions, path elements are only computed for changed ones.
     let paired = old.len() == new.len() && old.iter().zip(new).all(|(old, new)| shape.are_one(old, new));
     if paired && !has_twice(shape, old) {
         for (old, new) in old.iter().zip(new).filter(|(old, new)| old != new) {
-            one(shape.element(old)?, Some(old), Some(new), out)?;
+            one(shape.element(old), Some(old), Some(new), out);
         }
-        return Ok(());
+        return;
     }
-    let (old, new) = (named(shape, old)?, named(shape, new)?);
+    let (old, new) = (named(shape, old), named(shape, new));
     let (mut old, mut new) = (&old[..], &new[..]);
     while let Some((element, _)) = old.first().into_iter().chain(new.first()).min_by_key(|(element, _)| element) {
         let (olds, news) = (taken(&mut old, element), taken(&mut new, element));
         let element = element.clone();
         match (olds, news) {
             ([] | [_], [] | [_]) => {
-                one(element, olds.first().map(|(_, value)| *value), news.first().map(|(_, value)| *value), out)?;
+                one(element, olds.first().map(|(_, value)| *value), news.first().map(|(_, value)| *value), out);
             }
             // Duplicate elements are owned as a whole.
             ([_, _, ..], [_, _, ..]) => {
@@ -179,29 +163,25 @@ fn list(shape: Shape<'_>, old: &[Value], new: &[Value], out: &mut Changes) -> Do
             }
             ([_, _, ..], news) => {
                 if let Some((_, new)) = news.first() {
-                    one(element.clone(), None, Some(new), out)?;
+                    one(element.clone(), None, Some(new), out);
                 }
                 out.removed.attach(element, marked());
             }
             (olds, _) => {
                 if let Some((_, old)) = olds.first() {
-                    one(element.clone(), Some(old), None, out)?;
+                    one(element.clone(), Some(old), None, out);
                 }
                 out.added.attach(element, marked());
             }
         }
     }
-    Ok(())
 }
 
 /// Returns the elements with their path elements, sorted by path element.
-fn named<'v>(shape: Shape<'_>, list: &'v [Value]) -> Result<Vec<(String, &'v Value)>, String> {
-    let mut named = Vec::with_capacity(list.len());
-    for value in list {
-        named.push((shape.element(value)?, value));
-    }
+fn named<'v>(shape: Shape<'_>, list: &'v [Value]) -> Vec<(String, &'v Value)> {
+    let mut named: Vec<_> = list.iter().map(|value| (shape.element(value), value)).collect();
     named.sort_by(|(a, _), (b, _)| a.cmp(b));
-    Ok(named)
+    named
 }
 
 /// Splits off the leading elements that have the given path element.

@@ -4,14 +4,15 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
 
+use super::set::{self, Set};
 use super::shape::{Form, Shape};
 use crate::schema::Node;
 
-pub fn merge(node: Node<'_>, live: &Value, applied: &Value) -> Result<Value, String> {
-    Ok(merge_at(Shape::Typed(node), Some(live), Some(applied))?.unwrap_or_default())
+pub fn merge(node: Node<'_>, live: &Value, applied: &Value) -> Value {
+    merge_at(Shape::Typed(node), Some(live), Some(applied)).unwrap_or_default()
 }
 
-fn merge_at(shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>) -> Result<Option<Value>, String> {
+fn merge_at(shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>) -> Option<Value> {
     fn members(value: Option<&Value>) -> Option<&Map<String, Value>> {
         value.and_then(Value::as_object).filter(|map| !map.is_empty())
     }
@@ -33,31 +34,27 @@ fn merge_at(shape: Shape<'_>, old: Option<&Value>, new: Option<&Value>) -> Resul
         }
         Form::Scalar | Form::AtomicList | Form::AtomicMap => {}
     }
-    Ok(new.or(old).cloned())
+    new.or(old).cloned()
 }
 
-fn merge_maps(
-    shape: Shape<'_>,
-    old: Option<&Map<String, Value>>,
-    new: Option<&Map<String, Value>>,
-) -> Result<Option<Value>, String> {
+fn merge_maps(shape: Shape<'_>, old: Option<&Map<String, Value>>, new: Option<&Map<String, Value>>) -> Option<Value> {
     let (before, after) = (|name: &str| old?.get(name), |name: &str| new?.get(name));
     let mut out = Map::new();
     let names = old.into_iter().flat_map(Map::keys);
     let added = new.into_iter().flat_map(Map::keys).filter(|name| before(name).is_none());
     for name in names.chain(added) {
-        if let Some(value) = merge_at(shape.member(name).0, before(name), after(name))? {
+        if let Some(value) = merge_at(shape.member(name).0, before(name), after(name)) {
             out.insert(name.clone(), value);
         }
     }
-    Ok((!out.is_empty()).then_some(Value::Object(out)))
+    (!out.is_empty()).then_some(Value::Object(out))
 }
 
 /// Merges associative lists. Shared elements are in the order of the new list. The others keep their position relative
 /// to their neighbours.
-fn merge_lists(shape: Shape<'_>, old: &[Value], new: &[Value]) -> Result<Option<Value>, String> {
-    let names = |list: &[Value]| list.iter().map(|value| shape.element(value)).collect::<Result<Vec<String>, String>>();
-    let (old_names, new_names) = (names(old)?, names(new)?);
+fn merge_lists(shape: Shape<'_>, old: &[Value], new: &[Value]) -> Option<Value> {
+    let names = |list: &[Value]| list.iter().map(|value| shape.element(value)).collect::<Vec<String>>();
+    let (old_names, new_names) = (names(old), names(new));
     let null = Value::Null;
     let mut before: HashMap<&str, &Value> = HashMap::new();
     for (name, value) in old_names.iter().zip(old) {
@@ -74,7 +71,7 @@ fn merge_lists(shape: Shape<'_>, old: &[Value], new: &[Value]) -> Result<Option<
         if let (Some(ours), Some(theirs)) = (old_names.get(at_old), new_names.get(at_new)) {
             if ours == theirs {
                 merged.insert(ours);
-                out.extend(merge_at(shape.item(), before.get(ours.as_str()).copied(), Some(&new[at_new]))?);
+                out.extend(merge_at(shape.item(), before.get(ours.as_str()).copied(), Some(&new[at_new])));
                 at_old += 1;
                 at_new += 1;
                 next_shared = shared.next();
@@ -87,7 +84,7 @@ fn merge_lists(shape: Shape<'_>, old: &[Value], new: &[Value]) -> Result<Option<
         }
         if let Some(ours) = old_names.get(at_old) {
             if !after.contains_key(ours.as_str()) {
-                out.extend(merge_at(shape.item(), Some(&old[at_old]), None)?);
+                out.extend(merge_at(shape.item(), Some(&old[at_old]), None));
                 at_old += 1;
                 continue;
             }
@@ -97,12 +94,49 @@ fn merge_lists(shape: Shape<'_>, old: &[Value], new: &[Value]) -> Result<Option<
         }
         if let Some(theirs) = new_names.get(at_new) {
             merged.insert(theirs);
-            out.extend(merge_at(shape.item(), before.get(theirs.as_str()).copied(), Some(&new[at_new]))?);
+            out.extend(merge_at(shape.item(), before.get(theirs.as_str()).copied(), Some(&new[at_new])));
             at_new += 1;
             if next_shared == Some(theirs) {
                 next_shared = shared.next();
             }
         }
     }
-    Ok((!out.is_empty()).then_some(Value::Array(out)))
+    (!out.is_empty()).then_some(Value::Array(out))
+}
+
+/// Clears the nullable maps and lists for which the configuration has null. A merge leaves them as they are.
+///
+/// `others` are the fields of all other managers: a value stays if it contains one of them. If they are unknown, only
+/// empty values are cleared.
+pub fn clear(node: Node<'_>, object: &mut Value, applied: &Value, others: Option<&Set>) {
+    clear_at(Shape::Typed(node), object, applied, others);
+}
+
+fn clear_at(shape: Shape<'_>, value: &mut Value, applied: &Value, others: Option<&Set>) {
+    let nothing = Set::new();
+    let below = |element: &str| others.map(|others| set::child(others, element).unwrap_or(&nothing));
+    match (shape.form(Some(value)), value, applied) {
+        (_, value, Value::Null) if shape.is_nullable() => {
+            let is_empty = value.as_object().is_some_and(Map::is_empty) || value.as_array().is_some_and(Vec::is_empty);
+            if is_empty || others.is_some_and(|others| set::children(others).next().is_none()) {
+                *value = Value::Null;
+            }
+        }
+        (Form::Map, Value::Object(map), Value::Object(applied)) => {
+            for (name, applied) in applied {
+                if let Some(value) = map.get_mut(name) {
+                    clear_at(shape.member(name).0, value, applied, below(&set::field(name)));
+                }
+            }
+        }
+        (Form::List, Value::Array(list), Value::Array(applied)) => {
+            let applied: HashMap<String, &Value> = applied.iter().map(|item| (shape.element(item), item)).collect();
+            for item in list {
+                if let Some((element, applied)) = applied.get_key_value(&shape.element(item)) {
+                    clear_at(shape.item(), item, applied, below(element));
+                }
+            }
+        }
+        _ => {}
+    }
 }

@@ -98,7 +98,7 @@ pub fn update(write: Write<'_>, live: Option<&Value>, object: &mut Value) {
     if managed.is_empty() && live.is_some() {
         return;
     }
-    // If the objects can't be compared, the object is stored without managed fields.
+    // If the objects can't be converted, the object is stored without managed fields.
     if track(write, live, object, &mut managed).is_some() {
         entries::put(object, managed);
     }
@@ -117,6 +117,12 @@ pub fn keep_times(old: &Value, object: &mut Value) {
     {
         object.set(&["metadata", "managedFields"], before.to_vec());
     }
+}
+
+/// Whether two objects differ at most in their managed fields.
+pub fn same_content(a: &Value, b: &Value) -> bool {
+    same_without(&["metadata"], Some(a), Some(b))
+        && same_without(&["managedFields"], a.get("metadata"), b.get("metadata"))
 }
 
 /// Whether two maps are equal, except for some keys.
@@ -156,9 +162,9 @@ static STRIPPED: LazyLock<Set> = LazyLock::new(|| {
     set::read(&all).unwrap_or_default()
 });
 
-/// Moves changed and added fields to the entry of the write's manager. Returns None if the objects can't be compared.
+/// Moves changed and added fields to the entry of the write's manager. Returns None if the objects can't be converted.
 fn track(write: Write<'_>, live: Option<&Value>, object: &Value, managed: &mut Vec<Value>) -> Option<()> {
-    let changes = changes(write, live, object, managed).ok()?;
+    let changes = changes(write, live, object, managed)?;
     changes.displace(managed);
     let mut won = changes.ours.modified;
     set::unite(&mut won, changes.ours.added);
@@ -186,13 +192,8 @@ struct Changes<'w> {
 }
 
 /// Compares the objects in all versions of the entries. Entries that were written before a changed list or map became
-/// atomic then contain it as a whole.
-fn changes<'w>(
-    write: Write<'w>,
-    live: Option<&Value>,
-    new: &Value,
-    managed: &mut [Value],
-) -> Result<Changes<'w>, String> {
+/// atomic then contain it as a whole. Returns None if the objects can't be converted to the version of the request.
+fn changes<'w>(write: Write<'w>, live: Option<&Value>, new: &Value, managed: &mut [Value]) -> Option<Changes<'w>> {
     // Objects are converted to other versions by way of the request's version, and lose the same details as the request.
     let see = |object, version: &str| {
         let asked = write.versions.convert(object, write.api_version)?;
@@ -208,20 +209,18 @@ fn changes<'w>(
             Some(live) => see(live, version)?,
             None => Cow::Owned(zero(node)),
         };
-        let compared = compare(node, &old, &new).map(|mut changes| {
-            for fields in [&mut changes.added, &mut changes.removed, &mut changes.modified] {
-                reset::filter(write.reset, fields);
-            }
-            changes
-        });
-        Some(compared)
+        let mut changes = compare(node, &old, &new);
+        for fields in [&mut changes.added, &mut changes.removed, &mut changes.modified] {
+            reset::filter(write.reset, fields);
+        }
+        Some(changes)
     };
     let api_version = write.api_version;
-    let ours = compared(api_version).unwrap_or_else(|| Err(format!("no version {api_version}")))?;
+    let ours = compared(api_version)?;
     let mut others: HashMap<String, Option<Comparison>> = HashMap::new();
     for version in managed.iter().map(|entry| entry.text_at(&["apiVersion"])) {
         if version != api_version && !others.contains_key(version) {
-            others.insert(version.to_owned(), compared(version).transpose()?);
+            others.insert(version.to_owned(), compared(version));
         }
     }
     let changes = Changes { api_version, ours, others };
@@ -232,7 +231,7 @@ fn changes<'w>(
             typed::join_atomic(node, entries::fields_mut(entry), changed);
         }
     }
-    Ok(changes)
+    Some(changes)
 }
 
 impl Changes<'_> {

@@ -21,7 +21,7 @@ pub fn overlay(node: Node<'_>, object: &Value, configuration: &Value) -> Result<
         let paths = atomic.join(", ");
         return Err(format!("invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {paths}"));
     }
-    merge::merge(node, object, configuration).map_err(|why| format!("failed to merge patch: {why}"))
+    Ok(merge::merge(node, object, configuration))
 }
 
 fn find_atomic(shape: Shape<'_>, value: &Value, path: &mut String, found: &mut Vec<String>) {

@@ -7,61 +7,59 @@ use serde_json::Value;
 use super::entries::{self, Id};
 use super::set::{self, Set};
 use super::shape::path;
+use crate::object::Fields;
 
 /// The API version of the scale subresource.
 const SCALE: &str = "autoscaling/v1";
 const REPLICAS: &[&str] = &["spec", "replicas"];
 
-/// The object of a scale subresource, its API version and the path of its replicas field.
+/// The object of a scale subresource, and its API version.
 #[derive(Clone, Copy)]
 pub struct Scaled<'s> {
     pub object: &'s Value,
     pub api_version: &'s str,
-    pub replicas: &'s [&'s str],
+    /// Returns the path of the replicas field in an API version, if the version has a scale subresource.
+    pub replicas: &'s dyn Fn(&str) -> Option<Vec<&'s str>>,
 }
 
-impl Scaled<'_> {
+impl<'s> Scaled<'s> {
     /// Copies the managed fields of the object to its scale.
     pub fn lend(self, scale: &mut Value) {
-        entries::put(scale, to_scale(entries::of(self.object), self.replicas));
+        let owners = entries::of(self.object).iter().filter(|entry| self.owned_by(entry).is_some());
+        let entry = |entry: &Value| entries::new(entries::id(entry), SCALE, entries::time(entry), one(REPLICAS));
+        entries::put(scale, owners.map(entry).collect());
     }
 
     /// Copies the managed fields of the written scale to the updated object.
     pub fn take_back(self, scale: &Value, object: &mut Value) {
-        let managed = entries::of(self.object).to_vec();
-        let managed = to_object(managed, entries::of(scale), self.api_version, self.replicas);
-        entries::take(object);
-        entries::put(object, managed);
-    }
-}
-
-/// Converts the entries of an object to those of its scale. `replicas` is the object's field path, in all versions.
-fn to_scale(managed: &[Value], replicas: &[&str]) -> Vec<Value> {
-    let entry = |entry: &Value| entries::new(entries::id(entry), SCALE, entries::time(entry), one(REPLICAS));
-    managed.iter().filter(|entry| has(entry, replicas)).map(entry).collect()
-}
-
-/// Returns the entries of an object after a write to its scale. `api_version` is that of the object.
-fn to_object(managed: Vec<Value>, scale: &[Value], api_version: &str, replicas: &[&str]) -> Vec<Value> {
-    let mut out = Vec::with_capacity(managed.len() + 1);
-    let places: HashMap<Id<'_>, usize> = scale.iter().map(entries::id).zip(0..).collect();
-    let mut is_known = vec![false; scale.len()];
-    for mut entry in managed {
-        if has(&entry, replicas) {
-            // Apply entries have the same ID in the object and its scale. Update entries have another API version in
-            // the scale, so upstream treats them as new.
-            match places.get(&entries::id(&entry)) {
-                Some(&place) => is_known[place] = true,
-                None => set::subtract(entries::fields_mut(&mut entry), &one(replicas)),
+        let (managed, scale) = (entries::of(self.object), entries::of(scale));
+        let mut out = Vec::with_capacity(managed.len() + 1);
+        let places: HashMap<Id<'_>, usize> = scale.iter().map(entries::id).zip(0..).collect();
+        let mut is_known = vec![false; scale.len()];
+        for mut entry in managed.iter().cloned() {
+            if let Some(replicas) = self.owned_by(&entry) {
+                // Apply entries have the same ID in the object and its scale. Update entries have another API version
+                // in the scale, so upstream treats them as new.
+                match places.get(&entries::id(&entry)) {
+                    Some(&place) => is_known[place] = true,
+                    None => set::subtract(entries::fields_mut(&mut entry), &one(&replicas)),
+                }
+            }
+            if entries::fields(&entry).is_some_and(|fields| !fields.is_empty()) {
+                out.push(entry);
             }
         }
-        if entries::fields(&entry).is_some_and(|fields| !fields.is_empty()) {
-            out.push(entry);
-        }
+        let replicas = (self.replicas)(self.api_version).unwrap_or_default();
+        let added = scale.iter().zip(is_known).filter(|(entry, is_known)| !is_known && has(entry, REPLICAS));
+        out.extend(added.map(|(entry, _)| entries::new(entries::id(entry), self.api_version, None, one(&replicas))));
+        entries::take(object);
+        entries::put(object, out);
     }
-    let added = scale.iter().zip(is_known).filter(|(entry, is_known)| !is_known && has(entry, REPLICAS));
-    out.extend(added.map(|(entry, _)| entries::new(entries::id(entry), api_version, None, one(replicas))));
-    out
+
+    /// Returns the path of the replicas field in the version of an entry, if the entry contains it.
+    fn owned_by(self, entry: &Value) -> Option<Vec<&'s str>> {
+        (self.replicas)(entry.text_at(&["apiVersion"])).filter(|replicas| has(entry, replicas))
+    }
 }
 
 fn has(entry: &Value, field: &[&str]) -> bool {

@@ -27,6 +27,7 @@ impl<'s> Shape<'s> {
     pub fn form(self, value: Option<&Value>) -> Form {
         let Shape::Typed(node) = self else { return form_of(value) };
         match node.ty() {
+            Type::Struct(_) if node.def().untyped => form_of(value),
             Type::Struct(_) | Type::Map(_) if node.atomic() => Form::AtomicMap,
             Type::Struct(_) | Type::Map(_) => Form::Map,
             Type::List(_) if node.list_type() == ListType::Atomic => Form::AtomicList,
@@ -68,30 +69,52 @@ impl<'s> Shape<'s> {
         }
     }
 
-    /// Returns the path element of an item in an associative list. Fails if the item has no valid key.
-    pub fn element(self, item: &Value) -> Result<String, String> {
-        let Shape::Typed(node) = self else { return Err("invalid indexing of non-associative list".into()) };
+    /// Whether null is a value of its own.
+    pub fn is_nullable(self) -> bool {
+        match self {
+            Shape::Typed(node) => node.def().nullable,
+            Shape::Untyped => true,
+        }
+    }
+
+    /// Checks that an applied item of an associative list has a valid key.
+    pub fn check_key(self, item: &Value) -> Result<(), String> {
+        let Shape::Typed(node) = self else { return Ok(()) };
         if node.list_type() == ListType::Set {
-            return match item {
-                Value::Object(_) => Err("associative list without keys has an element that's a map type".into()),
-                Value::Array(_) => Err("not supported: associative list with lists as elements".into()),
-                Value::Null => Err("associative list without keys has an element that's an explicit null".into()),
-                plain => Ok(format!("v:{}", set::json(plain))),
+            return match (item, self.item().form(Some(item))) {
+                (Value::Object(_), Form::AtomicMap) | (Value::Array(_), Form::AtomicList) => Ok(()),
+                (Value::Object(_), _) => Err("associative list without keys has an element that's a map type".into()),
+                (Value::Array(_), _) => Err("not supported: associative list with lists as elements".into()),
+                (Value::Null, _) => Err("associative list without keys has an element that's an explicit null".into()),
+                _ => Ok(()),
             };
         }
-        let Value::Object(map) = item else {
+        if !item.is_object() {
             let what = if item.is_null() { "a null element" } else { "non-map elements" };
             return Err(format!("associative list with keys may not have {what}"));
-        };
-        let keys = node.keys().filter_map(|(key, default)| Some((key, map.get(key).or(default)?)));
-        let mut keys: Vec<(&str, &Value)> = keys.collect();
-        if keys.is_empty() {
+        }
+        if node.keys().all(|(key, default)| item.get(key).or(default).is_none()) {
             let names: Vec<String> = node.keys().map(|(key, _)| format!("\"{key}\"")).collect();
             return Err(format!(
                 "associative list with keys has an element that omits all key fields [{}] (and doesn't have default \
                  values for any key fields)",
                 names.join(" ")
             ));
+        }
+        Ok(())
+    }
+
+    /// Returns the path element of an item in an associative list. An item without keys is identified by its value, as in
+    /// a set. It may have been written with another schema.
+    pub fn element(self, item: &Value) -> String {
+        let mut keys: Vec<(&str, &Value)> = match (self, item) {
+            (Shape::Typed(node), Value::Object(map)) => {
+                node.keys().filter_map(|(key, default)| Some((key, map.get(key).or(default)?))).collect()
+            }
+            _ => Vec::new(),
+        };
+        if keys.is_empty() {
+            return format!("v:{}", set::json(item));
         }
         keys.sort_unstable_by_key(|(key, _)| *key);
         let mut out = String::from("k:{");
@@ -102,14 +125,14 @@ impl<'s> Shape<'s> {
             set::write_json(&mut out, value);
         }
         out.push('}');
-        Ok(out)
+        out
     }
 
     /// Whether two elements have the same keys, or are equal in a set. Doesn't format path elements.
     pub fn are_one(self, a: &Value, b: &Value) -> bool {
         let Shape::Typed(node) = self else { return false };
         match node.list_type() {
-            ListType::Map => node.keys().all(|(key, default)| {
+            ListType::Map if a.is_object() && b.is_object() => node.keys().all(|(key, default)| {
                 let (ours, theirs) = (a.get(key).or(default), b.get(key).or(default));
                 ours.is_some() && ours == theirs
             }),

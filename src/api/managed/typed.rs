@@ -30,6 +30,7 @@ fn check_at(shape: Shape<'_>, value: &Value, path: &mut String, wrong: &mut Repo
     let end = path.len();
     match (node.ty(), value) {
         (_, Value::Null) => {}
+        (_, other) if node.def().untyped && !other.is_object() => {}
         (Type::Struct(_) | Type::Map(_), Value::Object(map)) => {
             for (name, value) in map {
                 let (inner, declared) = shape.member(name);
@@ -47,13 +48,10 @@ fn check_at(shape: Shape<'_>, value: &Value, path: &mut String, wrong: &mut Repo
             let mut seen = std::collections::HashSet::new();
             for (index, value) in list.iter().enumerate() {
                 let element = if shape.form(None) == Form::List {
-                    match shape.element(value) {
-                        Ok(element) => shown(&element),
-                        Err(why) => {
-                            say(wrong, path, || format!("element {index}: {why}"));
-                            return;
-                        }
+                    if let Err(why) = shape.check_key(value) {
+                        return say(wrong, path, || format!("element {index}: {why}"));
                     }
+                    shown(&shape.element(value))
                 } else {
                     format!("[{index}]")
                 };
@@ -114,18 +112,18 @@ pub fn shown(element: &str) -> String {
 }
 
 /// Returns the set of all fields of an object.
-pub fn fields(node: Node<'_>, value: &Value) -> Result<Set, String> {
-    fields_at(Shape::Typed(node), value).map(Branch::into_set)
+pub fn fields(node: Node<'_>, value: &Value) -> Set {
+    fields_at(Shape::Typed(node), value).into_set()
 }
 
-fn fields_at(shape: Shape<'_>, value: &Value) -> Result<Branch, String> {
+fn fields_at(shape: Shape<'_>, value: &Value) -> Branch {
     let mut out = Branch::default();
     match shape.form(Some(value)) {
         Form::Scalar | Form::AtomicList | Form::AtomicMap => out.mark(),
         Form::Map => {
             for (name, value) in value.as_object().into_iter().flatten() {
                 let (inner, declared) = shape.member(name);
-                let mut below = fields_at(inner, value)?;
+                let mut below = fields_at(inner, value);
                 let empty = value.is_null() || value.as_object().is_some_and(|map| map.is_empty());
                 if empty || !declared {
                     below.mark();
@@ -135,15 +133,12 @@ fn fields_at(shape: Shape<'_>, value: &Value) -> Result<Branch, String> {
         }
         Form::List => {
             let list = value.as_array().map(Vec::as_slice).unwrap_or_default();
-            let mut named = Vec::with_capacity(list.len());
-            for value in list {
-                named.push((shape.element(value)?, value));
-            }
+            let mut named: Vec<_> = list.iter().map(|value| (shape.element(value), value)).collect();
             named.sort_by(|(a, _), (b, _)| a.cmp(b));
             for same in named.chunk_by(|(a, _), (b, _)| a == b) {
                 // Duplicate elements are owned as a whole.
                 let mut below = match same {
-                    [(_, value)] => fields_at(shape.item(), value)?,
+                    [(_, value)] => fields_at(shape.item(), value),
                     _ => Branch::default(),
                 };
                 below.mark();
@@ -153,7 +148,7 @@ fn fields_at(shape: Shape<'_>, value: &Value) -> Result<Branch, String> {
             }
         }
     }
-    Ok(out)
+    out
 }
 
 /// Adds declared fields to the set if it contains any of their descendants.
@@ -225,10 +220,7 @@ fn remove_at(shape: Shape<'_>, value: &mut Value, fields: &Set) {
     };
     match (shape.form(Some(value)), value) {
         (Form::Map, Value::Object(map)) => map.retain(|name, value| keep(shape.member(name).0, &field(name), value)),
-        (Form::List, Value::Array(list)) => list.retain_mut(|value| match shape.element(value) {
-            Ok(element) => keep(shape.item(), &element, value),
-            Err(_) => true,
-        }),
+        (Form::List, Value::Array(list)) => list.retain_mut(|value| keep(shape.item(), &shape.element(value), value)),
         (Form::AtomicMap, Value::Object(map)) => map.clear(),
         (Form::AtomicList, Value::Array(list)) => list.clear(),
         _ => {}

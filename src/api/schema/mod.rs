@@ -99,6 +99,8 @@ pub struct TypeDef {
     pub nullable: bool,
     /// An object with `apiVersion`, `kind` and `metadata` (custom resources).
     pub embedded_resource: bool,
+    /// The struct describes the value only if it is an object. It may also be a list or a scalar (custom resources).
+    pub untyped: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -198,6 +200,7 @@ impl TypeDef {
             message: false,
             nullable: false,
             embedded_resource: false,
+            untyped: false,
         }
     }
 }

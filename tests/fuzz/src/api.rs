@@ -304,7 +304,7 @@ pub fn custom_resource(bytes: &[u8]) {
         let Ok((mut object, _)) = version.decode(Media::Json, body, Validation::Warn) else { return };
         assert_eq!(version.conform(&mut object), Ok(Vec::new()));
         version.default(&mut object);
-        canonicalize(version.node(), &mut object);
+        version.canonicalize(&mut object);
         // As in kube-apiserver, the defaults of a map's values aren't validated, so they may have unknown fields.
         if schema.to_string().contains("additionalProperties") {
             version.refresh(&mut object);

@@ -103,7 +103,9 @@ fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
 /// encoding.
 fn show(subject: &Subject<'_>, form: &Form, object: &Value) -> Decided<Value> {
     let mut shown = subject.show(object, form)?.into_owned();
-    if let Some(node) = subject.request.registry.node(&form.kind.api_version(), &form.kind.kind) {
+    if let Some(version) = form.resource.custom().filter(|version| version.kind == form.kind.kind) {
+        version.canonicalize(&mut shown);
+    } else if let Some(node) = subject.request.registry.node(&form.kind.api_version(), &form.kind.kind) {
         canonicalize(node, &mut shown);
     }
     Ok(shown)
