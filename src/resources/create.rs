@@ -98,7 +98,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
         "" => None,
         text if options.dry_run => parse_version(text).ok(),
         text if parse_version(text)? == 0 || request.info.verb == Verb::Update => None,
-        _ => return Err(ApiError::new(500, "", "resourceVersion should not be set on objects to be created").into()),
+        _ => return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created").into()),
     };
     if resource.custom().is_some() {
         let state = request.context.types.state(&resource).ok_or_else(ApiError::unknown_path)?;
@@ -180,7 +180,7 @@ pub fn new_uid(random: &mut impl Rng) -> String {
 pub fn parse_version(text: &str) -> Result<u64> {
     super::list::uint("", text).map_err(|_| {
         let text = kontiki_api::field::go_quote(text);
-        ApiError::new(500, "", format!("strconv.ParseUint: parsing {text}: invalid syntax"))
+        ApiError::bad_request(format!("strconv.ParseUint: parsing {text}: invalid syntax"))
     })
 }
 

@@ -44,8 +44,7 @@ async fn view(request: &Request) -> Result<View> {
         "" => request.fresh_view().await,
         "0" => Ok(request.context.replica.store().view()),
         text => {
-            // Upstream returns 500 here, not 400.
-            let revision = uint("resourceVersion", text).map_err(|why| ApiError::new(500, "", why))?;
+            let revision = uint("resourceVersion", text).map_err(ApiError::bad_request)?;
             settled_view(request, revision).await
         }
     }

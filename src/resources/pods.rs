@@ -44,7 +44,7 @@ pub async fn binding(request: &mut Request) -> Result<Answer> {
         let mut errors = Errors::default();
         Binding.validate(&binding, &mut errors);
         if !errors.is_empty() {
-            return Err(ApiError::new(500, "", errors.to_string()).into());
+            return Err(ApiError::bad_request(errors.to_string()).into());
         }
         let validated = admission::validate(request, view, write, &binding)?;
         let name = binding.text_at(&["metadata", "name"]);
@@ -165,7 +165,7 @@ fn deletion(eviction: &Value, dry_run: Vec<&str>) -> Result<Value> {
     if !dry_run.is_empty() && !said.is_empty() && dry_run != said {
         let (asked, said) = (dry_run.join(" "), said.join(" "));
         let why = format!("Non-matching dry-run options in request and content: [{asked}] and [{said}]");
-        return Err(ApiError::new(500, "", why));
+        return Err(ApiError::bad_request(why));
     }
     if said.is_empty() && !dry_run.is_empty() {
         options.set(&["dryRun"], dry_run);

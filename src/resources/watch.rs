@@ -99,8 +99,8 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
 
     // Subscribe before taking the view, so that no revision in between is missed.
     let applied = store.revisions();
-    let revision = list::uint("resourceVersion", if text.is_empty() { "0" } else { text })
-        .map_err(|why| ApiError::new(500, "", why))?;
+    let revision =
+        list::uint("resourceVersion", if text.is_empty() { "0" } else { text }).map_err(ApiError::bad_request)?;
     let shows_state = initial_asked.unwrap_or(revision == 0);
     let scope = options.selection.scope(&request.resource);
     let subscribe = |after| match context.feeds.follow(&request.resource, scope, after) {

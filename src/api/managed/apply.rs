@@ -69,11 +69,6 @@ pub fn merged(node: Node<'_>, live: &Value, body: &[u8]) -> Option<Value> {
     Some(merge::merge(node, live, &from_yaml(body).ok()?.value))
 }
 
-/// An error that upstream returns without a status reason, as an internal server error.
-fn plain(message: String) -> ApiError {
-    ApiError::new(500, "", message)
-}
-
 #[derive(Clone, Copy)]
 struct Applier<'a> {
     write: Write<'a>,
@@ -94,8 +89,9 @@ impl<'a> Applier<'a> {
         }
         let no_schema = || self.no_schema();
         let node = write.versions.node(write.api_version, target.kind).ok_or_else(no_schema)?;
-        typed::check(node, configuration)
-            .map_err(|why| plain(format!("failed to create typed patch object ({}): {why}", self.named())))?;
+        typed::check(node, configuration).map_err(|why| {
+            ApiError::bad_request(format!("failed to create typed patch object ({}): {why}", self.named()))
+        })?;
         let current = match live {
             Some(live) => write.versions.convert(live, write.api_version).ok_or_else(no_schema)?,
             None => {
@@ -198,7 +194,9 @@ impl<'a> Applier<'a> {
                 let Target { group, version, kind } = self.target;
                 let why = format!("unable to convert unstructured object to {group}/{version}, Kind={kind}: {why}");
                 let named = self.named();
-                Failure::Error(plain(format!("failed to convert new object ({named}) to proper version: {why}")))
+                Failure::Error(ApiError::bad_request(format!(
+                    "failed to convert new object ({named}) to proper version: {why}"
+                )))
             })?;
         }
         Ok((object, managed))

@@ -26,29 +26,24 @@ const SET_ORDER: &str = "$setElementOrder";
 /// How often a patch may merge maps or lists into the same element of a list. Each time reads the whole element.
 const MAX_MERGES: usize = 16;
 
-/// An error that upstream returns without a status reason, as an internal server error.
-fn plain(message: impl Into<String>) -> ApiError {
-    ApiError::new(500, "", message)
-}
-
 fn bad_format(what: &str) -> ApiError {
     ApiError::bad_request(format!("invalid patch format of {what}"))
 }
 
 fn bad_type(expected: &str, actual: &Value) -> ApiError {
-    plain(format!("expected a {expected}, but received a {}", go_type(actual)))
+    ApiError::bad_request(format!("expected a {expected}, but received a {}", go_type(actual)))
 }
 
 const LIST: &str = "[]interface {}";
 
 fn no_merge_key(element: &Object, key: &str) -> ApiError {
     let element = go(&Value::Object(element.clone()));
-    plain(format!("map: {element} does not contain declared merge key: {key}"))
+    ApiError::bad_request(format!("map: {element} does not contain declared merge key: {key}"))
 }
 
 fn unknown_directive(directive: &Value, patch: &Object) -> ApiError {
     let patch = go(&Value::Object(patch.clone()));
-    plain(format!("unknown patch type: {} in map: {patch}", go(directive)))
+    ApiError::bad_request(format!("unknown patch type: {} in map: {patch}", go(directive)))
 }
 
 /// Merges a patch into a map of the type `node`.
@@ -150,7 +145,7 @@ fn field<'n>(node: Node<'n>, name: &str) -> Result<Node<'n>> {
         Type::Map(_) | Type::List(_) => {
             let kind = if node.item().is_some() { "slice" } else { "map" };
             let message = "merging an object in json but data type is not struct, instead is";
-            return Err(plain(format!("{message}: {kind}")));
+            return Err(ApiError::bad_request(format!("{message}: {kind}")));
         }
         _ => return Err(no_field(node.def().go.rsplit('.').next().unwrap_or_default(), name)),
     };
@@ -158,15 +153,15 @@ fn field<'n>(node: Node<'n>, name: &str) -> Result<Node<'n>> {
 }
 
 fn no_field(owner: &str, name: &str) -> ApiError {
-    plain(format!("unable to find api field in struct {owner} for the json field \"{name}\""))
+    ApiError::bad_request(format!("unable to find api field in struct {owner} for the json field \"{name}\""))
 }
 
 fn list_field<'n>(node: Node<'n>, name: &str) -> Result<Node<'n>> {
     let inner = field(node, name)?;
     match inner.item() {
-        Some(item) if item.item().is_some() => Err(plain("unexpected slice of slice")),
+        Some(item) if item.item().is_some() => Err(ApiError::bad_request("unexpected slice of slice")),
         Some(_) => Ok(inner),
-        None => Err(plain("expected slice or array type, but got: struct")),
+        None => Err(ApiError::bad_request("expected slice or array type, but got: struct")),
     }
 }
 
@@ -245,7 +240,7 @@ fn check_order(patch: &[Value], order: &[Value], key: Option<&str>) -> Result<()
         loop {
             let Some(next) = named.next() else {
                 let (patch, order) = (go(&Value::Array(patch.to_vec())), go(&Value::Array(order.to_vec())));
-                return Err(plain(format!(
+                return Err(ApiError::bad_request(format!(
                     "The order in patch list:\n{patch}\n doesn't match {SET_ORDER} list:\n{order}\n"
                 )));
             };
@@ -273,14 +268,14 @@ fn places(list: &[Value], key: Option<&str>) -> Vec<Value> {
 fn one_type(lists: &[&[Value]], needed: impl FnOnce() -> bool) -> Result<bool> {
     let mut elements = lists.iter().copied().flatten();
     let Some(first) = elements.next() else {
-        return if needed() { Err(plain("no elements in any of the given slices")) } else { Ok(false) };
+        return if needed() { Err(ApiError::bad_request("no elements in any of the given slices")) } else { Ok(false) };
     };
     if first.is_array() {
         return Err(unprocessable());
     }
     if elements.any(|element| go_type(element) != go_type(first)) {
         let shown: Vec<String> = lists.iter().map(|list| go(&Value::Array(list.to_vec()))).collect();
-        return Err(plain(format!("list element types are not identical: [{}]", shown.join(" "))));
+        return Err(ApiError::bad_request(format!("list element types are not identical: [{}]", shown.join(" "))));
     }
     Ok(first.is_object())
 }
@@ -326,7 +321,7 @@ fn merge_list(
         let elements = old.iter().chain(&patch).filter(|element| seen.insert(*element)).cloned().collect();
         return Ok(Merged { elements, order: patch, server: old, is_replaced: false });
     }
-    let Some(key) = key else { return Err(plain("cannot merge lists without merge key for struct")) };
+    let Some(key) = key else { return Err(ApiError::bad_request("cannot merge lists without merge key for struct")) };
     let item = list.item().unwrap_or(list);
     let is_replaced = patch.iter().any(|change| change[PATCH] == "replace");
     let (mut merged, patch) = special_elements(old, patch, key)?;
@@ -379,7 +374,7 @@ fn special_elements(mut old: Vec<Value>, patch: Vec<Value>, key: &str) -> Result
         match directive.as_str() {
             Some("delete") => drop(deleted.insert(key_of(&change, Some(key))?.clone())),
             Some("replace") => replace = true,
-            Some("merge") => return Err(plain("merging lists cannot yet be specified in the patch")),
+            Some("merge") => return Err(ApiError::bad_request("merging lists cannot yet be specified in the patch")),
             _ => return Err(unknown_directive(directive, change.as_object().unwrap_or(&Map::new()))),
         }
     }

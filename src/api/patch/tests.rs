@@ -30,6 +30,10 @@ pub fn concrete(value: &mut Value) {
             }
         }
         Value::Array(list) => list.iter_mut().for_each(concrete),
+        // kube-apiserver has no status for some faults of the client.
+        Value::Object(map) if map.get("code") == Some(&500.into()) && !map.contains_key("reason") => {
+            map.extend([("code".to_owned(), 400.into()), ("reason".to_owned(), "BadRequest".into())]);
+        }
         Value::Object(map) => map.iter_mut().for_each(|(_, value)| concrete(value)),
         _ => {}
     }

@@ -77,7 +77,7 @@ fn steps(path: &[String]) -> Vec<&str> {
 pub fn read(paths: &Paths<'_>, object: &Value) -> Result<Value> {
     if matches!(paths.selector, Selector::Text(_)) && object.int_at(&paths.replicas).is_none() {
         let path = go_quote(&format!(".{}", paths.replicas.join(".")));
-        return Err(ApiError::internal(format!("the spec replicas field {path} does not exist")));
+        return Err(ApiError::bad_request(format!("the spec replicas field {path} does not exist")));
     }
     Ok(to_scale(paths, object))
 }
@@ -165,8 +165,8 @@ mod tests {
         let paths = Paths { selector: Selector::Text(None), ..paths() };
         assert_eq!(read(&paths, &controller()).map(|scale| scale["spec"].clone()), Ok(json!({"replicas": 3})));
         let error = read(&paths, &json!({"spec": {}})).expect_err("no replicas");
-        let message = "Internal error occurred: the spec replicas field \".spec.replicas\" does not exist";
-        assert_eq!((error.code, &*error.message), (500, message));
+        let message = "the spec replicas field \".spec.replicas\" does not exist";
+        assert_eq!((error.code, &*error.message), (400, message));
     }
 
     #[test]

@@ -595,7 +595,7 @@ impl Allocator<'_> {
                 }
                 nodes.insert(node);
                 if !seen.insert((protocol.clone(), node)) {
-                    return Err(ApiError::new(500, "", format!("duplicate nodePort: {{{protocol} {node}}}")));
+                    return Err(ApiError::bad_request(format!("duplicate nodePort: {{{protocol} {node}}}")));
                 }
             }
         }
