@@ -19,6 +19,7 @@ use sha2::{Digest, Sha256};
 
 use super::Request;
 use super::outside::{Decided, Question};
+use super::versions::has_converter;
 use crate::compute;
 use crate::remote::callouts::{CallError, Callouts, Webhook};
 use crate::traces::Trace;
@@ -69,14 +70,29 @@ pub fn to_version(request: &Request, resource: &Resource, mut object: Value) -> 
     }
 }
 
-/// Converts a custom resource to a version of its definition.
-pub fn convert(request: &Request, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
+fn convert(request: &Request, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
     if object["apiVersion"] == version.api_version() {
         return Ok(object);
     }
+    if !has_converter(resource) {
+        version.convert(&mut object);
+        return Ok(object);
+    }
+    Ok(pruned(version, unpruned(request, resource, version, object)?)?)
+}
+
+/// Prunes the response of a webhook to the schema of its version.
+fn pruned(version: &Version, mut object: Value) -> Result<Value> {
+    version.conform(&mut object).map_err(failed)?;
+    Ok(object)
+}
+
+/// Converts a custom resource to another version, and keeps the fields that this version lacks. Field management
+/// converts an applied object to the versions of its managers and back.
+pub fn unpruned(request: &Request, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
     let Some(Conversion::Webhook(configuration)) = resource.definition().map(|definition| &definition.conversion)
     else {
-        version.convert(&mut object);
+        object.set(&["apiVersion"], version.api_version());
         return Ok(object);
     };
     let mut key = Sha256::new();
@@ -85,7 +101,7 @@ pub fn convert(request: &Request, resource: &Resource, version: &Arc<Version>, m
     }
     let call = Call { trace: request.trace, ..Call::new(&request.context.callouts, configuration, version) };
     let answer =
-        request.ask(vec![Question::new(key.finalize().into(), async move { call.convert(vec![object]).await })])?;
+        request.ask(vec![Question::new(key.finalize().into(), async move { call.unpruned(vec![object]).await })])?;
     match answer.first().map(|objects: &Arc<Result<Vec<Value>>>| &**objects) {
         Some(Ok(objects)) => objects.first().cloned().ok_or_else(|| ApiError::internal("nothing was converted").into()),
         Some(Err(error)) => Err(error.clone().into()),
@@ -117,6 +133,11 @@ impl Call {
     /// # Errors
     /// The webhook can't be called, refuses, or returns an invalid response.
     pub async fn convert(&self, objects: Vec<Value>) -> Result<Vec<Value>> {
+        let (objects, version) = (self.unpruned(objects).await?, self.version.clone());
+        compute::run(move || objects.into_iter().map(|object| pruned(&version, object)).collect()).await
+    }
+
+    async fn unpruned(&self, objects: Vec<Value>) -> Result<Vec<Value>> {
         let Some(first) = objects.first() else { return Ok(objects) };
         let (group, version) = split(first.text_at(&["apiVersion"]));
         let about = format!("conversion webhook for {group}/{version}, Kind={}", first.text_at(&["kind"]));
@@ -169,13 +190,12 @@ impl Review {
         Ok((version, review.to_string().into()))
     }
 
-    /// Decodes the converted objects and prunes them to the schema of their version.
+    /// Decodes the converted objects.
     fn converted(self, answer: &Value) -> Result<Vec<Value>> {
         let sent: Vec<&Value> = self.objects.iter().collect();
         let mut converted =
             conversion::converted(&sent, &self.version.api_version(), &self.uid, answer).map_err(failed)?;
         for (object, revision) in converted.iter_mut().zip(self.revisions) {
-            self.version.conform(object).map_err(failed)?;
             if let Some(revision) = revision {
                 object.set(&["metadata", "resourceVersion"], revision);
             }
@@ -212,6 +232,7 @@ mod tests {
         let answer = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "ConversionReview", "response": response});
         let mut expected = object("v2", json!({"size": 3}));
         expected["metadata"]["resourceVersion"] = "7".into();
-        assert_eq!(review.converted(&answer).unwrap(), [expected]);
+        let converted = review.converted(&answer).unwrap().remove(0);
+        assert_eq!(pruned(definition.version("v2").unwrap(), converted).unwrap(), expected);
     }
 }

@@ -17,7 +17,6 @@ use serde_json::Value;
 use super::options::WriteOptions;
 use super::outside::{Decided, Question, Undecided};
 use super::subresource::Face;
-use super::versions::has_converter;
 use super::{Request, convert, input, target};
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
@@ -160,13 +159,7 @@ impl Versions for Converter<'_> {
             return Some(Cow::Borrowed(object));
         }
         let Some(version) = self.custom(api_version) else { return self.request.registry.convert(object, api_version) };
-        let mut object = object.clone();
-        if !has_converter(&self.request.resource) {
-            // The fields that this version lacks aren't pruned, because an applied object is converted back.
-            object.set(&["apiVersion"], api_version);
-            return Some(Cow::Owned(object));
-        }
-        match convert::convert(self.request, &self.request.resource, version, object) {
+        match convert::unpruned(self.request, &self.request.resource, version, object.clone()) {
             Ok(converted) => Some(Cow::Owned(converted)),
             Err(Undecided::Refused(error)) => {
                 self.failure.borrow_mut().get_or_insert(error);

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::entries::{self, Id, Operation};
 use super::set::{self, Set, children, is_member};
-use super::{STRIPPED, Write, changes, entries_of, merge, reset, track, typed};
+use super::{STRIPPED, Write, changes, entries_of, follow_definition, merge, reset, track, typed};
 use crate::codec::bounds::Report;
 use crate::codec::canonical::zero;
 use crate::codec::{Target, Validation, from_yaml, json};
@@ -150,6 +150,7 @@ impl<'a> Applier<'a> {
             let before = Write { manager: BEFORE_FIRST, ..write };
             track(before, None, live, &mut managed);
         }
+        follow_definition(write, self.target.kind, &mut managed);
         let mut object = merge::merge(node, current, configuration);
         let mut fields = typed::fields(node, configuration);
         reset::filter(write.reset, &mut fields);
@@ -212,7 +213,9 @@ impl<'a> Applier<'a> {
             Some((versions.node(version, self.target.kind)?, versions.convert(object, version)?.into_owned()))
         };
         let Some((then, whole)) = see(&merged, version) else { return merged };
-        let said = typed::name_fields(then, said);
+        let mut said = typed::name_fields(then, said);
+        // A conversion webhook needs the identity of the object.
+        set::subtract(&mut said, &STRIPPED);
         let mut pruned = whole.clone();
         typed::remove(then, &mut pruned, &said);
         // Process the version of the last configuration first.

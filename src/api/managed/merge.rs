@@ -124,8 +124,12 @@ fn clear_at(shape: Shape<'_>, value: &mut Value, applied: &Value, others: Option
         }
         (Form::Map, Value::Object(map), Value::Object(applied)) => {
             for (name, applied) in applied {
-                if let Some(value) = map.get_mut(name) {
-                    clear_at(shape.member(name).0, value, applied, below(&set::field(name)));
+                let inner = shape.member(name).0;
+                match map.get_mut(name) {
+                    Some(value) => clear_at(inner, value, applied, below(&set::field(name))),
+                    // A list has been removed with its last item.
+                    None if applied.is_null() && inner.is_nullable() => drop(map.insert(name.clone(), Value::Null)),
+                    None => {}
                 }
             }
         }

@@ -164,6 +164,7 @@ static STRIPPED: LazyLock<Set> = LazyLock::new(|| {
 
 /// Moves changed and added fields to the entry of the write's manager. Returns None if the objects can't be converted.
 fn track(write: Write<'_>, live: Option<&Value>, object: &Value, managed: &mut Vec<Value>) -> Option<()> {
+    follow_definition(write, object.text_at(&["kind"]), managed);
     let changes = changes(write, live, object, managed)?;
     changes.displace(managed);
     let mut won = changes.ours.modified;
@@ -181,6 +182,19 @@ fn track(write: Write<'_>, live: Option<&Value>, object: &Value, managed: &mut V
     }
     entries::cap(managed);
     Some(())
+}
+
+/// Updates the entries of a custom resource to a definition that has made lists or maps atomic. The schemas of built-in
+/// kinds rarely change, so their entries are only updated where a write changes something.
+fn follow_definition(write: Write<'_>, kind: &str, managed: &mut [Value]) {
+    if !write.versions.node(write.api_version, kind).is_some_and(|node| node.def().embedded_resource) {
+        return;
+    }
+    for entry in managed {
+        if let Some(node) = write.versions.node(entry.text_at(&["apiVersion"]), kind) {
+            typed::join_all_atomic(node, entries::fields_mut(entry));
+        }
+    }
 }
 
 /// The changes of a write, in the API version of the request and those of the entries.

@@ -69,6 +69,16 @@ impl<'s> Shape<'s> {
         }
     }
 
+    /// Returns the shape below a path element.
+    pub fn at(self, element: &str) -> Shape<'s> {
+        element.strip_prefix("f:").map_or_else(|| self.item(), |name| self.member(name).0)
+    }
+
+    /// Whether this is a list or map that is owned as a whole.
+    pub fn is_atomic(self) -> bool {
+        matches!(self.form(None), Form::AtomicList | Form::AtomicMap)
+    }
+
     /// Whether null is a value of its own.
     pub fn is_nullable(self) -> bool {
         match self {

@@ -178,15 +178,25 @@ pub fn join_atomic(node: Node<'_>, ours: &mut Set, changed: &Set) {
     join_at(Shape::Typed(node), ours, changed);
 }
 
+/// Like [`join_atomic`], for all of `ours`.
+pub fn join_all_atomic(node: Node<'_>, ours: &mut Set) {
+    join_all_at(Shape::Typed(node), ours);
+}
+
+fn join_all_at(shape: Shape<'_>, ours: &mut Set) {
+    for (element, ours) in ours {
+        let Some(ours) = ours.as_object_mut().filter(|ours| !ours.is_empty()) else { continue };
+        let inner = shape.at(element);
+        if inner.is_atomic() { ours.clear() } else { join_all_at(inner, ours) }
+    }
+}
+
 /// The cost is linear in the size of the smaller set, as that of [`set::subtract`].
 fn join_at(shape: Shape<'_>, ours: &mut Set, changed: &Set) {
     let join = |element: &str, ours: &mut Value, changed: &Set| {
         let Some(ours) = ours.as_object_mut().filter(|ours| !ours.is_empty()) else { return };
-        let inner = element.strip_prefix("f:").map_or_else(|| shape.item(), |name| shape.member(name).0);
-        match inner.form(None) {
-            Form::AtomicList | Form::AtomicMap => ours.clear(),
-            _ => join_at(inner, ours, changed),
-        }
+        let inner = shape.at(element);
+        if inner.is_atomic() { ours.clear() } else { join_at(inner, ours, changed) }
     };
     if ours.len() < changed.len() {
         for (element, ours) in ours.iter_mut() {

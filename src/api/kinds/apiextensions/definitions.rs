@@ -179,7 +179,7 @@ fn unknown_formats(object: &Value) -> Vec<String> {
                 "" | "string" => FORMATS.contains(&format.replace('-', "").as_str()),
                 "integer" => matches!(format, "int32" | "int64"),
                 "number" => matches!(format, "float" | "double"),
-                _ => true,
+                _ => false,
             };
             if !format.is_empty() && !known {
                 found.push(format.to_owned());

@@ -17,6 +17,9 @@ const SCALABLE: &[(&str, &str)] =
 
 const REPLICAS: [&str; 2] = ["spec", "replicas"];
 
+/// The replicas that a patch sees if a custom resource has none, as upstream. A zero would scale it down unasked.
+const UNSET: i64 = i32::MIN as i64;
+
 pub struct Scale;
 
 impl Kind for Scale {
@@ -90,7 +93,8 @@ pub fn to_scale(paths: &Paths<'_>, object: &Value) -> Value {
             scale.set(&["metadata", field], value.clone());
         }
     }
-    if let Some(replicas) = object.int_at(&paths.replicas).filter(|replicas| *replicas != 0) {
+    let unset = matches!(paths.selector, Selector::Text(_)).then_some(UNSET);
+    if let Some(replicas) = object.int_at(&paths.replicas).or(unset).filter(|replicas| *replicas != 0) {
         scale.set(&REPLICAS, replicas);
     }
     scale.set(&["status", "replicas"], object.int_at(&paths.status_replicas).unwrap_or_default());
@@ -127,6 +131,10 @@ pub fn apply_scale(paths: &Paths<'_>, object: &mut Value, scale: &Value, group: 
     if !asked.is_empty() && asked != uid {
         let why = format!("Precondition failed: UID in precondition: {asked}, UID in object meta: {uid}");
         return Err(ApiError::conflict(group, &format!("{resource}/scale"), &name, why));
+    }
+    if scale.int_at(&REPLICAS) == Some(UNSET) {
+        let path = go_quote(&format!(".{}", paths.replicas.join(".")));
+        return Err(ApiError::bad_request(format!("the spec replicas field {path} cannot be empty")));
     }
     object.set(&paths.replicas, scale.int_at(&REPLICAS).unwrap_or_default());
     if let Some(version) = scale.at(&["metadata", "resourceVersion"]) {

@@ -9,6 +9,8 @@ use crate::kinds::autoscaling::default_metrics;
 use crate::kinds::go_struct;
 use crate::kinds::quantity;
 use crate::object::Fields;
+use crate::patch::conform::conform;
+use crate::schema::builtin;
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
@@ -193,6 +195,9 @@ fn target_type(source: &str, target: &Value) -> &'static str {
 
 fn metrics_of(text: &str, sources: &[Source]) -> Option<Vec<Value>> {
     let read: Vec<Value> = serde_json::from_str(text).ok()?;
+    if !read.iter().all(|metric| metric.is_object() || metric.is_null()) {
+        return None;
+    }
     let one = |metric: &Value| {
         let mut made = json!({ "type": metric.text_at(&["type"]) });
         for (name, fields) in sources {
@@ -301,32 +306,41 @@ pub fn to_v1(object: &mut Value) {
     object.set(&["apiVersion"], "autoscaling/v1");
 }
 
+/// Decodes the value of an annotation as a field of v2. An annotation with values of the wrong types is ignored.
+fn decoded([part, field]: [&str; 2], mut value: Value) -> Option<Value> {
+    let node = builtin().kind("autoscaling", "v2", "HorizontalPodAutoscaler")?.field(part)?.field(field)?;
+    conform(node, &mut value).ok().map(|_| value)
+}
+
 /// Converts v1 to v2.
 pub fn to_v2(object: &mut Value) {
     let text = |name: &str| {
         let text = object.at(&["metadata", "annotations", name]).and_then(Value::as_str);
         text.map(str::to_owned)
     };
-    let mut metrics = text(METRICS).and_then(|text| metrics_of(&text, SOURCES)).unwrap_or_default();
+    let metrics = text(METRICS).and_then(|text| decoded(["spec", "metrics"], metrics_of(&text, SOURCES)?.into()));
+    let mut metrics = metrics.and_then(|metrics| metrics.as_array().cloned()).unwrap_or_default();
     metrics.extend(object.int_at(&["spec", "targetCPUUtilizationPercentage"]).map(cpu_metric));
     let share = object.int_at(&["status", "currentCPUUtilizationPercentage"]);
-    let current = text(CURRENT_METRICS).and_then(|text| metrics_of(&text, STATUSES)).or_else(|| {
+    let current = text(CURRENT_METRICS).and_then(|text| metrics_of(&text, STATUSES));
+    let current = current.and_then(|current| decoded(["status", "currentMetrics"], current.into())).or_else(|| {
         let current = json!({ "averageUtilization": share? });
-        Some(vec![json!({ "type": "Resource", "resource": { "name": "cpu", "current": current } })])
+        Some(json!([{ "type": "Resource", "resource": { "name": "cpu", "current": current } }]))
     });
-    let conditions = text(CONDITIONS).and_then(|text| serde_json::from_str::<Value>(&text).ok());
-    let behavior = text(BEHAVIOR).and_then(|text| behavior_of(&text));
+    let conditions =
+        text(CONDITIONS).and_then(|text| decoded(["status", "conditions"], serde_json::from_str(&text).ok()?));
+    let behavior = text(BEHAVIOR).and_then(|text| decoded(["spec", "behavior"], behavior_of(&text)?));
     object.take_at(&["spec", "targetCPUUtilizationPercentage"]);
     object.take_at(&["status", "currentCPUUtilizationPercentage"]);
     drop_annotations(object);
     object.set(&["spec", "metrics"], if metrics.is_empty() { default_metrics() } else { metrics.into() });
-    if let Some(behavior) = behavior.filter(Value::is_object) {
+    if let Some(behavior) = behavior.filter(|behavior| *behavior != json!({})) {
         object.set(&["spec", "behavior"], behavior);
     }
     if let Some(current) = current {
         object.set(&["status", "currentMetrics"], current);
     }
-    if let Some(conditions) = conditions.filter(Value::is_array) {
+    if let Some(conditions) = conditions {
         object.set(&["status", "conditions"], conditions);
     }
     object.set(&["apiVersion"], "autoscaling/v2");
