@@ -1,0 +1,213 @@
+"""The differences between kube-apiserver 1.34 and Kontiki that are no faults, each with its reason.
+
+Kontiki follows 1.36, of which no binary is packaged. Each function recognizes one difference. The first line of its
+docstring names it in the summary of a run.
+"""
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+
+from outcomes import ABSENT, Difference, Exchange
+from servers import Json, Response
+from values import Steps, places
+
+Rule = Callable[[Exchange, Difference], bool]
+RULES: list[Rule] = []
+MANAGED = ("body", "metadata", "managedFields")
+
+
+def known(rule: Rule) -> Rule:
+    RULES.append(rule)
+    return rule
+
+
+def explain(exchange: Exchange, difference: Difference) -> str | None:
+    if exchange.kontiki.status >= 500:
+        return None
+    return next(((rule.__doc__ or "").splitlines()[0] for rule in RULES if rule(exchange, difference)), None)
+
+
+def explain_definition(reference: Response, kontiki: Response) -> str | None:
+    """The reason why the responses to a definition differ."""
+    if reference.status == kontiki.status and all("unrecognized format" in text for text in kontiki.warnings):
+        is_stricter = set(reference.warnings) < set(kontiki.warnings)
+        return "1.36: the format of another type gets a warning." if is_stricter else None
+    causes = reference.body.get("details", {}).get("causes", [])
+    if (
+        causes
+        and kontiki.status < 400
+        and all(re.search(r'must be of type \S+: "(int|float)64"|type \S+: ""', cause["message"]) for cause in causes)
+    ):
+        return "Deliberate: a default is validated like a value, for which an unknown format is ignored."
+    return None
+
+
+def is_managed(difference: Difference) -> bool:
+    return difference.steps[:3] == MANAGED
+
+
+def is_content(difference: Difference) -> bool:
+    return difference.steps[0] == "body" and not is_managed(difference)
+
+
+def schema_at(exchange: Exchange, steps: Steps) -> Json:
+    of = exchange.subject.schemas[exchange.step.version]
+    for step in steps:
+        inner = of.get("items") if isinstance(step, int) else of.get("properties", {}).get(step)
+        of = inner or of.get("additionalProperties")
+        if not isinstance(of, dict):
+            return {}
+    return of
+
+
+def at(whole: Json, steps: Steps) -> Json:
+    return dict(places(whole)).get(steps, ABSENT)
+
+
+def is_empty(exchange: Exchange, steps: Steps, value: Json) -> bool:
+    """Whether a value is a map or list with nothing but fields that have defaults in some version."""
+    if not isinstance(value, dict):
+        return bool(value == [])
+    views = [replace(exchange, step=replace(exchange.step, version=version)) for version in exchange.subject.schemas]
+    return all(any("default" in schema_at(view, (*steps, name)) for view in views) for name in value)
+
+
+def has_cause(exchange: Exchange, difference: Difference, is_cause: Callable[[Steps, Json, Json], bool]) -> bool:
+    """Whether an apply has left values that `is_cause` accepts, at or above the place of a difference.
+
+    Any such place explains the differences in managed fields and counters, which follow from it.
+    """
+    if exchange.step.verb != "apply" or difference.steps == ("status",):
+        return False
+    candidates = [difference] if is_content(difference) else filter(is_content, exchange.differences())
+    paths = {found.steps[1:end] for found in candidates for end in range(2, len(found.steps) + 1)}
+    return any(is_cause(steps, at(exchange.reference.body, steps), at(exchange.kontiki.body, steps)) for steps in paths)
+
+
+def is_about(exchange: Exchange, difference: Difference, roots: set[str]) -> bool:
+    """Whether a difference is one of the ownership of these top-level fields, or a conflict about them."""
+    if difference.steps == ("status",):
+        conflicts = set(re.findall(r"(?:- |: )\.(\w+)", exchange.reference.message))
+        return exchange.reference.status == 409 and bool(conflicts) and conflicts <= roots
+    if not is_managed(difference):
+        # Other owners are a change that must be written.
+        others = [other for other in exchange.differences() if is_managed(other)]
+        return difference.steps == ("wrote",) and any(is_about(exchange, other, roots) for other in others)
+    entry = difference.kontiki if difference.reference == ABSENT else difference.reference
+    return {str(name).removeprefix("f:") for name in difference.steps[4:5] or entry} <= roots
+
+
+# Deliberate differences.
+
+
+@known
+def bad_request(exchange: Exchange, _: Difference) -> bool:
+    """Deliberate: a fault of the client is answered with 400, not 500."""
+    return (exchange.reference.status, exchange.kontiki.status) == (500, 400)
+
+
+@known
+def stored_object_of_another_schema(exchange: Exchange, _: Difference) -> bool:
+    """Deliberate: apply works if the object doesn't fit the schema of every manager's version.
+
+    kube-apiserver answers 500 from then on.
+    """
+    message = exchange.reference.message
+    is_unfit = (
+        re.search("not declared in schema|expected |associative", message) and "typed patch object" not in message
+    )
+    return exchange.reference.status == 500 and bool(is_unfit)
+
+
+@known
+def apply_to_scale(exchange: Exchange, _: Difference) -> bool:
+    """Deliberate: apply can change the scale of a custom resource. kube-apiserver answers 500."""
+    return "convert CR to an invalid group/version: autoscaling/v1" in exchange.reference.message
+
+
+@known
+def replace_with_order(exchange: Exchange, _: Difference) -> bool:
+    """Deliberate: `$patch: replace` may be the last element of a list with an order. kube-apiserver answers 500."""
+    return "map[$patch:replace]]\n doesn't match $setElementOrder" in exchange.reference.message
+
+
+@known
+def whole_fraction(exchange: Exchange, _: Difference) -> bool:
+    """Deliberate: a patch may write an integer as `2.0`."""
+    return bool(re.search(r"cannot unmarshal number \d+\.0 into", exchange.reference.message))
+
+
+@known
+def set_of_objects(exchange: Exchange, _: Difference) -> bool:
+    """Deliberate: sets of atomic objects can be applied. kube-apiserver accepts their schema, and then answers 500."""
+    return "without keys has an element that's a map type" in exchange.reference.message
+
+
+@known
+def managed_fields_are_lost(exchange: Exchange, difference: Difference) -> bool:
+    """Deliberate: an update keeps the managed fields if the object doesn't fit the schema of every manager's version.
+
+    kube-apiserver drops all of them, and logs "SHOULD NOT HAPPEN".
+    """
+    is_lost = exchange.reference.body and not exchange.reference.body["metadata"]["managedFields"]
+    return bool(is_lost and exchange.subject.definition and is_managed(difference) and exchange.step.verb != "apply")
+
+
+@known
+def needless_write(exchange: Exchange, difference: Difference) -> bool:
+    """Deliberate: a write that changes nothing has no new resourceVersion and generation.
+
+    kube-apiserver stores what apply has merged without pruning it, and compares that with the pruned object.
+    """
+    return difference.steps in (("wrote",), ("counted",)) and difference.reference and exchange.is_unchanged
+
+
+@known
+def null_clears_defaults(exchange: Exchange, difference: Difference) -> bool:
+    """Deliberate: applying null to a nullable value also clears the fields in it that have no owner."""
+
+    def is_cleared(_: Steps, theirs: Json, ours: Json) -> bool:
+        return ours is None and isinstance(theirs, dict | list)
+
+    has_null = any(inner is None for _, inner in places(exchange.step.body))
+    return has_null and has_cause(exchange, difference, is_cleared)
+
+
+@known
+def status_through_object(exchange: Exchange, difference: Difference) -> bool:
+    """Deliberate: a status that a write ignores doesn't affect the managers of other versions either."""
+    is_ignored = "status" in exchange.subject.subresources and not exchange.step.subresource
+    return is_ignored and exchange.has_custom_versions and is_about(exchange, difference, {"status"})
+
+
+# Differences between 1.34 and 1.36.
+
+
+@known
+def emptied_by_apply(exchange: Exchange, difference: Difference) -> bool:
+    """1.36: a map from which apply has removed everything is empty, and such a list is removed. In 1.34 they are null.
+
+    That null is then refused, pruned, or replaced by the default.
+    """
+
+    def is_emptied(steps: Steps, theirs: Json, ours: Json) -> bool:
+        was_null = theirs in (None, ABSENT) or "default" in schema_at(exchange, steps)
+        return was_null and (is_empty(exchange, steps, ours) or (theirs, ours) == (None, ABSENT))
+
+    if exchange.step.verb == "apply" and difference.steps == ("status",):
+        lacking = [
+            tuple(path.split(".")) for path in re.findall(r"([\w.]+)\.\w+: Required value", exchange.kontiki.message)
+        ]
+        if exchange.reference.status < 400 and lacking:
+            return all(is_emptied(steps, at(exchange.reference.body, steps), {}) for steps in lacking)
+        return exchange.reference.status == 422 and 'Invalid value: "null"' in exchange.reference.message
+    return has_cause(exchange, difference, is_emptied)
+
+
+@known
+def object_through_status(exchange: Exchange, difference: Difference) -> bool:
+    """1.36: a write to the status doesn't affect the managers of the metadata, nor those of other versions' spec."""
+    roots = {"metadata", "spec"} if exchange.has_custom_versions else {"metadata"}
+    is_custom_status = bool(exchange.subject.definition) and exchange.step.subresource == "status"
+    return is_custom_status and is_about(exchange, difference, roots)

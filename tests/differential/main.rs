@@ -1,0 +1,43 @@
+//! Custom resources, patches and apply have the outcomes that they have on kube-apiserver.
+
+#[path = "../common/skip.rs"]
+mod skip;
+
+use std::path::Path;
+use std::process::Command;
+
+const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
+
+fn run(script: &str, arguments: &[&str]) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential").join(script);
+    let output = Command::new("python3").arg("-B").arg(script).args(arguments).output().expect("python3");
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{text}");
+}
+
+fn has_reference() -> bool {
+    if Command::new("kube-apiserver").arg("--version").output().is_err() {
+        skip::skip("kube-apiserver is not in PATH (tests/tools.sh installs it with micromamba)");
+        return false;
+    }
+    skip::tool("ETCD").is_some()
+}
+
+#[test]
+fn known_faults_stay_mended() {
+    run("table.py", &[KONTIKI]);
+}
+
+#[test]
+fn the_table_holds_for_kube_apiserver() {
+    if has_reference() {
+        run("table.py", &["--reference"]);
+    }
+}
+
+#[test]
+fn random_requests_have_the_same_outcome_as_on_kube_apiserver() {
+    if has_reference() {
+        run("run", &[KONTIKI, "--seeds", "10"]);
+    }
+}
