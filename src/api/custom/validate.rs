@@ -535,7 +535,7 @@ mod tests {
             (
                 json!({"type": "string", "maxLength": 1, "pattern": "b"}),
                 json!("aa"),
-                vec!["x: Too long: may not be more than 1 bytes".into()],
+                vec!["x: Too long: may not be more than 1 byte".into()],
             ),
             (json!({"type": "string", "pattern": "^b"}), json!("ab"), vec![invalid("\"ab\"", "match '^b'")]),
             (json!({"type": "string", "pattern": "^.{1,1000}$"}), json!("ab"), vec![]),
@@ -572,7 +572,7 @@ mod tests {
             (
                 json!({"type": "object", "additionalProperties": {}, "maxProperties": 1}),
                 json!({"a": 1, "b": 2}),
-                vec!["x: Too many: 2: must have at most 1 items".into()],
+                vec!["x: Too many: 2: must have at most 1 item".into()],
             ),
             (json!({"type": "object", "required": ["a"]}), json!({}), vec!["x.a: Required value".into()]),
             (
