@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 
-from outcomes import ABSENT, Difference, Exchange
+from outcomes import ABSENT, Difference, Exchange, content
 from servers import Json, Response
 from values import Steps, places
 
@@ -33,6 +33,8 @@ def explain_definition(reference: Response, kontiki: Response) -> str | None:
     if reference.status == kontiki.status and all("unrecognized format" in text for text in kontiki.warnings):
         is_stricter = set(reference.warnings) < set(kontiki.warnings)
         return "1.36: the format of another type gets a warning." if is_stricter else None
+    if kontiki.status < 400 and re.search(r'"Enum":\[\],.* allowed at the root', reference.body.get("message", "")):
+        return "Deliberate: an empty enum at the root of a schema is ignored, as it is elsewhere."
     causes = reference.body.get("details", {}).get("causes", [])
     if (
         causes
@@ -71,6 +73,14 @@ def is_empty(exchange: Exchange, steps: Steps, value: Json) -> bool:
         return bool(value == [])
     views = [replace(exchange, step=replace(exchange.step, version=version)) for version in exchange.subject.schemas]
     return all(any("default" in schema_at(view, (*steps, name)) for view in views) for name in value)
+
+
+def is_pruned_apply(exchange: Exchange) -> bool:
+    """Whether an apply has fields without a schema that the result lacks."""
+    if exchange.step.verb != "apply" or not exchange.subject.definition:
+        return False
+    applied = [steps for steps, _ in places(content(exchange.step.body)) if not schema_at(exchange, steps)]
+    return any(at(exchange.kontiki.body, steps) == ABSENT for steps in applied)
 
 
 def has_cause(exchange: Exchange, difference: Difference, is_cause: Callable[[Steps, Json, Json], bool]) -> bool:
@@ -134,8 +144,10 @@ def replace_with_order(exchange: Exchange, _: Difference) -> bool:
 
 @known
 def whole_fraction(exchange: Exchange, _: Difference) -> bool:
-    """Deliberate: a patch may write an integer as `2.0`."""
-    return bool(re.search(r"cannot unmarshal number \d+\.0 into", exchange.reference.message))
+    """Deliberate: a patch may write an integer as `2.0`, and so may any request the replicas of a custom resource."""
+    return bool(
+        re.search(r"cannot unmarshal number \d+\.0 into|error: \d is of the type float64", exchange.reference.message)
+    )
 
 
 @known
@@ -161,6 +173,31 @@ def needless_write(exchange: Exchange, difference: Difference) -> bool:
     kube-apiserver stores what apply has merged without pruning it, and compares that with the pruned object.
     """
     return difference.steps in (("wrote",), ("counted",)) and difference.reference and exchange.is_unchanged
+
+
+@known
+def pruned_fields_return(exchange: Exchange, difference: Difference) -> bool:
+    """Deliberate: fields that apply has pruned don't return with another version or definition.
+
+    kube-apiserver stores them, and only prunes them when it reads the object.
+    """
+    found = [other for other in exchange.differences() if is_content(other)]
+    is_visible = difference.steps != ("status",) and bool(found) and all(other.kontiki == ABSENT for other in found)
+    is_counted = difference.steps == ("counted",) and exchange.step.verb == "apply" and is_pruned_apply(exchange)
+    return exchange.has_pruned_apply and (is_visible or is_counted)
+
+
+@known
+def webhook_without_metadata(exchange: Exchange, _: Difference) -> bool:
+    """Deliberate: apply never sends a conversion webhook an object without metadata, and then answers 500."""
+    return "missing metadata in converted object" in exchange.reference.message
+
+
+@known
+def truncated_replicas(exchange: Exchange, difference: Difference) -> bool:
+    """Deliberate: replicas beyond 32 bits, written through a version with another path, aren't shown truncated."""
+    is_replicas = exchange.step.subresource == "scale" and difference.steps == ("body", "spec", "replicas")
+    return is_replicas and isinstance(difference.kontiki, int) and difference.kontiki >= 2**31
 
 
 @known
@@ -192,6 +229,9 @@ def emptied_by_apply(exchange: Exchange, difference: Difference) -> bool:
     """
 
     def is_emptied(steps: Steps, theirs: Json, ours: Json) -> bool:
+        if steps == ("spec", "behavior"):
+            # An autoscaler then gets the defaults of its kind.
+            return bool(theirs == ABSENT and at(exchange.step.body, steps) == {})
         was_null = theirs in (None, ABSENT) or "default" in schema_at(exchange, steps)
         return was_null and (is_empty(exchange, steps, ours) or (theirs, ours) == (None, ABSENT))
 

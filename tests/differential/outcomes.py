@@ -1,14 +1,23 @@
 """What two servers have made of the same request, in a form that can be compared."""
 
 import copy
+import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from servers import Json, Response
+from servers import Json, Response, decoded
 from subjects import Step, Subject
 from values import Steps
 
 ABSENT = "<absent>"
+
+
+def normalized(fields: Json) -> Json:
+    """A field set with one spelling for each number in its keys."""
+    return {
+        name[:2] + json.dumps(decoded(name[2:])) if name[:2] in ("k:", "v:") else name: normalized(inner)
+        for name, inner in fields.items()
+    }
 
 
 @dataclass
@@ -38,7 +47,7 @@ class Outcome:
         )
         identity = ("manager", "operation", "apiVersion", "subresource")
         metadata["managedFields"] = {
-            " ".join(entry.get(name, "") for name in identity).strip(): entry["fieldsV1"]
+            " ".join(entry.get(name, "") for name in identity).strip(): normalized(entry["fieldsV1"])
             for entry in metadata.get("managedFields", [])
         }
         return Outcome(response.status, "", body, response.warnings, wrote, counted)
@@ -58,7 +67,7 @@ def differences(reference: Json, kontiki: Json, steps: Steps = ()) -> Iterator[D
     elif isinstance(reference, list) and isinstance(kontiki, list) and len(reference) == len(kontiki):
         for index, (theirs, ours) in enumerate(zip(reference, kontiki, strict=True)):
             yield from differences(theirs, ours, (*steps, index))
-    elif reference != kontiki or type(reference) is not type(kontiki):
+    elif reference != kontiki or isinstance(reference, bool) != isinstance(kontiki, bool):
         yield Difference(steps, reference, kontiki)
 
 
@@ -71,12 +80,13 @@ class Exchange:
     """A request and its two outcomes."""
 
     subject: Subject
-    history: list[Step]
     step: Step
     reference: Outcome
     kontiki: Outcome
     # The object on Kontiki before the request, in the version of the request. None if it didn't exist.
     before: Json
+    # Whether an earlier apply had fields that its version prunes.
+    has_pruned_apply: bool
 
     @property
     def has_custom_versions(self) -> bool:

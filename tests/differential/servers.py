@@ -26,6 +26,11 @@ class Response:
     warnings: list[str]
 
 
+def decoded(text: str) -> Json:
+    """Decodes JSON as Go does: an integer beyond 64 bits is a float."""
+    return json.loads(text, parse_int=lambda digits: int(digits) if -(2**63) <= int(digits) < 2**63 else float(digits))
+
+
 class Server:
     def __init__(self, port: int) -> None:
         context = ssl.create_default_context()
@@ -43,7 +48,7 @@ class Server:
         text = response.read().decode()
         self.requests += 1
         warnings = sorted(value for name, value in response.getheaders() if name.lower() == "warning")
-        return Response(response.status, json.loads(text) if text.startswith("{") else {"message": text}, warnings)
+        return Response(response.status, decoded(text) if text.startswith("{") else {"message": text}, warnings)
 
     def is_ready(self) -> bool:
         try:

@@ -19,7 +19,7 @@ import webhook
 from outcomes import ABSENT, Outcome
 from servers import TOKEN, Json, Server
 from subjects import DEFINITIONS, TABLE, VERBS, Step, Subject, struct
-from values import EMBEDDED, LIST_KEYS, LIST_TYPE, MAP_TYPE, PRESERVE
+from values import EMBEDDED, INT_OR_STRING, LIST_KEYS, LIST_TYPE, MAP_TYPE, PRESERVE
 
 TEXT, INTEGER, BARE = {"type": "string"}, {"type": "integer"}, {"type": "object"}
 OPEN, NULLABLE = {PRESERVE: True}, {"nullable": True}
@@ -181,6 +181,11 @@ CASES = [
         "an unchanged apply through a version with a default writes nothing",
         versions(struct(a=TEXT), struct(a=TEXT, b=TEXT | {"default": "x"})),
         [row("apply v2", spec(a="x")), row("apply v2", spec(a="x"), UNWRITTEN)],
+    ),
+    Case(
+        "the default of an int-or-string is only validated in objects",
+        versions(struct(a={INT_OR_STRING: True, "default": 1.5})),
+        [row("create v1", spec(), {"status": 422}), row("create v1", spec(a=1))],
     ),
     Case(
         "dry runs show what a read would show",

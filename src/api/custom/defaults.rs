@@ -5,14 +5,28 @@ use serde_json::Value;
 use super::coerce::{is_meta, is_pruned};
 use super::embedded::{self, Malformed};
 use super::rules::Rules;
-use super::shape::Shape;
+use super::shape::{Others, Shape, Type};
 use super::validate::validate;
 use crate::codec::bounds::Report;
 use crate::field::{Errors, Path};
 
 /// Validates the defaults in the schema of a whole object.
 pub fn check(schema: &Value, path: &Path<'_>, errors: &mut Errors) {
-    check_within(&Shape::of(schema), schema, Inside { resource: true, meta: false }, path, errors);
+    let mut shape = Shape::of(schema);
+    ignore_int_or_string(&mut shape);
+    check_within(&shape, schema, Inside { resource: true, meta: false }, path, errors);
+}
+
+/// Upstream accepts any default for `x-kubernetes-int-or-string`, so definitions in use may have such a default.
+fn ignore_int_or_string(shape: &mut Shape) {
+    if shape.of == Type::IntegerOrString {
+        shape.of = Type::Any;
+    }
+    shape.fields.iter_mut().for_each(|(_, field)| ignore_int_or_string(field));
+    shape.items.iter_mut().for_each(|items| ignore_int_or_string(items));
+    if let Others::As(values) = &mut shape.others {
+        ignore_int_or_string(values);
+    }
 }
 
 #[derive(Clone, Copy)]

@@ -74,9 +74,11 @@ impl<'s> Shape<'s> {
         element.strip_prefix("f:").map_or_else(|| self.item(), |name| self.member(name).0)
     }
 
-    /// Whether this is a list or map that is owned as a whole.
+    /// Whether the owners of a part of this list or map own all of it. Upstream exempts free-form objects.
     pub fn is_atomic(self) -> bool {
-        matches!(self.form(None), Form::AtomicList | Form::AtomicMap)
+        let Shape::Typed(node) = self else { return false };
+        let is_free = node.as_struct().is_some_and(|entry| entry.fields().is_empty() && entry.unknown == Unknown::Keep);
+        !is_free && matches!(self.form(None), Form::AtomicList | Form::AtomicMap)
     }
 
     /// Whether null is a value of its own.
