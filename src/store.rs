@@ -29,9 +29,17 @@ pub const TOO_MANY: &str = "Too many requests, please try again later.";
 /// deleted always fits. The JSON of a full ConfigMap takes up to 6 MiB.
 const MAX_OBJECT_BYTES: usize = 8 << 20;
 
-/// The time in which a replica with a quorum completes a read barrier or a write.
-pub fn round_timeout(_replica: &Replica) -> Duration {
-    Duration::from_secs(1)
+/// The limits of [`round_timeout`]. The lower one covers an election on a local network. The upper one is below the timeout
+/// of health checks in `deploy/haproxy.cfg`.
+const MIN_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_ROUND_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The time in which a replica with a quorum completes a read barrier or a write. A follower waits for the round before its
+/// own. Each takes a round trip to the leader and one from there to a quorum, and may wait for a sync on both.
+pub fn round_timeout(replica: &Replica) -> Duration {
+    let timing = replica.timing();
+    let slowest = timing.peers.values().map(|peer| 2 * peer.round_trip + peer.sync).max().unwrap_or_default();
+    MAX_ROUND_TIMEOUT.min(MIN_ROUND_TIMEOUT + 2 * (slowest + timing.sync))
 }
 
 /// Returns a view that contains every write acknowledged before the call (a linearizable read).

@@ -45,7 +45,7 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
     match flags.output {
         Some(Output::Json) => println!("{}", serde_json::to_string_pretty(&answer)?),
         None => {
-            print!("{}", table(&answer));
+            print!("{}{}", table(&answer), timing(&answer));
             let level = answer.int_at(&["featureLevel"]).unwrap_or(0);
             println!("\nFeature level {level}: the newest format that all replicas support");
             let differences = answer.list_at(&["settingDifferences"]);
@@ -96,6 +96,23 @@ fn table(answer: &Value) -> String {
     };
     let header = ["NAME", "ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "REVISION", "LAG", "DB SIZE", "VERSION"];
     super::table(header, answer.list_at(&["replicas"]).iter().map(row))
+}
+
+/// What the reporting replica has measured. Empty without peers, and for a release that measures nothing.
+fn timing(answer: &Value) -> String {
+    let replicas = answer.list_at(&["replicas"]);
+    if replicas.iter().all(|replica| replica.at(&["timing", "timeoutSeconds"]).is_none()) {
+        return String::new();
+    }
+    let row = |replica: &Value| {
+        let time = |field| match replica.at(&["timing", field]).and_then(Value::as_f64) {
+            Some(seconds) => format!("{:.1}ms", 1000.0 * seconds),
+            None => "-".to_owned(),
+        };
+        [replica.text_at(&["name"]).to_owned(), time("roundTripSeconds"), time("syncSeconds"), time("timeoutSeconds")]
+    };
+    let table = super::table(["NAME", "ROUND TRIP", "SYNC", "TIMEOUT"], replicas.iter().map(row));
+    format!("\nMeasured by {}:\n{table}", answer.text_at(&["reportedBy"]))
 }
 
 /// The role of a replica that answers, or why it serves no requests.

@@ -24,7 +24,7 @@ use crate::request::{Query, RequestInfo};
 use crate::resources::respond::Body;
 use crate::server::Server;
 use crate::server::members::{AUTHORITY, JOIN};
-use crate::server::state_metrics::State;
+use crate::server::state_metrics::{State, timing_metrics};
 use crate::server::zpages::{FLAGZ, STATUSZ};
 use crate::store;
 
@@ -210,6 +210,7 @@ fn metrics(server: &Server) -> Response<Body> {
     let state = State { store: &stats, log: &log, view: &view, settings: &server.context.settings };
     // Writing to a string can't fail.
     let _ = state.write(&mut text);
+    let _ = timing_metrics(&mut text, &server.context.replica);
     let _ = server.fairness.write_metrics(&mut text);
     let _ = settings::write_metrics(&server.context.replica, &mut text);
     with_type(METRICS_TYPE, text.into())
@@ -240,9 +241,17 @@ async fn status(server: &Server) -> Response<Body> {
         Err(missing) => json!({ "name": missing.name, "address": missing.address, "error": missing.error }),
     });
     let mut replicas: Vec<Value> = replicas.collect();
+    let timing = server.context.replica.timing();
     for info in server.context.replica.members() {
         if let Some(replica) = replicas.iter_mut().find(|replica| replica.text_at(&["name"]) == info.member.name) {
             replica.set(&["voter"], info.voter);
+            if let Some(peer) = timing.peers.get(&info.id) {
+                replica.set(&["timing", "roundTripSeconds"], peer.round_trip.as_secs_f64());
+                replica.set(&["timing", "syncSeconds"], peer.sync.as_secs_f64());
+                replica.set(&["timing", "timeoutSeconds"], peer.timeout.as_secs_f64());
+            } else if info.id == server.context.replica.id() {
+                replica.set(&["timing", "syncSeconds"], timing.sync.as_secs_f64());
+            }
         }
     }
     replicas.sort_by(|a, b| a.text_at(&["name"]).cmp(b.text_at(&["name"])));

@@ -1,11 +1,13 @@
-//! Metrics that are computed from the state at scrape time: objects, database sizes, service allocators, the process.
+//! Metrics that are computed from the state at scrape time: objects, database sizes, service allocators, the timing of
+//! peers, the process.
 
 use std::fmt::{self, Write};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
 use kontiki_api::discovery::documents;
 use kontiki_api::object::Fields;
+use kontiki_raft::{PeerTiming, Replica};
 use kontiki_storage::{DatabaseStats, Stats, View};
 use serde_json::Value;
 
@@ -138,6 +140,31 @@ fn database_metrics(text: &mut String, databases: &[(&str, &DatabaseStats)]) -> 
         family(text, &format!("kontiki_rocksdb_{name}"), kind, help)?;
         for (database, stats) in databases {
             writeln!(text, "kontiki_rocksdb_{name}{{database=\"{database}\"}} {}", value(stats))?;
+        }
+    }
+    Ok(())
+}
+
+/// Name, help text, and the value.
+type PeerMetric = (&'static str, &'static str, fn(&PeerTiming) -> Duration);
+
+const PEERS: [PeerMetric; 3] = [
+    ("kontiki_peer_round_trip_seconds", "Estimated round-trip time to a peer.", |peer| peer.round_trip),
+    ("kontiki_peer_sync_seconds", "Estimated time that a peer takes to sync its log.", |peer| peer.sync),
+    ("kontiki_peer_timeout_seconds", "The silence after which a peer is suspected, if it leads.", |peer| peer.timeout),
+];
+
+/// The measurements from which Raft derives its timeouts.
+pub fn timing_metrics(text: &mut String, replica: &Replica) -> fmt::Result {
+    let (timing, members) = (replica.timing(), replica.members());
+    let help = "Estimated time that this replica takes to sync its log.";
+    gauge(text, "kontiki_sync_seconds", help, timing.sync.as_secs_f64())?;
+    for (name, help, value) in PEERS {
+        family(text, name, "gauge", help)?;
+        for info in &members {
+            if let Some(peer) = timing.peers.get(&info.id) {
+                writeln!(text, "{name}{{peer=\"{}\"}} {}", info.member.name, value(peer).as_secs_f64())?;
+            }
         }
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
@@ -73,6 +74,21 @@ impl Cluster {
             leader.is_some()
         });
         leader.unwrap()
+    }
+
+    /// Sets the round trip between replicas to 600 ms, and waits until all of them have measured it.
+    pub fn move_apart(&self) {
+        self.network.delay(Duration::from_millis(600));
+        for index in 0..self.replicas.len() {
+            wait_until("the measurement of round trips", || {
+                let text = self.client(index).get("/metrics").ok();
+                let series = |peer: &Replica| format!("kontiki_peer_round_trip_seconds{{peer=\"{}\"}}", peer.name);
+                let distant = self.replicas.iter().filter(|peer| metric(&text, &series(peer)) > Some(0.5));
+                distant.count() == self.replicas.len() - 1
+            });
+        }
+        // An election that the sudden delay has caused ends before this write.
+        self.client(0).create("apart").ok();
     }
 
     pub fn kill(&mut self, index: usize) {

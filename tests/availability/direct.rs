@@ -10,7 +10,8 @@ use crate::logged::{kontiki, run, wait_until};
 #[test]
 fn isolated_replica_sends_its_clients_away_and_serves_those_who_return() {
     let cluster = Cluster::start(3, &[]);
-    let (isolated, other) = (cluster.leader(), (cluster.leader() + 1) % 3);
+    let isolated = cluster.leader();
+    let other = (isolated + 1) % 3;
     let (mut client, mut bystander) = (cluster.client(isolated), cluster.client(other));
     client.create("before").ok();
     let (mut watch, mut undisturbed) = (client.watch(), bystander.watch());
@@ -56,12 +57,22 @@ fn clients_stay_if_no_other_replica_can_have_a_quorum() {
 
 #[test]
 fn failover_disturbs_no_client_of_a_surviving_replica() {
-    let mut cluster = Cluster::start(3, &[]);
+    lose_the_leader(Cluster::start(3, &[]), Cluster::kill);
+}
+
+#[test]
+fn slow_failover_between_distant_replicas_disturbs_none_either() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.move_apart();
+    lose_the_leader(cluster, |cluster, leader| cluster.network.isolate(Some(leader)));
+}
+
+fn lose_the_leader(mut cluster: Cluster, fault: fn(&mut Cluster, usize)) {
     let leader = cluster.leader();
     let survivors = [(leader + 1) % 3, (leader + 2) % 3];
     let mut client = cluster.client(survivors[0]);
     let mut watch = client.watch();
-    under_load(&survivors.map(|index| cluster.access(cluster.replicas[index].port)), || cluster.kill(leader));
+    under_load(&survivors.map(|index| cluster.access(cluster.replicas[index].port)), || fault(&mut cluster, leader));
     client.create("after").ok();
     assert!(watch.sees("after"));
     assert_eq!((client.connections, survivors.map(|index| cluster.metric(index, DISMISSALS))), (1, [0.0; 2]));
@@ -70,7 +81,8 @@ fn failover_disturbs_no_client_of_a_surviving_replica() {
 #[test]
 fn stopping_replica_gives_up_the_leadership_and_the_endpoints_when_the_delay_begins() {
     let cluster = Cluster::start(3, &["--shutdown-delay-duration=1h"]);
-    let (stopping, other) = (cluster.leader(), (cluster.leader() + 1) % 3);
+    let stopping = cluster.leader();
+    let other = (stopping + 1) % 3;
     let ports = |path: &str, list: &str| -> Vec<Value> {
         let found: Value = serde_json::from_str(&cluster.client(other).get(path).text).unwrap();
         found[list].as_array().into_iter().flatten().map(|item| item["ports"][0]["port"].clone()).collect()

@@ -26,7 +26,6 @@ impl Network {
         self.0.lock().unwrap().isolated = index;
     }
 
-    #[allow(dead_code)]
     pub fn delay(&self, round_trip: Duration) {
         self.0.lock().unwrap().round_trip = round_trip;
     }

@@ -4,6 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
+use crate::client::under_load;
 use crate::cluster::Cluster;
 use crate::logged::{Replica, kontiki, wait_until};
 
@@ -101,4 +102,27 @@ fn learner_is_no_voter_even_if_it_is_down() {
     check(&cluster, &format!("{summary}run `kontiki member promote n2`."));
     drop(learner);
     assert_eq!(check(&cluster, &format!("{summary}add a replica")).code, 1);
+}
+
+#[test]
+fn distant_replicas_stay_ready_and_show_their_timing() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.move_apart();
+    let follower = (cluster.leader() + 1) % 3;
+    let mut clients = [0, 1, 2].map(|index| cluster.client(index));
+    under_load(&[cluster.access(cluster.replicas[follower].port)], || {
+        for _ in 0..3 {
+            clients.iter_mut().for_each(|client| drop(client.get("/readyz").ok()));
+        }
+    });
+
+    let said = check(&cluster, HEALTHY);
+    assert!(said.out.contains("Measured by n1:\nNAME   ROUND TRIP"), "{said:?}");
+    let answer: Value = serde_json::from_str(&status(&cluster, &["-o", "json"]).out).unwrap();
+    let timing = |index: usize, field: &str| answer["replicas"][index]["timing"][field].as_f64();
+    assert!(timing(0, "syncSeconds") > Some(0.0) && timing(0, "roundTripSeconds").is_none(), "{answer}");
+    assert!(timing(1, "roundTripSeconds") > Some(0.5) && timing(2, "timeoutSeconds") > Some(0.5), "{answer}");
+    assert!(cluster.metric(0, "kontiki_peer_timeout_seconds{peer=\"n2\"}") > 0.5);
+    assert!(cluster.metric(0, "kontiki_peer_sync_seconds{peer=\"n2\"}") > 0.0);
+    assert!(cluster.metric(0, "kontiki_sync_seconds") > 0.0);
 }
