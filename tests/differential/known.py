@@ -30,6 +30,10 @@ def explain(exchange: Exchange, difference: Difference) -> str | None:
 
 def explain_definition(reference: Response, kontiki: Response) -> str | None:
     """The reason why the responses to a definition differ."""
+    if reference.status == kontiki.status and kontiki.warnings == [
+        text for text in reference.warnings if "k8s-short-name" not in text
+    ]:
+        return "1.36: the format k8s-short-name is known."
     if reference.status == kontiki.status and all("unrecognized format" in text for text in kontiki.warnings):
         is_stricter = set(reference.warnings) < set(kontiki.warnings)
         return "1.36: the format of another type gets a warning." if is_stricter else None
@@ -134,6 +138,15 @@ def stored_object_of_another_schema(exchange: Exchange, _: Difference) -> bool:
 def apply_to_scale(exchange: Exchange, _: Difference) -> bool:
     """Deliberate: apply can change the scale of a custom resource. kube-apiserver answers 500."""
     return "convert CR to an invalid group/version: autoscaling/v1" in exchange.reference.message
+
+
+@known
+def manager_of_scale(exchange: Exchange, difference: Difference) -> bool:
+    """Deliberate: a write to the scale of a custom resource always has a manager. kube-apiserver sometimes has none."""
+    is_added = (
+        is_managed(difference) and difference.reference == ABSENT and str(difference.steps[-1]).endswith(" scale")
+    )
+    return is_added and bool(exchange.subject.definition) and exchange.step.verb == "get"
 
 
 @known
@@ -243,6 +256,21 @@ def emptied_by_apply(exchange: Exchange, difference: Difference) -> bool:
             return all(is_emptied(steps, at(exchange.reference.body, steps), {}) for steps in lacking)
         return exchange.reference.status == 422 and 'Invalid value: "null"' in exchange.reference.message
     return has_cause(exchange, difference, is_emptied)
+
+
+@known
+def defaulted_list(exchange: Exchange, difference: Difference) -> bool:
+    """1.36: a list that apply removes loses its other owners, even if a default replaces it. In 1.34 it is null."""
+    if exchange.step.verb != "apply" or not is_managed(difference) or difference.kontiki != ABSENT:
+        return False
+    of = schema_at(exchange, tuple(str(step).removeprefix("f:") for step in difference.steps[4:]))
+    return difference.reference == {} and of.get("type") == "array" and "default" in of
+
+
+@known
+def integer_formats(exchange: Exchange, _: Difference) -> bool:
+    """1.36: the format int32 limits the range of an integer."""
+    return exchange.reference.status < 400 and "must be of type integer with format int32" in exchange.kontiki.message
 
 
 @known
