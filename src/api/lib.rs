@@ -12,6 +12,7 @@ pub mod etcd;
 pub mod field;
 #[cfg(test)]
 mod fixtures;
+pub mod go;
 #[cfg(test)]
 mod growth;
 pub mod kinds;

@@ -1,5 +1,4 @@
-//! `resource.Quantity`: fixed-point numbers with a suffix (`500m`, `1Gi`, `2e3`), stored in billionths, and their
-//! canonical form.
+//! `resource.Quantity`: fixed-point numbers with a suffix (`500m`, `1Gi`, `2e3`), and their canonical form.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -13,10 +12,16 @@ pub enum Format {
     DecimalExponent,
 }
 
-/// A quantity in billionths. Smaller fractions are rounded away from zero, as in upstream's parser.
+/// The number `digits` × 10^`exponent`. Fractions of a billionth are rounded away from zero, as in upstream's parser,
+/// and so are significant digits beyond the 36th.
+///
+/// Digits and exponent are those that upstream has, because CEL shows them: `1000m` isn't an integer there.
 #[derive(Debug, Clone, Copy)]
 pub struct Quantity {
-    nanos: i128,
+    digits: i128,
+    exponent: i32,
+    /// Whether upstream holds it as a decimal of arbitrary precision, and not in 64 bits.
+    is_wide: bool,
     format: Format,
 }
 
@@ -30,7 +35,9 @@ pub enum ParseError {
     Number,
 }
 
-const NANO: i128 = 1_000_000_000;
+const NANO_EXPONENT: i32 = -9;
+/// The number of significant digits that are kept. The sum of two such numbers fits into 128 bits.
+const MAX_DIGITS: usize = 36;
 
 /// Decimal suffixes in steps of a thousand, starting with billionths.
 const DECIMAL: [&str; 10] = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"];
@@ -39,6 +46,7 @@ const BINARY: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
 /// The parts of a quantity's text.
 struct Parts<'t> {
     negative: bool,
+    has_digits: bool,
     /// The digits before the point, without leading zeros.
     whole: &'t str,
     fraction: &'t str,
@@ -66,7 +74,8 @@ fn split(text: &str) -> Result<Parts<'_>, ParseError> {
     if digits(at) != bytes.len() {
         return Err(ParseError::Form);
     }
-    Ok(Parts { negative, whole, fraction, suffix })
+    let has_digits = bytes[..bytes.len() - suffix.len()].iter().any(u8::is_ascii_digit);
+    Ok(Parts { negative, has_digits, whole, fraction, suffix })
 }
 
 /// The multiplier of a suffix: a power of ten or of two.
@@ -91,14 +100,47 @@ fn power(exponent: u32) -> i128 {
     10i128.checked_pow(exponent).unwrap_or(i128::MAX)
 }
 
-/// Returns all digits as one number, or the maximum if they overflow.
-fn number(parts: &Parts<'_>) -> i128 {
-    let digits = parts.whole.bytes().chain(parts.fraction.bytes());
-    digits.fold(0i128, |n, digit| n.saturating_mul(10).saturating_add(i128::from(digit - b'0')))
+/// Multiplies by a power of ten, and rounds away from zero. Saturates.
+fn shifted(digits: i128, places: i64) -> i128 {
+    let factor = power(u32::try_from(places.unsigned_abs()).unwrap_or(u32::MAX));
+    let magnitude = if places >= 0 { digits.abs().saturating_mul(factor) } else { digits.abs() / factor };
+    (magnitude + i128::from(places < 0 && digits % factor != 0)) * digits.signum()
 }
 
-fn divide_up(value: i128, by: i128) -> i128 {
-    value / by + i128::from(value % by != 0)
+impl Parts<'_> {
+    /// Whether upstream's parser holds the number in 64 bits.
+    fn is_narrow(&self, scale: &Scale) -> bool {
+        // An empty integer part counts as one zero.
+        let count = self.whole.len().max(1) + self.fraction.len();
+        match *scale {
+            Scale::Ten(exponent) => {
+                count <= 18 && i64::from(exponent) - self.fraction.len() as i64 >= NANO_EXPONENT.into()
+            }
+            Scale::Two(exponent) => self.fraction.is_empty() && count + exponent as usize * 3 / 10 < 15,
+        }
+    }
+
+    /// Returns the magnitude as digits and a power of ten, rounded up to [`MAX_DIGITS`].
+    fn magnitude(&self, scale: &Scale) -> (i128, i64) {
+        let (factor, exponent) = match *scale {
+            Scale::Ten(exponent) => (1, exponent),
+            Scale::Two(exponent) => (1 << exponent, 0),
+        };
+        let mut exponent = i64::from(exponent) - self.fraction.len() as i64;
+        // A long multiplication from the right, because the product can exceed 128 bits.
+        let written = self.whole.bytes().chain(self.fraction.bytes()).rev().map(|digit| u64::from(digit - b'0'));
+        let (mut product, mut carry) = (Vec::new(), 0u64);
+        for digit in written.chain([0; 20]) {
+            carry += digit * factor;
+            product.push((carry % 10) as u8);
+            carry /= 10;
+        }
+        let length = product.iter().rposition(|digit| *digit != 0).map_or(0, |last| last + 1);
+        let (dropped, kept) = product[..length].split_at(length.saturating_sub(MAX_DIGITS));
+        exponent += dropped.len() as i64;
+        let digits = kept.iter().rev().fold(0, |n, digit| n * 10 + i128::from(*digit));
+        (digits + i128::from(dropped.iter().any(|digit| *digit != 0)), exponent)
+    }
 }
 
 impl Quantity {
@@ -107,74 +149,104 @@ impl Quantity {
             return Err(ParseError::Form);
         }
         let parts = split(text)?;
-        let (scale, mut format) = scale(parts.suffix)?;
-        let digits = number(&parts);
-        let places = parts.fraction.len() as i32;
-        let magnitude = match scale {
-            Scale::Ten(exponent) => {
-                let shift = exponent.saturating_sub(places).saturating_add(9);
-                match shift {
-                    0.. => digits.saturating_mul(power(shift.unsigned_abs())),
-                    _ => divide_up(digits, power(shift.unsigned_abs())),
-                }
-            }
-            Scale::Two(exponent) => {
-                let scaled = digits.saturating_mul(1 << exponent);
-                let nanos = match 9 - places {
-                    shift @ 0.. => scaled.saturating_mul(power(shift.unsigned_abs())),
-                    shift => divide_up(scaled, power(shift.unsigned_abs())),
-                };
-                // Binary suffixes can't express values below one. Larger values are capped at the maximum int64.
-                if nanos > 0 && nanos < NANO {
-                    format = Format::DecimalSi;
-                }
-                nanos.min(i128::from(i64::MAX) * NANO)
-            }
+        let (scale, format) = scale(parts.suffix)?;
+        let magnitude = if parts.is_narrow(&scale) {
+            let written = parts.whole.bytes().chain(parts.fraction.bytes());
+            let digits = written.fold(0, |n, digit| n * 10 + i128::from(digit - b'0'));
+            let (digits, exponent) = match scale {
+                Scale::Ten(exponent) => (digits, exponent - parts.fraction.len() as i32),
+                Scale::Two(exponent) => (digits << exponent, 0),
+            };
+            Quantity { digits, exponent, is_wide: false, format }
+        } else if parts.has_digits {
+            Quantity::wide(parts.magnitude(&scale), format)
+        } else {
+            return Err(ParseError::Number);
         };
-        Ok(Quantity { nanos: if parts.negative { -magnitude } else { magnitude }, format })
+        Ok(if parts.negative { Quantity { digits: -magnitude.digits, ..magnitude } } else { magnitude })
+    }
+
+    fn wide((digits, exponent): (i128, i64), format: Format) -> Quantity {
+        let exponent = exponent.clamp(i32::MIN.into(), i32::MAX.into()) as i32;
+        let exact = Quantity { digits, exponent, is_wide: true, format };
+        let rounded = exact.with_exponent(exact.least_exponent().max(NANO_EXPONENT));
+        let largest = Quantity { is_wide: true, ..Quantity::new(i64::MAX, format) };
+        // Binary suffixes can't express values below one. Larger values are capped.
+        match format {
+            Format::BinarySi if rounded > largest => largest,
+            Format::BinarySi if digits != 0 && rounded < Quantity::new(1, format) => {
+                Quantity { format: Format::DecimalSi, ..rounded }
+            }
+            _ => rounded,
+        }
     }
 
     pub fn new(units: i64, format: Format) -> Quantity {
-        Quantity { nanos: i128::from(units) * NANO, format }
+        Quantity { digits: units.into(), exponent: 0, is_wide: false, format }
     }
 
+    /// The value in units of a power of ten, rounded away from zero. Saturates.
+    fn scaled(&self, exponent: i32) -> i128 {
+        shifted(self.digits, i64::from(self.exponent) - i64::from(exponent))
+    }
+
+    fn with_exponent(self, exponent: i32) -> Quantity {
+        Quantity { digits: self.scaled(exponent), exponent, ..self }
+    }
+
+    /// The least exponent with which the value has at most [`MAX_DIGITS`] digits.
+    fn least_exponent(&self) -> i32 {
+        let places = self.digits.abs().checked_ilog10().map(|places| places as i32 + 1);
+        places.map_or(i32::MIN, |places| self.exponent.saturating_add(places - MAX_DIGITS as i32))
+    }
+
+    /// The value in billionths. Saturates at about 1.7e29 units.
     pub fn nanos(&self) -> i128 {
-        self.nanos
+        self.scaled(NANO_EXPONENT)
     }
 
     pub fn is_zero(&self) -> bool {
-        self.nanos == 0
+        self.digits == 0
     }
 
     pub fn signum(&self) -> i32 {
-        self.nanos.signum() as i32
+        self.digits.signum() as i32
     }
 
     /// Returns the sum in the format of this quantity.
     pub fn plus(&self, other: &Quantity) -> Quantity {
-        Quantity { nanos: self.nanos.saturating_add(other.nanos), format: self.format }
+        Quantity { format: self.format, ..*self + *other }
     }
 
     /// The value in whole units, rounded away from zero.
     pub fn value(&self) -> i64 {
-        self.rounded(NANO)
+        self.scaled(0).clamp(i64::MIN.into(), i64::MAX.into()) as i64
     }
 
     /// The value in thousandths, rounded away from zero.
     pub fn milli_value(&self) -> i64 {
-        self.rounded(NANO / 1000)
-    }
-
-    fn rounded(&self, unit: i128) -> i64 {
-        let rounded = divide_up(self.nanos.abs(), unit) * self.nanos.signum();
-        i64::try_from(rounded).unwrap_or(if rounded < 0 { i64::MIN } else { i64::MAX })
+        self.scaled(-3).clamp(i64::MIN.into(), i64::MAX.into()) as i64
     }
 
     /// Rounds away from zero to thousandths.
     pub fn round_up_milli(self) -> Quantity {
-        let unit = NANO / 1000;
-        let nanos = (divide_up(self.nanos.abs(), unit) * self.nanos.signum()).saturating_mul(unit);
-        Quantity { nanos, ..self }
+        self.with_exponent(self.exponent.max(-3))
+    }
+
+    /// Upstream's `AsInt64`. It is `None` for a quantity that is written with a fraction, such as `1.0` or `1.5Gi`.
+    pub fn as_integer(&self) -> Option<i64> {
+        i64::try_from(self.scaled(0)).ok().filter(|_| !self.is_wide && self.exponent >= 0)
+    }
+
+    /// Upstream's `AsApproximateFloat64`, with its rounding errors.
+    pub fn as_float(&self) -> f64 {
+        let float = |digits: i128, exponent: i64| format!("{digits}e{exponent}").parse().unwrap_or(f64::NAN);
+        // Upstream has all digits of a wide number down to the billionths, where ours can end earlier.
+        let is_cut = self.is_wide && self.least_exponent() > NANO_EXPONENT;
+        let exponent = i64::from(if is_cut { NANO_EXPONENT } else { self.exponent });
+        // `math.Pow10` combines the entries of two tables.
+        let (high, low) = (float(1, exponent / 32 * 32), float(1, exponent.abs() % 32));
+        float(self.digits, i64::from(self.exponent) - exponent) * if exponent < 0 { high / low } else { high * low }
     }
 }
 
@@ -183,8 +255,15 @@ impl std::ops::Add for Quantity {
 
     /// The sum has the format of the first quantity, unless that is zero.
     fn add(self, other: Quantity) -> Quantity {
-        let format = if self.nanos == 0 { other.format } else { self.format };
-        Quantity { nanos: self.nanos.saturating_add(other.nanos), format }
+        let format = if self.is_zero() { other.format } else { self.format };
+        let is_wide = self.is_wide || other.is_wide;
+        if !is_wide && (self.is_zero() || other.is_zero()) {
+            return Quantity { format, ..if other.is_zero() { self } else { other } };
+        }
+        let exponent = self.exponent.min(other.exponent).max(self.least_exponent()).max(other.least_exponent());
+        let (a, b) = (self.scaled(exponent), other.scaled(exponent));
+        let overflows = [a, b, a + b].into_iter().any(|digits| i64::try_from(digits).is_err());
+        Quantity { digits: a + b, exponent, is_wide: is_wide || overflows, format }
     }
 }
 
@@ -192,13 +271,13 @@ impl std::ops::Sub for Quantity {
     type Output = Quantity;
 
     fn sub(self, other: Quantity) -> Quantity {
-        self + Quantity { nanos: -other.nanos, ..other }
+        self + Quantity { digits: -other.digits, ..other }
     }
 }
 
 impl PartialEq for Quantity {
     fn eq(&self, other: &Quantity) -> bool {
-        self.nanos == other.nanos
+        self.cmp(other).is_eq()
     }
 }
 
@@ -212,7 +291,9 @@ impl PartialOrd for Quantity {
 
 impl Ord for Quantity {
     fn cmp(&self, other: &Quantity) -> Ordering {
-        self.nanos.cmp(&other.nanos)
+        // At most one of them saturates, and that one is further from zero.
+        let exponent = self.exponent.min(other.exponent);
+        self.scaled(exponent).cmp(&other.scaled(exponent))
     }
 }
 
@@ -226,12 +307,11 @@ impl std::str::FromStr for Quantity {
 
 impl fmt::Display for Quantity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.nanos == 0 {
+        if self.is_zero() {
             return f.write_str("0");
         }
-        let binary = self.format == Format::BinarySi && self.nanos.abs() >= 1024 * NANO && self.nanos % NANO == 0;
-        if binary {
-            let mut units = self.nanos / NANO;
+        let mut units = self.scaled(0);
+        if self.format == Format::BinarySi && units.abs() >= 1024 && self.with_exponent(0) == *self {
             let mut step = 0;
             while units % 1024 == 0 && step + 1 < BINARY.len() {
                 units /= 1024;
@@ -239,17 +319,17 @@ impl fmt::Display for Quantity {
             }
             return write!(f, "{units}{}", BINARY[step]);
         }
-        let mut amount = self.nanos;
-        let mut step = 0;
-        while amount % 1000 == 0 && (step + 1 < DECIMAL.len() || self.format == Format::DecimalExponent) {
-            amount /= 1000;
-            step += 1;
+        let (mut digits, mut exponent) = (self.digits, i64::from(self.exponent));
+        while digits % 10 == 0 {
+            (digits, exponent) = (digits / 10, exponent + 1);
         }
-        let exponent = step as i32 * 3 - 9;
-        match self.format {
-            Format::DecimalExponent if exponent == 0 => write!(f, "{amount}"),
-            Format::DecimalExponent => write!(f, "{amount}e{exponent}"),
-            _ => write!(f, "{amount}{}", DECIMAL[step]),
+        let zeros = "0".repeat(exponent.rem_euclid(3) as usize);
+        let exponent = exponent - zeros.len() as i64;
+        // Upstream drops a suffix that doesn't exist, and so prints 1000E as 1.
+        let suffix = usize::try_from(exponent / 3 + 3).ok().and_then(|step| DECIMAL.get(step));
+        match suffix.filter(|suffix| suffix.is_empty() || self.format != Format::DecimalExponent) {
+            Some(suffix) => write!(f, "{digits}{zeros}{suffix}"),
+            None => write!(f, "{digits}{zeros}e{exponent}"),
         }
     }
 }
@@ -265,24 +345,21 @@ pub fn canonical(text: &str) -> Result<Cow<'_, str>, ParseError> {
     }
     let parts = split(text)?;
     let (scale, _) = scale(parts.suffix)?;
-    // An empty integer part counts as one zero.
-    let count = parts.whole.len().max(1) as i32 + parts.fraction.len() as i32;
-    let kept = match scale {
-        Scale::Ten(exponent) => {
-            let places = exponent.saturating_sub(parts.fraction.len() as i32);
-            let last = if parts.fraction.is_empty() { parts.whole } else { parts.fraction };
-            let round = match parts.fraction.len() {
-                1 | 2 => last.bytes().all(|b| b == b'0') && parts.whole.ends_with(&"00"[..3 - parts.fraction.len()]),
-                _ => last.ends_with("000"),
-            };
-            count <= 18 && places >= -9 && places % 3 == 0 && !round && !parts.whole.is_empty()
-        }
-        Scale::Two(exponent) => {
-            let fits = parts.whole.len().max(1) as i32 + (exponent as i32 * 3 / 10) < 15;
-            let odd = parts.whole.parse::<i64>().is_ok_and(|n| n & 7 != 0);
-            parts.fraction.is_empty() && fits && odd
-        }
-    };
+    let kept = parts.is_narrow(&scale)
+        && match scale {
+            Scale::Ten(exponent) => {
+                let places = exponent.saturating_sub(parts.fraction.len() as i32);
+                let last = if parts.fraction.is_empty() { parts.whole } else { parts.fraction };
+                let round = match parts.fraction.len() {
+                    1 | 2 => {
+                        last.bytes().all(|b| b == b'0') && parts.whole.ends_with(&"00"[..3 - parts.fraction.len()])
+                    }
+                    _ => last.ends_with("000"),
+                };
+                places % 3 == 0 && !round && !parts.whole.is_empty()
+            }
+            Scale::Two(_) => parts.whole.parse::<i64>().is_ok_and(|n| n & 7 != 0),
+        };
     if kept {
         return Ok(Cow::Borrowed(text));
     }
@@ -323,6 +400,10 @@ mod tests {
             ("1Ei", "1Ei"),
             ("100Ei", "9223372036854775807"),
             ("1.", "1."),
+            ("100e31", "1e33"),
+            ("1000E", "1e21"),
+            ("10e2147483647", "100e2147483646"),
+            ("1e-2147483648", "1e-9"),
         ] {
             assert_eq!(canonical(text).as_deref(), Ok(expected), "{text}");
         }
@@ -349,6 +430,7 @@ mod tests {
         let of = |text: &str| Quantity::parse(text).expect(text);
         assert!(of("1Gi") > of("1G"));
         assert_eq!(of("1000m"), of("1"));
+        assert!(of("1e40") > of("1e39") && of("-1e40") < of("1n") && of("1e40") + of("1n") > of("1e40"));
         assert_eq!((of("1Gi") + of("512Mi")).to_string(), "1536Mi");
         assert_eq!((of("1") - of("1500m")).to_string(), "-500m");
         assert_eq!(of("1500m").value(), 2);

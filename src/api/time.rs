@@ -311,9 +311,17 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
             _ => return Err(format!("time: unknown unit {} in duration {}", quote(unit), quote(text))),
         };
         let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
-        let part =
-            fraction.bytes().take(15).fold((0i128, 1i128), |(n, by), d| (n * 10 + i128::from(d - b'0'), by * 10));
-        total = total.saturating_add(whole.saturating_mul(scale)).saturating_add(part.0 * scale / part.1);
+        // Go reads as many digits of the fraction as fit into 63 bits, and scales them as a float.
+        let (mut digits, mut divisor) = (0i128, 1f64);
+        for digit in fraction.bytes() {
+            let longer = digits * 10 + i128::from(digit - b'0');
+            if longer > 1 << 63 {
+                break;
+            }
+            (digits, divisor) = (longer, divisor * 10.0);
+        }
+        let part = (digits as f64 * (scale as f64 / divisor)) as i128;
+        total = total.saturating_add(whole.saturating_mul(scale)).saturating_add(part);
         rest = after;
     }
     i64::try_from(if negative { -total } else { total }).map_err(|_| invalid())

@@ -1,13 +1,12 @@
 //! The type checker. It infers the type of each node and resolves names, by the rules of cel-go.
 
 use super::errors::Failures;
-use super::functions::{self, Function, Work};
+use super::functions::{self, Function};
 use super::library::format;
-use super::library::time::to_timestamp;
+use super::moment::Moment;
 use super::scope::Scope;
 use super::syntax::{ACCUMULATOR, Field, Id, Item, Node, Tree, op};
 use super::types::{self, Known, Short, Type};
-use super::value::{Value, timestamp};
 use crate::kinds::go_regex;
 use crate::time;
 
@@ -508,11 +507,9 @@ fn validate(checked: &Checked<'_>) -> Failures {
                 let Some(argument) = arguments.first() else { continue };
                 let valid = match (tree.node(*argument), *name) {
                     (Node::Text(text), "duration") => time::parse_duration(text).is_ok(),
-                    (Node::Text(text), "timestamp") => timestamp(text).is_some(),
+                    (Node::Text(text), "timestamp") => Moment::parse(text).and_then(Moment::in_range).is_some(),
                     (Node::Text(text), _) => go_regex::check(text).is_ok(),
-                    (Node::Int(seconds), "timestamp") => {
-                        to_timestamp(&mut Work::default(), &[Value::Int(*seconds)]).is_ok()
-                    }
+                    (Node::Int(seconds), "timestamp") => Moment::from_unix(*seconds).in_range().is_some(),
                     _ => true,
                 };
                 if !valid {

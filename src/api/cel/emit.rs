@@ -11,7 +11,7 @@ use super::check::{Checked, Meaning};
 use super::costs::{self, Price};
 use super::decl::{self, Decl};
 use super::functions::{Run, Work};
-use super::library::format;
+use super::library::{format, lists};
 use super::scope::Scope;
 use super::syntax::{ACCUMULATOR, Fold, Id, Node, op};
 use super::types::Type;
@@ -519,7 +519,8 @@ impl<'e> Emitter<'_, 'e> {
             }
             self.emit(*argument, true)?;
         }
-        self.add(Op::Call { run: function.run, count: given.len() as u8, price }, 1 - given.len() as i64);
+        let run = if function.name == "sum" { lists::sum_of(self.checked.type_of(id)) } else { function.run };
+        self.add(Op::Call { run, count: given.len() as u8, price }, 1 - given.len() as i64);
         Ok(())
     }
 

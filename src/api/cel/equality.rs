@@ -18,7 +18,7 @@ impl<'d> Value<'d> {
             (Value::Text(a), Value::Text(b)) | (Value::Type(a), Value::Type(b)) => **a == **b,
             (Value::Bytes(a), Value::Bytes(b)) => a == b,
             (Value::Duration(a), Value::Duration(b)) => a == b,
-            (Value::Timestamp(a), Value::Timestamp(b)) => a.time == b.time,
+            (Value::Timestamp(a), Value::Timestamp(b)) => a.unix_nanos() == b.unix_nanos(),
             (Value::List(a), Value::List(b)) => a.equals(b, work)?,
             (Value::Map(a), Value::Map(b)) => a.equals(b, work)?,
             (Value::Optional(Some(a)), Value::Optional(Some(b))) => a.equals(b, work)?,
@@ -49,7 +49,7 @@ impl<'d> Value<'d> {
             (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
             (Value::Bytes(a), Value::Bytes(b)) => a.cmp(b),
             (Value::Duration(a), Value::Duration(b)) => a.cmp(b),
-            (Value::Timestamp(a), Value::Timestamp(b)) => a.time.cmp(&b.time),
+            (Value::Timestamp(a), Value::Timestamp(b)) => a.unix_nanos().cmp(&b.unix_nanos()),
             (Value::Double(number), _) | (_, Value::Double(number)) if number.is_nan() => {
                 return Err(RunError::new("NaN values cannot be ordered"));
             }
@@ -156,7 +156,11 @@ impl<'d> Other<'d> {
         use Other::{GroupCheck, PathCheck, ResourceCheck};
         Ok(match (self, other) {
             (Other::Quantity(a), Other::Quantity(b)) => a == b,
-            (Other::Url(a), Other::Url(b)) => a == b,
+            (Other::Url(a), Other::Url(b)) => {
+                let (a, b) = (a.to_string(), b.to_string());
+                work.write(a.len() + b.len())?;
+                a == b
+            }
             (Other::Ip(a), Other::Ip(b)) => a == b,
             (Other::Cidr(a), Other::Cidr(b)) => a == b,
             // Build metadata is ignored.

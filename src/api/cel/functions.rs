@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
 use super::costs::Price;
-use super::library::url::Url;
 use super::library::{kubernetes, lists, net, operators, text, time};
+use super::moment::SECOND;
 use super::run::PER_CALL_LIMIT;
 use super::types::{self, Type};
 use super::value::{RunError, Value};
+use crate::go::url::Url;
 
 pub type Outcome<'d> = Result<Value<'d>, RunError>;
 /// Implements a function. The first argument of a method is its target.
@@ -169,16 +170,16 @@ const TABLE: &[(&str, Run, &[&str])] = &[
     ("find", text::find, &["- string.(string) string"]),
     ("findAll", text::find_all, &["- string.(string) list(string)", "- string.(string,int) list(string)"]),
 
-    ("getFullYear", |_, given| time::part(given, |time| time.year().into()), OF_TIME),
+    ("getFullYear", time::year, OF_TIME),
     ("getMonth", |_, given| time::part(given, |time| i64::from(time.month()) - 1), OF_TIME),
     ("getDayOfYear", |_, given| time::part(given, |time| i64::from(time.day_of_year()) - 1), OF_TIME),
     ("getDayOfMonth", |_, given| time::part(given, |time| i64::from(time.day()) - 1), OF_TIME),
     ("getDate", |_, given| time::part(given, |time| time.day().into()), OF_TIME),
     ("getDayOfWeek", |_, given| time::part(given, |time| time.weekday().to_sunday_zero_offset().into()), OF_TIME),
-    ("getHours", |_, given| time::clock(given, 3600 * time::SECOND, |time| time.hour().into()), OF_CLOCK),
-    ("getMinutes", |_, given| time::clock(given, 60 * time::SECOND, |time| time.minute().into()), OF_CLOCK),
-    ("getSeconds", |_, given| time::clock(given, time::SECOND, |time| time.second().into()), OF_CLOCK),
-    ("getMilliseconds", |_, given| time::clock(given, time::SECOND / 1000, |time| time.millisecond().into()), OF_CLOCK),
+    ("getHours", |_, given| time::clock(given, 3600 * SECOND, |time| time.hour().into()), OF_CLOCK),
+    ("getMinutes", |_, given| time::clock(given, 60 * SECOND, |time| time.minute().into()), OF_CLOCK),
+    ("getSeconds", |_, given| time::clock(given, SECOND, |time| time.second().into()), OF_CLOCK),
+    ("getMilliseconds", |_, given| time::clock(given, SECOND / 1000, |time| time.millisecond().into()), OF_CLOCK),
 
     ("optional.of", operators::optional_of, &["- (V) optional(V)"]),
     ("optional.ofNonZeroValue", operators::optional_of_non_zero, &["- (V) optional(V)"]),

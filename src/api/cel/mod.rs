@@ -23,6 +23,7 @@ mod functions;
 mod library;
 mod literals;
 mod made;
+mod moment;
 mod run;
 mod scope;
 mod syntax;

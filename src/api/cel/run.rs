@@ -155,8 +155,7 @@ impl<'d> Machine<'d, '_> {
                 let found = match &*top {
                     Value::Map(map) => map.get(name),
                     Value::Optional(_) => return self.optional_field(name, next),
-                    Value::Other(other) => made_field(other, name).map(Ok),
-                    _ => None,
+                    of => field(of, name).transpose(),
                 };
                 *top = found.unwrap_or_else(|| Err(RunError::new(format!("no such key: {name}"))))?;
                 self.cost += costs::NAME;
@@ -165,16 +164,7 @@ impl<'d> Machine<'d, '_> {
             Op::Has(name) => {
                 let name = &self.code.names[name as usize];
                 let top = self.top()?;
-                let of = match &*top {
-                    Value::Optional(Some(of)) => &**of,
-                    of => of,
-                };
-                let found = match of {
-                    Value::Map(map) => map.get(name).transpose()?.is_some(),
-                    Value::Other(other) => made_field(other, name).is_some(),
-                    _ => false,
-                };
-                *top = Value::Bool(found);
+                *top = Value::Bool(field(content(top), name)?.is_some());
                 self.cost += costs::NAME;
             }
             Op::Index { cost, optional } => {
@@ -182,7 +172,7 @@ impl<'d> Machine<'d, '_> {
                 let top = self.top()?;
                 let (of, optional) = match &*top {
                     Value::Optional(None) => return Ok(next),
-                    Value::Optional(Some(of)) => (&**of, true),
+                    of @ Value::Optional(_) => (content(of), true),
                     of => (of, optional),
                 };
                 let found = operators::index(of, &index)?;
@@ -239,7 +229,11 @@ impl<'d> Machine<'d, '_> {
                     self.stack.push(if unwrap { Value::clone(&value) } else { Value::Optional(Some(value)) });
                     return Ok(end as usize);
                 }
-                _ => return Err(RunError::no_such_overload()),
+                // cel-go 0.26 passes on a value that isn't optional, and published policies rely on it.
+                plain => {
+                    self.stack.push(plain);
+                    return Ok(end as usize);
+                }
             },
             Op::Begin => {
                 let range = self.pop()?;
@@ -333,18 +327,9 @@ impl<'d> Machine<'d, '_> {
     }
 
     /// Selects `of.?name`, or `of.name` if `of` is an optional value.
-    fn optional_field(&mut self, name: &str, next: usize) -> Result<usize, RunError> {
+    fn optional_field(&mut self, name: &'d str, next: usize) -> Result<usize, RunError> {
         let top = self.top()?;
-        let of = match &*top {
-            Value::Optional(None) => return Ok(next),
-            Value::Optional(Some(of)) => &**of,
-            of => of,
-        };
-        let found = match of {
-            Value::Map(map) => map.get(name).transpose()?,
-            Value::Other(other) => made_field(other, name),
-            _ => None,
-        };
+        let found = field(content(top), name)?;
         let present = found.is_some();
         *top = Value::Optional(found.map(Arc::new));
         self.cost += if present { costs::NAME } else { 0 };
@@ -491,9 +476,15 @@ impl<'d> Machine<'d, '_> {
     }
 }
 
-fn made_field<'d>(other: &Other<'d>, name: &str) -> Option<Value<'d>> {
-    match other {
-        Other::Made(_, fields) => fields.get(&Key::Text(Text::Borrowed(name))).cloned(),
-        _ => None,
+/// Removes all layers of optional values that aren't empty.
+fn content<'a, 'd>(mut value: &'a Value<'d>) -> &'a Value<'d> {
+    while let Value::Optional(Some(inner)) = value {
+        value = inner;
     }
+    value
+}
+
+/// Returns `of.name`, or `None` if the field doesn't exist.
+fn field<'d>(of: &Value<'d>, name: &'d str) -> Result<Option<Value<'d>>, RunError> {
+    operators::index(of, &Value::Text(Text::Borrowed(name)))
 }

@@ -10,19 +10,20 @@ use std::sync::{Arc, OnceLock};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use ipnet::IpNet;
-use jiff::Timestamp;
-use jiff::tz::Offset;
-use regex::Regex;
 use serde_json::Value as Json;
 
 use super::authorizer::{Access, Authorizer, Decision};
 use super::decl::{self, Decl, Equality, Form};
 use super::functions::Work;
 use super::library::format::Format;
-use super::library::url::Url;
+use super::library::time::in_unit;
+use super::moment::{Moment, SECOND};
 use super::types::{self, Type};
+use crate::custom::formats;
+use crate::go::url::Url;
+use crate::go::{self, number};
+use crate::kinds::go_regex;
 use crate::quantity::Quantity;
-use crate::time;
 
 type Object = serde_json::Map<String, Json>;
 
@@ -86,13 +87,6 @@ pub enum Value<'d> {
     Error(RunError),
 }
 
-/// A timestamp with its original offset from UTC.
-#[derive(Debug, Clone, Copy)]
-pub struct Moment {
-    pub time: Timestamp,
-    pub offset: Offset,
-}
-
 #[derive(Clone)]
 pub enum Text<'d> {
     Borrowed(&'d str),
@@ -102,8 +96,8 @@ pub enum Text<'d> {
 #[derive(Debug)]
 pub struct Pattern {
     pub text: Box<str>,
-    /// The compiled expression. `None` if it is too large.
-    pub regex: OnceLock<Option<Regex>>,
+    /// The expression is compiled on first use.
+    pub regex: OnceLock<Result<go_regex::Pattern, String>>,
 }
 
 #[derive(Debug, Clone)]
@@ -320,13 +314,16 @@ impl<'d> Value<'d> {
             (Form::Double, Json::Number(number)) => Value::Double(number.as_f64().unwrap_or(f64::NAN)),
             (Form::Bool, Json::Bool(value)) => Value::Bool(*value),
             (Form::Base64, _) => {
-                text(|text| Some(Value::Bytes(BASE64_STANDARD.decode(text).ok()?.into())), "byte formatted string")?
+                text(|text| Some(Value::Bytes(go::BASE64.decode(text).ok()?.into())), "byte formatted string")?
             }
-            (Form::Duration, _) => text(|text| Some(Value::Duration(time::parse_duration(text).ok()?)), "duration")?,
-            (Form::DateTime, _) => text(|text| Some(Value::Timestamp(timestamp(text)?)), "date-time formatted string")?,
-            (Form::Date, _) => {
-                text(|text| Some(Value::Timestamp(timestamp(&format!("{text}T00:00:00Z"))?)), "date formatted string")?
+            (Form::Duration, _) => text(|text| Some(Value::Duration(formats::duration(text)?)), "duration")?,
+            (Form::DateTime, _) => {
+                text(|text| Some(Value::Timestamp(Moment::parse(text)?)), "date-time formatted string")?
             }
+            (Form::Date, _) => text(
+                |text| Some(Value::Timestamp(Moment::parse(&format!("{text}T00:00:00Z"))?)),
+                "date formatted string",
+            )?,
             (Form::Object(_) | Form::Map(_), _) => return Err(wrong("a map for the provided schema with type=object")),
             (Form::List(..), _) => return Err(wrong("an array for the provided schema with type=array")),
             (Form::Text, _) => return Err(wrong("string")),
@@ -502,37 +499,6 @@ fn named(of: &Type) -> &'static str {
     }
 }
 
-impl Moment {
-    /// The start of the year 1, in Unix seconds.
-    const MIN_SECONDS: i64 = -62_135_596_800;
-    /// The end of the year 9999, in Unix seconds.
-    const MAX_SECONDS: i64 = 253_402_300_799;
-
-    /// Returns `None` outside the range of years that CEL supports.
-    pub fn new(time: Timestamp, offset: Offset) -> Option<Moment> {
-        (Self::MIN_SECONDS..=Self::MAX_SECONDS).contains(&time.as_second()).then_some(Moment { time, offset })
-    }
-
-    pub fn is_first(&self) -> bool {
-        self.time.as_second() == Self::MIN_SECONDS && self.time.subsec_nanosecond() == 0
-    }
-}
-
-/// Parses an RFC 3339 timestamp.
-pub fn timestamp(text: &str) -> Option<Moment> {
-    let shape = text.len() >= 20 && text.as_bytes()[10] == b'T' && !text.contains('[');
-    let time = text.parse::<Timestamp>().ok().filter(|_| shape)?;
-    let offset = match text.strip_suffix(['Z', 'z']) {
-        Some(_) => Offset::UTC,
-        None => {
-            let (hours, minutes) = text.get(text.len() - 6..)?.split_once(':')?;
-            let minutes = minutes.parse::<i32>().ok()? * if hours.starts_with('-') { -1 } else { 1 };
-            Offset::from_seconds(hours.parse::<i32>().ok()? * 3600 + minutes * 60).ok()?
-        }
-    };
-    Moment::new(time, offset)
-}
-
 impl<'d> From<Other<'d>> for Value<'d> {
     fn from(other: Other<'d>) -> Value<'d> {
         Value::Other(Arc::new(other))
@@ -547,21 +513,11 @@ impl fmt::Display for Value<'_> {
             Value::Bool(value) => value.fmt(f),
             Value::Int(value) => value.fmt(f),
             Value::Uint(value) => value.fmt(f),
-            Value::Double(value) => f.write_str(&print_double(*value)),
+            Value::Double(value) => f.write_str(&number::print_float(*value)),
             Value::Text(text) | Value::Type(text) => f.write_str(text),
             Value::Bytes(bytes) => f.write_str(&String::from_utf8_lossy(bytes)),
-            Value::Duration(nanos) => {
-                // Seconds with the necessary number of decimal places.
-                let seconds = format!(
-                    "{}{}.{:09}",
-                    if *nanos < 0 { "-" } else { "" },
-                    nanos.unsigned_abs() / 1_000_000_000,
-                    nanos.unsigned_abs() % 1_000_000_000
-                );
-                write!(f, "{}s", seconds.trim_end_matches('0').trim_end_matches('.'))
-            }
-            Value::Timestamp(moment) if moment.offset == Offset::UTC => moment.time.fmt(f),
-            Value::Timestamp(moment) => moment.time.display_with_offset(moment.offset).fmt(f),
+            Value::Duration(nanos) => write!(f, "{}s", number::print_decimal(in_unit(*nanos, SECOND))),
+            Value::Timestamp(moment) => moment.fmt(f),
             Value::Error(error) => error.fmt(f),
             _ => match self.to_json() {
                 Ok(json) => json.fmt(f),
@@ -569,21 +525,6 @@ impl fmt::Display for Value<'_> {
             },
         }
     }
-}
-
-/// Prints the shortest form of a float as Go does. Very large and very small numbers have an exponent.
-pub fn print_double(value: f64) -> String {
-    if value.is_infinite() {
-        return if value > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
-    }
-    let magnitude = value.abs();
-    if value == 0.0 || (1e-4..1e21).contains(&magnitude) || value.is_nan() {
-        return value.to_string();
-    }
-    let text = format!("{value:e}");
-    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-    let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |rest| ('-', rest));
-    format!("{digits}e{sign}{exponent:0>2}")
 }
 
 impl<'d> List<'d> {

@@ -115,8 +115,9 @@ fn regular_expressions_from_an_object_are_charged() {
     let matches = |text: &str, pattern: &str| run("object[0].matches(object[1])", &json!([text, pattern]));
     let (result, cost) = matches("Ab", r"(?i)^[\pL\S]{1,5}$");
     assert!(result == Ok(json!(true)) && cost > 1000, "{result:?}, {cost}");
-    // Each class takes milliseconds to compile.
-    assert_eq!(matches("a", &format!("(?i){}", r"[a\S]".repeat(100))).0, Err(RunError::CostLimit));
+    // The classes take milliseconds to build, even if the expression is malformed in the end.
+    let malformed = json!(vec![format!("(?i){}(", r"\pL".repeat(100)); 100]);
+    assert_eq!(run("object.exists(pattern, 'a'.matches(pattern))", &malformed).0, Err(RunError::CostLimit));
     // The automaton has a thousand states, which can all be active for each character.
     assert_eq!(matches(&"a".repeat(100_000), "[ab]*a[ab]{999}c").0, Err(RunError::CostLimit));
 }

@@ -1,12 +1,13 @@
 //! The values of `format` in schemas, validated as in kube-openapi.
 
-use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use regex::Regex;
 
 use super::shape::Type;
-use crate::kinds::names;
+use crate::go::url::Url;
+use crate::go::{ip, mail};
+use crate::kinds::go_regex::Pattern;
 use crate::time;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,14 +25,14 @@ type Check = fn(&str) -> bool;
 /// String formats. The dashes in their names are removed.
 const TEXTS: &[(&str, Check)] = &[
     ("bsonobjectid", |text| text.len() == 24 && is_hex(text)),
-    ("uri", is_request_uri),
-    ("email", is_email),
+    ("uri", |text| Url::parse_request(text).is_ok()),
+    ("email", mail::is_address),
     ("hostname", is_hostname),
-    ("ipv4", |text| text.contains('.') && names::parse_ip(text).is_some()),
-    ("ipv6", |text| text.contains(':') && text.parse::<IpAddr>().is_ok()),
-    ("cidr", |text| names::parse_cidr(text).is_some()),
+    ("ipv4", |text| text.contains('.') && ip::legacy_address(text).is_some()),
+    ("ipv6", |text| text.contains(':') && ip::address(text).is_some()),
+    ("cidr", |text| ip::legacy_network(text).is_some()),
     ("mac", is_mac),
-    ("uuid", |text| uuid(text).is_some()),
+    ("uuid", is_uuid),
     ("uuid3", |text| uuid(text).is_some_and(|digits| digits[12] == b'3')),
     ("uuid4", |text| uuid(text).is_some_and(|digits| digits[12] == b'4' && is_rfc_variant(digits[16]))),
     ("uuid5", |text| uuid(text).is_some_and(|digits| digits[12] == b'5' && is_rfc_variant(digits[16]))),
@@ -45,7 +46,7 @@ const TEXTS: &[(&str, Check)] = &[
     ("byte", is_base64),
     ("password", |_| true),
     ("date", is_date),
-    ("duration", is_duration),
+    ("duration", |text| duration(text).is_some()),
     ("datetime", is_date_time),
     ("k8sshortname", |text| text.len() <= 63 && is_name(text)),
     ("k8slongname", |text| text.len() <= 253 && text.split('.').all(is_name)),
@@ -59,13 +60,15 @@ impl Format {
             (Type::Integer, "int64") => Some(Format::Int64),
             (Type::Number, "float") => Some(Format::Float),
             (Type::Number, "double") => Some(Format::Double),
-            (Type::String | Type::Any | Type::IntegerOrString, _) => {
-                let plain = name.replace('-', "");
-                let at = TEXTS.iter().position(|(known, _)| *known == plain)?;
-                u8::try_from(at).ok().map(Format::Text)
-            }
+            (Type::String | Type::Any | Type::IntegerOrString, _) => Format::of_string(name),
             _ => None,
         }
+    }
+
+    pub fn of_string(name: &str) -> Option<Format> {
+        let plain = name.replace('-', "");
+        let at = TEXTS.iter().position(|(known, _)| *known == plain)?;
+        u8::try_from(at).ok().map(Format::Text)
     }
 
     pub fn fits(self, text: &str) -> bool {
@@ -109,93 +112,27 @@ fn is_rfc_variant(digit: u8) -> bool {
     matches!(digit, b'8' | b'9' | b'a' | b'b')
 }
 
-/// An absolute URI or an absolute path, as in the first line of an HTTP request.
-fn is_request_uri(text: &str) -> bool {
-    if text == "*" {
-        return true;
-    }
-    if text.is_empty() || text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
-        return false;
-    }
-    let scheme = text.split_once(':').filter(|(scheme, _)| {
-        scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
-    });
-    let rest = match scheme {
-        // Opaque URIs, which have no slash after the scheme, aren't validated further.
-        Some((_, rest)) if !rest.starts_with('/') => return true,
-        Some((_, rest)) => rest,
-        None if text.starts_with('/') => text,
-        None => return false,
-    };
-    let rest = rest.split('?').next().unwrap_or_default();
-    let (authority, path) = match rest.strip_prefix("//") {
-        Some(rest) if scheme.is_some() => rest.split_at(rest.find('/').unwrap_or(rest.len())),
-        _ => ("", rest),
-    };
-    is_authority(authority) && is_escaped(path)
-}
-
-/// Whether each percent sign starts a valid escape sequence.
-fn is_escaped(text: &str) -> bool {
-    text.split('%')
-        .skip(1)
-        .all(|part| part.as_bytes().get(..2).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit)))
-}
-
-/// The `user@host:port` part of a URI.
-fn is_authority(text: &str) -> bool {
-    let (user, host) = text.rsplit_once('@').unwrap_or(("", text));
-    let is_port = |port: &str| {
-        port.is_empty() || port.strip_prefix(':').is_some_and(|port| port.bytes().all(|b| b.is_ascii_digit()))
-    };
-    let host_fits = match host.strip_prefix('[') {
-        Some(literal) => literal.rsplit_once(']').is_some_and(|(_, port)| is_port(port)),
-        None => {
-            let (name, port) = host.split_at(host.find(':').unwrap_or(host.len()));
-            is_port(port) && is_escaped(name) && !name.contains([' ', '<', '>', '"', '\\', '^', '`', '{', '}', '|'])
-        }
-    };
-    host_fits
-        && is_escaped(user)
-        && !user.contains([' ', '<', '>', '"', '\\', '^', '`', '{', '}', '|', '/', '#', '[', ']'])
-}
-
-/// An RFC 5322 address, with an optional display name.
-fn is_email(text: &str) -> bool {
-    let text = text.trim();
-    let address = match text.strip_suffix('>') {
-        Some(rest) => rest.rsplit_once('<').map_or("", |(_, address)| address),
-        None => text,
-    };
-    let is_atom = |atom: &str| {
-        !atom.is_empty()
-            && atom.chars().all(|c| !c.is_ascii() || c.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~".contains(c))
-    };
-    let is_dotted = |text: &str| text.split('.').all(is_atom);
-    let is_quoted = |text: &str| {
-        text.len() > 2 && text.starts_with('"') && text.ends_with('"') && !text[1..text.len() - 1].contains(['"', '\\'])
-    };
-    let Some((local, domain)) = address.rsplit_once('@') else { return false };
-    (is_dotted(local) || is_quoted(local)) && (is_dotted(domain) || (domain.starts_with('[') && domain.ends_with(']')))
+pub fn is_uuid(text: &str) -> bool {
+    uuid(text).is_some()
 }
 
 /// Labels can have letters, digits and symbols of any language. If there are several labels, the last one has only
 /// letters.
 fn is_hostname(text: &str) -> bool {
-    static HOSTNAME: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    static HOSTNAME: LazyLock<Pattern> = LazyLock::new(|| {
         let character = r"0-9a-zA-Z\p{S}\p{L}";
         let alone = format!("[{character}]-?[{character}]{{0,62}}");
         let label = format!(r"[{character}](?:[-{character}]{{0,61}}[{character}])?\.");
-        Regex::new(&format!(r"^(?:{alone}|(?:{label})+[a-zA-Z\p{{L}}]{{2,63}})$")).ok()
+        Pattern::new(&format!(r"^(?:{alone}|(?:{label})+[a-zA-Z\p{{L}}]{{2,63}})$")).expect("a valid expression")
     });
-    let fits = HOSTNAME.as_ref().is_some_and(|regex| regex.is_match(text));
-    fits && text.len() <= 255 && text.split('.').all(|label| label.len() <= 63)
+    text.len() <= 255 && HOSTNAME.is_match(text) && text.split('.').all(|label| label.len() <= 63)
 }
 
-/// A MAC address of 6, 8 or 20 octets, in groups of two or four digits.
+/// A MAC address of 6, 8 or 20 octets, in groups of two or four digits, or without groups.
 fn is_mac(text: &str) -> bool {
-    let Some(separator) = text.chars().find(|c| ":-.".contains(*c)) else { return false };
+    let Some(separator) = text.chars().find(|c| ":-.".contains(*c)) else {
+        return matches!(text.len(), 12 | 16 | 40) && is_hex(text);
+    };
     let width = if separator == '.' { 4 } else { 2 };
     let mut groups = 0;
     let fit = text.split(separator).all(|group| {
@@ -272,26 +209,19 @@ fn is_rgb_color(text: &str) -> bool {
     parts.is_some_and(|parts| parts.split(',').count() == 3 && parts.split(',').all(is_part))
 }
 
-fn is_base64(text: &str) -> bool {
+pub fn is_base64(text: &str) -> bool {
     let digits = text.trim_end_matches('=');
     let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
     !text.is_empty() && text.len().is_multiple_of(4) && text.len() - digits.len() <= 2 && digits.bytes().all(is_digit)
 }
 
 /// `2006-01-02`.
-fn is_date(text: &str) -> bool {
-    let number = |from: usize, to: usize| {
-        let digits = text.get(from..to).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))?;
-        digits.parse::<i16>().ok()
-    };
-    let dashes = text.len() == 10 && text.as_bytes()[4] == b'-' && text.as_bytes()[7] == b'-';
-    let (Some(year), Some(month), Some(day)) = (number(0, 4), number(5, 7), number(8, 10)) else { return false };
-    // The casts can't truncate: month and day have two digits.
-    dashes && jiff::civil::Date::new(year, month as i8, day as i8).is_ok()
+pub fn is_date(text: &str) -> bool {
+    text.len() == "2006-01-02".len() && time::parse(&format!("{text}T00:00:00Z")).is_ok()
 }
 
 /// An RFC 3339 time. Any character can precede the fraction of a second.
-fn is_date_time(text: &str) -> bool {
+pub fn is_date_time(text: &str) -> bool {
     static TIME: LazyLock<Option<Regex>> =
         LazyLock::new(|| Regex::new(r"^([0-9]{2}):([0-9]{2}):([0-9]{2})(?:.[0-9]+)?(?:z|[+-][0-9]{2}:[0-9]{2})$").ok());
     let text = text.to_lowercase();
@@ -301,33 +231,36 @@ fn is_date_time(text: &str) -> bool {
     is_date(date) && &found[1] <= "23" && &found[2] <= "59" && &found[3] <= "59"
 }
 
-/// A Go duration, or a number with the name of a unit, such as `3 days`.
-fn is_duration(text: &str) -> bool {
+/// Parses a Go duration, or numbers with the names of units, such as `3 days`. Returns nanoseconds. As in upstream,
+/// everything else in the second form is ignored, so `1.5d` is 5 days.
+pub fn duration(text: &str) -> Option<i64> {
+    const SECOND: i64 = 1_000_000_000;
     /// The last name of a unit is a prefix, so that it also matches `milliseconds`. The other names must match exactly.
-    const UNITS: &[(&[&str], &str)] = &[
-        (&["ns"], "nano"),
-        (&["us", "µs"], "micro"),
-        (&["ms"], "milli"),
-        (&["s"], "sec"),
-        (&["m"], "min"),
-        (&["h", "hr"], "hour"),
-        (&["d"], "day"),
-        (&["w", "wk"], "week"),
+    const UNITS: &[(&[&str], &str, i64)] = &[
+        (&["ns"], "nano", 1),
+        (&["us", "µs"], "micro", 1000),
+        (&["ms"], "milli", 1_000_000),
+        (&["s"], "sec", SECOND),
+        (&["m"], "min", 60 * SECOND),
+        (&["h", "hr"], "hour", 3600 * SECOND),
+        (&["d"], "day", 86_400 * SECOND),
+        (&["w", "wk"], "week", 7 * 86_400 * SECOND),
     ];
-    static PART: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(r"([0-9]+)[ \t\n\r\x0c]*([A-Za-zµ]+)").ok());
-    if time::parse_duration(text).is_ok() {
-        return true;
+    static PART: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"([0-9]+)[ \t\n\r\x0c]*([A-Za-zµ]+)").expect("a valid expression"));
+    if let Ok(nanos) = time::parse_duration(text) {
+        return Some(nanos);
     }
-    let Some(regex) = PART.as_ref() else { return false };
-    let mut known = false;
-    for part in regex.captures_iter(text) {
-        if part[1].parse::<i64>().is_err() {
-            return false;
+    let mut total = None;
+    for part in PART.captures_iter(text) {
+        let (count, name) = (part[1].parse::<i64>().ok()?, part[2].to_lowercase());
+        if let Some((.., unit)) =
+            UNITS.iter().find(|(whole, start, _)| whole.contains(&&*name) || name.starts_with(start))
+        {
+            total = Some(count.wrapping_mul(*unit).wrapping_add(total.unwrap_or(0)));
         }
-        let unit = part[2].to_lowercase();
-        known |= UNITS.iter().any(|(whole, start)| whole.contains(&&*unit) || unit.starts_with(start));
     }
-    known
+    total
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ mod columns;
 pub mod conversion;
 pub mod defaults;
 mod embedded;
-mod formats;
+pub(crate) mod formats;
 #[cfg(test)]
 mod golden_tests;
 pub(crate) mod json_path;

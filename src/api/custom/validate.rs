@@ -5,7 +5,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
 use parking_lot::RwLock;
-use regex::Regex;
 use serde_json::{Map, Number, Value};
 
 use super::formats::Format;
@@ -13,7 +12,7 @@ use super::shape::{Check, Others, Shape, Type};
 use super::unique::{Keyed, is_unchanged};
 use crate::codec::go;
 use crate::field::{ErrorKind, Errors, Lazy, Path, Raw, Shown, counted, go_quote};
-use crate::kinds::go_regex;
+use crate::kinds::go_regex::Pattern;
 
 /// The path of errors that name no field.
 pub const NOWHERE: Path<'static> = Path::new("<nil>");
@@ -451,13 +450,13 @@ fn is_whole(number: f64) -> bool {
 
 /// The maximum number of cached regular expressions. When the cache is full, it is cleared.
 const MAX_PATTERNS: usize = 1000;
-/// A large expression takes the room of this many others, which is the ratio of the limits on their sizes.
-const LARGE: usize = 40;
+/// An expression counts once more for each multiple of this size.
+const PATTERN_BYTES: usize = 128 << 10;
 
 /// Compiled patterns. Errors are cached, too, because each item of a list can have the same pattern.
 #[derive(Default)]
 struct Patterns {
-    compiled: HashMap<Box<str>, Result<Regex, String>>,
+    compiled: HashMap<Box<str>, Result<Pattern, String>>,
     /// The number of expressions, in which a large one counts as several.
     size: usize,
 }
@@ -465,18 +464,15 @@ struct Patterns {
 /// Whether a text matches a pattern of a schema. Returns an error if the pattern doesn't compile.
 fn matches(pattern: &str, text: &str) -> Result<bool, String> {
     static PATTERNS: LazyLock<RwLock<Patterns>> = LazyLock::new(RwLock::default);
-    let matched = |regex: &Result<Regex, String>| match regex {
+    let matched = |regex: &Result<Pattern, String>| match regex {
         Ok(regex) => Ok(regex.is_match(text)),
         Err(why) => Err(why.clone()),
     };
     if let Some(regex) = PATTERNS.read().compiled.get(pattern) {
         return matched(regex);
     }
-    let (regex, size) = match (go_regex::check(pattern), go_regex::compile(pattern)) {
-        (Err(why), _) => (Err(why), 1),
-        (Ok(()), Some(regex)) => (Ok(regex), 1),
-        (Ok(()), None) => (go_regex::compile_literal(pattern).ok_or_else(|| "expression too large".to_owned()), LARGE),
-    };
+    let regex = Pattern::new(pattern);
+    let size = 1 + regex.as_ref().map_or(0, Pattern::bytes) / PATTERN_BYTES;
     let found = matched(&regex);
     let mut patterns = PATTERNS.write();
     if patterns.size + size > MAX_PATTERNS {

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use serde_json::Value;
 
 use crate::field::{Errors, Path, Shown, go_quote};
+use crate::go;
 
 const LABEL: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
 const SUBDOMAIN: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*";
@@ -295,7 +296,7 @@ pub fn port_number(errors: &mut Errors, path: &Path<'_>, number: i64) {
 
 /// Masks a trailing dash in a `generateName` prefix before validation. The dash is valid because a suffix follows it.
 pub fn masked(prefix: &str) -> String {
-    match prefix.strip_suffix('-').and_then(|rest| rest.char_indices().next_back().map(|(at, _)| &rest[..at])) {
+    match prefix.strip_suffix('-').and_then(|rest| rest.strip_suffix(|c: char| c.is_ascii())) {
         Some(rest) => format!("{rest}a"),
         None => prefix.to_owned(),
     }
@@ -337,19 +338,7 @@ pub fn fully_qualified_domain_name(errors: &mut Errors, path: &Path<'_>, text: &
 
 /// Parses an IP address, including the legacy format with leading zeros.
 pub fn parse_ip(text: &str) -> Option<IpAddr> {
-    if let Ok(ip) = text.parse() {
-        return Some(ip);
-    }
-    let parts: Vec<&str> = text.split('.').collect();
-    if parts.len() != 4 || parts.iter().any(|part| part.is_empty() || !part.bytes().all(|b| b.is_ascii_digit())) {
-        return None;
-    }
-    let mut octets = [0u8; 4];
-    for (octet, part) in octets.iter_mut().zip(parts) {
-        let digits = part.trim_start_matches('0');
-        *octet = if digits.is_empty() { 0 } else { digits.parse().ok()? };
-    }
-    Some(IpAddr::V4(Ipv4Addr::from(octets)))
+    go::ip::legacy_address(text)
 }
 
 fn mapped(ip: &IpAddr) -> Option<Ipv4Addr> {
@@ -364,7 +353,7 @@ fn strict_ip(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpAddr>
         errors.invalid(path, text, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
         return None;
     };
-    if text.parse::<IpAddr>().is_err() {
+    if go::ip::address(text).is_none() {
         errors.invalid(path, text, "must not have leading 0s");
         return None;
     }
@@ -389,12 +378,9 @@ pub fn canonical_ip(errors: &mut Errors, path: &Path<'_>, text: &str) {
     }
 }
 
+/// Parses a CIDR, including the legacy format with leading zeros.
 pub fn parse_cidr(text: &str) -> Option<IpNet> {
-    let (ip, length) = text.split_once('/')?;
-    if length.is_empty() || !length.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    IpNet::new(parse_ip(ip)?, length.parse().ok()?).ok()
+    go::ip::legacy_network(text)
 }
 
 fn strict_cidr(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpNet> {
@@ -402,8 +388,7 @@ fn strict_cidr(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpNet
         errors.invalid(path, text, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
         return None;
     };
-    let zeros = text.rsplit_once('/').is_some_and(|(_, length)| length.len() > 1 && length.starts_with('0'));
-    let wrong = if zeros || text.parse::<IpNet>().is_err() {
+    let wrong = if go::ip::network(text).is_none() {
         "must not have leading 0s in IP or prefix length"
     } else if mapped(&net.addr()).is_some() {
         "must not have an IPv4-mapped IPv6 address"
@@ -438,7 +423,7 @@ pub fn spelling_warning(path: &str, text: &str) -> Option<String> {
         None => {
             let ip = parse_ip(text)?;
             let v4 = mapped(&ip);
-            if v4.is_some() || text.parse::<IpAddr>().is_err() {
+            if v4.is_some() || go::ip::address(text).is_none() {
                 let (text, better) = (go_quote(text), go_quote(&v4.map_or(ip, IpAddr::V4).to_string()));
                 return Some(format!("{path}: non-standard IP address {text} is invalid: use {better}"));
             }

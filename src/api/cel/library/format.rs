@@ -1,15 +1,17 @@
 //! `'…'.format([…])`, and the named formats for `format.NAME().validate(…)`.
 
 use std::fmt::Write;
+use std::sync::LazyLock;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
+use regex::{Captures, Regex};
 
-use super::url::Url;
 use super::{list_of, no_overload, text_of};
 use crate::cel::functions::{Outcome, Work};
 use crate::cel::types::Type;
-use crate::cel::value::{Other, RunError, Value, timestamp};
+use crate::cel::value::{Other, RunError, Value};
+use crate::custom::formats;
+use crate::field::go_quote;
+use crate::go::url::Url;
 use crate::kinds::names;
 
 /// A named string format.
@@ -42,13 +44,6 @@ fn prefix(text: &str) -> String {
     names::masked(text)
 }
 
-fn is_uuid(text: &str) -> bool {
-    let groups: Vec<&str> = text.split('-').collect();
-    let lengths: Vec<usize> = groups.iter().map(|group| group.len()).collect();
-    let hex = groups.iter().all(|group| group.bytes().all(|b| b.is_ascii_hexdigit()));
-    hex && (lengths == [8, 4, 4, 4, 12] || lengths == [32])
-}
-
 pub static FORMATS: [Format; 13] = [
     format_of("format.dns1123Label", 30, names::dns_label),
     format_of("format.dns1123Subdomain", 60, names::dns_subdomain),
@@ -58,15 +53,11 @@ pub static FORMATS: [Format; 13] = [
     format_of("format.dns1123SubdomainPrefix", 60, |text| names::dns_subdomain(&prefix(text))),
     format_of("format.dns1035LabelPrefix", 30, |text| names::dns1035_label(&prefix(text))),
     format_of("format.labelValue", 40, names::label_value),
-    format_of("format.uri", 1103, |text| Url::parse(text).err().into_iter().collect()),
-    format_of("format.uuid", 57, |text| only_if(is_uuid(text), "does not match the UUID format")),
-    format_of("format.byte", 84, |text| {
-        only_if(!text.is_empty() && BASE64_STANDARD.decode(text).is_ok(), "invalid base64")
-    }),
-    format_of("format.date", 87, |text| {
-        only_if(text.len() == 10 && timestamp(&format!("{text}T00:00:00Z")).is_some(), "invalid date")
-    }),
-    format_of("format.datetime", 87, |text| only_if(timestamp(text).is_some(), "invalid datetime")),
+    format_of("format.uri", 1103, |text| Url::parse_request(text).err().into_iter().collect()),
+    format_of("format.uuid", 57, |text| only_if(formats::is_uuid(text), "does not match the UUID format")),
+    format_of("format.byte", 84, |text| only_if(formats::is_base64(text), "invalid base64")),
+    format_of("format.date", 87, |text| only_if(formats::is_date(text), "invalid date")),
+    format_of("format.datetime", 87, |text| only_if(formats::is_date_time(text), "invalid datetime")),
 ];
 
 /// A placeholder for functions without arguments that return a format. Programs contain the format as a constant
@@ -103,6 +94,7 @@ struct Clause {
 
 /// The maximum precision. Further decimal places would only be zeros.
 const MAX_PRECISION: usize = 1000;
+const DEFAULT_PRECISION: usize = 6;
 
 /// Parses a format string into the text between clauses and the numbered clauses.
 fn clauses(
@@ -218,7 +210,7 @@ pub fn format<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
 }
 
 fn one(clause: Clause, value: &Value<'_>, work: &mut Work) -> Result<String, String> {
-    let places = clause.precision.unwrap_or(6);
+    let places = clause.precision.unwrap_or(DEFAULT_PRECISION);
     let number = match value {
         Value::Double(number) => Some(*number),
         Value::Text(text) => match &**text {
@@ -247,13 +239,18 @@ fn one(clause: Clause, value: &Value<'_>, work: &mut Work) -> Result<String, Str
         ('x' | 'X', Value::Uint(value)) => format!("{value:x}"),
         ('x' | 'X', Value::Text(text)) => hex(text.as_bytes()),
         ('x' | 'X', Value::Bytes(bytes)) => hex(bytes),
-        ('f' | 'e', _) => match number {
-            Some(number) if number.is_nan() => "NaN".to_owned(),
-            Some(number) if number.is_infinite() => if number > 0.0 { "∞" } else { "-∞" }.to_owned(),
-            Some(number) if clause.letter == 'f' => grouped(&format!("{number:.places$}")),
-            Some(number) => scientific(number, places),
-            None => return Err(wrong(clause.letter, value.type_name())),
-        },
+        ('f' | 'e', _) => {
+            let text = match number {
+                Some(number) if number.is_nan() => "NaN".to_owned(),
+                Some(number) if number.is_infinite() => if number > 0.0 { "∞" } else { "-∞" }.to_owned(),
+                // Adding zero removes the sign of zero.
+                Some(number) if clause.letter == 'f' => grouped(&format!("{:.places$}", number + 0.0)),
+                Some(number) => scientific(number + 0.0, DEFAULT_PRECISION),
+                None => return Err(wrong(clause.letter, value.type_name())),
+            };
+            // cel-go passes the precision of `%e` on as a width.
+            if clause.letter == 'e' { format!("{text:>places$}") } else { text }
+        }
         ('s', Value::Other(_) | Value::Optional(_)) => return Err(wrong('s', value.type_name())),
         ('s', _) => shown(value, work).map_err(|error| error.to_string())?,
         _ => return Err(wrong(clause.letter, value.type_name())),
@@ -300,11 +297,15 @@ fn shown(value: &Value<'_>, work: &mut Work) -> Result<String, RunError> {
             let mut entries = Vec::new();
             for key in map.keys() {
                 if let Some(value) = map.find(&key) {
-                    entries.push(format!("{}:{}", within(&key, work)?, within(&value?, work)?));
+                    entries.push((within(&key, work)?, within(&value?, work)?));
                 }
             }
             entries.sort();
+            let entries: Vec<String> = entries.into_iter().map(|(key, value)| format!("{key}:{value}")).collect();
             format!("{{{}}}", entries.join(", "))
+        }
+        Value::Bytes(bytes) if std::str::from_utf8(bytes).is_err() => {
+            return Err(RunError::new("invalid UTF-8 in bytes, cannot convert to string"));
         }
         _ => value.to_string(),
     };
@@ -315,15 +316,28 @@ fn shown(value: &Value<'_>, work: &mut Work) -> Result<String, RunError> {
 /// Formats a value inside a list or map.
 fn within(value: &Value<'_>, work: &mut Work) -> Result<String, RunError> {
     Ok(match value {
-        Value::Text(text) => format!("\"{}\"", text.escape_debug()),
-        Value::Bytes(bytes) => format!("b\"{}\"", String::from_utf8_lossy(bytes).escape_debug()),
+        Value::Text(text) => quoted(text),
+        Value::Bytes(_) => format!("b{}", quoted(&shown(value, work)?)),
         Value::Double(number) if number.is_finite() => format!("{number:.6}"),
-        Value::Double(number) => format!("\"{number}\""),
+        Value::Double(number) => format!("\"{}\"", crate::go::number::print_float(*number)),
         Value::Duration(_) => format!("duration(\"{value}\")"),
         Value::Timestamp(_) => format!("timestamp(\"{value}\")"),
-        Value::Type(name) => format!("type({})", &**name),
+        Value::Optional(_) | Value::Other(_) => {
+            return Err(RunError::new(format!("no formatting function for {}", value.type_name())));
+        }
         _ => shown(value, work)?,
     })
+}
+
+/// Quotes a text as Go's `%q` does, which also escapes the characters beyond ASCII that aren't printable.
+fn quoted(text: &str) -> String {
+    static UNPRINTABLE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"[\p{C}\p{Z}--\x20]").expect("categories of Unicode"));
+    let escape = |found: &Captures<'_>| match found[0].chars().next().map_or(0, u32::from) {
+        code @ ..=0xffff => format!("\\u{code:04x}"),
+        code => format!("\\U{code:08x}"),
+    };
+    UNPRINTABLE.replace_all(&go_quote(text), escape).into_owned()
 }
 
 #[cfg(test)]

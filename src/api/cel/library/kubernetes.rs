@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use semver::Version;
 
-use super::url::Url;
 use super::{failed, int_of, no_overload, text_of};
 use crate::cel::authorizer::{Access, Decision};
 use crate::cel::functions::{Outcome, Work};
 use crate::cel::value::{Entries, Key, Map, Other, RunError, Text, Value};
+use crate::go::url::Url;
 use crate::kinds::names;
 use crate::quantity::{Format, Quantity};
 
@@ -21,14 +21,16 @@ fn other<'a, 'd>(value: &'a Value<'d>) -> Result<&'a Other<'d>, RunError> {
 }
 
 pub fn to_url<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
-    match Url::parse(text_of(&given[0])?) {
+    let text = text_of(&given[0])?;
+    // The first parser decides what is valid, and the second one separates the fragment.
+    match Url::parse_request(text).and_then(|_| Url::parse(text)) {
         Ok(url) => Ok(Other::Url(url).into()),
         Err(message) => failed(format!("URL parse error during conversion from string: {message}")),
     }
 }
 
 pub fn is_url<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
-    Ok(Value::Bool(Url::parse(text_of(&given[0])?).is_ok()))
+    Ok(Value::Bool(Url::parse_request(text_of(&given[0])?).is_ok()))
 }
 
 pub fn of_url<'d>(given: &[Value<'d>], part: fn(&Url) -> &str) -> Outcome<'d> {
@@ -41,7 +43,7 @@ pub fn of_url<'d>(given: &[Value<'d>], part: fn(&Url) -> &str) -> Outcome<'d> {
 pub fn url_query<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     let Other::Url(url) = other(&given[0])? else { return no_overload() };
     let mut values = std::collections::BTreeMap::<String, Vec<Value<'d>>>::new();
-    for (key, value) in url.query() {
+    for (key, value) in url.parameters() {
         values.entry(key).or_default().push(Value::text(value));
     }
     let entry = |(key, values): (String, _)| (Key::Text(Text::Owned(key.into())), Value::list(values));
@@ -71,23 +73,18 @@ pub fn quantity_sign<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     Ok(Value::Int(quantity(&given[0])?.signum().into()))
 }
 
-/// Returns the quantity as an integer, if it is one.
-fn whole(quantity: Quantity) -> Option<i64> {
-    const NANO: i128 = 1_000_000_000;
-    let nanos = quantity.nanos();
-    if nanos % NANO == 0 { i64::try_from(nanos / NANO).ok() } else { None }
-}
-
 pub fn quantity_is_integer<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
-    Ok(Value::Bool(whole(quantity(&given[0])?).is_some()))
+    Ok(Value::Bool(quantity(&given[0])?.as_integer().is_some()))
 }
 
 pub fn quantity_as_integer<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
-    whole(quantity(&given[0])?).map_or_else(|| failed("cannot convert value to integer"), |value| Ok(Value::Int(value)))
+    quantity(&given[0])?
+        .as_integer()
+        .map_or_else(|| failed("cannot convert value to integer"), |value| Ok(Value::Int(value)))
 }
 
 pub fn quantity_as_float<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
-    Ok(Value::Double(quantity(&given[0])?.nanos() as f64 / 1e9))
+    Ok(Value::Double(quantity(&given[0])?.as_float()))
 }
 
 /// Returns a quantity, or the integer that can be used in its place.
@@ -127,12 +124,16 @@ pub fn compare<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
 fn parse_version(given: &[Value<'_>]) -> Result<Version, RunError> {
     let text = text_of(&given[0])?;
     let parsed = match given.get(1) {
-        Some(Value::Bool(true)) => {
-            normalize(text).and_then(|text| Version::parse(&text).map_err(|error| error.to_string()))
-        }
-        _ => Version::parse(text).map_err(|error| error.to_string()),
+        Some(Value::Bool(true)) => Version::parse(&normalize(text).map_err(RunError::new)?),
+        _ => Version::parse(text),
     };
-    parsed.map_err(RunError::new)
+    let version = parsed.map_err(|error| RunError::new(error.to_string()))?;
+    // Upstream holds the numbers of a pre-release in 64 bits.
+    let is_number = |part: &&str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    if let Some(part) = version.pre.split('.').filter(is_number).find(|part| part.parse::<u64>().is_err()) {
+        return failed(format!("strconv.ParseUint: parsing \"{part}\": value out of range"));
+    }
+    Ok(version)
 }
 
 /// Normalizes a version: removes a leading `v` and leading zeros, and adds missing components.

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::{failed, int_of, list_of, no_overload, operators};
-use crate::cel::functions::{Outcome, Work};
+use crate::cel::functions::{Outcome, Run, Work};
 use crate::cel::types::Type;
 use crate::cel::value::{Entries, Key, List, Map, RunError, Value};
 
@@ -50,11 +50,17 @@ pub fn last_index_of<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     Ok(Value::Int(-1))
 }
 
+/// Fails unless the type of an element has an order. Upstream then ignores pairs that can't be compared.
+fn ordered(element: Value<'_>) -> Outcome<'_> {
+    if matches!(element, Value::Double(_)) || element.compare(&element).is_ok() { Ok(element) } else { no_overload() }
+}
+
 pub fn is_sorted<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     let mut before: Option<Value<'d>> = None;
     for element in list_of(&given[0])?.iter() {
+        let element = ordered(element)?;
         if let Some(before) = before
-            && before.compare(&element)? == Ordering::Greater
+            && before.compare(&element) == Ok(Ordering::Greater)
         {
             return Ok(Value::Bool(false));
         }
@@ -64,19 +70,35 @@ pub fn is_sorted<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
 }
 
 pub fn sum<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
-    let list = list_of(&given[0])?;
-    let mut elements = list.iter();
-    let Some(first) = elements.next() else {
-        let is_durations = matches!(list, List::Json(_, Some(decl)) if decl.of == Type::list(Type::Duration));
-        return Ok(if is_durations { Value::Duration(0) } else { Value::Int(0) });
-    };
+    sum_or(Value::Int(0), work, given)
+}
+
+/// The implementation of `sum` for a type of result, which only matters for an empty list.
+pub fn sum_of(result: &Type) -> Run {
+    match result {
+        Type::Uint => |work, given| sum_or(Value::Uint(0), work, given),
+        Type::Double => |work, given| sum_or(Value::Double(0.0), work, given),
+        Type::Duration => |work, given| sum_or(Value::Duration(0), work, given),
+        _ => sum,
+    }
+}
+
+fn sum_or<'d>(zero: Value<'d>, work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
+    let mut elements = list_of(&given[0])?.iter();
+    let first = elements.next().unwrap_or(zero);
+    if !matches!(first, Value::Int(_) | Value::Uint(_) | Value::Double(_) | Value::Duration(_)) {
+        return no_overload();
+    }
     elements.try_fold(first, |sum, element| operators::add(work, &[sum, element]))
 }
 
 fn extreme<'d>(given: &[Value<'d>], name: &str, wanted: Ordering) -> Outcome<'d> {
     let mut elements = list_of(&given[0])?.iter();
     let Some(first) = elements.next() else { return failed(format!("{name} called on empty list")) };
-    elements.try_fold(first, |best, element| Ok(if element.compare(&best)? == wanted { element } else { best }))
+    elements.try_fold(ordered(first)?, |best, element| {
+        let element = ordered(element)?;
+        Ok(if element.compare(&best) == Ok(wanted) { element } else { best })
+    })
 }
 
 pub fn max<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {

@@ -7,7 +7,6 @@ pub mod net;
 pub mod operators;
 pub mod text;
 pub mod time;
-pub mod url;
 
 use super::functions::Outcome;
 use super::value::{List, RunError, Value};

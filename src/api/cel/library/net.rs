@@ -4,38 +4,45 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::{no_overload, text_of};
+use super::{failed, no_overload, text_of};
 use crate::cel::functions::{Outcome, Work};
 use crate::cel::value::{Other, RunError, Value};
+use crate::field::go_quote;
+use crate::go;
+
+fn is_mapped(ip: IpAddr) -> bool {
+    ip.to_canonical() != ip
+}
 
 fn parse_ip(text: &str) -> Result<IpAddr, RunError> {
-    let shown = text.escape_debug();
-    let parsed = text.parse::<IpAddr>();
-    match parsed {
-        _ if text.contains('%') => Err(RunError::new(format!("IP address \"{shown}\" with zone value is not allowed"))),
-        Ok(IpAddr::V6(ip)) if ip.to_ipv4_mapped().is_some() => {
-            Err(RunError::new(format!("IPv4-mapped IPv6 address \"{shown}\" is not allowed")))
+    let shown = || go_quote(text);
+    Err(RunError::new(match go::ip::address(text) {
+        Some(ip) if !is_mapped(ip) => return Ok(ip),
+        Some(_) => format!("IPv4-mapped IPv6 address {} is not allowed", shown()),
+        None if text.contains('%') => format!("IP address {} with zone value is not allowed", shown()),
+        None => {
+            format!(
+                "IP Address {0} parse error during conversion from string: ParseAddr({0}): unable to parse IP",
+                shown()
+            )
         }
-        Ok(ip) => Ok(ip),
-        Err(_) => Err(RunError::new(format!(
-            "IP Address \"{shown}\" parse error during conversion from string: ParseAddr(\"{shown}\"): unable to parse IP"
-        ))),
-    }
+    }))
 }
 
 fn parse_cidr(text: &str) -> Result<IpNet, RunError> {
-    let shown = text.escape_debug();
-    // A prefix length has no sign and no leading zeros.
-    let plain = text.rsplit_once('/').is_some_and(|(_, length)| length == "0" || !length.starts_with(['0', '+']));
-    match text.parse::<IpNet>() {
-        Ok(IpNet::V6(net)) if net.addr().to_ipv4_mapped().is_some() => {
-            Err(RunError::new(format!("IPv4-mapped IPv6 address \"{shown}\" is not allowed")))
+    let why = match (go::ip::network(text), text.rsplit_once('/')) {
+        (Some(net), _) if !is_mapped(net.addr()) => return Ok(net),
+        (Some(_), _) => return failed(format!("IPv4-mapped IPv6 address {} is not allowed", go_quote(text))),
+        (None, None) => "no '/'".to_owned(),
+        (None, Some((ip, _))) if go::ip::address(ip).is_none() => {
+            format!("ParseAddr({}): unable to parse IP", go_quote(ip))
         }
-        Ok(net) if plain => Ok(net),
-        _ => Err(RunError::new(format!(
-            "network address parse error during conversion from string: netip.ParsePrefix(\"{shown}\"): no '/'"
-        ))),
-    }
+        (None, Some((_, length))) => format!("bad bits after slash: {}", go_quote(length)),
+    };
+    failed(format!(
+        "network address parse error during conversion from string: netip.ParsePrefix({}): {why}",
+        go_quote(text)
+    ))
 }
 
 fn ip(value: &Value<'_>) -> Result<IpAddr, RunError> {

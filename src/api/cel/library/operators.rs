@@ -6,7 +6,9 @@ use std::sync::Arc;
 use super::{failed, int_of, no_overload};
 use crate::cel::decl::Equality;
 use crate::cel::functions::{Outcome, Work};
-use crate::cel::value::{self, Key, List, Map, Moment, Other, RunError, Text, Value};
+use crate::cel::moment::Moment;
+use crate::cel::value::{self, Key, List, Map, Other, RunError, Text, Value};
+use crate::go::number;
 
 /// A placeholder for functions that are compiled to separate instructions, because they don't always evaluate all
 /// arguments.
@@ -22,6 +24,11 @@ pub fn not<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
 }
 
 pub fn equals<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
+    // The types of the Kubernetes libraries can only be compared with their own kind and with null.
+    let is_of_library = matches!(&given[0], Value::Other(other) if !matches!(**other, Other::Made(..)));
+    if is_of_library && !given[1].is_null() && given[0].type_name() != given[1].type_name() {
+        return no_overload();
+    }
     Ok(Value::Bool(given[0].equals(&given[1], work)?))
 }
 
@@ -63,8 +70,7 @@ fn duration<'d>(value: Option<i64>) -> Outcome<'d> {
 }
 
 fn shifted<'d>(moment: &Moment, nanos: Option<i64>) -> Outcome<'d> {
-    let shifted = nanos.and_then(|nanos| moment.time.checked_add(jiff::SignedDuration::from_nanos(nanos)).ok());
-    let shifted = shifted.and_then(|time| Moment::new(time, moment.offset));
+    let shifted = nanos.and_then(|nanos| moment.checked_add(nanos));
     shifted.map_or_else(|| failed(TIMESTAMP_OVERFLOW), |moment| Ok(Value::Timestamp(moment)))
 }
 
@@ -127,9 +133,7 @@ pub fn subtract<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
         [Value::Double(a), Value::Double(b)] => Ok(Value::Double(a - b)),
         [Value::Duration(a), Value::Duration(b)] => duration(a.checked_sub(*b)),
         [Value::Timestamp(time), Value::Duration(nanos)] => shifted(time, nanos.checked_neg()),
-        [Value::Timestamp(a), Value::Timestamp(b)] => {
-            duration(i64::try_from(a.time.as_nanosecond() - b.time.as_nanosecond()).ok())
-        }
+        [Value::Timestamp(a), Value::Timestamp(b)] => duration(i64::try_from(a.unix_nanos() - b.unix_nanos()).ok()),
         _ => no_overload(),
     }
 }
@@ -230,7 +234,7 @@ pub fn to_double<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
         Value::Double(value) => Some(*value),
         Value::Int(value) => Some(*value as f64),
         Value::Uint(value) => Some(*value as f64),
-        Value::Text(text) => text.parse().ok(),
+        Value::Text(text) => number::parse_float(text),
         _ => None,
     };
     found.map_or_else(|| no_conversion(&given[0], "double"), |value| Ok(Value::Double(value)))
@@ -243,7 +247,7 @@ pub fn to_int<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
         // As floats, the bounds are indistinguishable from numbers beyond them, so they are excluded.
         Value::Double(value) => int((value.abs() < 9_223_372_036_854_775_807.0).then_some(*value as i64)),
         Value::Duration(nanos) => Ok(Value::Int(*nanos)),
-        Value::Timestamp(time) => Ok(Value::Int(time.time.as_second())),
+        Value::Timestamp(time) => Ok(Value::Int(time.seconds)),
         value @ Value::Text(text) => {
             text.parse().map_or_else(|_| no_conversion(value, "int"), |value| Ok(Value::Int(value)))
         }
@@ -257,7 +261,7 @@ pub fn to_uint<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
         Value::Int(value) => uint(u64::try_from(*value).ok()),
         Value::Double(value) => uint((0.0..18_446_744_073_709_551_615.0).contains(value).then_some(*value as u64)),
         value @ Value::Text(text) => {
-            text.parse().map_or_else(|_| no_conversion(value, "uint"), |value| Ok(Value::Uint(value)))
+            number::parse_uint(text).map_or_else(|| no_conversion(value, "uint"), |value| Ok(Value::Uint(value)))
         }
         value => no_conversion(value, "uint"),
     }
@@ -294,7 +298,6 @@ pub fn optional_of_non_zero<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d
         Value::Null | Value::Bool(false) | Value::Int(0) | Value::Uint(0) | Value::Duration(0) => true,
         Value::Double(value) => *value == 0.0,
         value @ (Value::Text(_) | Value::Bytes(_) | Value::List(_) | Value::Map(_)) => value.size() == 0,
-        Value::Optional(value) => value.is_none(),
         Value::Timestamp(moment) => moment.is_first(),
         Value::Other(other) => matches!(&**other, Other::Made(_, fields) if fields.is_empty()),
         _ => false,

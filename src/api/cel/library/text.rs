@@ -2,12 +2,10 @@
 
 use std::borrow::Cow;
 
-use regex::Regex;
-
 use super::{failed, int_of, list_of, lists, no_overload, text_of};
 use crate::cel::functions::{Outcome, Work};
 use crate::cel::value::{RunError, Value};
-use crate::kinds::go_regex;
+use crate::kinds::go_regex::{Pattern, Plan};
 
 pub fn contains<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     Ok(Value::Bool(text_of(&given[0])?.contains(text_of(&given[1])?)))
@@ -23,18 +21,20 @@ pub fn ends_with<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
 
 /// Returns the regular expression of a value, to search `subject` with. Literals are compiled only once. Other patterns
 /// can come from the same client as the subject, so the worst case of the search is counted.
-fn regex<'a>(work: &mut Work, pattern: &'a Value<'_>, subject: &str) -> Result<Cow<'a, Regex>, RunError> {
-    let too_large = || RunError::new("the regular expression is too large");
+fn regex<'a>(work: &mut Work, pattern: &'a Value<'_>, subject: &str) -> Result<Cow<'a, Pattern>, RunError> {
     if let Value::Pattern(pattern) = pattern {
-        let compiled = pattern.regex.get_or_init(|| go_regex::compile_literal(&pattern.text));
-        return compiled.as_ref().map(Cow::Borrowed).ok_or_else(too_large);
+        let compiled = pattern.regex.get_or_init(|| Pattern::new(&pattern.text));
+        return compiled.as_ref().map(Cow::Borrowed).map_err(|why| RunError::new(why.as_str()));
     }
     let text = text_of(pattern)?;
     work.copy(text.len())?;
-    go_regex::check(text).map_err(RunError::new)?;
-    let effort = go_regex::effort(text).ok_or_else(too_large)?;
-    work.visit(effort.compilation.saturating_add(effort.states.saturating_mul(subject.len())))?;
-    go_regex::compile(text).map(Cow::Owned).ok_or_else(too_large)
+    // The work counts even if the expression is refused, because a loop can continue after an error.
+    let mut steps = 0;
+    let plan = Plan::new(text, &mut steps);
+    work.visit(steps)?;
+    let plan = plan.map_err(RunError::new)?;
+    work.visit(plan.effort.compilation.saturating_add(plan.effort.states.saturating_mul(subject.len())))?;
+    plan.compile().map(Cow::Owned).map_err(RunError::new)
 }
 
 pub fn matches<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
@@ -53,7 +53,7 @@ fn illegal(error: RunError) -> RunError {
 
 pub fn find<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     let text = text_of(&given[0])?;
-    let found = regex(work, &given[1], text).map_err(illegal)?.find(text).map(|found| found.as_str());
+    let found = regex(work, &given[1], text).map_err(illegal)?.find_all(text, 1).pop();
     Ok(Value::text(found.unwrap_or_default()))
 }
 
@@ -61,10 +61,9 @@ pub fn find_all<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     let text = text_of(&given[0])?;
     let most = given.get(2).map(int_of).transpose()?.and_then(|most| usize::try_from(most).ok());
     let regex = regex(work, &given[1], text).map_err(illegal)?;
-    let found: Vec<Value<'d>> =
-        regex.find_iter(text).take(most.unwrap_or(usize::MAX)).map(|found| Value::text(found.as_str())).collect();
+    let found = regex.find_all(text, most.unwrap_or(usize::MAX));
     work.copy(found.len())?;
-    Ok(Value::list(found))
+    Ok(Value::list(found.into_iter().map(Value::text).collect()))
 }
 
 fn out_of_range<T>(index: i64) -> Result<T, RunError> {

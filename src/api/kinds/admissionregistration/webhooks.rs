@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cel::{self, Scope};
 use crate::field::{Errors, Path};
+use crate::go::url::Url;
 use crate::kinds::meta;
 use crate::kinds::names;
 use crate::kinds::{Facts, Kind};
@@ -355,12 +356,7 @@ const URL_FORM: &str = "; desired format: https://host[/path]";
 fn check_url(text: &str, path: &Path<'_>, errors: &mut Errors) {
     let url = match Url::parse(text) {
         Ok(url) => url,
-        Err(why) => {
-            return errors.required(
-                path,
-                format!("url must be a valid URL: parse {}: {why}{URL_FORM}", crate::field::go_quote(text)),
-            );
-        }
+        Err(why) => return errors.required(path, format!("url must be a valid URL: {why}{URL_FORM}")),
     };
     if url.scheme != "https" {
         errors.invalid(path, url.scheme.as_str(), format!("'https' is the only allowed URL scheme{URL_FORM}"));
@@ -369,81 +365,13 @@ fn check_url(text: &str, path: &Path<'_>, errors: &mut Errors) {
         errors.invalid(path, "", format!("host must be specified{URL_FORM}"));
     }
     if let Some(user) = url.user {
-        errors.invalid(path, user, "user information is not permitted in the URL");
+        errors.invalid(path, user.as_str(), "user information is not permitted in the URL");
     }
     if !url.fragment.is_empty() {
-        errors.invalid(path, url.fragment, "fragments are not permitted in the URL");
+        errors.invalid(path, url.fragment.as_str(), "fragments are not permitted in the URL");
     }
-    if !url.query.is_empty() {
-        errors.invalid(path, url.query, "query parameters are not permitted in the URL");
-    }
-}
-
-/// A URL parsed like in Go's `net/url`, reduced to the parts that webhook validation needs.
-struct Url<'a> {
-    scheme: String,
-    user: Option<&'a str>,
-    host: &'a str,
-    query: &'a str,
-    fragment: &'a str,
-}
-
-impl<'a> Url<'a> {
-    fn parse(text: &'a str) -> Result<Url<'a>, String> {
-        let (rest, fragment) = text.split_once('#').unwrap_or((text, ""));
-        if rest.bytes().any(|b| b < 0x20 || b == 0x7f) {
-            return Err("net/url: invalid control character in URL".to_owned());
-        }
-        if text.is_empty() {
-            return Ok(Url { scheme: String::new(), user: None, host: "", query: "", fragment });
-        }
-        let (scheme, rest) = Self::scheme(rest)?;
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let rooted = rest.starts_with('/');
-        if !rooted && scheme.is_empty() && rest.split('/').next().is_some_and(|first| first.contains(':')) {
-            return Err("first path segment in URL cannot contain colon".to_owned());
-        }
-        let Some(rest) = rest.strip_prefix("//") else {
-            return Ok(Url { scheme, user: None, host: "", query, fragment });
-        };
-        let authority = rest.split('/').next().unwrap_or_default();
-        let (user, host) = match authority.rsplit_once('@') {
-            Some((user, host)) => (Some(user), host),
-            None => (None, authority),
-        };
-        Self::check_host(host)?;
-        Ok(Url { scheme, user, host, query, fragment })
-    }
-
-    fn scheme(text: &str) -> Result<(String, &str), String> {
-        for (i, b) in text.bytes().enumerate() {
-            match b {
-                b'a'..=b'z' | b'A'..=b'Z' => {}
-                b'0'..=b'9' | b'+' | b'-' | b'.' if i > 0 => {}
-                b':' if i == 0 => return Err("missing protocol scheme".to_owned()),
-                b':' => return Ok((text[..i].to_ascii_lowercase(), &text[i + 1..])),
-                _ => break,
-            }
-        }
-        Ok((String::new(), text))
-    }
-
-    fn check_host(host: &str) -> Result<(), String> {
-        let port = match host.strip_prefix('[') {
-            Some(rest) => match rest.split_once(']') {
-                Some((_, port)) => port,
-                None => return Err("missing ']' in host".to_owned()),
-            },
-            None => host.rfind(':').map_or("", |at| &host[at..]),
-        };
-        let digits = port.strip_prefix(':').unwrap_or(port);
-        if (!port.is_empty() && !port.starts_with(':')) || !digits.bytes().all(|b| b.is_ascii_digit()) {
-            return Err(format!("invalid port {} after host", crate::field::go_quote(port)));
-        }
-        match host.chars().find(|c| matches!(c, ' ' | '"' | '<' | '>' | '\\' | '^' | '`' | '{' | '|' | '}')) {
-            Some(c) => Err(format!("invalid character {} in host name", crate::field::go_quote(&c.to_string()))),
-            None => Ok(()),
-        }
+    if let Some(query) = url.query.filter(|query| !query.is_empty()) {
+        errors.invalid(path, query.as_str(), "query parameters are not permitted in the URL");
     }
 }
 

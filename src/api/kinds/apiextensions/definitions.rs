@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 
 use crate::field::{Errors, Path, Raw, go_quote};
+use crate::go::url::Url;
 use crate::kinds::admissionregistration::webhooks;
 use crate::kinds::apiextensions::schemas;
 use crate::kinds::apiextensions::status::is_established;
@@ -625,9 +626,7 @@ pub enum Approval {
 
 pub fn approval(object: &Value) -> Approval {
     let text = object.text_at(&["metadata", "annotations", APPROVAL]);
-    let is_url = text.split_once("://").is_some_and(|(scheme, rest)| {
-        scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && !rest.is_empty() && !rest.starts_with('/')
-    });
+    let is_url = Url::parse_request(text).is_ok_and(|url| !url.scheme.is_empty() && !url.host.is_empty());
     match text {
         "" => Approval::Missing,
         _ if text.starts_with("unapproved") => Approval::Bypassed,

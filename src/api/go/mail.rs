@@ -1,0 +1,161 @@
+//! Mail addresses (RFC 5322), as Go's `mail.ParseAddress` accepts them.
+
+use base64::Engine;
+
+use super::{BASE64, ip};
+
+/// Whether a text is one address, with an optional name and comments, or a group of one address.
+pub fn is_address(text: &str) -> bool {
+    let mut reader = Reader { rest: text };
+    reader.address(true).and_then(|()| reader.comments()).is_some() && reader.rest.is_empty()
+}
+
+fn is_visible(c: char) -> bool {
+    c.is_ascii_graphic() || !c.is_ascii()
+}
+
+/// Returns the character set of a well-formed encoded word (RFC 2047), such as `=?utf-8?q?a?=`.
+fn character_set(word: &str) -> Option<&str> {
+    let inner = word.strip_prefix("=?")?.strip_suffix("?=")?;
+    let &[set, encoding, text] = &inner.splitn(4, '?').collect::<Vec<_>>()[..] else { return None };
+    let is_hex = |escaped: &str| escaped.get(..2).is_some_and(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
+    let decodes = match encoding {
+        "b" | "B" => BASE64.decode(text).is_ok(),
+        "q" | "Q" => text.is_ascii() && text.split('=').skip(1).all(is_hex),
+        _ => false,
+    };
+    (decodes && !set.is_empty()).then_some(set)
+}
+
+fn has_unknown_character_set(word: &str) -> bool {
+    let is_known = |set: &str| ["utf-8", "iso-8859-1", "us-ascii"].iter().any(|known| set.eq_ignore_ascii_case(known));
+    character_set(word).is_some_and(|set| !is_known(set))
+}
+
+/// Each method reads one part of the grammar, or returns `None`.
+struct Reader<'t> {
+    rest: &'t str,
+}
+
+impl<'t> Reader<'t> {
+    fn take(&mut self, sign: char) -> Option<()> {
+        self.rest = self.rest.strip_prefix(sign)?;
+        Some(())
+    }
+
+    fn spaces(&mut self) {
+        self.rest = self.rest.trim_start_matches([' ', '\t']);
+    }
+
+    fn address(&mut self, may_be_group: bool) -> Option<()> {
+        self.spaces();
+        let start = self.rest;
+        if self.mailbox().is_some() {
+            self.spaces();
+            // The first comment is the name.
+            let name = if self.rest.starts_with('(') { self.comment()? } else { String::new() };
+            return (!name.split([' ', '\t']).any(has_unknown_character_set)).then_some(());
+        }
+        self.rest = start;
+        if !self.rest.starts_with('<') {
+            self.phrase()?;
+        }
+        self.spaces();
+        if may_be_group && self.take(':').is_some() {
+            self.address(false)?;
+            self.comments()?;
+            return self.take(';');
+        }
+        self.take('<')?;
+        self.mailbox()?;
+        self.take('>')
+    }
+
+    /// `local@domain`.
+    fn mailbox(&mut self) -> Option<()> {
+        self.spaces();
+        if self.rest.starts_with('"') {
+            self.quoted().filter(|quoted| !quoted.is_empty())?;
+        } else {
+            self.dotted()?;
+        }
+        self.take('@')?;
+        self.spaces();
+        if self.take('[').is_none() {
+            return self.dotted();
+        }
+        let literal;
+        (literal, self.rest) = self.rest.split_once(']')?;
+        ip::address(literal).map(drop)
+    }
+
+    /// The words of a name. Comments can only follow a word that isn't encoded.
+    fn phrase(&mut self) -> Option<()> {
+        let (mut has_word, mut has_plain_word) = (false, false);
+        loop {
+            if has_plain_word {
+                self.comments()?;
+            }
+            self.spaces();
+            let word = if self.rest.starts_with('"') { self.quoted().map(|_| "") } else { self.atom() };
+            let Some(word) = word.filter(|word| !has_unknown_character_set(word)) else {
+                return has_word.then_some(());
+            };
+            has_word = true;
+            has_plain_word |= character_set(word).is_none();
+        }
+    }
+
+    fn quoted(&mut self) -> Option<&'t str> {
+        let inner = self.rest.strip_prefix('"')?;
+        let mut is_escaped = false;
+        for (at, c) in inner.char_indices().take_while(|(_, c)| is_visible(*c) || matches!(c, ' ' | '\t')) {
+            if c == '"' && !is_escaped {
+                self.rest = &inner[at + 1..];
+                return Some(&inner[..at]);
+            }
+            is_escaped = c == '\\' && !is_escaped;
+        }
+        None
+    }
+
+    fn atom(&mut self) -> Option<&'t str> {
+        let end = self.rest.find(|c| !is_visible(c) || "()<>[]:;@\\,\"".contains(c)).unwrap_or(self.rest.len());
+        let atom;
+        (atom, self.rest) = self.rest.split_at(end);
+        (!atom.is_empty()).then_some(atom)
+    }
+
+    fn dotted(&mut self) -> Option<()> {
+        self.atom()?.split('.').all(|part| !part.is_empty()).then_some(())
+    }
+
+    /// Any number of spaces and comments.
+    fn comments(&mut self) -> Option<()> {
+        self.spaces();
+        while self.rest.starts_with('(') {
+            self.comment()?;
+            self.spaces();
+        }
+        Some(())
+    }
+
+    /// Returns the text in parentheses, which can be nested.
+    fn comment(&mut self) -> Option<String> {
+        let mut characters = self.rest.strip_prefix('(')?.chars();
+        let (mut text, mut depth) = (String::new(), 0usize);
+        loop {
+            let mut c = characters.next()?;
+            match c {
+                '\\' => c = characters.next()?,
+                '(' => depth += 1,
+                ')' if depth == 0 => break,
+                ')' => depth -= 1,
+                _ => {}
+            }
+            text.push(c);
+        }
+        self.rest = characters.as_str();
+        Some(text)
+    }
+}

@@ -1,0 +1,14 @@
+//! Parsers and printers that follow Go's standard library. Schema formats, CEL and built-in validation share them.
+//!
+//! Times and durations are in [`crate::time`], and regular expressions in [`crate::kinds::go_regex`].
+
+pub mod ip;
+pub mod mail;
+pub mod number;
+pub mod url;
+
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
+
+/// `base64.StdEncoding`, which ignores the unused bits of the last character.
+pub const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));

@@ -1,0 +1,456 @@
+//! The parser of regular expressions. It follows Go's `regexp/syntax`, and has no recursion.
+
+use std::collections::HashMap;
+
+use super::class::Class;
+use super::{MAX_COMPILATION_STEPS, problem, too_large};
+
+/// Maximum length of a pattern in bytes.
+pub const MAX_PATTERN_BYTES: usize = 64 << 10;
+/// Limits of Go's parser. The first one is for nested repetitions together.
+const MAX_REPETITIONS: usize = 1000;
+pub const MAX_OPEN_GROUPS: usize = 1000;
+/// The maximum depth of sequences, alternatives and repetitions. The compiler of the `regex` crate recurses over them.
+pub const MAX_HEIGHT: usize = 250;
+/// The steps for looking up a class such as `\pL`, and for handling a range of a class.
+const UNICODE_CLASS_STEPS: usize = 16 << 10;
+const RANGE_STEPS: usize = 32;
+
+#[derive(Debug, Clone, Copy)]
+pub enum Piece {
+    Open,
+    Close,
+    Bar,
+    /// An assertion such as `^`, in the syntax of the `regex` crate.
+    Assertion(&'static str),
+    /// An index into [`Parsed::classes`]. A literal is a class of one character.
+    Class(usize),
+    /// Repeats the assertion, class or group before it.
+    Repeat(Count),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Count {
+    pub least: usize,
+    pub most: Option<usize>,
+    pub is_lazy: bool,
+}
+
+impl Count {
+    /// How often the compiled expression contains the repeated element.
+    pub fn copies(self) -> usize {
+        self.most.unwrap_or(self.least.max(1))
+    }
+}
+
+/// An expression whose flags have been applied.
+#[derive(Debug)]
+pub struct Parsed {
+    pub pieces: Vec<Piece>,
+    /// The distinct classes.
+    pub classes: Vec<Class>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Flags {
+    ignores_case: bool,
+    is_multiline: bool,
+    dot_matches_newline: bool,
+    is_lazy: bool,
+}
+
+/// What a repetition can apply to.
+#[derive(Debug, Clone, Copy)]
+struct Element {
+    /// The index of its first piece.
+    start: usize,
+    height: usize,
+    /// The largest product of nested repetitions in it.
+    copies: usize,
+}
+
+/// An open group, or the whole expression.
+#[derive(Debug, Default)]
+struct Group {
+    start: usize,
+    /// The flags that apply again after the group.
+    outer_flags: Flags,
+    /// The elements of all alternatives.
+    elements: Vec<Element>,
+    /// The number of elements before the current alternative, unless it is the first one.
+    before_bar: Option<usize>,
+}
+
+struct Parser<'p> {
+    pattern: &'p str,
+    rest: &'p str,
+    flags: Flags,
+    group: Group,
+    outer: Vec<Group>,
+    pieces: Vec<Piece>,
+    classes: HashMap<Class, usize>,
+    steps: &'p mut usize,
+}
+
+/// Counts its work in `steps`.
+pub fn parse(pattern: &str, steps: &mut usize) -> Result<Parsed, String> {
+    if pattern.len() > MAX_PATTERN_BYTES {
+        return Err(too_large(pattern));
+    }
+    let mut parser = Parser {
+        pattern,
+        rest: pattern,
+        flags: Flags::default(),
+        group: Group::default(),
+        outer: Vec::new(),
+        pieces: Vec::new(),
+        classes: HashMap::new(),
+        steps,
+    };
+    let mut last_repetition = None;
+    while !parser.rest.is_empty() {
+        let start = parser.rest;
+        match parser.count()? {
+            Some(count) => parser.repeat(count, start, last_repetition.replace(start))?,
+            None => {
+                last_repetition = None;
+                parser.other()?;
+            }
+        }
+    }
+    if !parser.outer.is_empty() {
+        return Err(problem("missing closing )", pattern));
+    }
+    parser.end_group()?;
+    let mut classes: Vec<(Class, usize)> = parser.classes.into_iter().collect();
+    classes.sort_by_key(|(_, index)| *index);
+    Ok(Parsed { pieces: parser.pieces, classes: classes.into_iter().map(|(class, _)| class).collect() })
+}
+
+/// Parses `{n}`, `{n,}` or `{n,m}` at the start of a text. Returns its length and the two numbers.
+fn braces(text: &str) -> Option<(usize, usize, Option<usize>)> {
+    let end = 1 + text[1..].bytes().take_while(|b| b.is_ascii_digit() || *b == b',').count();
+    if !text[end..].starts_with('}') {
+        return None;
+    }
+    let number = |digits: &str| {
+        let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+        // A number that overflows exceeds the limit in any case.
+        (plain && (digits == "0" || !digits.starts_with('0'))).then(|| digits.parse().unwrap_or(usize::MAX))
+    };
+    let (least, most) = match text[1..end].split_once(',') {
+        None => (number(&text[1..end])?, number(&text[1..end])),
+        Some((least, "")) => (number(least)?, None),
+        Some((least, most)) => (number(least)?, Some(number(most)?)),
+    };
+    Some((end + 1, least, most))
+}
+
+impl<'p> Parser<'p> {
+    fn next(&mut self) -> Option<char> {
+        let first = self.rest.chars().next()?;
+        self.rest = &self.rest[first.len_utf8()..];
+        Some(first)
+    }
+
+    fn takes(&mut self, prefix: &str) -> bool {
+        let rest = self.rest.strip_prefix(prefix);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
+    /// An error that quotes what has been read since `start` was the rest.
+    fn wrong<T>(&self, what: &str, start: &str) -> Result<T, String> {
+        Err(problem(what, &start[..start.len() - self.rest.len()]))
+    }
+
+    fn too_deep<T>(&self) -> Result<T, String> {
+        Err(problem("expression nests too deeply", self.pattern))
+    }
+
+    fn spend(&mut self, steps: usize) -> Result<(), String> {
+        *self.steps += steps;
+        if *self.steps > MAX_COMPILATION_STEPS { Err(too_large(self.pattern)) } else { Ok(()) }
+    }
+
+    fn push(&mut self, piece: Piece) {
+        self.group.elements.push(Element { start: self.pieces.len(), height: 1, copies: 1 });
+        self.pieces.push(piece);
+    }
+
+    fn class(&mut self, class: Class) -> Piece {
+        let next = self.classes.len();
+        Piece::Class(*self.classes.entry(class).or_insert(next))
+    }
+
+    fn push_class(&mut self, class: Class) {
+        let piece = self.class(class);
+        self.push(piece);
+    }
+
+    fn literal(&mut self, character: u32) -> Result<(), String> {
+        let class = self.cased(Class::new(vec![(character, character)]), false)?;
+        self.push_class(class);
+        Ok(())
+    }
+
+    /// Applies the flag `i`, and then a negation.
+    fn cased(&mut self, class: Class, is_negated: bool) -> Result<Class, String> {
+        let mut ranges = class.ranges().len();
+        let class = if self.flags.ignores_case { class.folded(&mut ranges) } else { class };
+        self.spend(ranges * RANGE_STEPS)?;
+        Ok(if is_negated { class.negated() } else { class })
+    }
+
+    /// Reads a repetition operator, if there is one.
+    fn count(&mut self) -> Result<Option<Count>, String> {
+        let start = self.rest;
+        let found = match start.as_bytes()[0] {
+            b'*' => Some((1, 0, None)),
+            b'+' => Some((1, 1, None)),
+            b'?' => Some((1, 0, Some(1))),
+            b'{' => braces(start),
+            _ => None,
+        };
+        let Some((length, least, most)) = found else { return Ok(None) };
+        self.rest = &start[length..];
+        if least > MAX_REPETITIONS || most.is_some_and(|most| most > MAX_REPETITIONS || most < least) {
+            return self.wrong("invalid repeat count", start);
+        }
+        Ok(Some(Count { least, most, is_lazy: self.takes("?") != self.flags.is_lazy }))
+    }
+
+    fn repeat(&mut self, count: Count, start: &str, previous: Option<&str>) -> Result<(), String> {
+        if let Some(previous) = previous {
+            return self.wrong("invalid nested repetition operator", previous);
+        }
+        let Some(element) = self.group.elements[self.group.before_bar.unwrap_or(0)..].last_mut() else {
+            return self.wrong("missing argument to repetition operator", start);
+        };
+        element.height += 1;
+        element.copies = (element.copies * count.copies()).max(1);
+        let element = *element;
+        if element.copies > MAX_REPETITIONS {
+            return self.wrong("invalid repeat count", start);
+        }
+        if element.height > MAX_HEIGHT {
+            return self.too_deep();
+        }
+        // Flags or an empty quotation can separate two operators.
+        if matches!(self.pieces.last(), Some(Piece::Repeat(_))) {
+            self.pieces.insert(element.start, Piece::Open);
+            self.pieces.push(Piece::Close);
+        }
+        self.pieces.push(Piece::Repeat(count));
+        Ok(())
+    }
+
+    /// Reads anything but a repetition operator.
+    fn other(&mut self) -> Result<(), String> {
+        let start = self.rest;
+        match self.next().unwrap_or_default() {
+            '(' if self.takes("?") => return self.extension(start),
+            '(' => return self.open(),
+            ')' => {
+                let element = self.end_group()?;
+                let outer = self.outer.pop().ok_or_else(|| problem("unexpected )", self.pattern))?;
+                self.flags = std::mem::replace(&mut self.group, outer).outer_flags;
+                self.group.elements.push(element);
+                self.pieces.push(Piece::Close);
+            }
+            '|' => {
+                self.group.before_bar = Some(self.group.elements.len());
+                self.pieces.push(Piece::Bar);
+            }
+            '^' => self.push(Piece::Assertion(if self.flags.is_multiline { "(?m:^)" } else { "^" })),
+            '$' => self.push(Piece::Assertion(if self.flags.is_multiline { "(?m:$)" } else { "$" })),
+            '.' if self.flags.dot_matches_newline => self.push_class(Class::default().negated()),
+            '.' => self.push_class(Class::new(vec![('\n'.into(), '\n'.into())]).negated()),
+            '[' => return self.brackets(start),
+            '\\' if self.takes("A") => self.push(Piece::Assertion("^")),
+            '\\' if self.takes("z") => self.push(Piece::Assertion("$")),
+            '\\' if self.takes("b") => self.push(Piece::Assertion(r"(?-u:\b)")),
+            '\\' if self.takes("B") => self.push(Piece::Assertion(r"(?-u:\B)")),
+            '\\' if self.takes("Q") => {
+                let (quoted, rest) = self.rest.split_once(r"\E").unwrap_or((self.rest, ""));
+                self.rest = rest;
+                return quoted.chars().try_for_each(|character| self.literal(character.into()));
+            }
+            '\\' => {
+                self.rest = start;
+                let Some(class) = self.escaped_class()? else {
+                    let character = self.character(start)?;
+                    return self.literal(character);
+                };
+                self.push_class(class);
+            }
+            character => return self.literal(character.into()),
+        }
+        Ok(())
+    }
+
+    fn open(&mut self) -> Result<(), String> {
+        let group = Group { start: self.pieces.len(), outer_flags: self.flags, ..Group::default() };
+        self.outer.push(std::mem::replace(&mut self.group, group));
+        self.pieces.push(Piece::Open);
+        if self.outer.len() >= MAX_OPEN_GROUPS { self.too_deep() } else { Ok(()) }
+    }
+
+    fn end_group(&mut self) -> Result<Element, String> {
+        let Group { start, elements, before_bar, .. } = &self.group;
+        let inner_height = elements.iter().map(|element| element.height).max().unwrap_or(1);
+        let height = inner_height + usize::from(elements.len() > 1) + usize::from(before_bar.is_some());
+        let copies = elements.iter().map(|element| element.copies).max().unwrap_or(1);
+        let element = Element { start: *start, height, copies };
+        // `regex_syntax` rewrites `a+b|a+` to `a+(?:b|)`, which can prefer another match. An alternative that matches
+        // nothing prevents that.
+        if before_bar.is_some() && inner_height > 1 {
+            let nothing = self.class(Class::default());
+            self.pieces.extend([Piece::Bar, nothing]);
+        }
+        if height > MAX_HEIGHT { self.too_deep() } else { Ok(element) }
+    }
+
+    /// Reads the name of a group, or flags, after `(?`.
+    fn extension(&mut self, start: &'p str) -> Result<(), String> {
+        if self.takes("P<") || self.takes("<") {
+            let Some((name, rest)) = self.rest.split_once('>') else {
+                return Err(problem("invalid named capture", start));
+            };
+            self.rest = rest;
+            let is_word = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+            return if is_word { self.open() } else { self.wrong("invalid named capture", start) };
+        }
+        let (mut flags, mut sets, mut last) = (self.flags, true, None);
+        loop {
+            let letter = self.next();
+            match letter {
+                Some('i') => flags.ignores_case = sets,
+                Some('m') => flags.is_multiline = sets,
+                Some('s') => flags.dot_matches_newline = sets,
+                Some('U') => flags.is_lazy = sets,
+                Some('-') if sets => sets = false,
+                Some(end @ (':' | ')')) if last != Some('-') => {
+                    if end == ':' {
+                        self.open()?;
+                    }
+                    self.flags = flags;
+                    return Ok(());
+                }
+                _ => return self.wrong("invalid or unsupported Perl syntax", start),
+            }
+            last = letter;
+        }
+    }
+
+    /// Reads a class after its opening bracket.
+    fn brackets(&mut self, start: &'p str) -> Result<(), String> {
+        let is_negated = self.takes("^");
+        let (mut ranges, mut is_first) = (Vec::new(), true);
+        while std::mem::take(&mut is_first) || !self.takes("]") {
+            let class = match self.named_class()? {
+                None => self.escaped_class()?,
+                named => named,
+            };
+            let class = match class {
+                Some(class) => class,
+                None => self.range(start)?,
+            };
+            ranges.extend(class.ranges());
+        }
+        let class = Class::new(ranges);
+        self.push_class(if is_negated { class.negated() } else { class });
+        Ok(())
+    }
+
+    /// Reads a character or a range in the class that begins at `class`.
+    fn range(&mut self, class: &str) -> Result<Class, String> {
+        let start = self.rest;
+        let first = self.character(class)?;
+        let is_range = !matches!(self.rest.as_bytes(), [b'-'] | [b'-', b']', ..]) && self.takes("-");
+        let last = if is_range { self.character(class)? } else { first };
+        if last < first {
+            return self.wrong("invalid character class range", start);
+        }
+        self.cased(Class::new(vec![(first, last)]), false)
+    }
+
+    /// Reads a class such as `[:alpha:]`, if there is one.
+    fn named_class(&mut self) -> Result<Option<Class>, String> {
+        let start = self.rest;
+        let Some(after) = start.strip_prefix("[:") else { return Ok(None) };
+        let Some((name, rest)) = after.split_once(":]") else { return self.spend(after.len()).map(|()| None) };
+        self.rest = rest;
+        match Class::ascii(name.strip_prefix('^').unwrap_or(name)) {
+            Some(class) => self.cased(class, name.starts_with('^')).map(Some),
+            None => self.wrong("invalid character class range", start),
+        }
+    }
+
+    /// Reads a class such as `\d` or `\p{Greek}`, if there is one.
+    fn escaped_class(&mut self) -> Result<Option<Class>, String> {
+        let start = self.rest;
+        let &[b'\\', letter, ..] = start.as_bytes() else { return Ok(None) };
+        let is_negated = letter.is_ascii_uppercase();
+        if let Some(class) = Class::perl(letter.to_ascii_lowercase().into()) {
+            self.rest = &start[2..];
+            return self.cased(class, is_negated).map(Some);
+        }
+        if !matches!(letter, b'p' | b'P') {
+            return Ok(None);
+        }
+        self.rest = &start[2..];
+        let name = if self.next() == Some('{') {
+            let name;
+            (name, self.rest) = self.rest.split_once('}').unwrap_or_default();
+            name
+        } else {
+            &start[2..start.len() - self.rest.len()]
+        };
+        self.spend(UNICODE_CLASS_STEPS)?;
+        match Class::unicode(name.strip_prefix('^').unwrap_or(name)) {
+            Some(class) => self.cased(class, is_negated != name.starts_with('^')).map(Some),
+            None => self.wrong("invalid character class range", start),
+        }
+    }
+
+    /// Reads a character, which can be escaped. If the pattern ends, the class that begins at `class` is unclosed.
+    fn character(&mut self, class: &str) -> Result<u32, String> {
+        let start = self.rest;
+        let first = self.next().ok_or_else(|| problem("missing closing ]", class))?;
+        if first != '\\' {
+            return Ok(first.into());
+        }
+        let escaped = self.next().ok_or_else(|| problem("trailing backslash at end of expression", ""))?;
+        let found = match escaped {
+            'a' => Some(0x07),
+            'f' => Some(0x0c),
+            'n' => Some(0x0a),
+            'r' => Some(0x0d),
+            't' => Some(0x09),
+            'v' => Some(0x0b),
+            'x' => self.hexadecimal(),
+            '0'..='7' => {
+                let more = self.rest.bytes().take(2).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
+                self.rest = &self.rest[more..];
+                // A single digit would be a backreference.
+                u32::from_str_radix(&start[1..2 + more], 8).ok().filter(|_| escaped == '0' || more > 0)
+            }
+            _ => (escaped.is_ascii() && !escaped.is_ascii_alphanumeric()).then_some(escaped.into()),
+        };
+        found.map_or_else(|| self.wrong("invalid escape sequence", start), Ok)
+    }
+
+    /// Reads the digits after `\x`.
+    fn hexadecimal(&mut self) -> Option<u32> {
+        if !self.takes("{") {
+            let (high, low) = (self.next()?, self.next()?);
+            return Some(high.to_digit(16)? * 16 + low.to_digit(16)?);
+        }
+        let mut code = self.next()?.to_digit(16)?;
+        while !self.takes("}") {
+            code = Some(code * 16 + self.next()?.to_digit(16)?).filter(|code| *code <= char::MAX.into())?;
+        }
+        Some(code)
+    }
+}
