@@ -5,6 +5,8 @@
 pub mod ip;
 pub mod mail;
 pub mod number;
+#[cfg(test)]
+mod table_tests;
 pub mod url;
 
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
