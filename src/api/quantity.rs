@@ -320,7 +320,8 @@ impl fmt::Display for Quantity {
             return write!(f, "{units}{}", BINARY[step]);
         }
         let (mut digits, mut exponent) = (self.digits, i64::from(self.exponent));
-        while digits % 10 == 0 {
+        // A larger exponent couldn't be parsed again.
+        while digits % 10 == 0 && exponent < i32::MAX.into() {
             (digits, exponent) = (digits / 10, exponent + 1);
         }
         let zeros = "0".repeat(exponent.rem_euclid(3) as usize);
@@ -402,7 +403,7 @@ mod tests {
             ("1.", "1."),
             ("100e31", "1e33"),
             ("1000E", "1e21"),
-            ("10e2147483647", "100e2147483646"),
+            ("1000e2147483647", "10000e2147483646"),
             ("1e-2147483648", "1e-9"),
         ] {
             assert_eq!(canonical(text).as_deref(), Ok(expected), "{text}");
