@@ -20,8 +20,8 @@ use super::library::time::in_unit;
 use super::moment::{Moment, SECOND};
 use super::types::{self, Type};
 use crate::custom::formats;
+use crate::go::number;
 use crate::go::url::Url;
-use crate::go::{self, number};
 use crate::kinds::go_regex;
 use crate::quantity::Quantity;
 
@@ -313,9 +313,10 @@ impl<'d> Value<'d> {
             }
             (Form::Double, Json::Number(number)) => Value::Double(number.as_f64().unwrap_or(f64::NAN)),
             (Form::Bool, Json::Bool(value)) => Value::Bool(*value),
-            (Form::Base64, _) => {
-                text(|text| Some(Value::Bytes(go::BASE64.decode(text).ok()?.into())), "byte formatted string")?
-            }
+            (Form::Base64, _) => text(
+                |text| Some(Value::Bytes(crate::codec::base64::decode(text).ok()?.into())),
+                "byte formatted string",
+            )?,
             (Form::Duration, _) => text(|text| Some(Value::Duration(formats::duration(text)?)), "duration")?,
             (Form::DateTime, _) => {
                 text(|text| Some(Value::Timestamp(Moment::parse(text)?)), "date-time formatted string")?

@@ -1,8 +1,7 @@
 //! Mail addresses (RFC 5322), as Go's `mail.ParseAddress` accepts them.
 
-use base64::Engine;
-
-use super::{BASE64, ip};
+use super::ip;
+use crate::codec::base64;
 
 /// Whether a text is one address, with an optional name and comments, or a group of one address.
 pub fn is_address(text: &str) -> bool {
@@ -20,7 +19,7 @@ fn character_set(word: &str) -> Option<&str> {
     let &[set, encoding, text] = &inner.splitn(4, '?').collect::<Vec<_>>()[..] else { return None };
     let is_hex = |escaped: &str| escaped.get(..2).is_some_and(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
     let decodes = match encoding {
-        "b" | "B" => BASE64.decode(text).is_ok(),
+        "b" | "B" => base64::decode(text).is_ok(),
         "q" | "Q" => text.is_ascii() && text.split('=').skip(1).all(is_hex),
         _ => false,
     };

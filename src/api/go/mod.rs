@@ -8,9 +8,3 @@ pub mod number;
 #[cfg(test)]
 mod table_tests;
 pub mod url;
-
-use base64::engine::general_purpose::{GeneralPurpose, PAD};
-
-/// `base64.StdEncoding`, which ignores the unused bits of the last character.
-pub const BASE64: GeneralPurpose =
-    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
