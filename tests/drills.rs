@@ -3,11 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
 mod common;
+#[path = "../chaos/src/ports.rs"]
+mod ports;
 
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use common::Cluster;
@@ -101,6 +103,15 @@ fn has_drill_namespace(cluster: &Cluster) -> bool {
     cluster.kubectl(&["get", "namespaces"]).contains("kontiki-drill")
 }
 
+/// Skips the test if not.
+fn has_kube_apiserver() -> bool {
+    let found = Command::new("kube-apiserver").arg("--version").output().is_ok();
+    if !found {
+        common::skip::skip("kube-apiserver is missing; tests/tools.sh installs it");
+    }
+    found
+}
+
 #[test]
 fn documented_drills_pass_on_a_test_cluster() {
     let dir = tempfile::tempdir().unwrap();
@@ -111,8 +122,8 @@ fn documented_drills_pass_on_a_test_cluster() {
 
 #[test]
 fn documented_comparison_measures_etcd() {
-    if Command::new("kube-apiserver").arg("--version").output().is_err() {
-        return common::skip::skip("kube-apiserver is missing; tests/tools.sh installs it");
+    if !has_kube_apiserver() {
+        return;
     }
     let dir = tempfile::tempdir().unwrap();
     let output = follow(blocks("sh etcd")[0], dir.path(), None);
@@ -281,19 +292,93 @@ fn process_1_crashes_but_refuses_to_pause() {
     assert_eq!(cluster.pids.iter().filter(|pid| Path::new(&format!("/proc/{pid}")).exists()).count(), 2);
 }
 
+/// Runs the drill `external`, causes the fault, and ends the drill with SIGINT. Returns its report.
+fn watch(kubeconfig: &Path, fault: impl FnOnce()) -> Value {
+    let mut command = drill(kubeconfig, "external --hold 600000 --calm 500 -o json");
+    let mut watching = Killed(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let mut messages = BufReader::new(watching.0.stderr.take().unwrap());
+    let mut lines = messages.by_ref().lines().map(Result::unwrap).inspect(|line| println!("{line}"));
+    assert!(lines.any(|line| line.contains("Cause the fault now")));
+    fault();
+    signal(watching.0.id(), Signal::INT);
+    let report = std::io::read_to_string(watching.0.stdout.take().unwrap()).unwrap();
+    assert!(watching.0.wait().unwrap().success(), "{}{report}", std::io::read_to_string(messages).unwrap());
+    serde_json::from_str(&report).unwrap()
+}
+
+/// A process that is killed on drop.
+struct Killed(Child);
+
+impl Drop for Killed {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 #[test]
 fn external_fault_is_watched_until_an_interrupt() {
     let cluster = Cluster::start(3, &[]);
-    let mut command = drill(&cluster.kubeconfig, "external --hold 600000 --calm 500 -o json");
-    let mut watching = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut messages = BufReader::new(watching.stderr.take().unwrap());
-    assert!(messages.by_ref().lines().any(|line| line.unwrap().contains("Cause the fault now")));
-    assert!(has_drill_namespace(&cluster));
-    cluster.kill_leader();
-    signal(watching.id(), Signal::INT);
-    let output = watching.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}{}", std::io::read_to_string(messages).unwrap(), text(&output));
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let report = watch(&cluster.kubeconfig, || {
+        assert!(has_drill_namespace(&cluster));
+        cluster.kill_leader();
+    });
     assert!(report["faults"]["external"]["elections"].as_u64() >= Some(1), "{report:#}");
     assert!(!has_drill_namespace(&cluster));
+}
+
+#[test]
+fn external_fault_is_watched_on_kube_apiserver() {
+    if !has_kube_apiserver() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let start = |program: &str, flags: &str| {
+        let mut command = Command::new(program);
+        command.args(flags.split_whitespace()).current_dir(dir.path());
+        Killed(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    };
+    follow("kontiki pki init --pki-dir pki; echo secret,admin,1,system:masters >tokens", dir.path(), None);
+    let [clients, peers, port] = [(); 3].map(|()| ports::reserve().unwrap());
+    let _etcd = start(
+        &std::env::var("ETCD").unwrap_or_else(|_| "etcd".into()),
+        &format!(
+            "--listen-client-urls=http://127.0.0.1:{clients} --advertise-client-urls=http://127.0.0.1:{clients}
+            --listen-peer-urls=http://127.0.0.1:{peers} --initial-advertise-peer-urls=http://127.0.0.1:{peers}
+            --initial-cluster=default=http://127.0.0.1:{peers}"
+        ),
+    );
+    let flags = format!(
+        "--etcd-servers=http://127.0.0.1:{clients} --bind-address=127.0.0.1 --advertise-address=127.0.0.1
+        --secure-port={port} --cert-dir=serving --token-auth-file=tokens --endpoint-reconciler-type=none
+        --service-account-issuer=https://kubernetes.default.svc --service-account-key-file=pki/sa.pub
+        --service-account-signing-key-file=pki/sa.key"
+    );
+    let apiserver = start("kube-apiserver", &flags);
+    let kubeconfig = dir.path().join("kubeconfig");
+    let server = format!("https://127.0.0.1:{port}");
+    let config = serde_json::json!({
+        "current-context": "a",
+        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "clusters": [{"name": "a", "cluster": {"server": server, "certificate-authority": "serving/apiserver.crt"}}],
+        "users": [{"name": "a", "user": {"token": "secret"}}],
+    });
+    std::fs::write(&kubeconfig, config.to_string()).unwrap();
+    let get = |path: &str| {
+        let mut kubectl = Command::new(std::env::var("KUBECTL").unwrap_or_else(|_| "kubectl".into()));
+        text(&kubectl.args(["get", "--raw", path, "--kubeconfig"]).arg(&kubeconfig).output().unwrap())
+    };
+    wait_for("kube-apiserver", || get("/readyz") == "ok");
+    refused(&kubeconfig, "kill-leader", "is not Kontiki");
+
+    let mut running = Some(apiserver);
+    let report = watch(&kubeconfig, || {
+        drop(running.take());
+        running.replace(start("kube-apiserver", &flags));
+        wait_for("its restart", || get("/readyz") == "ok");
+    });
+    let totals = &report["faults"]["external"];
+    assert!(totals["refused"].as_u64() > Some(0) && totals["elections"].is_null(), "{report:#}");
+    let namespaces = get("/api/v1/namespaces");
+    assert!(namespaces.contains("kube-system") && !namespaces.contains("kontiki-drill"), "{namespaces}");
 }
