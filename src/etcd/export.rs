@@ -6,10 +6,8 @@ use kontiki_api::etcd::Layout;
 use kontiki_storage::Record;
 use serde_json::Value;
 
+use super::import::is_server_lease;
 use crate::resources::registry::DEFINITIONS;
-
-/// The leases of this cluster's replicas.
-const REPLICAS: &str = "leases.coordination.k8s.io/kube-system/apiserver-";
 
 /// An object for etcd.
 #[derive(Debug)]
@@ -35,14 +33,13 @@ pub fn convert(records: &[Record]) -> anyhow::Result<Vec<Exported>> {
         layout.define(&read(record)?);
     }
     let mut exported = Vec::with_capacity(records.len());
-    for record in records.iter().filter(|record| !record.key.as_str().starts_with(REPLICAS)) {
+    for record in records {
         let Some(stored) = layout.of_table(record.key.table()) else { continue };
         let name = record.key.as_str().split_once('/').map_or("", |(_, name)| name);
-        exported.push(Exported {
-            key: format!("{}/{name}", stored.path),
-            value: stored.encode(read(record)?).into(),
-            expires_at: record.expires_at,
-        });
+        let (key, object) = (format!("{}/{name}", stored.path), read(record)?);
+        if !is_server_lease(&key, &object) {
+            exported.push(Exported { key, value: stored.encode(object).into(), expires_at: record.expires_at });
+        }
     }
     Ok(exported)
 }

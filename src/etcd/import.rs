@@ -124,8 +124,8 @@ fn is_unserved(object: &Value) -> bool {
         && BUILTIN.version(object.text_at(&["spec", "group"]), object.text_at(&["spec", "version"])).is_none()
 }
 
-/// Whether the object is the lease by which a kube-apiserver announces itself. Users' leases may have similar names.
-fn is_server_lease(path: &str, object: &Value) -> bool {
+/// Whether the object is the lease by which an API server announces itself. Users' leases may have similar names.
+pub(super) fn is_server_lease(path: &str, object: &Value) -> bool {
     path.starts_with("leases/kube-system/") && object.text_at(&["metadata", "labels", IDENTITY]) == "kube-apiserver"
 }
 
@@ -176,6 +176,11 @@ mod tests {
         ]);
         let keys: Vec<_> = import.records.iter().map(|record| record.key.as_str()).collect();
         assert_eq!(keys, ["leases.coordination.k8s.io/kube-system/apiserver-proxy"]);
+        let exported = crate::etcd::export::convert(&import.records).unwrap();
+        assert_eq!(
+            exported.iter().map(|entry| &*entry.key).collect::<Vec<_>>(),
+            ["leases/kube-system/apiserver-proxy"]
+        );
     }
 
     #[test]
