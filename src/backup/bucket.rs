@@ -46,7 +46,8 @@ impl Bucket {
 
     /// Reads credentials and the region from the environment variables that AWS defines.
     fn connect(&self) -> anyhow::Result<AmazonS3> {
-        let mut builder = AmazonS3Builder::from_env().with_bucket_name(&self.name);
+        // Objects are deleted one at a time, and some servers lack `DeleteObjects`.
+        let mut builder = AmazonS3Builder::from_env().with_bucket_name(&self.name).with_disable_bulk_delete(true);
         if let Some(endpoint) = &self.endpoint {
             builder = builder.with_endpoint(endpoint).with_allow_http(endpoint.starts_with("http://"));
         }
