@@ -32,6 +32,7 @@ use super::token_webhook::TokenWebhook;
 use super::{ANONYMOUS, AUTHENTICATED, MASTERS, UNAUTHENTICATED, User, bootstrap_tokens, front_proxy, tokens};
 use crate::config::{Authentication, ConfigError, FrontProxy};
 use crate::credentials::pki::KUBELET_CLIENT;
+use crate::credentials::{pem, text};
 use crate::metrics::METRICS;
 use crate::store;
 
@@ -99,9 +100,9 @@ impl Trust {
         let own_of = |flag, pem| certificates::read_pem(pem).map_err(|problem| error(flag, problem));
         let file = |flag, path: &Path| {
             let told = |problem: String| error(flag, format!("{}: {problem}", path.display()));
-            let text = std::fs::read_to_string(path).map_err(|e| told(e.to_string()))?;
+            let text = text::read(path).map_err(|e| told(e.to_string()))?;
             match certificates::read_pem(&text).map_err(told)? {
-                none if none.is_empty() => Err(told("contains no certificate".into())),
+                none if none.is_empty() => Err(told(pem::lacks(&text, "certificate"))),
                 some => Ok(some),
             }
         };

@@ -1,26 +1,18 @@
 //! Client certificates: verification, and the user that a certificate names.
-//!
-//! webpki verifies certificates of X.509 version 3 only. `openssl x509 -req` creates version 1 by default, and
-//! kube-apiserver accepts it. A separate code path verifies such certificates.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use kontiki_api::kinds::certificates::subject;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{
-    WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature, verify_tls13_signature,
-    verify_tls13_signature_with_raw_key,
-};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use sha2::{Digest, Sha256};
-use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 use super::User;
-use crate::credentials::issuers::{Issuers, validity};
+use crate::credentials::issuers::{Issuers, unix};
+use crate::credentials::pem;
+use crate::credentials::tls::{schemes, verify_handshake};
+use crate::credentials::x509::{Certificate, Purpose};
 
 /// A set of CAs for client certificates. It can also contain client certificates, which are then trusted themselves.
 pub struct Authorities {
@@ -33,19 +25,17 @@ pub struct Authorities {
 impl Authorities {
     /// Fails if no certificate can be parsed.
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Authorities, String> {
-        let mut all = RootCertStore::empty();
-        all.add_parsable_certificates(certificates.iter().cloned());
-        let subjects = all.subjects();
+        let issuers = Issuers::among(&certificates);
+        let subjects: Vec<_> = issuers.certificates().map(|parsed| parsed.subject_name.clone().into()).collect();
         if subjects.is_empty() {
             return Err("no certificate can be parsed".into());
         }
-        Ok(Authorities { issuers: Issuers::among(&certificates), certificates, subjects })
+        Ok(Authorities { issuers, certificates, subjects })
     }
 
     /// The next time at which a CA or a certificate of a chain expires. The chain must then be verified again.
     pub fn next_expiry(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Option<UnixTime> {
-        let parsed = chain.iter().flat_map(|certificate| X509Certificate::from_der(certificate));
-        let ends = parsed.map(|(_, parsed)| *validity(&parsed).end()).filter(|end| *end >= now);
+        let ends = chain.iter().filter_map(expiry).map(unix).filter(|end| *end >= now);
         ends.chain(self.issuers.next_expiry(now)).min()
     }
 
@@ -57,53 +47,22 @@ impl Authorities {
     /// that follow it.
     pub fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), String> {
         let (own, issuers) = chain.split_first().ok_or("there is no certificate")?;
-        let (_, parsed) = X509Certificate::from_der(own).map_err(|error| error.to_string())?;
-        // As in Go, a trusted certificate needs no issuer.
-        if self.certificates.contains(own) {
-            check_validity(&parsed, now)?;
-            let uses = parsed.extended_key_usage().map_err(|error| error.to_string())?;
-            return match uses.is_none_or(|uses| uses.value.any || uses.value.client_auth) {
-                true => Ok(()),
-                false => Err("the certificate is not for clients".into()),
-            };
-        }
-        if parsed.version() != X509Version::V3 {
-            return self.verify_old(&parsed, now);
-        }
-        let verifier = WebPkiClientVerifier::builder(self.issuers.roots(now)).build().map_err(|_| UNTRUSTED)?;
-        verifier.verify_client_cert(own, issuers, now).map(drop).map_err(|error| error.to_string())
-    }
-
-    /// Verifies a certificate of version 1 or 2. Such certificates have no extensions that restrict their use.
-    fn verify_old(&self, own: &X509Certificate<'_>, now: UnixTime) -> Result<(), String> {
-        if !own.extensions().is_empty() {
-            return Err("certificates of this version must not have extensions".into());
-        }
-        check_validity(own, now)?;
-        match self.issuers.have_signed(own, now) {
-            true => Ok(()),
-            false => Err(UNTRUSTED.into()),
-        }
-    }
-}
-
-const UNTRUSTED: &str = "the certificate is not signed by a trusted CA";
-
-fn check_validity(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), String> {
-    match validity(certificate).contains(&now) {
-        true => Ok(()),
-        false => Err("the certificate has expired or is not valid yet".into()),
+        self.issuers.verify(&Certificate::parse(own)?, issuers, Purpose::Client, now).map_err(|error| match error {
+            CertificateError::UnknownIssuer => "the certificate is not signed by a trusted CA".into(),
+            CertificateError::Other(why) => why.to_string(),
+            error => error.to_string(),
+        })
     }
 }
 
 /// Reads all certificates of a PEM file.
 pub fn read_pem(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<_, _>>().map_err(|error| error.to_string())
+    pem::authorities(text)
 }
 
 /// The expiration time of a certificate in Unix seconds.
 pub fn expiry(certificate: &CertificateDer<'_>) -> Option<i64> {
-    X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed.validity().not_after.timestamp())
+    Certificate::parse(certificate).ok().map(|parsed| parsed.not_after)
 }
 
 pub fn to_pem(certificate: &CertificateDer<'_>) -> String {
@@ -127,9 +86,7 @@ pub struct Named {
 
 /// Reads the user of a certificate: the common name is the user name, the organizations are the groups.
 pub fn name(certificate: &CertificateDer<'_>) -> Result<Named, String> {
-    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| error.to_string())?;
-    let expires = parsed.validity().not_after.timestamp();
-    let subject = subject::read(parsed.subject())?;
+    let Certificate { subject, not_after: expires, .. } = Certificate::parse(certificate)?;
     let uid = match subject.uids.as_slice() {
         [] => String::new(),
         [uid] if !uid.is_empty() => uid.clone(),
@@ -156,21 +113,13 @@ pub fn name(certificate: &CertificateDer<'_>) -> Result<Named, String> {
 pub struct Handshake {
     /// The names of the CAs, sent to clients so that they can choose a certificate.
     hints: Vec<DistinguishedName>,
-    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Handshake {
     pub fn new<'a>(authorities: impl IntoIterator<Item = &'a Authorities>) -> Handshake {
         let hints = authorities.into_iter().flat_map(|all| &all.subjects).cloned().collect();
-        Handshake { hints, algorithms: aws_lc_rs::default_provider().signature_verification_algorithms }
+        Handshake { hints }
     }
-}
-
-/// The public key of a certificate whose version webpki doesn't support.
-fn old_public_key<'c>(certificate: &'c CertificateDer<'_>) -> Option<(SubjectPublicKeyInfoDer<'c>, Vec<u8>)> {
-    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    let key = &parsed.tbs_certificate.subject_pki;
-    (parsed.version() != X509Version::V3).then(|| (key.raw.into(), key.subject_public_key.data.to_vec()))
 }
 
 impl ClientCertVerifier for Handshake {
@@ -197,18 +146,7 @@ impl ClientCertVerifier for Handshake {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some((_, key)) = old_public_key(certificate) else {
-            return verify_tls12_signature(message, certificate, signed, &self.algorithms);
-        };
-        let algorithms = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
-        let (_, algorithms) = algorithms.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
-        let valid = |algorithm: &&dyn rustls::pki_types::SignatureVerificationAlgorithm| {
-            algorithm.verify_signature(&key, message, signed.signature()).is_ok()
-        };
-        match algorithms.iter().any(valid) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(rustls::CertificateError::BadSignature.into()),
-        }
+        verify_handshake(message, certificate, signed, false)
     }
 
     fn verify_tls13_signature(
@@ -217,14 +155,11 @@ impl ClientCertVerifier for Handshake {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match old_public_key(certificate) {
-            Some((key, _)) => verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms),
-            None => verify_tls13_signature(message, certificate, signed, &self.algorithms),
-        }
+        verify_handshake(message, certificate, signed, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        schemes()
     }
 }
 
@@ -236,9 +171,11 @@ mod tests {
 
     use rcgen::{CertificateParams, DnType, IsCa, Issuer, KeyPair, PublicKeyData, SigningKey};
     use rustls::client::ResolvesClientCert;
+    use rustls::crypto::aws_lc_rs;
     use rustls::pki_types::PrivateKeyDer;
     use rustls::sign::CertifiedKey;
-    use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection, version};
+    use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, version};
+    use x509_parser::prelude::{FromDer, X509Certificate};
 
     use super::*;
 

@@ -10,9 +10,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
 
+use crate::credentials::pem;
 use crate::credentials::pki::Pair;
 
 const RELAYED_WITH: HeaderName = HeaderName::from_static("kontiki-relayed-with");
@@ -20,9 +20,10 @@ const RELAYED_WITH: HeaderName = HeaderName::from_static("kontiki-relayed-with")
 /// Marks a request that is sent with this client certificate. It must be the last change of the headers, because a client can
 /// have others removed by naming them in `Connection`.
 pub fn mark(headers: &mut HeaderMap, cluster: u64, client: &Pair) {
-    let certificate = CertificateDer::from_pem_slice(client.certificate.as_bytes());
     // Without a valid certificate, no request can be sent.
-    if let Some(value) = certificate.ok().and_then(|certificate| fingerprint(cluster, &certificate)) {
+    if let Some(value) =
+        pem::chain(&client.certificate).first().and_then(|certificate| fingerprint(cluster, certificate))
+    {
         headers.insert(RELAYED_WITH, value);
     }
 }

@@ -17,6 +17,7 @@ use super::jwt::key_cache::{Unverified, is_signed};
 use super::jwt::keys::{Key, PrivateKey};
 use super::{CREDENTIAL_ID, User, legacy_tokens};
 use crate::config::{self, ConfigError};
+use crate::credentials::text;
 use crate::metrics::{METRICS, TokenUse};
 
 /// Tolerated clock skew between replicas and signers, in seconds. A token also stays valid for this time after the
@@ -279,17 +280,15 @@ impl Signer {
             problem: format!("{}: {problem}", path.display()),
             fix: "give a file with RSA or ECDSA keys in PEM".into(),
         };
-        let read = |flag, path: &Path| std::fs::read_to_string(path).map_err(|e| error(flag, path, e.to_string()));
+        let read = |flag, path: &Path| text::read(path).map_err(|e| error(flag, path, e.to_string()));
         let (path, private) = match &flags.signing_key_file {
             Some(path) => (path.as_path(), read(SIGNS, path)?),
             None => (Path::new("sa.key"), own_key.to_owned()),
         };
         let signer = PrivateKey::of_pem(&private).map_err(|problem| error(SIGNS, path, problem))?;
-        let mut keys = vec![Key::of_pem(&private).map_err(|problem| error(SIGNS, path, problem))?];
+        let mut keys = vec![Key::of_private_pem(&private).map_err(|problem| error(SIGNS, path, problem))?];
         for path in &flags.key_files {
-            for key in pem_blocks(&read(VERIFIES, path)?) {
-                keys.push(Key::of_pem(&key).map_err(|problem| error(VERIFIES, path, problem))?);
-            }
+            keys.extend(Key::all_of_pem(&read(VERIFIES, path)?).map_err(|problem| error(VERIFIES, path, problem))?);
         }
         Ok(Signer::Files(Box::new(signer), keys))
     }
@@ -414,14 +413,4 @@ fn check_bound(view: &View, kind: &str, table: &str, bound: &Bound, now: i64) ->
         return Err(format!("{kind} UID ({found}) does not match service account {kind} ref claim ({claimed})"));
     }
     if found.was_deleted(now) { Err(invalidated()) } else { Ok(()) }
-}
-
-/// The PEM blocks of a file.
-fn pem_blocks(text: &str) -> Vec<String> {
-    const BEGIN: &str = "-----BEGIN ";
-    text.split(BEGIN)
-        .skip(1)
-        .filter(|block| block.contains("KEY-----"))
-        .map(|block| format!("{BEGIN}{block}"))
-        .collect()
 }

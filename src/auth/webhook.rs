@@ -459,10 +459,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let kubeconfig = Kubeconfig {
             server: format!("https://{}", listener.local_addr().unwrap()),
-            certificate_authority: None,
             insecure: true,
-            client: None,
-            token: None,
+            ..Kubeconfig::default()
         };
         let authority = Arc::new(Authority {
             name: "silent".into(),

@@ -65,11 +65,8 @@ impl Access {
         match self {
             Access::Kubeconfig(path) => Kubeconfig::read(path).context("--kubeconfig"),
             Access::Authority(path) => Ok(Kubeconfig {
-                server: String::new(),
                 certificate_authority: Some(pki::read(path).context("--certificate-authority")?),
-                insecure: false,
-                client: None,
-                token: None,
+                ..Kubeconfig::default()
             }),
         }
     }

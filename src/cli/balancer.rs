@@ -74,6 +74,7 @@ pub fn run(flags: BalancerFlags, warnings: &[String]) -> anyhow::Result<()> {
     let access =
         kubeconfig.or(flags.certificate_authority.map(Access::Authority)).context("--kubeconfig is missing")?;
     let read = access.read()?;
+    read.log_warnings();
     // Reports an unusable CA or key now.
     client::tls(&read)?;
     let servers = match flags.server {

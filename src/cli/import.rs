@@ -47,7 +47,7 @@ impl EtcdFlags {
     pub async fn connect(&self) -> anyhow::Result<Etcd> {
         let trust = match &self.etcd_cacert {
             Some(path) => {
-                let read = std::fs::read_to_string(path);
+                let read = crate::credentials::text::read(path);
                 Trust::Bundle(read.with_context(|| format!("--etcd-cacert: {}", path.display()))?)
             }
             None => Trust::System,

@@ -22,34 +22,40 @@ pub struct KubeconfigFlag {
     /// Path to the kubeconfig file. Default: $KUBECONFIG, ~/.kube/config, or that of the service kontiki
     #[arg(long, value_name = "file")]
     kubeconfig: Option<PathBuf>,
+    /// The context of the kubeconfig to use. Default: its current-context
+    #[arg(long, value_name = "name")]
+    context: Option<String>,
 }
 
 impl KubeconfigFlag {
-    /// Reads the given kubeconfig, else the first existing one in `$KUBECONFIG`, else `~/.kube/config`, else that of the
-    /// service on this machine.
+    /// Reads the given kubeconfig, else all existing ones in `$KUBECONFIG`, else `~/.kube/config`, else that of the service
+    /// on this machine.
     pub fn read(&self) -> anyhow::Result<Kubeconfig> {
-        match &self.kubeconfig {
-            Some(path) => Ok(Kubeconfig::read(path).map_err(|error| no_kubeconfig(error.to_string()))?),
-            None => Ok(Kubeconfig::read(&default_kubeconfig()?)?),
-        }
+        let read =
+            |paths: &[PathBuf]| Kubeconfig::merge(paths, self.context.as_deref().filter(|name| !name.is_empty()));
+        let kubeconfig = match &self.kubeconfig {
+            Some(path) => read(std::slice::from_ref(path)).map_err(|error| no_kubeconfig(error.to_string()))?,
+            None => read(&default_kubeconfigs()?)?,
+        };
+        kubeconfig.options.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        Ok(kubeconfig)
     }
 }
 
-fn default_kubeconfig() -> Result<PathBuf, ConfigError> {
+fn default_kubeconfigs() -> Result<Vec<PathBuf>, ConfigError> {
     let listed = std::env::var_os("KUBECONFIG").filter(|value| !value.is_empty());
-    let found = match &listed {
-        Some(value) => std::env::split_paths(value).find(|path| path.exists()),
+    let found: Vec<_> = match &listed {
+        Some(value) => std::env::split_paths(value).filter(|path| path.exists()).collect(),
         None => {
             let own = std::env::home_dir().map(|home| home.join(".kube/config"));
-            own.into_iter().chain([Path::new(SERVICE_KUBECONFIG).into()]).find(|path| path.exists())
+            own.into_iter().chain([Path::new(SERVICE_KUBECONFIG).into()]).filter(|path| path.exists()).take(1).collect()
         }
     };
-    found.ok_or_else(|| {
-        no_kubeconfig(match &listed {
-            Some(value) => format!("none of KUBECONFIG={} exists", value.display()),
-            None => "KUBECONFIG is not set, and there is no ~/.kube/config".into(),
-        })
-    })
+    match listed {
+        _ if !found.is_empty() => Ok(found),
+        Some(value) => Err(no_kubeconfig(format!("none of KUBECONFIG={} exists", value.display()))),
+        None => Err(no_kubeconfig("KUBECONFIG is not set, and there is no ~/.kube/config".into())),
+    }
 }
 
 fn no_kubeconfig(problem: String) -> ConfigError {
@@ -65,6 +71,8 @@ pub async fn ask(
     body: Bytes,
     within: Duration,
 ) -> anyhow::Result<Value> {
+    // The time for the request begins when a person has logged in with an exec plugin.
+    kubeconfig.credentials().await.map_err(anyhow::Error::msg)?;
     let answer = timeout(within, client::json(kubeconfig, method, path, body)).await;
     let answer = answer.unwrap_or_else(|_| bail!("no answer in {} seconds", within.as_secs()));
     // An error from the cluster needs no context.

@@ -4,27 +4,26 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, DATE, HOST};
-use http::{Method, Response, StatusCode};
+use http::header::{AUTHORIZATION, DATE, HOST, PROXY_AUTHORIZATION};
+use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use kontiki_api::kinds::certificates::subject;
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::credentials::dates::each_out_of_date;
 use crate::credentials::kubeconfig::Kubeconfig;
-use crate::credentials::tls::trusting;
+use crate::credentials::proxy::{Duplex, Origin, Proxy, Stream};
+use crate::credentials::tls::client_config;
+use crate::credentials::x509::Certificate;
 
 /// A DNS name in the serving certificate of every API server.
 pub const API_SERVER_DNS_NAME: &str = "kubernetes.default.svc";
@@ -52,11 +51,47 @@ pub async fn send(
     path: &str,
     body: Bytes,
 ) -> anyhow::Result<Response<Incoming>> {
+    let sent = request(kubeconfig, method, path, body).await;
+    sent.map_err(|error| {
+        if let Some(Failed { code: StatusCode::UNAUTHORIZED, .. }) = error.downcast_ref() {
+            kubeconfig.refused();
+        }
+        explain(kubeconfig, error)
+    })
+}
+
+async fn request(
+    kubeconfig: &Kubeconfig,
+    method: Method,
+    path: &str,
+    body: Bytes,
+) -> anyhow::Result<Response<Incoming>> {
     let uri: http::Uri = kubeconfig.server.parse().context("the server's URL")?;
-    let host = uri.host().context("the server's URL has no host")?.trim_matches(['[', ']']).to_owned();
-    let (name, token) = (ServerName::try_from(host)?, kubeconfig.token.as_deref());
-    let sent = exchange(&kubeconfig.server, tls(kubeconfig)?, name, method, path, token, body).await;
-    sent.map_err(|error| explain(kubeconfig, error))
+    let (server, host) = (Origin::of(&uri), uri.authority().context("the server's URL has no host")?.as_str());
+    let credentials = kubeconfig.credentials().await.map_err(anyhow::Error::msg)?;
+    let tls = client_config(&kubeconfig.trust(), credentials.client.as_ref()).map_err(anyhow::Error::msg)?;
+    // Gateways such as Rancher serve a cluster below a path.
+    let (mut target, mut headers) = (format!("{}{path}", uri.path().trim_end_matches('/')), credentials.headers);
+    let mut stream: Stream =
+        match Proxy::select(kubeconfig.options.proxy.as_ref(), server).map_err(anyhow::Error::msg)? {
+            None => Box::new(TcpStream::connect((server.host, server.port)).await?),
+            Some(proxy) => {
+                if proxy.forwards(server) {
+                    target = format!("http://{host}{target}");
+                    headers.extend(proxy.authorization().map(|value| (PROXY_AUTHORIZATION, value)));
+                }
+                let stream = TcpStream::connect(proxy.authority()).await;
+                let stream = stream.with_context(|| format!("proxy {}", proxy.authority()))?;
+                proxy.open(Box::new(stream), &Arc::new(tls.clone()).into(), server).await.map_err(anyhow::Error::msg)?
+            }
+        };
+    if server.is_secure {
+        let name = kubeconfig.options.server_name.as_deref().unwrap_or(server.host);
+        stream = connect_to_api_server(tls, ServerName::try_from(name.to_owned())?, stream).await?;
+    }
+    let mut request = Request::builder().method(method).uri(target).header(HOST, host).body(Full::new(body))?;
+    request.headers_mut().extend(headers);
+    round_trip(stream, request).await
 }
 
 /// Adds what a kubeconfig shows about the cause of a refused certificate.
@@ -81,6 +116,8 @@ pub fn explain(kubeconfig: &Kubeconfig, mut error: anyhow::Error) -> anyhow::Err
         Some(rustls::Error::InvalidCertificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         )) => error.context("the server's certificate lacks this name or address; replicas add others with --tls-san"),
+        // These reasons speak for themselves.
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(_))) => error,
         Some(rustls::Error::InvalidCertificate(_)) => error.context(
             "the server's certificate is not signed by the certificate-authority of the kubeconfig; use the kubeconfig of \
              this cluster (admin.kubeconfig in --data-dir or --pki-dir)",
@@ -90,11 +127,11 @@ pub fn explain(kubeconfig: &Kubeconfig, mut error: anyhow::Error) -> anyhow::Err
 }
 
 /// Performs the TLS handshake with a server whose certificate must be valid for `name`.
-pub async fn handshake(
+pub async fn handshake<S: Duplex>(
     tls: ClientConfig,
     name: ServerName<'static>,
-    stream: TcpStream,
-) -> anyhow::Result<TlsStream<TcpStream>> {
+    stream: S,
+) -> anyhow::Result<TlsStream<S>> {
     let error = match TlsConnector::from(Arc::new(tls)).connect(name, stream).await {
         Ok(stream) => return Ok(stream),
         Err(error) => anyhow::Error::new(error),
@@ -130,18 +167,27 @@ pub async fn exchange(
     let uri: http::Uri = server.parse().context("the server's URL")?;
     let host = uri.host().context("the server's URL has no host")?.trim_matches(['[', ']']);
     let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
+    let stream = connect_to_api_server(tls, name, Box::new(stream)).await?;
+    let authority = uri.authority().map_or("", |authority| authority.as_str());
+    let mut request = Request::builder().method(method).uri(path).header(HOST, authority);
+    if let Some(token) = token {
+        request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+    }
+    round_trip(stream, request.body(Full::new(body.into()))?).await
+}
+
+async fn connect_to_api_server(tls: ClientConfig, name: ServerName<'static>, stream: Stream) -> anyhow::Result<Stream> {
     let stream = handshake(tls, name, stream).await?;
     if stream.get_ref().1.peer_certificates().and_then(<[_]>::first).is_some_and(is_of_node) {
         bail!("the server's certificate belongs to a node, not to an API server");
     }
+    Ok(Box::new(stream))
+}
+
+async fn round_trip(stream: Stream, request: Request<Full<Bytes>>) -> anyhow::Result<Response<Incoming>> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
-    let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let mut request = http::Request::builder().method(method).uri(path).header(HOST, authority);
-    if let Some(token) = token {
-        request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-    }
-    let response = sender.send_request(request.body(Full::new(body.into()))?).await?;
+    let response = sender.send_request(request).await?;
     let code = response.status();
     if code.is_success() {
         return Ok(response);
@@ -164,29 +210,23 @@ pub async fn json(kubeconfig: &Kubeconfig, method: Method, path: &str, body: Byt
     serde_json::from_slice(&self::body(response).await?).context("the response is not JSON; is this a Kontiki server?")
 }
 
-/// The TLS client configuration for a kubeconfig.
+/// The TLS client configuration for a kubeconfig, for callers that send its token themselves. Fails if it has fields that only
+/// [`send`] honours.
 pub fn tls(kubeconfig: &Kubeconfig) -> anyhow::Result<ClientConfig> {
-    let Some(authority) = kubeconfig.certificate_authority.as_ref().filter(|_| !kubeconfig.insecure) else {
+    if kubeconfig.certificate_authority.is_none() {
         bail!("the kubeconfig has no certificate-authority to verify the server with");
-    };
-    let authorities: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(authority.as_bytes()).collect();
-    let builder = trusting(Some(authorities.context("certificate-authority")?))?;
-    Ok(match &kubeconfig.client {
-        Some((certificate, key)) => {
-            let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
-            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("client-key")?;
-            builder.with_client_auth_cert(chain.context("client-certificate")?, key)?
-        }
-        None => builder.with_no_client_auth(),
-    })
+    }
+    if let Some(field) = kubeconfig.advanced_field() {
+        bail!("the field {field} of the kubeconfig is not supported here; use only a client certificate or a token");
+    }
+    let identity = kubeconfig.stored_credentials().map_err(anyhow::Error::msg)?.client;
+    client_config(&kubeconfig.trust(), identity.as_ref()).map_err(anyhow::Error::msg)
 }
 
 /// Whether a certificate belongs to a node. The cluster's CA signs any DNS name for a kubelet whose request is approved,
 /// including the names of the API server.
 fn is_of_node(certificate: &CertificateDer<'_>) -> bool {
-    let subject =
-        X509Certificate::from_der(certificate).ok().and_then(|(_, parsed)| subject::read(parsed.subject()).ok());
-    subject.is_some_and(|subject| subject.common_name.starts_with("system:node:"))
+    Certificate::parse(certificate).is_ok_and(|parsed| parsed.subject.common_name.starts_with("system:node:"))
 }
 
 #[cfg(test)]
@@ -194,6 +234,7 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     use super::*;
+    use crate::credentials::tls::trusting;
 
     #[tokio::test]
     async fn token_is_not_sent_to_a_node_with_the_name_of_the_api_server() {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use kontiki_api::time::Time;
 use rcgen::{CertificateParams, date_time_ymd};
-use x509_parser::prelude::{Pem, X509Certificate};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -63,8 +63,8 @@ pub fn out_of_date(certificate: &X509Certificate<'_>, now: i64) -> Option<String
 
 /// [`out_of_date`] for each certificate in a PEM file.
 pub fn each_out_of_date(pem: &str, now: i64) -> impl Iterator<Item = Option<String>> {
-    let blocks = Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok);
-    blocks.map(move |block| out_of_date(&block.parse_x509().ok()?, now))
+    let certificates = super::pem::chain(pem).into_iter();
+    certificates.map(move |der| out_of_date(&X509Certificate::from_der(&der).ok()?.1, now))
 }
 
 fn period(certificate: &X509Certificate<'_>) -> (i64, i64) {

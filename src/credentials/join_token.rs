@@ -9,9 +9,10 @@ use std::time::Duration;
 use kontiki_api::time::{Time, unix_now};
 use kontiki_storage::{Condition, Key, Record, Transaction, View, Write};
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::{pem, text};
 
 /// The internal table that stores the tokens.
 const TABLE: &str = "_tokens";
@@ -66,8 +67,7 @@ impl Token {
     /// Returns the CA of the token if it is among these PEM certificates. Other certificates must not be trusted,
     /// because an attacker may have added them.
     pub fn authority(&self, certificates: &[u8]) -> Result<Option<CertificateDer<'static>>, String> {
-        for der in CertificateDer::pem_slice_iter(certificates) {
-            let der = der.map_err(|e| format!("invalid CA certificate: {e}"))?;
+        for der in pem::chain(&text::decode(certificates)) {
             if key_hash(&der)? == self.authority {
                 return Ok(Some(der));
             }
@@ -120,7 +120,8 @@ pub fn list(view: &View) -> Vec<(String, Time)> {
 }
 
 fn signer(authority: &str) -> Result<CertificateDer<'static>, String> {
-    CertificateDer::from_pem_slice(authority.as_bytes()).map_err(|e| format!("invalid CA certificate: {e}"))
+    let first = pem::chain(authority).into_iter().next();
+    first.ok_or_else(|| format!("invalid CA certificate: it {}", pem::lacks(authority, "certificate")))
 }
 
 fn key_hash(certificate: &CertificateDer<'_>) -> Result<String, String> {

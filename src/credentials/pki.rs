@@ -20,10 +20,12 @@ use kontiki_storage::create_private_dir;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
-use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, Pem, X509Certificate};
+use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate};
 
 use crate::credentials::dates::{self, LEAF_LIFETIME};
 use crate::credentials::kubeconfig::Kubeconfig;
+use crate::credentials::x509::Certificate;
+use crate::credentials::{pem, text};
 
 const FRONT_PROXY_AUTHORITY: &str = "front-proxy-ca";
 /// The common name of the certificate that identifies a replica to aggregated API servers.
@@ -144,9 +146,8 @@ impl ClusterPki {
         let config = Kubeconfig {
             server,
             certificate_authority: authority,
-            insecure: false,
             client: Some((certificate, key)),
-            token: None,
+            ..Kubeconfig::default()
         };
         write(path, &config.to_yaml("kubernetes-admin"), 0o600)
     }
@@ -205,7 +206,7 @@ fn create_service_account_key(dir: &Path) -> Result<(), Error> {
     }
     // Whether a key of another origin is usable is decided where tokens are signed.
     if is_absent(&public)
-        && let Ok(key) = KeyPair::from_pem(&read(&private)?)
+        && let Ok(key) = pem::private_key(&read(&private)?)
     {
         write(&public, &key.public_key_pem(), 0o644)?;
     }
@@ -235,7 +236,7 @@ impl Authority {
         } else {
             tracing::warn!(path = %path.display(), "the certificate of a CA is missing: creating one for its existing key");
         }
-        let key = KeyPair::from_pem(&read(&key_path)?).map_err(|e| fail(&key_path, e))?;
+        let key = pem::private_key(&read(&key_path)?).map_err(|e| fail(&key_path, e))?;
         let mut params = CertificateParams::default();
         params.distinguished_name.remove(DnType::CommonName);
         params.distinguished_name.push(DnType::CommonName, name);
@@ -251,16 +252,16 @@ impl Authority {
         let path = dir.join(format!("{file}.crt"));
         let certificate = read(&path)?;
         let key_path = dir.join(format!("{file}.key"));
-        let issuer = match fs::read_to_string(&key_path) {
+        let issuer = match text::read(&key_path) {
             Ok(key) => {
-                let key = KeyPair::from_pem(&key).map_err(|e| fail(&key_path, e))?;
+                let key = pem::private_key(&key).map_err(|e| fail(&key_path, e))?;
                 // While the files are being replaced, they may not match.
                 let der = first_der(&certificate).map_err(|e| fail(&path, e))?;
                 let first = X509Certificate::from_der(&der).map_err(|e| fail(&path, e))?.1;
                 if *first.public_key().subject_public_key.data != *key.public_key_raw() {
                     return Err(fail(&key_path, format!("does not match the first certificate in {file}.crt")));
                 }
-                Some(Issuer::from_ca_cert_pem(&certificate, key).map_err(|e| fail(&path, e))?)
+                Some(Issuer::from_ca_cert_der(&der.as_slice().into(), key).map_err(|e| fail(&path, e))?)
             }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
             Err(e) => return Err(fail(&key_path, e)),
@@ -280,7 +281,7 @@ impl Authority {
     /// Returns the certificate with this name, and issues a new one if necessary.
     fn ensure(&self, dir: &Path, file: &str, leaf: &Leaf<'_>) -> Result<Pair, Error> {
         let (path, key_path) = (dir.join(format!("{file}.crt")), dir.join(format!("{file}.key")));
-        let why = match (fs::read_to_string(&path), fs::read_to_string(&key_path)) {
+        let why = match (text::read(&path), text::read(&key_path)) {
             (Ok(certificate), Ok(key)) => match self.check(&certificate, &key, leaf) {
                 Ok(()) => return Ok(Pair { certificate, key }),
                 Err(why) => why,
@@ -338,12 +339,11 @@ impl Authority {
         let signer = key_id(&theirs, true);
         // Certificates of a CA that is being replaced are renewed if possible.
         let signing = if self.issuer.is_some() { 1 } else { usize::MAX };
-        let signed = Pem::iter_from_buffer(self.certificate.as_bytes()).take(signing).any(|own| {
-            let Ok(own) = own else { return false };
+        let signed = pem::chain(&self.certificate).iter().take(signing).any(|der| {
             // Old CAs of kubeadm have no key identifier, nor do their certificates.
-            own.parse_x509().is_ok_and(|own| {
+            X509Certificate::from_der(der).is_ok_and(|(_, own)| {
                 let has_key = signer.is_some() && key_id(&own, false) == signer
-                    || theirs.verify_signature(Some(own.public_key())).is_ok();
+                    || matches!([theirs.as_raw(), der].map(Certificate::parse), [Ok(theirs), Ok(own)] if theirs.is_signed_by(&own));
                 // A new certificate for the key of a CA may have another name.
                 has_key && theirs.issuer().to_string() == own.subject().to_string()
             })
@@ -354,7 +354,7 @@ impl Authority {
         if subject::read(theirs.subject())?.common_name != leaf.name {
             return Err(format!("has another subject than {}", leaf.name));
         }
-        let key = KeyPair::from_pem(key).map_err(|e| e.to_string())?;
+        let key = pem::private_key(key)?;
         if *theirs.public_key().subject_public_key.data != *key.public_key_raw() {
             return Err("does not match its private key".into());
         }
@@ -391,9 +391,9 @@ pub fn expires(pem: &str) -> Option<i64> {
     X509Certificate::from_der(&der).ok().map(|(_, certificate)| certificate.validity().not_after.timestamp())
 }
 
-fn first_der(pem: &str) -> Result<Vec<u8>, String> {
-    let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|e| format!("is damaged: {e}"))?;
-    Ok(pem.contents)
+fn first_der(text: &str) -> Result<Vec<u8>, String> {
+    let first = pem::chain(text).first().map(|der| der.to_vec());
+    first.ok_or_else(|| format!("is damaged: it {}", pem::lacks(text, "certificate")))
 }
 
 /// The subject key identifier, or the authority key identifier if `signer` is set.
@@ -439,7 +439,7 @@ pub fn unpack(dir: &Path, files: &BTreeMap<String, String>) -> Result<(), Error>
 }
 
 pub fn read(path: &Path) -> Result<String, Error> {
-    fs::read_to_string(path).map_err(|e| fail(path, e))
+    text::read(path).map_err(|e| fail(path, e))
 }
 
 /// Replaces a file atomically and durably.

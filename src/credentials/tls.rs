@@ -1,19 +1,21 @@
-//! TLS for clients: which certificates of servers are accepted.
+//! TLS for clients: which certificates of servers are accepted. Also what clients and servers share: their own certificate,
+//! and the check that a peer has the key of its certificate.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use rustls::client::WantsClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WantsClientCert, WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject;
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, SignatureScheme};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, PeerMisbehaved, SignatureScheme};
 
-use super::issuers::{Issuers, validity};
+use super::issuers::{Issuers, parse, refuse};
+use super::pem;
 use super::pki::Pair;
+use super::x509::names::Name;
+use super::x509::signature::{PublicKey, SCHEMES};
+use super::x509::{Certificate, Purpose};
 
 /// How a server's certificate is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -35,7 +37,7 @@ pub fn client_config(trust: &Trust, identity: Option<&Pair>) -> Result<ClientCon
         Trust::Anybody => None,
         Trust::System => Some(rustls_native_certs::load_native_certs().certs),
         Trust::Bundle(pem) => {
-            let trusted: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
+            let trusted = pem::bundle(pem);
             if trusted.is_empty() {
                 return Err(UNREADABLE_BUNDLE.into());
             }
@@ -44,9 +46,68 @@ pub fn client_config(trust: &Trust, identity: Option<&Pair>) -> Result<ClientCon
     };
     let builder = trusting(trusted).map_err(|error| error.to_string())?;
     let Some(pair) = identity else { return Ok(builder.with_no_client_auth()) };
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pair.certificate.as_bytes()).collect();
-    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).map_err(|error| error.to_string())?;
-    builder.with_client_auth_cert(chain.map_err(|error| error.to_string())?, key).map_err(|error| error.to_string())
+    Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key(pair)?))))
+}
+
+/// Parses a certificate chain and its private key, and checks that they fit together.
+pub fn certified_key(pair: &Pair) -> Result<CertifiedKey, String> {
+    let chain = pem::chain(&pair.certificate);
+    let own = chain.first().ok_or_else(|| pem::lacks(&pair.certificate, "certificate"));
+    let own = own.and_then(|own| Certificate::parse(own)).map_err(|why| format!("the certificate: {why}"))?;
+    let key = pem::private_key(&pair.key).map_err(|why| format!("the private key: {why}"))?;
+    if PublicKey::parse(&rcgen::PublicKeyData::subject_public_key_info(&key))? != own.key {
+        return Err("the private key does not match the first certificate".into());
+    }
+    let key = aws_lc_rs::sign::any_supported_type(&PrivateKeyDer::try_from(key.serialized_der())?);
+    Ok(CertifiedKey::new(chain, key.map_err(|error| format!("the private key: {error}"))?))
+}
+
+/// Verifies that a peer has signed the handshake with the key of its certificate.
+pub fn verify_handshake(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+    is_tls13: bool,
+) -> Result<HandshakeSignatureValid, rustls::Error> {
+    let key = parse(certificate)?.key;
+    if let Some(why) = key.refusal() {
+        return Err(refuse(why).into());
+    }
+    let known = SCHEMES
+        .iter()
+        .find(|(scheme, algorithm)| *scheme == signed.scheme && (!is_tls13 || key.fits_tls13(*algorithm)));
+    let (_, algorithm) = known.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
+    match key.verifies(*algorithm, message, signed.signature()) {
+        true => Ok(HandshakeSignatureValid::assertion()),
+        false => Err(CertificateError::BadSignature.into()),
+    }
+}
+
+/// The signature schemes that [`verify_handshake`] supports.
+pub fn schemes() -> Vec<SignatureScheme> {
+    SCHEMES.iter().map(|(scheme, _)| *scheme).collect()
+}
+
+/// Verifies the certificate of a server, which `intermediates` may lead to a trusted one.
+pub fn verify_server(
+    trusted: &Issuers,
+    certificate: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let own = parse(certificate)?;
+    trusted.verify(&own, intermediates, Purpose::Server, now)?;
+    if own.extensions.names.iter().any(|own| own.matches(name)) {
+        return Ok(());
+    }
+    // In the notation of rustls.
+    let presented = own.extensions.names.iter().filter_map(|name| match name {
+        Name::Dns(name) => Some(format!("DnsName({name:?})")),
+        Name::Ip(network) => Some(format!("IpAddress({})", network.addr())),
+        _ => None,
+    });
+    Err(CertificateError::NotValidForNameContext { expected: name.to_owned(), presented: presented.collect() })
 }
 
 /// Begins the configuration of a client that trusts these certificates. With `None`, it accepts any server.
@@ -54,69 +115,16 @@ pub fn trusting(
     trusted: Option<Vec<CertificateDer<'static>>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let verifier: Arc<dyn ServerCertVerifier> = match trusted {
-        Some(trusted) => Arc::new(Verifier::new(trusted, provider)),
-        None => Arc::new(AnyServer(provider)),
+        Some(trusted) => Arc::new(Verifier(Issuers::among(&trusted))),
+        None => Arc::new(AnyServer),
     };
     Ok(builder.dangerous().with_custom_certificate_verifier(verifier))
 }
 
-/// Verifies certificates like Go. A trusted certificate needs no issuer, even if it is marked as a certificate
-/// authority: operators create such certificates for their webhooks, for example with `openssl req -x509`.
 #[derive(Debug)]
-struct Verifier {
-    issuers: Issuers,
-    trusted: Vec<CertificateDer<'static>>,
-    provider: Arc<CryptoProvider>,
-}
-
-impl Verifier {
-    fn new(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Verifier {
-        Verifier { issuers: Issuers::among(&trusted), trusted, provider }
-    }
-
-    fn verify(
-        &self,
-        certificate: &CertificateDer<'_>,
-        issuers: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let parsed = X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed);
-        let is_trusted = self.trusted.contains(certificate);
-        // webpki refuses certificates of CAs. Go accepts them, and operators create them for their webhooks.
-        if let Some(parsed) = parsed.filter(|parsed| is_trusted || parsed.is_ca()) {
-            if !is_trusted && !self.issuers.have_signed(&parsed, now) {
-                return Err(CertificateError::UnknownIssuer.into());
-            }
-            let uses = parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
-            if uses.is_some_and(|uses| !uses.value.any && !uses.value.server_auth) {
-                return Err(CertificateError::InvalidPurpose.into());
-            }
-            check_dates(&validity(&parsed), now)?;
-            verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
-            return Ok(ServerCertVerified::assertion());
-        }
-        let verifier = WebPkiServerVerifier::builder_with_provider(self.issuers.roots(now), self.provider.clone());
-        verifier.build().map_err(|_| CertificateError::UnknownIssuer)?.verify_server_cert(
-            certificate,
-            issuers,
-            name,
-            ocsp,
-            now,
-        )
-    }
-}
-
-fn check_dates(validity: &RangeInclusive<UnixTime>, time: UnixTime) -> Result<(), CertificateError> {
-    match (*validity.start(), *validity.end()) {
-        (_, not_after) if time > not_after => Err(CertificateError::ExpiredContext { time, not_after }),
-        (not_before, _) if time < not_before => Err(CertificateError::NotValidYetContext { time, not_before }),
-        _ => Ok(()),
-    }
-}
+struct Verifier(Issuers);
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
@@ -124,18 +132,11 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified = self.verify(certificate, issuers, name, ocsp, now);
-        // A CA that is not valid now is not among the roots, but it is not unknown.
-        if matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
-            && let Ok((_, last)) = X509Certificate::from_der(issuers.last().unwrap_or(certificate))
-            && let Some(validity) = self.issuers.out_of_date(&last, now)
-        {
-            check_dates(validity, now)?;
-        }
-        verified
+        verify_server(&self.0, certificate, issuers, name, now)?;
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -144,7 +145,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
+        verify_handshake(message, certificate, signed, false)
     }
 
     fn verify_tls13_signature(
@@ -153,18 +154,17 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
+        verify_handshake(message, certificate, signed, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        schemes()
     }
 }
 
-/// Accepts any server, whatever its certificate. Signatures prove nothing if everybody may sign, and webpki can only
-/// verify them for X.509 version 3. `openssl x509 -req` creates version 1 by default.
+/// Accepts any server, whatever its certificate. Signatures prove nothing if everybody may sign.
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct AnyServer;
 
 impl ServerCertVerifier for AnyServer {
     fn verify_server_cert(
@@ -197,14 +197,13 @@ impl ServerCertVerifier for AnyServer {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        schemes()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use rustls::ServerConfig;
-    use rustls::sign::{CertifiedKey, SingleCertAndKey};
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
     use super::*;
@@ -229,15 +228,14 @@ mod tests {
         parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = parameters.self_signed(&key).unwrap().der().clone();
-        let provider = Arc::new(aws_lc_rs::default_provider());
-        let verifier = Verifier::new(vec![certificate.clone()], provider.clone());
+        let verifier = Verifier(Issuers::among(std::slice::from_ref(&certificate)));
         let verify = |verifier: &Verifier, name: &'static str| {
             let name = ServerName::try_from(name).unwrap();
             verifier.verify_server_cert(&certificate, &[], &name, &[], UnixTime::now()).map(drop)
         };
         assert_eq!(verify(&verifier, "hook.dev.svc"), Ok(()));
         assert!(verify(&verifier, "other.dev.svc").is_err());
-        assert!(verify(&Verifier::new(Vec::new(), provider), "hook.dev.svc").is_err());
+        assert!(verify(&Verifier(Issuers::among(&[])), "hook.dev.svc").is_err());
     }
 
     #[test]
@@ -253,7 +251,7 @@ mod tests {
         let issuer = rcgen::Issuer::from_ca_cert_der(&trusted, &root).unwrap();
         let signed = authority("hook.dev.svc").signed_by(&own, &issuer).unwrap().der().clone();
         let stranger = authority("hook.dev.svc").self_signed(&own).unwrap().der().clone();
-        let verifier = Verifier::new(vec![trusted], Arc::new(aws_lc_rs::default_provider()));
+        let verifier = Verifier(Issuers::among(&[trusted]));
         let verify = |certificate, name: &'static str| {
             let name = ServerName::try_from(name).unwrap();
             verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).map(drop)
@@ -277,7 +275,7 @@ mod tests {
                 let key = KeyPair::generate().unwrap();
                 let trusted = root.self_signed(&key).unwrap().der().clone();
                 let own = own.signed_by(&KeyPair::generate().unwrap(), &rcgen::Issuer::new(root, key)).unwrap();
-                let verifier = Verifier::new(vec![trusted], Arc::new(aws_lc_rs::default_provider()));
+                let verifier = Verifier(Issuers::among(&[trusted]));
                 verifier.verify_server_cert(own.der(), &[], &"a.svc".try_into().unwrap(), &[], UnixTime::now()).is_ok()
             })
         };

@@ -8,8 +8,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, RETRY_AFTER, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
@@ -31,12 +29,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::client::{Outgoing, PooledClient, SendError, pooled};
+use super::client::{Outgoing, PooledClient, Route, SendError};
 use super::egress::Network;
+use super::session::Session;
 use crate::compute;
-use crate::credentials::kubeconfig::Kubeconfig;
+use crate::credentials::kubeconfig::{Kubeconfig, Users};
 use crate::credentials::pki::Pair;
+use crate::credentials::proxy::Origin;
 use crate::credentials::tls::{Trust, UNREADABLE_BUNDLE, client_config};
+use crate::credentials::{pem, text};
 use crate::metrics::{Counted, add};
 use crate::traces::{self, Span, Trace};
 
@@ -114,7 +115,7 @@ impl Permits {
 
 /// A pool of connections. Cheap to clone.
 #[derive(Clone)]
-pub struct Client(PooledClient);
+pub struct Client(Arc<(PooledClient, Route)>);
 
 /// The reason for a failed call.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -161,15 +162,8 @@ impl Callouts {
             *used = now;
             return Ok(client.clone());
         }
-        let tls = client_config(&terms.trust, identity).map_err(|why| CallError::new(500, why))?;
-        let client = Client(pooled(
-            TokioExecutor::new(),
-            network,
-            tls,
-            CONNECT_TIMEOUT,
-            MAX_IDLE_CONNECTIONS,
-            Some(self.store.clone()),
-        ));
+        let client =
+            Client::new(self.route(network), &terms.trust, identity).map_err(|why| CallError::new(500, why))?;
         if clients.len() >= MAX_CLIENTS
             && let Some(oldest) = clients.values().map(|(_, used)| *used).min()
         {
@@ -179,8 +173,17 @@ impl Callouts {
         Ok(client)
     }
 
+    fn route(&self, network: Network) -> Route {
+        Route { services: Some(self.store.clone()), ..Route::to(network) }
+    }
+
     /// The server that a webhook's `clientConfig` refers to.
     pub fn webhook(&self, config: &Value) -> Result<Webhook, CallError> {
+        self.webhook_with(config, &Users::default())
+    }
+
+    /// The same, with the credentials that `users` has for this server.
+    pub fn webhook_with(&self, config: &Value, users: &Users) -> Result<Webhook, CallError> {
         // kube-apiserver selects the network by the same rule.
         let (network, url) = match config.at(&["service"]) {
             Some(service) => {
@@ -199,16 +202,27 @@ impl Callouts {
             }
             None => (Network::ControlPlane, config.text_at(&["url"]).to_owned()),
         };
-        let trust = match config.text_at(&["caBundle"]) {
-            "" => Trust::System,
-            bundle => {
-                let pem = STANDARD.decode(bundle).ok().and_then(|pem| String::from_utf8(pem).ok());
-                Trust::Bundle(pem.ok_or_else(|| CallError::new(500, UNREADABLE_BUNDLE))?)
+        let certificate_authority = match config.text_at(&["caBundle"]) {
+            "" => None,
+            bundle => Some(text::decode(&pem::base64(bundle).map_err(|_| CallError::new(500, UNREADABLE_BUNDLE))?)),
+        };
+        let uri = url.parse::<Uri>().ok().filter(|_| network != Network::InProcess);
+        let access = match uri.and_then(|uri| users.of(&Origin::of(&uri).authority())) {
+            Some(user) => {
+                let kubeconfig =
+                    user.clone().map(|user| Kubeconfig { server: url.clone(), certificate_authority, ..user });
+                let session = kubeconfig.and_then(|kubeconfig| Session::new(kubeconfig, self.route(network)));
+                Access::Session(Arc::new(session.map_err(|why| CallError::new(500, why))?))
             }
+            None => Access::Anonymous(self.client(
+                network,
+                certificate_authority.map_or(Trust::System, Trust::Bundle),
+                None,
+            )?),
         };
         let url: Arc<str> = url.into();
         Ok(Webhook {
-            client: self.client(network, trust, None)?,
+            access,
             permits: self.permits(&url),
             url,
             headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver-admission"))]),
@@ -224,9 +238,18 @@ impl Callouts {
 }
 
 impl Client {
+    /// Fails if the certificates can't be parsed.
+    pub(super) fn new(route: Route, trust: &Trust, identity: Option<&Pair>) -> Result<Client, String> {
+        let tls = client_config(trust, identity)?;
+        let pool = route.clone().pooled(TokioExecutor::new(), tls, CONNECT_TIMEOUT, MAX_IDLE_CONNECTIONS);
+        Ok(Client(Arc::new((pool, route))))
+    }
+
     /// Sends a request to the server in its URI.
-    pub async fn send(&self, request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
-        self.0.request(request).await.map_err(|error| SendError::from(&error))
+    pub async fn send(&self, mut request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
+        let (pool, route) = &*self.0;
+        route.authorize(&mut request);
+        pool.request(request).await.map_err(|error| SendError::from(&error))
     }
 
     /// Fetches a document of at most `max_bytes`. The status code is not checked.
@@ -280,44 +303,35 @@ impl Client {
 /// A webhook server. Cheap to clone.
 #[derive(Clone)]
 pub struct Webhook {
-    client: Client,
+    access: Access,
     url: Arc<str>,
     permits: Permits,
-    /// Sent with each request, for example credentials.
+    /// Sent with each request, beside the credentials.
     headers: HeaderMap,
     runtime: Handle,
+}
+
+#[derive(Clone)]
+enum Access {
+    Anonymous(Client),
+    Session(Arc<Session>),
 }
 
 impl Webhook {
     /// The server of a kubeconfig. Must be called within the runtime that does the server's I/O.
     pub fn of_kubeconfig(kubeconfig: &Kubeconfig) -> Result<Webhook, CallError> {
-        let trust = match &kubeconfig.certificate_authority {
-            _ if kubeconfig.insecure => Trust::Anybody,
-            Some(pem) => Trust::Bundle(pem.clone()),
-            None => Trust::System,
-        };
-        let identity = kubeconfig.client.as_ref();
-        let identity = identity.map(|(certificate, key)| Pair { certificate: certificate.clone(), key: key.clone() });
-        let tls = client_config(&trust, identity.as_ref()).map_err(|why| CallError::new(500, why))?;
-        let mut headers = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver"))]);
-        if let Some(token) = &kubeconfig.token {
-            let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|_| CallError::new(500, "the token contains invalid characters"))?;
-            value.set_sensitive(true);
-            headers.insert(AUTHORIZATION, value);
-        }
+        kubeconfig.log_warnings();
+        let (proxy, server_name) = (kubeconfig.options.proxy.clone(), kubeconfig.options.server_name.clone());
+        let route = Route { proxy, server_name, ..Route::to(Network::ControlPlane) };
+        let session = Session::new(kubeconfig.clone(), route).map_err(|why| CallError::new(500, why))?;
+        // client-go cleans the path.
+        let server = kubeconfig.server.trim_end_matches('/');
+        let has_path = server.matches('/').count() > 2;
         Ok(Webhook {
-            client: Client(pooled(
-                TokioExecutor::new(),
-                Network::ControlPlane,
-                tls,
-                CONNECT_TIMEOUT,
-                MAX_IDLE_CONNECTIONS,
-                None,
-            )),
-            url: kubeconfig.server.as_str().into(),
+            access: Access::Session(Arc::new(session)),
+            url: if has_path { server } else { &kubeconfig.server }.into(),
             permits: Permits::new(),
-            headers,
+            headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver"))]),
             runtime: Handle::current(),
         })
     }
@@ -389,10 +403,20 @@ impl Webhook {
 
     /// Sends the review. Retries on `Retry-After`, like client-go.
     async fn exchange(&self, url: &str, review: Bytes) -> Result<Answer, CallError> {
+        let (client, mut headers) = match &self.access {
+            Access::Anonymous(client) => (client.clone(), HeaderMap::new()),
+            Access::Session(session) => {
+                session.current().await.map_err(|why| CallError::sending(&Method::POST, url, why))?
+            }
+        };
+        headers.extend(self.headers.clone());
         let mut retries = 0;
         loop {
-            let response = self.client.request(Method::POST, url, self.headers.clone(), review.clone()).await?;
+            let response = client.request(Method::POST, url, headers.clone(), review.clone()).await?;
             let status = response.status();
+            if let (StatusCode::UNAUTHORIZED, Access::Session(session)) = (status, &self.access) {
+                session.refused();
+            }
             let wait = response.headers().get(RETRY_AFTER).and_then(|seconds| seconds.to_str().ok()?.parse().ok());
             match wait {
                 Some(seconds) if retries < MAX_RETRIES && (status.as_u16() == 429 || status.is_server_error()) => {

@@ -9,7 +9,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Uri;
+use http::header::PROXY_AUTHORIZATION;
+use http::{Request, Uri};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::rt::{Executor, ReadBufCursor};
@@ -19,12 +20,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_api::time::Time;
 use kontiki_storage::Store;
 use rustls::pki_types::{ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig};
+use rustls::{AlertDescription, CertificateError, ClientConfig};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::egress::{Network, Stream, dial, io_words};
-use super::services::{join, resolve};
+use super::services::resolve;
+use crate::credentials::proxy::{Origin, Proxy};
 use crate::scheduler;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,48 +49,110 @@ pub fn pooled(
     idle: usize,
     services: Option<Store>,
 ) -> PooledClient {
-    Client::builder(executor)
-        .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(IDLE_TIMEOUT)
-        .pool_max_idle_per_host(idle)
-        .http1_max_buf_size(READ_BUFFER_BYTES)
-        .build(Connector { network, tls: Arc::new(tls).into(), timeout, services })
+    Route { services, ..Route::to(network) }.pooled(executor, tls, timeout, idle)
+}
+
+/// How connections reach servers.
+#[derive(Clone)]
+pub struct Route {
+    pub network: Network,
+    /// Resolves the names of services.
+    pub services: Option<Store>,
+    /// Replaces the proxy of the environment.
+    pub proxy: Option<Proxy>,
+    /// Replaces the host as the name that certificates must have.
+    pub server_name: Option<String>,
+}
+
+impl Route {
+    pub fn to(network: Network) -> Route {
+        Route { network, services: None, proxy: None, server_name: None }
+    }
+
+    /// See [`pooled`].
+    pub fn pooled(
+        self,
+        executor: impl Executor<Pin<Box<dyn Future<Output = ()> + Send>>> + Clone + Send + Sync + 'static,
+        tls: ClientConfig,
+        timeout: Duration,
+        idle: usize,
+    ) -> PooledClient {
+        Client::builder(executor)
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(idle)
+            .http1_max_buf_size(READ_BUFFER_BYTES)
+            .build(Connector { route: self, tls: Arc::new(tls).into(), timeout })
+    }
+
+    /// Adds the credentials for a proxy that forwards this request.
+    pub fn authorize<B>(&self, request: &mut Request<B>) {
+        let server = Origin::of(request.uri());
+        let proxy = self.proxy(server).ok().flatten().filter(|proxy| proxy.forwards(server));
+        if let Some(value) = proxy.and_then(Proxy::authorization) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, value);
+        }
+    }
+
+    /// The store, and the name and namespace of the service that a host names.
+    fn service<'h>(&self, host: &'h str) -> Option<(&Store, (&'h str, &'h str))> {
+        self.services.as_ref().zip(host.strip_suffix(".svc")?.split_once('.'))
+    }
+
+    /// Services are reached without a proxy, which could not resolve their names.
+    fn proxy(&self, server: Origin<'_>) -> Result<Option<&Proxy>, String> {
+        match self.network == Network::InProcess || self.service(server.host).is_some() {
+            true => Ok(None),
+            false => Proxy::select(self.proxy.as_ref(), server),
+        }
+    }
+
+    /// The `host:port` to connect to. The name of a service is resolved to one of its endpoints.
+    fn endpoint(&self, server: Origin<'_>) -> Result<String, String> {
+        match self.service(server.host) {
+            _ if self.network == Network::InProcess => Ok(server.host.to_owned()),
+            Some((store, (name, namespace))) => {
+                resolve(&store.view(), namespace, name, server.port).map_err(|e| e.message)
+            }
+            None => Ok(server.authority()),
+        }
+    }
 }
 
 /// Opens connections for the pool.
 #[derive(Clone)]
 pub struct Connector {
-    network: Network,
+    route: Route,
     tls: TlsConnector,
     timeout: Duration,
-    services: Option<Store>,
 }
 
 impl Connector {
     async fn connect(&self, uri: &Uri) -> Result<BackendStream, ConnectError> {
-        let secure = uri.scheme_str() == Some("https");
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let port = uri.port_u16().unwrap_or(if secure { 443 } else { 80 });
-        let is_in_process = self.network == Network::InProcess;
-        let authority = if is_in_process { host.to_owned() } else { self.endpoint(host, port)? };
-        let stream = dial(self.network, &authority, self.timeout).await.map_err(ConnectError::dial)?;
-        if !secure || is_in_process {
-            return Ok(BackendStream(TokioIo::new(stream)));
+        let server = Origin::of(uri);
+        let proxy = self.route.proxy(server).map_err(ConnectError::dial)?;
+        let stream = self.dial(server, proxy).await.map_err(ConnectError::dial)?;
+        if !server.is_secure || self.route.network == Network::InProcess {
+            let is_forwarded = proxy.is_some_and(|proxy| proxy.forwards(server));
+            return Ok(BackendStream { io: TokioIo::new(stream), is_forwarded });
         }
+        let host = self.route.server_name.as_deref().unwrap_or(server.host);
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|_| ConnectError::dial(format!("tls: {host} is not a valid server name")))?;
         match timeout(self.timeout, self.tls.connect(name, stream)).await {
-            Ok(Ok(stream)) => Ok(BackendStream(TokioIo::new(Box::new(stream)))),
+            Ok(Ok(stream)) => Ok(BackendStream { io: TokioIo::new(Box::new(stream)), is_forwarded: false }),
             Ok(Err(error)) => Err(ConnectError { message: tls_words(&error), tls: true }),
             Err(_) => Err(ConnectError::dial("net/http: TLS handshake timeout".into())),
         }
     }
 
-    /// The `host:port` to connect to. The name of a service is resolved to one of its endpoints.
-    fn endpoint(&self, host: &str, port: u16) -> Result<String, ConnectError> {
-        let service = host.strip_suffix(".svc").and_then(|service| service.split_once('.'));
-        let (Some(store), Some((name, namespace))) = (&self.services, service) else { return Ok(join(host, port)) };
-        resolve(&store.view(), namespace, name, port).map_err(|error| ConnectError::dial(error.message))
+    async fn dial(&self, server: Origin<'_>, proxy: Option<&Proxy>) -> Result<Stream, String> {
+        let Some(proxy) = proxy else {
+            return dial(self.route.network, &self.route.endpoint(server)?, self.timeout).await;
+        };
+        let stream = dial(self.route.network, &proxy.authority(), self.timeout).await;
+        let opening = proxy.open(stream.map_err(|why| format!("proxyconnect tcp: {why}"))?, &self.tls, server);
+        timeout(self.timeout, opening).await.unwrap_or_else(|_| Err("proxyconnect tcp: i/o timeout".into()))
     }
 }
 
@@ -108,11 +172,15 @@ impl tower_service::Service<Uri> for Connector {
 }
 
 /// A connection to a backend, with or without TLS.
-pub struct BackendStream(TokioIo<Stream>);
+pub struct BackendStream {
+    io: TokioIo<Stream>,
+    /// It ends at a proxy, which needs whole URLs.
+    is_forwarded: bool,
+}
 
 impl Connection for BackendStream {
     fn connected(&self) -> Connected {
-        Connected::new()
+        Connected::new().proxy(self.is_forwarded)
     }
 }
 
@@ -120,13 +188,18 @@ impl hyper::rt::Read for BackendStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
         // hyper skips any number of informational responses.
         ready!(scheduler::poll_proceed(cx));
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        match ready!(Pin::new(&mut self.io).poll_read(cx, buffer)) {
+            // Many servers close TLS without `close_notify`. As in Go, that ends a response without a length. hyper notices
+            // if any other is cut off.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => Poll::Ready(read),
+        }
     }
 }
 
 impl hyper::rt::Write for BackendStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, data)
+        Pin::new(&mut self.io).poll_write(cx, data)
     }
 
     fn poll_write_vectored(
@@ -134,19 +207,19 @@ impl hyper::rt::Write for BackendStream {
         cx: &mut Context<'_>,
         data: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, data)
+        Pin::new(&mut self.io).poll_write_vectored(cx, data)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.io.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.io).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
 
@@ -190,7 +263,6 @@ impl From<&hyper_util::client::legacy::Error> for SendError {
                 break;
             }
             if let Some(error) = error.downcast_ref::<io::Error>() {
-                // A TLS connection that is closed without `close_notify` ends with this error.
                 sent.closed = error.kind() == io::ErrorKind::UnexpectedEof;
                 sent.message = if sent.closed { "EOF".into() } else { format!("read: {}", io_words(error)) };
                 break;
@@ -229,6 +301,7 @@ fn certificate_words(error: &CertificateError) -> String {
             let (now, begin) = (date(time), date(not_before));
             format!("certificate has expired or is not yet valid: current time {now} is before {begin}")
         }
+        CertificateError::Other(why) => why.to_string(),
         error => error.to_string(),
     }
 }
@@ -245,6 +318,15 @@ fn tls_words(error: &io::Error) -> String {
             format!("tls: failed to verify certificate: x509: {}", certificate_words(error))
         }
         rustls::Error::InvalidMessage(_) => "tls: first record does not look like a TLS handshake".into(),
+        rustls::Error::PeerIncompatible(_)
+        | rustls::Error::AlertReceived(
+            AlertDescription::HandshakeFailure
+            | AlertDescription::ProtocolVersion
+            | AlertDescription::InsufficientSecurity,
+        ) => format!(
+            "tls: {error} (versions before TLS 1.2, and cipher suites with CBC, RC4, 3DES or without ECDHE, are refused on \
+             purpose)"
+        ),
         error => format!("tls: {error}"),
     }
 }

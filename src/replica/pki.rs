@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use kontiki_raft::PeerTls;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 use super::records::{MemberRecord, set_aside};
 use crate::auth::authenticate::OwnAuthorities;
@@ -151,7 +150,7 @@ fn check_same_authorities(dir: &Path, files: &BTreeMap<String, String>) -> anyho
 }
 
 pub fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
-    CertificateDer::pem_slice_iter(pem).map_while(Result::ok).collect()
+    crate::credentials::pem::chain(&crate::credentials::text::decode(pem))
 }
 
 /// During a rotation, the files of a CA contain several certificates.

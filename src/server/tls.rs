@@ -5,8 +5,6 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -15,6 +13,8 @@ use rustls::{ServerConfig, SupportedCipherSuite, version};
 use crate::config::ConfigError;
 use crate::config::TlsVersion;
 use crate::credentials::pki::Pair;
+use crate::credentials::text;
+pub use crate::credentials::tls::certified_key;
 
 /// The serving certificate, which can be replaced while the server runs.
 #[derive(Debug)]
@@ -41,22 +41,10 @@ impl ResolvesServerCert for Certificate {
     }
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
-}
-
-/// Parses a certificate chain and its private key in PEM.
-pub fn certified_key(pair: &Pair) -> Result<CertifiedKey, String> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pair.certificate.as_bytes()).collect();
-    let chain = chain.map_err(|e| format!("the certificate: {e}"))?;
-    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).map_err(|e| format!("the private key: {e}"))?;
-    CertifiedKey::from_der(chain, key, &provider()).map_err(|e| e.to_string())
-}
-
 /// Reads a certificate and its private key from the files of two flags, and checks that they fit together.
 pub fn read_pair(certificate: (&'static str, &Path), key: (&'static str, &Path)) -> Result<Pair, ConfigError> {
     let read = |(flag, path): (&'static str, &Path)| {
-        std::fs::read_to_string(path).map_err(|e| ConfigError {
+        text::read(path).map_err(|e| ConfigError {
             flag,
             problem: format!("{}: {e}", path.display()),
             fix: "use a readable file".into(),
@@ -140,6 +128,9 @@ pub fn server_config(
         TlsVersion::Tls12 => &[&version::TLS13, &version::TLS12],
         TlsVersion::Tls13 => &[&version::TLS13],
     };
+    for name in suites.iter().filter(|name| INSECURE_SUITES.contains(&name.as_str())) {
+        tracing::warn!("--tls-cipher-suites: {name} is refused on purpose, because it is weak: no client can use it");
+    }
     let mut config = ServerConfig::builder_with_provider(Arc::new(provider_with(suites)))
         .with_protocol_versions(versions)?
         .with_client_cert_verifier(clients)

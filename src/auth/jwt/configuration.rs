@@ -7,14 +7,13 @@ use http::Uri;
 use kontiki_api::cel::{self, Output, Program, Scope};
 use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::kinds::names;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::rules::{Check, Extra, Mapping, Rules};
 use crate::config::ConfigError;
 use crate::config::file::{ALL_VERSIONS, File, Kind};
+use crate::credentials::pem;
 use crate::remote::egress::{self, Network};
 
 const MAX_ISSUERS: usize = 64;
@@ -294,12 +293,9 @@ impl Issuer {
             validate_url(&self.discovery_url, &[], &at, errors);
         }
         self.validate_audiences(path, errors);
-        if !self.certificate_authority.is_empty() {
-            let certificates = CertificateDer::pem_slice_iter(self.certificate_authority.as_bytes());
-            if certificates.flatten().next().is_none() {
-                let why = "data does not contain any valid RSA or ECDSA certificates";
-                errors.invalid(&path.child("certificateAuthority"), "<omitted>", why);
-            }
+        if !self.certificate_authority.is_empty() && pem::bundle(&self.certificate_authority).is_empty() {
+            let why = "data does not contain any valid RSA or ECDSA certificates";
+            errors.invalid(&path.child("certificateAuthority"), "<omitted>", why);
         }
         let at = path.child("egressSelectorType");
         match (self.network(), self.egress_selector_type.as_str()) {

@@ -28,6 +28,7 @@ use crate::auth::User;
 use crate::auth::metrics::TOKENS;
 use crate::config::file::File;
 use crate::config::{self, ConfigError, OpenIdConnect};
+use crate::credentials::text;
 use crate::credentials::tls::Trust;
 use crate::reload::{self, Failure};
 use crate::remote::callouts::{Callouts, Client};
@@ -102,7 +103,7 @@ impl Configuration {
 /// The issuer that the `--oidc-*` flags describe.
 fn of_flags(flags: &OpenIdConnect) -> Result<AuthenticationConfiguration, ConfigError> {
     let read = |path: &Path| {
-        std::fs::read_to_string(path).map_err(|error| ConfigError {
+        text::read(path).map_err(|error| ConfigError {
             flag: "--oidc-ca-file",
             problem: format!("{}: {error}", path.display()),
             fix: "use a PEM file with CA certificates".into(),

@@ -3,30 +3,31 @@
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED, ECDSA_P384_SHA384_FIXED_SIGNING,
-    ECDSA_P521_SHA512_FIXED, EcdsaKeyPair, EcdsaSigningAlgorithm, EcdsaVerificationAlgorithm, ParsedPublicKey,
-    RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512, RSA_PKCS1_SHA256,
-    RSA_PSS_2048_8192_SHA256, RSA_PSS_2048_8192_SHA384, RSA_PSS_2048_8192_SHA512, RsaKeyPair, RsaParameters,
-    RsaPublicKeyComponents,
+    ECDSA_P521_SHA512_FIXED, ECDSA_P521_SHA512_FIXED_SIGNING, EcdsaKeyPair, EcdsaSigningAlgorithm,
+    EcdsaVerificationAlgorithm, ParsedPublicKey, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_2048_8192_SHA384,
+    RSA_PKCS1_2048_8192_SHA512, RSA_PKCS1_SHA256, RSA_PSS_2048_8192_SHA256, RSA_PSS_2048_8192_SHA384,
+    RSA_PSS_2048_8192_SHA512, RsaKeyPair, RsaParameters, RsaPublicKeyComponents,
 };
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kontiki_api::object::Fields;
-use rcgen::KeyPair;
+use rcgen::PublicKeyData;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use x509_parser::prelude::FromDer;
-use x509_parser::public_key::PublicKey;
-use x509_parser::x509::SubjectPublicKeyInfo;
+
+use crate::credentials::pem;
+use crate::credentials::x509::short_rsa_verifies;
+use crate::credentials::x509::signature::{Algorithm, Hash, PublicKey, bits};
 
 /// The algorithms with which an RSA key can verify.
-const RSA: [(&str, &RsaParameters); 6] = [
-    ("RS256", &RSA_PKCS1_2048_8192_SHA256),
-    ("RS384", &RSA_PKCS1_2048_8192_SHA384),
-    ("RS512", &RSA_PKCS1_2048_8192_SHA512),
-    ("PS256", &RSA_PSS_2048_8192_SHA256),
-    ("PS384", &RSA_PSS_2048_8192_SHA384),
-    ("PS512", &RSA_PSS_2048_8192_SHA512),
+const RSA: [(&str, &RsaParameters, Algorithm); 6] = [
+    ("RS256", &RSA_PKCS1_2048_8192_SHA256, Algorithm::Pkcs1(Hash::Sha256)),
+    ("RS384", &RSA_PKCS1_2048_8192_SHA384, Algorithm::Pkcs1(Hash::Sha384)),
+    ("RS512", &RSA_PKCS1_2048_8192_SHA512, Algorithm::Pkcs1(Hash::Sha512)),
+    ("PS256", &RSA_PSS_2048_8192_SHA256, Algorithm::Pss(Hash::Sha256)),
+    ("PS384", &RSA_PSS_2048_8192_SHA384, Algorithm::Pss(Hash::Sha384)),
+    ("PS512", &RSA_PSS_2048_8192_SHA512, Algorithm::Pss(Hash::Sha512)),
 ];
 
 /// An elliptic curve, the algorithm for its keys, and the size of a coordinate in bytes.
@@ -38,7 +39,7 @@ const CURVES: [(&str, &str, &EcdsaVerificationAlgorithm, usize); 3] = [
 
 /// The names of all algorithms.
 pub fn algorithms() -> impl Iterator<Item = &'static str> {
-    RSA.iter().map(|(name, _)| *name).chain(CURVES.iter().map(|(_, name, ..)| *name))
+    RSA.iter().map(|(name, ..)| *name).chain(CURVES.iter().map(|(_, name, ..)| *name))
 }
 
 pub fn encode(bytes: impl AsRef<[u8]>) -> String {
@@ -53,6 +54,8 @@ pub struct Key {
     /// Whether the cluster publishes the key, if it is one of its own.
     pub is_published: bool,
     verifiers: Vec<(&'static str, ParsedPublicKey)>,
+    /// The modulus and the exponent of an RSA key that is too short for `verifiers`.
+    short_rsa: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Key {
@@ -63,6 +66,11 @@ impl Key {
 
     /// Verifies a signature. Returns false also if the key isn't for this algorithm.
     pub fn verifies(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> bool {
+        if let Some((modulus, exponent)) = &self.short_rsa {
+            let known = RSA.iter().find(|(name, ..)| *name == algorithm);
+            return known
+                .is_some_and(|(.., algorithm)| short_rsa_verifies(modulus, exponent, *algorithm, message, signature));
+        }
         let mut verifiers = self.verifiers.iter().filter(|(name, _)| *name == algorithm);
         verifiers.any(|(_, key)| key.verify_sig(message, signature).is_ok())
     }
@@ -72,16 +80,31 @@ impl Key {
     /// # Errors
     /// If the key is malformed, or of a type that doesn't sign tokens here.
     pub fn of_jwk(jwk: Value) -> Result<Key, String> {
+        // Java's `BigInteger` writes a leading zero if the highest bit is set.
         let number = |name: &str| {
             let bytes = BASE64_URL_SAFE_NO_PAD.decode(jwk.text_at(&[name]).trim_end_matches('='));
-            bytes.map_err(|error| format!("{name}: {error}"))
+            let bytes = bytes.map_err(|error| format!("{name}: {error}"))?;
+            Ok::<Vec<u8>, String>(bytes.into_iter().skip_while(|byte| *byte == 0).collect())
         };
         let rejected = |error| format!("invalid key: {error}");
         let verifiers = match jwk.text_at(&["kty"]) {
             "RSA" => {
                 let (modulus, exponent) = (number("n")?, number("e")?);
+                let key = PublicKey::Rsa { modulus: modulus.clone(), exponent: exponent.clone(), der: Vec::new() };
+                if let Some(why) = key.refusal() {
+                    return Err(why);
+                }
+                if bits(&modulus) < 2048 {
+                    return Ok(Key {
+                        jwk,
+                        is_published: true,
+                        verifiers: Vec::new(),
+                        short_rsa: Some((modulus, exponent)),
+                    });
+                }
                 let components = RsaPublicKeyComponents { n: &modulus, e: &exponent };
-                let verifier = |(name, parameters)| components.to_parsed_public_key(parameters).map(|key| (name, key));
+                let verifier =
+                    |(name, parameters, _)| components.to_parsed_public_key(parameters).map(|key| (name, key));
                 RSA.into_iter().map(verifier).collect::<Result<_, _>>().map_err(rejected)?
             }
             "EC" => {
@@ -90,7 +113,6 @@ impl Key {
                 let (_, name, algorithm, size) = known.ok_or_else(|| format!("unsupported curve {curve:?}"))?;
                 let mut point = vec![4];
                 for coordinate in [number("x")?, number("y")?] {
-                    // Some issuers omit leading zeros.
                     let zeros = size.checked_sub(coordinate.len()).ok_or("invalid key: too long")?;
                     point.resize(point.len() + zeros, 0);
                     point.extend(coordinate);
@@ -99,19 +121,17 @@ impl Key {
             }
             other => return Err(format!("unsupported key type {other:?}")),
         };
-        Ok(Key { jwk, is_published: true, verifiers })
+        Ok(Key { jwk, is_published: true, verifiers, short_rsa: None })
     }
 
     /// Reads a public key in DER (`SubjectPublicKeyInfo` of RFC 5280).
     pub fn of_der(der: &[u8], id: &str) -> Result<Key, String> {
-        let (_, info) = SubjectPublicKeyInfo::from_der(der).map_err(|error| error.to_string())?;
-        let (algorithm, mut jwk) = match &info.parsed().map_err(|error| error.to_string())? {
-            PublicKey::RSA(rsa) => {
-                let strip = |bytes: &[u8]| encode(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]);
-                ("RS256", json!({"kty": "RSA", "n": strip(rsa.modulus), "e": strip(rsa.exponent)}))
+        let (algorithm, mut jwk) = match PublicKey::parse(der)? {
+            PublicKey::Rsa { modulus, exponent, .. } => {
+                ("RS256", json!({"kty": "RSA", "n": encode(modulus), "e": encode(exponent)}))
             }
-            PublicKey::EC(point) => {
-                let coordinates = point.data().get(1..).unwrap_or_default();
+            PublicKey::Ecdsa { point, .. } => {
+                let coordinates = &point[1..];
                 let (x, y) = coordinates.split_at(coordinates.len() / 2);
                 let curve = CURVES.iter().find(|(.., size)| *size == x.len());
                 let (curve, algorithm, ..) = curve.ok_or("is on an unsupported curve")?;
@@ -125,14 +145,39 @@ impl Key {
         Key::of_jwk(jwk)
     }
 
-    /// Reads a private or public key in PEM. Its id is a hash of the public key, as in kube-apiserver.
+    /// Reads the first key of [`Key::all_of_pem`].
     pub fn of_pem(pem: &str) -> Result<Key, String> {
-        let public = match pem.contains("PRIVATE KEY") {
-            true => KeyPair::from_pem(pem).map_err(|error| error.to_string())?.public_key_pem(),
-            false => pem.to_owned(),
-        };
-        let (_, block) = x509_parser::pem::parse_x509_pem(public.as_bytes()).map_err(|error| error.to_string())?;
-        Key::of_der(&block.contents, &encode(Sha256::digest(&block.contents)))
+        Key::all_of_pem(pem).map(|mut keys| keys.swap_remove(0))
+    }
+
+    /// Reads the public keys of all private keys, public keys and certificates in PEM. As in client-go, other blocks are
+    /// skipped, and there must be one key.
+    pub fn all_of_pem(text: &str) -> Result<Vec<Key>, String> {
+        let (mut keys, mut problems) = (Vec::new(), Vec::new());
+        // `openssl ecparam -genkey` writes the parameters before the key.
+        for block in pem::blocks(text).filter(|block| block.label != "EC PARAMETERS") {
+            match block.public_key().and_then(|info| Key::with_hash_as_id(&info)) {
+                Ok(key) => keys.push(key),
+                Err(why) => problems.push(why),
+            }
+        }
+        if keys.is_empty() {
+            return Err(problems.into_iter().next().unwrap_or_else(|| pem::lacks(text, "key")));
+        }
+        problems
+            .iter()
+            .for_each(|error| tracing::warn!(error, "skipped a PEM block among the keys of service accounts"));
+        Ok(keys)
+    }
+
+    /// The public key of the private key in PEM that [`PrivateKey::of_pem`] reads.
+    pub fn of_private_pem(text: &str) -> Result<Key, String> {
+        Key::with_hash_as_id(&pem::private_key(text)?.subject_public_key_info())
+    }
+
+    /// The id is the one that kube-apiserver gives a key.
+    fn with_hash_as_id(der: &[u8]) -> Result<Key, String> {
+        Key::of_der(der, &encode(Sha256::digest(der)))
     }
 }
 
@@ -151,8 +196,8 @@ enum Pair {
 impl PrivateKey {
     /// Reads a private key in PEM.
     pub fn of_pem(pem: &str) -> Result<PrivateKey, String> {
-        let public = Key::of_pem(pem)?;
-        let der = KeyPair::from_pem(pem).map_err(|error| error.to_string())?.serialize_der();
+        let pair = pem::private_key(pem)?;
+        let (public, der) = (Key::with_hash_as_id(&pair.subject_public_key_info())?, pair.serialize_der());
         let ec = |algorithm: &'static EcdsaSigningAlgorithm| {
             EcdsaKeyPair::from_private_key_der(algorithm, &der).map(Pair::Ec)
         };
@@ -160,9 +205,10 @@ impl PrivateKey {
         let pair = match algorithm {
             "ES256" => ec(&ECDSA_P256_SHA256_FIXED_SIGNING),
             "ES384" => ec(&ECDSA_P384_SHA384_FIXED_SIGNING),
+            "ES512" => ec(&ECDSA_P521_SHA512_FIXED_SIGNING),
             // OpenSSL and kubeadm write the older form, PKCS #1.
             "RS256" => RsaKeyPair::from_pkcs8(&der).or_else(|_| RsaKeyPair::from_der(&der)).map(Pair::Rsa),
-            _ => return Err("tokens can be signed with RSA, P-256 and P-384 keys only".into()),
+            _ => return Err("tokens can be signed with RSA and ECDSA keys only".into()),
         };
         let header = encode(json!({ "alg": algorithm, "kid": public.id() }).to_string());
         Ok(PrivateKey { pair: pair.map_err(|error| error.to_string())?, header })
@@ -189,6 +235,8 @@ impl PrivateKey {
 #[cfg(test)]
 mod tests {
     use std::process::Command;
+
+    use rcgen::KeyPair;
 
     use super::super::Token;
     use super::*;
@@ -219,6 +267,7 @@ mod tests {
             "genrsa 2048",
             "ecparam -genkey -noout -name prime256v1",
             "ecparam -genkey -noout -name secp384r1",
+            "ecparam -genkey -name secp521r1",
             "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256",
         ] {
             let made = Command::new("openssl").args(command.split(' ')).output().unwrap();
@@ -235,7 +284,7 @@ mod tests {
             (json!({"kty": "oct", "k": "AAAA"}), "unsupported key type"),
             (json!({"kty": "EC", "crv": "P-1", "x": "AA", "y": "AA"}), "unsupported curve"),
             (json!({"kty": "EC", "crv": "P-256", "x": "AA", "y": "AA"}), "invalid key"),
-            (json!({"kty": "EC", "crv": "P-256", "x": "A".repeat(80), "y": "AA"}), "too long"),
+            (json!({"kty": "EC", "crv": "P-256", "x": "B".repeat(80), "y": "AA"}), "too long"),
             (json!({"kty": "RSA", "n": "+", "e": "AQAB"}), "n: "),
         ] {
             assert!(Key::of_jwk(jwk.clone()).unwrap_err().contains(why), "{jwk}");

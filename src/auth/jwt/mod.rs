@@ -36,8 +36,7 @@ pub struct Token<'t> {
 #[derive(Deserialize)]
 struct Header {
     alg: String,
-    #[serde(default)]
-    kid: String,
+    kid: Option<String>,
     /// Extensions that a verifier must understand. None are supported.
     crit: Option<serde::de::IgnoredAny>,
 }
@@ -60,7 +59,14 @@ impl Token<'_> {
         let Header { alg, kid, crit: None } = serde_json::from_slice(&decode(header)?).ok()? else { return None };
         let payload = decode(payload)?;
         let Issuer { iss } = serde_json::from_slice(&payload).ok()?;
-        Some(Token { algorithm: alg, key_id: kid, issuer: iss, payload, signed, signature: decode(signature)? })
+        Some(Token {
+            algorithm: alg,
+            key_id: kid.unwrap_or_default(),
+            issuer: iss,
+            payload,
+            signed,
+            signature: decode(signature)?,
+        })
     }
 
     pub fn claims<T: DeserializeOwned>(&self) -> serde_json::Result<T> {

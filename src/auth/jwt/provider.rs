@@ -14,6 +14,7 @@ use super::configuration::Issuer;
 use super::key_cache::Source;
 use super::keys::Key;
 use crate::auth::metrics::TOKENS;
+use crate::credentials::text;
 use crate::remote::callouts::Client;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,7 +65,7 @@ impl Provider {
             "" => self.get(&format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'))).await?,
             discovery_url => self.get(discovery_url).await?,
         };
-        let found: Discovery = serde_json::from_slice(&discovery)
+        let found: Discovery = serde_json::from_str(&text::decode(&discovery))
             .map_err(|error| format!("oidc: failed to decode provider discovery object: {error}"))?;
         if found.issuer != *url {
             let (wanted, found) = (go_quote(url), go_quote(&found.issuer));
@@ -91,14 +92,20 @@ impl Provider {
 /// Reads a JSON Web Key Set (RFC 7517). Keys that don't sign tokens are ignored.
 pub fn read(document: &[u8]) -> Result<Vec<Key>, String> {
     let failed = |error| format!("oidc: failed to decode keys: {error}");
-    let set: KeySet = serde_json::from_slice(document).map_err(|error| failed(error.to_string()))?;
+    let set: KeySet = serde_json::from_str(&text::decode(document)).map_err(|error| failed(error.to_string()))?;
     // The issuer has withdrawn all keys. After an error, the old ones would stay valid.
     if set.keys.is_empty() {
         return Ok(Vec::new());
     }
     let for_signatures = set.keys.into_iter().filter(|jwk| jwk.text_at(&["use"]) != "enc");
-    let keys: Vec<Key> = for_signatures.filter_map(|jwk| Key::of_jwk(jwk).ok()).collect();
-    if keys.is_empty() { Err(failed("there is no key for signatures".into())) } else { Ok(keys) }
+    let (mut keys, mut problem) = (Vec::new(), "there is no key for signatures".to_owned());
+    for jwk in for_signatures {
+        match Key::of_jwk(jwk) {
+            Ok(key) => keys.push(key),
+            Err(why) => problem = format!("there is no key for signatures: {why}"),
+        }
+    }
+    if keys.is_empty() { Err(failed(problem)) } else { Ok(keys) }
 }
 
 #[cfg(test)]

@@ -171,7 +171,7 @@ impl Tcp {
         };
         let at = path.child("tlsConfig");
         let mut read = |field: &str, file: &Path| {
-            let text = std::fs::read_to_string(file);
+            let text = crate::credentials::text::read(file);
             text.map_err(|error| errors.invalid(&at.child(field), file.display().to_string(), error.to_string())).ok()
         };
         let trust = match config.ca_bundle.as_os_str().is_empty() {

@@ -15,22 +15,17 @@ use std::path::Path;
 use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use http::header::HOST;
-use http::{Request, StatusCode};
-use http_body_util::Empty;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use kontiki_api::field::go_quote;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::config::ConfigError;
+use crate::credentials::proxy::http_connect;
+pub use crate::credentials::proxy::{Duplex, Stream};
 use crate::metrics::add;
 
 /// The time after which an idle connection is probed, as in kube-apiserver. Followed logs and terminals may be silent
@@ -77,13 +72,6 @@ impl Proxy {
         }
     }
 }
-
-/// A connection to another server.
-pub type Stream = Box<dyn Duplex>;
-
-pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// The configured networks. Those without a proxy are reached directly, like those that aren't configured.
 static NETWORKS: OnceLock<HashMap<Network, Option<Proxy>>> = OnceLock::new();
@@ -159,12 +147,12 @@ pub async fn dial(network: Network, authority: &str, limit: Duration) -> Result<
                 let stream = tls.connect(name.clone(), dial_directly(address, limit).await?).await;
                 let stream = stream.map_err(|error| error.to_string())?;
                 stage = "proxy";
-                http_connect(stream, authority).await
+                http_connect(stream, authority, None).await
             }
             Proxy::Http(socket) => {
                 let stream = UnixStream::connect(socket).await.map_err(|error| io_words(&error))?;
                 stage = "proxy";
-                http_connect(stream, authority).await
+                http_connect(stream, authority, None).await
             }
             Proxy::Grpc(socket) => {
                 let channel = konnectivity::connect(socket).await?;
@@ -210,19 +198,6 @@ fn prepare(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL);
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
-}
-
-/// Asks an HTTP proxy to connect to `host:port`.
-async fn http_connect(proxy: impl Duplex + 'static, authority: &str) -> Result<Stream, String> {
-    let words = |error: hyper::Error| error.to_string();
-    let (mut sender, connection) = http1::handshake(TokioIo::new(proxy)).await.map_err(words)?;
-    tokio::spawn(connection.with_upgrades());
-    let request = Request::connect(authority).header(HOST, authority).body(Empty::<Bytes>::new());
-    let response = sender.send_request(request.map_err(|error| error.to_string())?).await.map_err(words)?;
-    if response.status() != StatusCode::OK {
-        return Err(response.status().to_string());
-    }
-    Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await.map_err(words)?)))
 }
 
 /// The operating system's error message in Go's format: without the initial capital and the error number.

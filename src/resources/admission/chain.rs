@@ -114,8 +114,15 @@ impl Plugins {
             None => Configuration::default(),
         };
         for plugin in configuration.names() {
-            let takes_configuration =
-                ["PodSecurity", "PodNodeSelector", "PodTolerationRestriction", events::NAME, quota::NAME];
+            let takes_configuration = [
+                "PodSecurity",
+                "PodNodeSelector",
+                "PodTolerationRestriction",
+                events::NAME,
+                quota::NAME,
+                Phase::Mutating.plugin(),
+                Phase::Validating.plugin(),
+            ];
             if !runs(plugin) {
                 tracing::warn!(plugin, "the configuration of this admission plugin has no effect: it isn't enabled");
             } else if !takes_configuration.contains(&plugin) {
@@ -139,8 +146,8 @@ impl Plugins {
             mutating_policies: Policies::default(),
             validating_policies: Policies::default(),
             params: Params::default(),
-            mutating_webhooks: Hooks::new(Phase::Mutating),
-            validating_webhooks: Hooks::new(Phase::Validating),
+            mutating_webhooks: Hooks::configured(Phase::Mutating, &configuration)?,
+            validating_webhooks: Hooks::configured(Phase::Validating, &configuration)?,
         })
     }
 

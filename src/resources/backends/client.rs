@@ -9,8 +9,6 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioExecutor;
 use kontiki_api::error::{ApiError, Result};
 use rustls::ClientConfig;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -18,9 +16,10 @@ use super::metrics::BACKENDS;
 use crate::auth::relayed;
 use crate::config::{ConfigError, KubeletClient};
 use crate::credentials::pki::Pair;
-use crate::credentials::tls::trusting;
+use crate::credentials::tls::{Trust, client_config};
+use crate::credentials::{pem, text};
 use crate::metrics::Counted;
-use crate::remote::client::{Outgoing, PooledClient, SendError, pooled};
+use crate::remote::client::{Outgoing, PooledClient, Route, SendError, pooled};
 use crate::remote::egress::Network;
 use crate::resources::long_running::{LongRunning, Running};
 use crate::scheduler;
@@ -138,6 +137,7 @@ impl Clients {
         if let Some(pair) = self.material.0.as_ref().filter(|_| via != Via::Pod) {
             relayed::mark(request.headers_mut(), self.cluster, pair);
         }
+        Route::to(Network::Cluster).authorize(&mut request);
         let client = match via {
             Via::Kubelet => &self.kubelets,
             Via::UnverifiedKubelet => &self.unverified_kubelets,
@@ -183,7 +183,7 @@ fn material(
     issued: Option<&Pair>,
 ) -> std::result::Result<(Option<Pair>, Option<String>), ConfigError> {
     let read = |flag, path: &Path| {
-        std::fs::read_to_string(path).map_err(|error| ConfigError {
+        text::read(path).map_err(|error| ConfigError {
             flag,
             problem: format!("{}: {error}", path.display()),
             fix: "give a file that can be read".into(),
@@ -203,19 +203,15 @@ fn material(
 /// Without a certificate authority, any certificate is accepted.
 fn tls(authority: Option<&str>, client: Option<&Pair>) -> std::result::Result<ClientConfig, ConfigError> {
     let wrong = |flag, problem: String| ConfigError { flag, problem, fix: "give certificates and keys in PEM".into() };
-    let wrong_authority = |problem: String| wrong("--kubelet-certificate-authority", problem);
-    let trusted: std::result::Result<Option<Vec<_>>, _> =
-        authority.map(|pem| CertificateDer::pem_slice_iter(pem.as_bytes()).collect()).transpose();
-    let trusted = trusted.map_err(|error| wrong_authority(error.to_string()))?;
-    if trusted.as_ref().is_some_and(Vec::is_empty) {
-        return Err(wrong_authority("the file has no certificate".into()));
+    if let Some(text) = authority.filter(|text| pem::bundle(text).is_empty()) {
+        return Err(wrong(
+            "--kubelet-certificate-authority",
+            format!("the file {}", pem::lacks(text, "valid certificate")),
+        ));
     }
-    let builder = trusting(trusted).map_err(|error| wrong_authority(error.to_string()))?;
-    let Some(pair) = client else { return Ok(builder.with_no_client_auth()) };
-    const FLAG: &str = "--kubelet-client-certificate";
-    let chain: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pair.certificate.as_bytes()).collect();
-    let chain = chain.map_err(|error| wrong(FLAG, error.to_string()))?;
-    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes());
-    let key = key.map_err(|error| wrong("--kubelet-client-key", error.to_string()))?;
-    builder.with_client_auth_cert(chain, key).map_err(|error| wrong(FLAG, error.to_string()))
+    let trust = authority.map_or(Trust::Anybody, |text| Trust::Bundle(text.to_owned()));
+    client_config(&trust, client).map_err(|why| match client.map(|pair| pem::private_key(&pair.key)) {
+        Some(Err(_)) => wrong("--kubelet-client-key", why),
+        _ => wrong("--kubelet-client-certificate", why),
+    })
 }

@@ -1,6 +1,7 @@
 //! Compiled webhook configurations, cached until their table changes.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,11 +11,15 @@ use kontiki_api::error::ApiError;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Record, Revision, View};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::metrics;
+use crate::config::ConfigError;
+use crate::credentials::kubeconfig::Users;
 use crate::remote::callouts::{CallError, Callouts, Webhook};
 use crate::resources::admission::conditions::Conditions;
+use crate::resources::admission::configuration;
 use crate::resources::admission::expressions::{Bindings, Inputs};
 use crate::resources::admission::matching::{Criteria, Form};
 use crate::resources::admission::subject::Subject;
@@ -29,6 +34,13 @@ pub enum Phase {
 }
 
 impl Phase {
+    pub const fn plugin(self) -> &'static str {
+        match self {
+            Phase::Mutating => "MutatingAdmissionWebhook",
+            Phase::Validating => "ValidatingAdmissionWebhook",
+        }
+    }
+
     const fn table(self) -> &'static str {
         match self {
             Phase::Mutating => "mutatingwebhookconfigurations.admissionregistration.k8s.io",
@@ -62,6 +74,8 @@ pub struct Hook {
 /// The webhooks of one phase.
 pub struct Hooks {
     phase: Phase,
+    /// The credentials for webhooks.
+    users: Users,
     compiled: ArcSwap<Compiled>,
 }
 
@@ -82,7 +96,27 @@ struct Configuration {
 
 impl Hooks {
     pub fn new(phase: Phase) -> Hooks {
-        Hooks { phase, compiled: ArcSwap::default() }
+        Hooks { phase, users: Users::default(), compiled: ArcSwap::default() }
+    }
+
+    /// With the kubeconfig that the configuration of the phase's plugin names.
+    pub fn configured(phase: Phase, plugins: &configuration::Configuration) -> Result<Hooks, ConfigError> {
+        #[derive(Default, Deserialize)]
+        #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+        struct WebhookAdmission {
+            kube_config_file: PathBuf,
+        }
+        let plugin = phase.plugin();
+        // The kind was renamed after v1alpha1.
+        let read = |kind| plugins.of::<WebhookAdmission>(plugin, (&["apiserver.config.k8s.io"], kind));
+        let found =
+            read("WebhookAdmissionConfiguration").or_else(|error| read("WebhookAdmission").map_err(|_| error))?;
+        let users = match found.unwrap_or_default().kube_config_file {
+            path if path.as_os_str().is_empty() => Users::default(),
+            path if path.is_relative() => return Err(plugins.error(plugin, "kubeConfigFile must be an absolute path")),
+            path => Users::read(&path).map_err(|error| plugins.error(plugin, error))?,
+        };
+        Ok(Hooks { users, ..Hooks::new(phase) })
     }
 
     /// Returns the webhooks that are active in this snapshot.
@@ -98,7 +132,7 @@ impl Hooks {
             let same = known.configurations.get(name).filter(|known| known.modified == record.modified);
             let configuration = same.cloned().unwrap_or_else(|| Configuration {
                 modified: record.modified,
-                hooks: read(self.phase, name, record, callouts),
+                hooks: read(self.phase, name, record, &|config| callouts.webhook_with(config, &self.users)),
             });
             hooks.extend(configuration.hooks.iter().cloned());
             configurations.insert(name.to_owned(), configuration);
@@ -112,7 +146,10 @@ impl Hooks {
     }
 }
 
-fn read(phase: Phase, configuration: &str, record: &Record, callouts: &Callouts) -> Vec<Arc<Hook>> {
+/// Returns the server of a `clientConfig`.
+type Connect<'c> = &'c dyn Fn(&Value) -> Result<Webhook, CallError>;
+
+fn read(phase: Phase, configuration: &str, record: &Record, connect: Connect<'_>) -> Vec<Arc<Hook>> {
     // Configurations that can't be decoded are counted and logged. They have no effect.
     let Ok(object) = decode_stored(record) else { return Vec::new() };
     let mut namesakes: HashMap<&str, usize> = HashMap::new();
@@ -121,13 +158,13 @@ fn read(phase: Phase, configuration: &str, record: &Record, callouts: &Callouts)
         let count = namesakes.entry(name).or_default();
         let id = format!("{configuration}/{name}/{count}");
         *count += 1;
-        Arc::new(Hook::compile(phase, id, record.modified, hook, callouts))
+        Arc::new(Hook::compile(phase, id, record.modified, hook, connect))
     };
     object.list_at(&["webhooks"]).iter().map(hook).collect()
 }
 
 impl Hook {
-    fn compile(phase: Phase, id: String, revision: Revision, hook: &Value, callouts: &Callouts) -> Hook {
+    fn compile(phase: Phase, id: String, revision: Revision, hook: &Value, connect: Connect<'_>) -> Hook {
         let versions = hook.list_at(&["admissionReviewVersions"]).iter();
         let seconds = hook.int_at(&["timeoutSeconds"]).and_then(|seconds| u64::try_from(seconds).ok());
         Hook {
@@ -135,7 +172,7 @@ impl Hook {
             revision,
             name: hook.text_at(&["name"]).to_owned(),
             phase,
-            server: callouts.webhook(hook.at(&["clientConfig"]).unwrap_or(&Value::Null)),
+            server: connect(hook.at(&["clientConfig"]).unwrap_or(&Value::Null)),
             review_version: versions.filter_map(Value::as_str).find_map(|version| match version {
                 "v1" => Some("v1"),
                 "v1beta1" => Some("v1beta1"),

@@ -1,0 +1,221 @@
+//! X.509 certificates, read like Go's crypto/x509 reads them.
+//!
+//! webpki implements the rules of the web, and refuses much of what clusters use: version 1, `CA:TRUE` in the certificate of a
+//! client or server, `anyExtendedKeyUsage`, dates before 1970, critical policies. x509-parser silently stops at malformed
+//! elements of a list, which could drop a constraint. `issuers` verifies chains, and `tests/differential/credentials` compares
+//! the verdicts with those of Go.
+
+pub mod der;
+pub mod names;
+pub mod policies;
+mod short_rsa;
+pub mod signature;
+
+use std::collections::HashSet;
+
+use jiff::civil::DateTime;
+use kontiki_api::kinds::certificates::subject::{self, Subject};
+use x509_parser::prelude::{FromDer, X509Name};
+
+use self::der::{BIT_STRING, EXPLICIT, IMPLICIT, INTEGER, OCTET_STRING, Reader, SEQUENCE};
+use self::names::{Constraints, Name};
+use self::policies::Policies;
+pub use self::short_rsa::verifies as short_rsa_verifies;
+use self::signature::{Algorithm, PublicKey};
+
+/// What the owner of a certificate does in TLS.
+#[derive(Debug, Clone, Copy)]
+pub enum Purpose {
+    Server = 1,
+    Client = 2,
+}
+
+#[derive(Debug)]
+pub struct Certificate {
+    pub der: Vec<u8>,
+    /// The part that the issuer has signed.
+    signed: Vec<u8>,
+    /// `None`: weak or unknown.
+    pub algorithm: Option<Algorithm>,
+    signature: Vec<u8>,
+    pub is_version_3: bool,
+    /// The encoded names of the issuer and the subject.
+    pub issuer_name: Vec<u8>,
+    pub subject_name: Vec<u8>,
+    pub subject: Subject,
+    /// Unix seconds.
+    pub not_before: i64,
+    pub not_after: i64,
+    /// The `SubjectPublicKeyInfo`, and the key in it.
+    pub key_info: Vec<u8>,
+    pub key: PublicKey,
+    pub extensions: Extensions,
+}
+
+#[derive(Debug, Default)]
+pub struct Extensions {
+    pub is_authority: bool,
+    /// The maximum number of intermediate certificates below this one.
+    pub max_intermediates: Option<usize>,
+    /// The key usage lacks `keyCertSign`.
+    forbids_signing: bool,
+    /// The object identifiers of the extended key usage. Empty: any.
+    purposes: Vec<Vec<u8>>,
+    /// The subject alternative names.
+    pub names: Vec<Name>,
+    pub constraints: Option<Constraints>,
+    pub policies: Policies,
+    /// A critical extension is not understood.
+    pub has_unhandled: bool,
+}
+
+impl Certificate {
+    pub fn parse(der: &[u8]) -> Result<Certificate, String> {
+        Certificate::read(der).map_err(|why| format!("x509: {why}"))
+    }
+
+    fn read(der: &[u8]) -> Result<Certificate, &'static str> {
+        const MALFORMED: &str = "malformed certificate";
+        let mut all = Reader(der);
+        let mut outer = all.nested(SEQUENCE).filter(|_| all.0.is_empty()).ok_or(MALFORMED)?;
+        let signed = outer.whole(SEQUENCE).ok_or(MALFORMED)?;
+        let mut fields = Reader(signed).nested(SEQUENCE).ok_or(MALFORMED)?;
+        let version = match fields.optional(EXPLICIT).ok_or(MALFORMED)? {
+            None => 1,
+            Some([INTEGER, 1, number @ 0..=2]) => number + 1,
+            Some(_) => return Err("invalid version"),
+        };
+        fields.unsigned().ok_or("malformed or negative serial number")?;
+        let algorithm = fields.nested(SEQUENCE).ok_or(MALFORMED)?;
+        if outer.take(SEQUENCE) != Some(algorithm.0) {
+            return Err("inner and outer signature algorithm identifiers don't match");
+        }
+        let (issuer_name, _) = name(&mut fields).ok_or("malformed issuer")?;
+        let validity = fields.nested(SEQUENCE).and_then(|mut both| Some((time(&mut both)?, time(&mut both)?)));
+        let (not_before, not_after) = validity.ok_or("malformed validity")?;
+        let (subject_name, subject) = name(&mut fields).ok_or("malformed subject")?;
+        let key_info = fields.whole(SEQUENCE).ok_or(MALFORMED)?;
+        Ok(Certificate {
+            der: der.to_vec(),
+            signed: signed.to_vec(),
+            algorithm: Algorithm::parse(algorithm),
+            signature: outer.bytes().ok_or("malformed signature")?.to_vec(),
+            is_version_3: version == 3,
+            issuer_name,
+            subject_name,
+            subject,
+            not_before,
+            not_after,
+            key_info: key_info.to_vec(),
+            key: PublicKey::parse(key_info)?,
+            extensions: match version {
+                3 => Extensions::read(fields).ok_or("an extension is malformed or repeated")?,
+                _ => Extensions::default(),
+            },
+        })
+    }
+
+    /// Whether the key may sign certificates. Only version 3 can say that it belongs to a CA.
+    pub fn may_sign(&self) -> bool {
+        (self.extensions.is_authority || !self.is_version_3) && !self.extensions.forbids_signing
+    }
+
+    pub fn is_signed_by(&self, issuer: &Certificate) -> bool {
+        self.algorithm.is_some_and(|algorithm| issuer.key.verifies(algorithm, &self.signed, &self.signature))
+    }
+
+    pub fn allows(&self, purpose: Purpose) -> bool {
+        const ANY: [u8; 4] = [0x55, 0x1d, 37, 0];
+        let (purposes, wanted) = (&self.extensions.purposes, [0x2b, 6, 1, 5, 5, 7, 3, purpose as u8]);
+        purposes.is_empty() || purposes.iter().any(|oid| *oid == ANY || *oid == wanted)
+    }
+}
+
+impl Extensions {
+    /// `fields` are those after the public key.
+    fn read(mut fields: Reader<'_>) -> Option<Extensions> {
+        let (mut extensions, mut seen) = (Extensions::default(), HashSet::new());
+        // The unique identifiers of issuer and subject.
+        fields.optional(IMPLICIT + 1)?;
+        fields.optional(IMPLICIT + 2)?;
+        if let Some(list) = fields.optional(EXPLICIT + 3)? {
+            Reader(list).nested(SEQUENCE)?.each(|list| {
+                let mut extension = list.nested(SEQUENCE)?;
+                let (oid, is_critical) = (extension.oid()?, extension.flag()?);
+                let is_handled = extensions.add(oid, is_critical, extension.nested(OCTET_STRING)?)?;
+                extensions.has_unhandled |= is_critical && !is_handled;
+                seen.insert(oid).then_some(())
+            })?;
+        }
+        Some(extensions)
+    }
+
+    /// Returns whether the extension is understood.
+    fn add(&mut self, oid: &[u8], is_critical: bool, mut value: Reader<'_>) -> Option<bool> {
+        const AUTHORITY_INFO_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
+        // Standard extensions are below 2.5.29.
+        let &[0x55, 0x1d, number] = oid else {
+            return (oid != AUTHORITY_INFO_ACCESS || !is_critical).then_some(false);
+        };
+        match number {
+            // The key identifiers of subject and issuer are only hints.
+            14 => _ = value.take(OCTET_STRING).filter(|_| !is_critical)?,
+            35 => _ = value.take(SEQUENCE).filter(|_| !is_critical)?,
+            // Like in Go, revocation lists are not fetched.
+            31 => _ = value.take(SEQUENCE)?,
+            15 => {
+                let (&spare @ 0..8, usage) = value.take(BIT_STRING)?.split_first()? else { return None };
+                if usage.last().map_or(spare != 0, |last| last.trailing_zeros() < u32::from(spare)) {
+                    return None;
+                }
+                let [first, second] = [0, 1].map(|index| usage.get(index).copied().unwrap_or_default());
+                self.forbids_signing = (first != 0 || second >= 0x80) && first & 4 == 0;
+            }
+            17 => {
+                self.names = names::read(value)?;
+                return Some(!self.names.is_empty());
+            }
+            19 => {
+                let mut fields = value.nested(SEQUENCE)?;
+                (self.is_authority, self.max_intermediates) = (fields.flag()?, fields.count(INTEGER)?);
+            }
+            30 => return Some(self.constraints.insert(Constraints::read(value)?).is_understood),
+            37 => self.purposes = value.nested(SEQUENCE)?.each(|list| list.oid().map(<[u8]>::to_vec))?,
+            32 | 33 | 36 | 54 => self.policies.add(number, value)?,
+            _ => return Some(false),
+        }
+        Some(true)
+    }
+}
+
+fn name(fields: &mut Reader<'_>) -> Option<(Vec<u8>, Subject)> {
+    let encoded = fields.whole(SEQUENCE)?;
+    Some((encoded.to_vec(), subject::read(&X509Name::from_der(encoded).ok()?.1).ok()?))
+}
+
+/// Reads a `UTCTime` or `GeneralizedTime` as Unix seconds. Go allows an offset, and a `UTCTime` without seconds.
+fn time(fields: &mut Reader<'_>) -> Option<i64> {
+    let (tag, text) = fields.any()?;
+    let pairs = |digits: &[u8]| -> Option<Vec<i8>> {
+        let (pairs, []) = digits.as_chunks::<2>() else { return None };
+        let number = |[tens, ones]: &[u8; 2]| ((tens - b'0') * 10 + (ones - b'0')).cast_signed();
+        digits.iter().all(u8::is_ascii_digit).then(|| pairs.iter().map(number).collect())
+    };
+    let (digits, zone) = text.split_at(text.iter().position(|byte| !byte.is_ascii_digit())?);
+    let (century, [year, month, day, hour, minute, second]) = match (tag, pairs(digits)?.as_slice()) {
+        (23, &[year, month, day, hour, minute]) => (None, [year, month, day, hour, minute, 0]),
+        (23, all) => (None, all.try_into().ok()?),
+        (24, [century, rest @ ..]) => (Some(*century), rest.try_into().ok()?),
+        _ => return None,
+    };
+    let year = i16::from(century.unwrap_or(if year < 50 { 20 } else { 19 })) * 100 + i16::from(year);
+    let offset = match (zone[0], pairs(&zone[1..])?.as_slice()) {
+        (b'Z', []) => 0,
+        (sign @ (b'+' | b'-'), &[hours @ 0..25, minutes @ 0..60]) if (hours, minutes) != (0, 0) => {
+            (i64::from(hours) * 60 + i64::from(minutes)) * if sign == b'+' { 60 } else { -60 }
+        }
+        _ => return None,
+    };
+    let local = DateTime::new(year, month, day, hour, minute, second, 0).ok()?;
+    Some(local.duration_since(DateTime::constant(1970, 1, 1, 0, 0, 0, 0)).as_secs() - offset)
+}
