@@ -1,4 +1,7 @@
 //! Static bearer tokens from `--token-auth-file`, a CSV file with lines `token,user,uid[,"group1,group2"]`.
+//!
+//! The rules are those of Go's encoding/csv and kube-apiserver: nothing is trimmed, and there are no comments. Lines that
+//! probably don't mean what they seem to cause warnings. No message quotes the file, which is secret.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -6,62 +9,92 @@ use std::sync::Arc;
 
 use super::User;
 use crate::config::ConfigError;
+use crate::credentials::text;
 
 pub type Tokens = HashMap<String, Arc<User>>;
 
 pub fn read(path: &Path) -> Result<Tokens, ConfigError> {
     let error = |problem: String, fix: &str| ConfigError { flag: "--token-auth-file", problem, fix: fix.into() };
-    let text = std::fs::read_to_string(path)
-        .map_err(|e| error(format!("{}: {e}", path.display()), "give a file that can be read"))?;
-    let mut tokens = Tokens::new();
-    for (number, fields) in records(&text) {
-        let [token, name, uid, rest @ ..] = fields.as_slice() else {
-            let problem = format!("{}, line {number}: {} columns", path.display(), fields.len());
-            return Err(error(problem, "write at least three: token, user name, user uid"));
-        };
-        if token.is_empty() {
-            tracing::warn!("{}, line {number}: ignored an empty token", path.display());
+    let text =
+        text::read(path).map_err(|e| error(format!("{}: {e}", path.display()), "give a file that can be read"))?;
+    let text = text.strip_suffix('\r').unwrap_or(&text).replace("\r\n", "\n");
+    let (mut tokens, mut rest, mut line) = (Tokens::new(), text.as_str(), 1);
+    while !rest.is_empty() {
+        if let Some(next) = rest.strip_prefix('\n') {
+            (rest, line) = (next, line + 1);
             continue;
         }
-        let groups = rest.first().filter(|groups| !groups.is_empty());
-        let groups = groups.map(|groups| groups.split(',').map(|group| group.trim().to_owned()).collect());
-        let user = User { name: name.clone(), uid: uid.clone(), groups: groups.unwrap_or_default(), ..User::default() };
-        if tokens.insert(token.clone(), Arc::new(user.authenticated())).is_some() {
-            tracing::warn!("{}, line {number}: duplicate token; the last line counts", path.display());
+        let place = format!("{}, line {line}", path.display());
+        let (fields, next) = record(rest).map_err(|why| {
+            error(format!("{place}: {why}"), "put quotes around whole columns, directly between the commas")
+        })?;
+        line += rest[..rest.len() - next.len()].matches('\n').count();
+        rest = next;
+        let [token, name, uid, more @ ..] = fields.as_slice() else {
+            let fix = "write at least three, separated by commas: token, user name, user uid. Comments are not allowed";
+            return Err(error(format!("{place}: {} columns", fields.len()), fix));
+        };
+        // Each byte that isn't UTF-8 has become the same character, so such a token could be guessed.
+        if token.is_empty() || token.contains(char::REPLACEMENT_CHARACTER) {
+            tracing::warn!("{place}: ignored a token that is empty or not UTF-8");
+            continue;
         }
+        let groups: Vec<_> = more.iter().take(1).flat_map(|groups| groups.split(',')).map(str::to_owned).collect();
+        let any = |holds: fn(&str) -> bool| [token, name, uid].into_iter().chain(&groups).any(|text| holds(text));
+        for (_, warning) in [
+            (any(|text| text.contains('\n')), "a column contains a line break; is a quote missing?"),
+            (any(|text| text.trim() != text), "a value begins or ends with a space, which is part of it"),
+            (
+                any(|text| text.contains(char::REPLACEMENT_CHARACTER)),
+                "a value is not UTF-8, so no role binding matches it",
+            ),
+            (token.starts_with('#'), "this is a token that begins with #, not a comment"),
+            (
+                more.iter().skip(1).any(|text| !text.is_empty()),
+                "columns after the fourth are ignored; put several groups in quotes",
+            ),
+            (tokens.contains_key(token), "duplicate token; the last line counts"),
+        ]
+        .into_iter()
+        .filter(|(applies, _)| *applies)
+        {
+            tracing::warn!("{place}: {warning}");
+        }
+        let user = User { name: name.clone(), uid: uid.clone(), groups, ..User::default() };
+        tokens.insert(token.clone(), Arc::new(user.authenticated()));
     }
     Ok(tokens)
 }
 
-/// Parses CSV and returns each record with its first line number. In a quoted field, a doubled quote is a quote, and
-/// line breaks are allowed.
-fn records(text: &str) -> Vec<(usize, Vec<String>)> {
-    let mut records = Vec::new();
-    let (mut line, mut start) = (1, 1);
-    let (mut fields, mut field, mut quoted) = (Vec::new(), String::new(), false);
-    let mut chars = text.chars().peekable();
-    while let Some(c) = chars.next() {
-        match c {
-            '"' if quoted && chars.peek() == Some(&'"') => field.extend(chars.next()),
-            '"' if quoted || field.trim().is_empty() => quoted = !quoted,
-            ',' if !quoted => fields.push(std::mem::take(&mut field).trim().to_owned()),
-            '\n' if !quoted => {
-                if !fields.is_empty() || !field.trim().is_empty() {
-                    fields.push(std::mem::take(&mut field).trim().to_owned());
-                    records.push((start, std::mem::take(&mut fields)));
-                }
-                field.clear();
-                start = line + 1;
+/// Returns the fields of the first record, and the text after it. In a quoted field, a doubled quote is a quote, and line
+/// breaks are allowed.
+fn record(mut text: &str) -> Result<(Vec<String>, &str), &'static str> {
+    let mut fields = Vec::new();
+    loop {
+        let mut field = String::new();
+        if text.starts_with('"') {
+            while let Some(inside) = text.strip_prefix('"') {
+                let part;
+                (part, text) = inside.split_once('"').ok_or("a quote is not closed")?;
+                field += part;
+                field += if text.starts_with('"') { "\"" } else { "" };
             }
-            c => field.push(c),
+        } else {
+            let part;
+            (part, text) = text.split_at(text.find([',', '\n']).unwrap_or(text.len()));
+            if part.contains('"') {
+                return Err("a quote inside a column that doesn't begin with one");
+            }
+            field += part;
         }
-        line += usize::from(c == '\n');
+        fields.push(field);
+        match text.as_bytes().first() {
+            Some(b',') => text = &text[1..],
+            Some(b'\n') => return Ok((fields, &text[1..])),
+            None => return Ok((fields, text)),
+            Some(_) => return Err("a quote is not closed, or text follows the closing quote"),
+        }
     }
-    if !fields.is_empty() || !field.trim().is_empty() {
-        fields.push(field.trim().to_owned());
-        records.push((start, fields));
-    }
-    records
 }
 
 #[cfg(test)]
@@ -79,7 +112,7 @@ mod tests {
     fn token_file_is_parsed_like_in_kube_apiserver() {
         let tokens = from("a,admin,1,\"system:masters, ops\"\r\n\nb,bob,2\nc,\"carol, the third\",3,devs").unwrap();
         let groups = |token: &str| tokens[token].groups.join(" ");
-        assert_eq!(groups("a"), "system:masters ops system:authenticated");
+        assert_eq!(groups("a"), "system:masters  ops system:authenticated");
         assert_eq!(groups("b"), "system:authenticated");
         assert_eq!(
             (tokens["c"].name.as_str(), groups("c").as_str()),
