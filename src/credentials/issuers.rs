@@ -149,7 +149,8 @@ impl<'c> Search<'c> {
                 continue;
             }
             let longer = [chain, &[issuer]].concat();
-            if if is_root { self.accepts(&longer) } else { self.completes(&longer) } {
+            let is_complete = if is_root { self.accepts(&longer) } else { self.completes(&longer) };
+            if is_complete {
                 return true;
             }
         }

@@ -115,9 +115,11 @@ impl Block<'_> {
     }
 
     fn private_key(&self) -> Result<KeyPair, String> {
-        KeyPair::try_from(self.der.as_slice()).map_err(|_| {
+        // aws-lc refuses PKCS #8 whose algorithm lacks the NULL parameter of RSA.
+        let inner = unwrapped(&self.der).unwrap_or(&self.der);
+        KeyPair::try_from(self.der.as_slice()).or_else(|_| KeyPair::try_from(inner)).map_err(|_| {
             let is_encrypted = self.headers.iter().chain([&self.label]).any(|line| line.contains("ENCRYPTED"));
-            match rsa_modulus(&self.der).map(bits) {
+            match after_version(inner).and_then(|mut pkcs1| pkcs1.unsigned()).map(bits) {
                 _ if is_encrypted => "the private key is encrypted: decrypt it with `openssl pkey`".into(),
                 Some(bits) if !(2048..=8192).contains(&bits) => format!(
                     "the private key is an RSA key of {bits} bits, which is refused on purpose: Kontiki signs with 2048 to \
@@ -146,12 +148,14 @@ impl Block<'_> {
     }
 }
 
-/// The modulus of a private key in PKCS #1 or PKCS #8.
-fn rsa_modulus(der: &[u8]) -> Option<&[u8]> {
-    let fields = |der| Reader(der).nested(SEQUENCE).and_then(|mut fields| fields.take(INTEGER).map(|_version| fields));
-    let mut key = fields(der)?;
-    if key.optional(SEQUENCE)?.is_some() {
-        key = fields(key.take(OCTET_STRING)?)?;
-    }
-    key.unsigned()
+/// The fields of a private key in any format, without the first.
+fn after_version(der: &[u8]) -> Option<Reader<'_>> {
+    let mut fields = Reader(der).nested(SEQUENCE)?;
+    fields.take(INTEGER).map(|_| fields)
+}
+
+/// The key inside PKCS #8.
+fn unwrapped(der: &[u8]) -> Option<&[u8]> {
+    let mut fields = after_version(der)?;
+    fields.take(SEQUENCE).and_then(|_algorithm| fields.take(OCTET_STRING))
 }

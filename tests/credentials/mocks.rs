@@ -44,6 +44,7 @@ fn body(stream: &mut impl Read, head: &str) -> Vec<u8> {
 fn answer(stream: &mut (impl Read + Write), head: &str) {
     let review: Value = serde_json::from_slice(&body(stream, head)).unwrap_or_default();
     let answer = json!({
+        "apiVersion": review["apiVersion"], "kind": review["kind"],
         "status": {"authenticated": true, "user": {"username": "jane"}},
         "response": {"uid": review["request"]["uid"], "allowed": true},
     });
@@ -92,6 +93,11 @@ impl Mock {
             }
             record(&head);
             answer(&mut stream, &head);
+            // Commands take nothing for complete that may have been cut off, such as a snapshot.
+            if head.starts_with("GET") {
+                stream.conn.send_close_notify();
+                stream.flush().unwrap();
+            }
         })
     }
 

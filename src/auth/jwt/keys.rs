@@ -162,7 +162,7 @@ impl Key {
             }
         }
         if keys.is_empty() {
-            return Err(problems.into_iter().next().unwrap_or_else(|| pem::lacks(text, "key")));
+            return Err(if problems.is_empty() { pem::lacks(text, "key") } else { problems.join(", and ") });
         }
         problems
             .iter()

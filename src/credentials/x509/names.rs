@@ -53,9 +53,7 @@ impl Name {
                 let host = wanted.as_ref().strip_suffix('.').unwrap_or(wanted.as_ref());
                 let is_below =
                     |parent: &str| host.split_once('.').is_some_and(|(_, own)| own.eq_ignore_ascii_case(parent));
-                own.eq_ignore_ascii_case(host)
-                    || own.eq_ignore_ascii_case(wanted.as_ref())
-                    || own.strip_prefix("*.").is_some_and(is_below)
+                own.eq_ignore_ascii_case(host) || own.strip_prefix("*.").is_some_and(is_below)
             }
             _ => false,
         }
@@ -142,11 +140,10 @@ impl Constraints {
 
     /// Fails with the first name that a CA with these constraints must not sign.
     pub fn check(&self, names: &[Name]) -> Result<(), String> {
-        let constraints = self.permitted.len() + self.excluded.len();
-        if names.len() * constraints > MAX_COMPARISONS {
+        if names.len() * (self.permitted.len() + self.excluded.len()) > MAX_COMPARISONS {
             return Err("too many names and constraints".into());
         }
-        match names.iter().find(|name| constraints > 0 && !self.allow(name)) {
+        match names.iter().find(|name| !self.allow(name)) {
             Some(name) => Err(format!("{name:?}")),
             None => Ok(()),
         }

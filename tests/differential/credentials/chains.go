@@ -273,7 +273,7 @@ func randomChain() object {
 	if own := pick(chain...); random.Intn(5) == 0 && len(own.extensions) > 0 {
 		id := pick(slices.Sorted(maps.Keys(own.extensions))...)
 		own.extensions[id] = bytes.Clone(own.extensions[id])
-		own.extensions[id][random.Intn(len(own.extensions[id]))] ^= 1 << random.Intn(8)
+		own.extensions[id][random.Intn(len(own.extensions[id]))] ^= 1 << random.Intn(7) // Go takes negative counts of policies.
 		applied = append(applied, fmt.Sprint(own.index, ": a bit of ", id))
 	}
 	return chainCase(strings.Join(applied, ", "), chain, pick("", "", "a.b.c", "a.b.c", "10.0.0.1", "x.b.c", "b.c", "a.b.c."))

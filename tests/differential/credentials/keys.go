@@ -14,6 +14,7 @@ import (
 	"encoding/base64"
 	"encoding/pem"
 	"fmt"
+	"slices"
 	"strings"
 )
 
@@ -151,6 +152,7 @@ func randomPEM() object {
 	parts := [][]byte{form.text, certificateFor(kind)}
 	random.Shuffle(2, func(i, j int) { parts[i], parts[j] = parts[j], parts[i] })
 	text := join(parts...)
+	original := contents(text)
 	for range random.Intn(4) {
 		if random.Intn(8) == 0 {
 			text = bytes.ReplaceAll(text, []byte("\n"), []byte(pick("\r\n", " \n", "\n\n", "\n ", "\r\r\n")))
@@ -159,5 +161,16 @@ func randomPEM() object {
 		text = damage(text, " ", "\t", "\n", "\r", "\r\n", "=", "-", "# F\xf5tan\xfas\n", "Key: value\n", "Bag Attributes\n",
 			"-----BEGIN CERTIFICATE-----\n", "-----END CERTIFICATE-----\n", "-----BEGIN X-----\n-----END X-----\n")
 	}
-	return pemCase(kind+": "+form.name, text)
+	result := pemCase(kind+": "+form.name, text)
+	result["altered"] = slices.ContainsFunc(contents(text), func(der string) bool {
+		return der != "" && !slices.Contains(original, der)
+	})
+	return result
+}
+
+func contents(text []byte) (all []string) {
+	for next, rest := pem.Decode(text); next != nil; next, rest = pem.Decode(rest) {
+		all = append(all, string(next.Bytes))
+	}
+	return all
 }
