@@ -48,6 +48,7 @@ pub fn read(path: &Path) -> Result<Tokens, ConfigError> {
                 any(|text| text.contains(char::REPLACEMENT_CHARACTER)),
                 "a value is not UTF-8, so no role binding matches it",
             ),
+            (name.is_empty() || token.eq_ignore_ascii_case("token"), "this is a valid token, not a title or a header"),
             (token.starts_with('#'), "this is a token that begins with #, not a comment"),
             (
                 more.iter().skip(1).any(|text| !text.is_empty()),
