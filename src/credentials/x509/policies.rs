@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Certificate;
-use super::der::{IMPLICIT, INTEGER, Reader, SEQUENCE};
+use super::der::{IMPLICIT, INTEGER, OID, Reader, SEQUENCE};
 
 const ANY: &[u8] = &[0x55, 0x1d, 32, 0];
 
@@ -29,7 +29,7 @@ impl Policies {
             33 => {
                 self.mappings = value.nested(SEQUENCE)?.each(|list| {
                     let mut pair = list.nested(SEQUENCE)?;
-                    Some((pair.oid()?.to_vec(), pair.oid()?.to_vec()))
+                    Some((pair.take(OID)?.to_vec(), pair.take(OID)?.to_vec()))
                 })?;
             }
             36 => {
@@ -47,6 +47,8 @@ pub fn are_valid(chain: &[&Certificate]) -> bool {
     let [mut until_required, mut mappings_left, mut any_left] = [chain.len(); 3];
     // The policies that the next certificate can continue: the last level of the RFC's tree.
     let mut expected = BTreeSet::from([ANY]);
+    // Go ignores the mappings below a certificate without policies.
+    let mut all_have_policies = true;
     for (index, certificate) in chain.iter().enumerate().rev().skip(1) {
         let Policies { own, mappings, require_after, no_mapping_after, no_any_after } =
             &certificate.extensions.policies;
@@ -59,11 +61,12 @@ pub fn are_valid(chain: &[&Certificate]) -> bool {
         if index == 0 {
             return !valid.is_empty() || until_required > 1 && *require_after != Some(0);
         }
+        all_have_policies &= !own.is_empty();
         expected = valid.clone();
         for (from, _) in mappings {
             expected.remove(from.as_slice());
         }
-        for (from, to) in mappings.iter().filter(|_| mappings_left > 0 && !own.is_empty()) {
+        for (from, to) in mappings.iter().filter(|_| mappings_left > 0 && all_have_policies) {
             if from == ANY || to == ANY {
                 return false;
             }
