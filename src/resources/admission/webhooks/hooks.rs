@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use super::metrics;
 use crate::config::ConfigError;
+use crate::config::file::Kind;
 use crate::credentials::kubeconfig::Users;
 use crate::remote::callouts::{CallError, Callouts, Webhook};
 use crate::resources::admission::conditions::Conditions;
@@ -107,10 +108,10 @@ impl Hooks {
             kube_config_file: PathBuf,
         }
         let plugin = phase.plugin();
-        // The kind was renamed after v1alpha1.
-        let read = |kind| plugins.of::<WebhookAdmission>(plugin, (&["apiserver.config.k8s.io"], kind));
-        let found =
-            read("WebhookAdmissionConfiguration").or_else(|error| read("WebhookAdmission").map_err(|_| error))?;
+        const KIND: Kind = (&["apiserver.config.k8s.io/v1"], "WebhookAdmissionConfiguration");
+        const OLD_KIND: Kind = (&["apiserver.config.k8s.io/v1alpha1"], "WebhookAdmission");
+        let read = |kind| plugins.of::<WebhookAdmission>(plugin, kind);
+        let found = read(KIND).or_else(|error| read(OLD_KIND).map_err(|_| error))?;
         let users = match found.unwrap_or_default().kube_config_file {
             path if path.as_os_str().is_empty() => Users::default(),
             path if path.is_relative() => return Err(plugins.error(plugin, "kubeConfigFile must be an absolute path")),
