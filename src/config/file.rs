@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use super::{ConfigError, fields};
 
-/// The accepted values of `apiVersion`, and the kind of a configuration. If an empty version is accepted, both fields may
-/// be missing.
+/// The accepted values of `apiVersion`, and the kind of a configuration. A group alone stands for all its versions.
+/// If no version or an empty one is accepted, both fields may be missing.
 pub type Kind = (&'static [&'static str], &'static str);
 
 /// The versions of the configurations of authentication and authorization.
@@ -65,8 +65,13 @@ impl File {
         let mut take = |field| value.take_at(&[field]).filter(|found| !found.is_null()).unwrap_or_else(|| "".into());
         let (version, given) = (take("apiVersion"), take("kind"));
         let is_kind = given == kind || given == "" && versions.contains(&"");
-        if !is_kind || !versions.iter().any(|known| version == *known) {
-            let expected = if kind.is_empty() { "none".into() } else { format!("{kind} of {}", versions[0]) };
+        let group = version.as_str().and_then(|text| text.split_once('/')).map(|(group, _)| group);
+        let is_version = versions.iter().any(|known| version == *known || !known.is_empty() && group == Some(known));
+        if !(is_kind && is_version || versions.is_empty() && version == "" && given == "") {
+            let expected = match versions.first() {
+                Some(version) if !kind.is_empty() => format!("{kind} of {version}"),
+                _ => "none".into(),
+            };
             return Err(
                 self.error(format!("no kind {given} is registered for version {version}; {expected} is expected"))
             );
@@ -78,4 +83,16 @@ impl File {
 /// The warning about a second document.
 pub fn ignored_from(line: usize) -> String {
     format!("everything from line {line} on is ignored: only the first document counts")
+}
+
+/// Removes fields without a value. `users:` means the same as no `users`, as in kube-apiserver.
+pub fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
 }

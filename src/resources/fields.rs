@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kontiki_api::custom::Version;
 use kontiki_api::discovery::{BUILTIN, Resource};
 use kontiki_api::error::ApiError;
-use kontiki_api::managed::scale::Scaled;
+use kontiki_api::managed::scale::ScaledVersions;
 use kontiki_api::managed::{self, Versions, Write};
 use kontiki_api::object::Fields;
 use kontiki_api::schema::Node;
@@ -39,7 +39,7 @@ pub fn manage(
     match (face, old) {
         (Face::Scale, Some(old)) => {
             let replicas = &|version: &str| request.resource.replicas_path(version);
-            let scaled = Scaled { object: old, api_version: &api_version, replicas };
+            let scaled = ScaledVersions { object: old, api_version: &api_version, replicas };
             let [mut before, mut after] =
                 [old, &*object].map(|object| face.show(&request.resource, object).into_owned());
             scaled.lend(&mut before);
@@ -55,7 +55,7 @@ pub fn manage(
 /// Copies the managed fields of an object to its scale.
 pub fn lend_to_scale(resource: &Resource, object: &Value, scale: &mut Value) {
     let replicas = &|version: &str| resource.replicas_path(version);
-    Scaled { object, api_version: &resource.api_version(), replicas }.lend(scale);
+    ScaledVersions { object, api_version: &resource.api_version(), replicas }.lend(scale);
 }
 
 /// Updates the managed fields of a status that the server itself writes.
@@ -73,7 +73,7 @@ pub fn apply(request: &mut Request, options: &WriteOptions, face: Face, old: Opt
     let target = target(&resource, &subresource);
     let mut shown = old.map(|old| face.show(&resource, old));
     let replicas = &|version: &str| resource.replicas_path(version);
-    let scaled = old.map(|object| Scaled { object, api_version: &api_version, replicas });
+    let scaled = old.map(|object| ScaledVersions { object, api_version: &api_version, replicas });
     if let (Face::Scale, Some(scaled), Some(shown)) = (face, scaled, &mut shown) {
         scaled.lend(shown.to_mut());
     }

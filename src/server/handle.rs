@@ -381,7 +381,8 @@ impl Exchange {
         let (body, client) = match self.info.verb {
             _ if connects(&self.info) => {
                 let running = self.begin_long_running(&user)?;
-                let client = ClientRequest::new(&mut self.head, take(body)?, peer.address.ip(), Some(running))?;
+                ClientRequest::check(&self.head)?;
+                let client = ClientRequest::new(&mut self.head, take(body)?, peer.address.ip(), Some(running));
                 (Bytes::new(), Some(Box::new(client)))
             }
             Verb::Get | Verb::List | Verb::Watch => (Bytes::new(), None),
@@ -444,7 +445,8 @@ impl Exchange {
         }
         let running = is_long_running(&self.info).then(|| self.begin_long_running(&user)).transpose()?;
         self.head.headers.insert(AUDIT_ID, self.audit_id.clone());
-        let client = ClientRequest::new(&mut self.head, take(body)?, peer.address.ip(), running)?;
+        ClientRequest::check(&self.head)?;
+        let client = ClientRequest::new(&mut self.head, take(body)?, peer.address.ip(), running);
         let answered = self.server.aggregator.forward(service, &user, client, &self.info, &self.query).await;
         answered.or_else(|error| match error.code {
             429 => Err(error),

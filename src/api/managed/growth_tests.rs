@@ -323,7 +323,7 @@ fn update_cost_is_linear_in_manager_count() {
             subject.patch(PatchKind::Apply, live, &applied.to_string());
         });
         check("a scale", &|live| {
-            let scaled = Scaled { object: live, api_version: "apps/v1", replicas: &|_| Some(vec!["spec", "replicas"]) };
+            let scaled = Scaled { object: live, api_version: "apps/v1", replicas: &["spec", "replicas"] };
             let mut scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": {"replicas": 4}});
             scaled.lend(&mut scale);
             scaled.take_back(&scale, &mut live.clone());

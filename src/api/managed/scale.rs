@@ -13,16 +13,36 @@ use crate::object::Fields;
 const SCALE: &str = "autoscaling/v1";
 const REPLICAS: &[&str] = &["spec", "replicas"];
 
-/// The object of a scale subresource, and its API version.
+/// [`ScaledVersions`] for an object whose replicas field has the same path in all versions.
 #[derive(Clone, Copy)]
 pub struct Scaled<'s> {
+    pub object: &'s Value,
+    pub api_version: &'s str,
+    pub replicas: &'s [&'s str],
+}
+
+impl Scaled<'_> {
+    pub fn lend(self, scale: &mut Value) {
+        let Scaled { object, api_version, replicas } = self;
+        ScaledVersions { object, api_version, replicas: &|_| Some(replicas.to_vec()) }.lend(scale);
+    }
+
+    pub fn take_back(self, scale: &Value, updated: &mut Value) {
+        let Scaled { object, api_version, replicas } = self;
+        ScaledVersions { object, api_version, replicas: &|_| Some(replicas.to_vec()) }.take_back(scale, updated);
+    }
+}
+
+/// The object of a scale subresource, and its API version.
+#[derive(Clone, Copy)]
+pub struct ScaledVersions<'s> {
     pub object: &'s Value,
     pub api_version: &'s str,
     /// Returns the path of the replicas field in an API version, if the version has a scale subresource.
     pub replicas: &'s dyn Fn(&str) -> Option<Vec<&'s str>>,
 }
 
-impl<'s> Scaled<'s> {
+impl<'s> ScaledVersions<'s> {
     /// Copies the managed fields of the object to its scale.
     pub fn lend(self, scale: &mut Value) {
         let owners = entries::of(self.object).iter().filter(|entry| self.owned_by(entry).is_some());

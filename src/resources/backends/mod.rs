@@ -63,16 +63,16 @@ pub struct ClientRequest {
 }
 
 impl ClientRequest {
-    pub fn new(
-        head: &mut Parts,
-        body: Incoming,
-        address: IpAddr,
-        long_running: Option<Running>,
-    ) -> Result<ClientRequest> {
-        if head.extensions.get::<LongTarget>().is_some() {
-            return Err(ApiError::new(414, "", "a request with a URL of more than 64 KiB can't be forwarded"));
+    /// Fails for a request that can't be forwarded.
+    pub fn check(head: &Parts) -> Result<()> {
+        match head.extensions.get::<LongTarget>() {
+            Some(_) => Err(ApiError::new(414, "", "a request with a URL of more than 64 KiB can't be forwarded")),
+            None => Ok(()),
         }
-        Ok(ClientRequest {
+    }
+
+    pub fn new(head: &mut Parts, body: Incoming, address: IpAddr, long_running: Option<Running>) -> ClientRequest {
+        ClientRequest {
             method: head.method.clone(),
             uri: head.uri.clone(),
             headers: headers(head),
@@ -80,7 +80,7 @@ impl ClientRequest {
             upgrade: head.extensions.remove(),
             address,
             long_running,
-        })
+        }
     }
 }
 
