@@ -3,6 +3,7 @@
 use serde_json::{Number, Value};
 
 use crate::field::go_quote;
+use crate::go::number::print_float;
 
 /// `%v`: `map[a:1 b:[x y]]`.
 pub fn go(value: &Value) -> String {
@@ -75,21 +76,8 @@ fn write_syntax(out: &mut String, value: &Value, map: &str) {
     }
 }
 
-/// `%v` of a float64 has an exponent below 1e-4 and from 1e21 on.
 fn go_number(number: &Number) -> String {
-    let Some(float) = number.as_f64().filter(|_| number.is_f64()) else { return number.to_string() };
-    let size = float.abs();
-    if float == 0.0 || (1e-4..1e21).contains(&size) {
-        return float.to_string();
-    }
-    let text = format!("{float:e}");
-    match text.split_once('e') {
-        Some((digits, exponent)) => {
-            let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
-            format!("{digits}e{sign}{exponent:0>2}")
-        }
-        None => text,
-    }
+    number.as_f64().filter(|_| number.is_f64()).map_or_else(|| number.to_string(), print_float)
 }
 
 /// `%T` of a value that was read from JSON.
