@@ -1,7 +1,7 @@
 //! Decides whether a start may found a cluster or create its keys.
 //!
 //! An empty cluster with the credentials of a real one makes kubelets stop all pods. So only credentials that have never
-//! been used with data found a cluster.
+//! been used with data found a cluster. The exception is a second server without peers beside a first one that runs.
 
 use std::path::PathBuf;
 
@@ -47,6 +47,13 @@ pub fn decide(config: &Config, resident: Option<&Resident>, is_joining: bool) ->
         |record: &MemberRecord| founded.as_ref() == Some(&record.cluster) && record.awaited.contains(&config.name);
     let mut evidence: Vec<(PathBuf, Option<String>)> = Vec::new();
     for (path, record) in records.into_iter().filter(|(_, record)| !awaits_this_one(record)) {
+        if path.parent() != Some(&config.own_pki()) && record.is_of_a_neighbour(config) {
+            tracing::warn!(
+                cluster = record.cluster,
+                "another cluster on this machine has the same CA, and accepts the same clients"
+            );
+            continue;
+        }
         evidence.push((path, Some(record.cluster)));
     }
     if !is_first_start {

@@ -2,6 +2,7 @@
 //! the credentials.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use kontiki_raft::Replica;
@@ -25,6 +26,7 @@ pub struct Keeper {
     in_force: InForce,
     notes: Notes,
     former_addresses: Vec<String>,
+    alone_in: Option<PathBuf>,
     /// The last content of the files, and when it was written.
     written: Option<(Notes, MemberRecord, Instant)>,
     /// What has been logged, so that it isn't repeated.
@@ -36,7 +38,8 @@ impl Keeper {
     pub fn new(replica: Replica, config: Config, in_force: InForce, notes: Notes) -> Keeper {
         let former_addresses = MemberRecord::former_addresses(&MemberRecord::all(&config), replica.cluster());
         let (failures, differences) = Default::default();
-        Keeper { replica, config, in_force, notes, former_addresses, written: None, failures, differences }
+        let alone_in = MemberRecord::alone_in(&config);
+        Keeper { replica, config, in_force, notes, former_addresses, alone_in, written: None, failures, differences }
     }
 
     /// Before the first read barrier, members that have joined just before a crash may be missing.
@@ -110,6 +113,7 @@ impl Keeper {
             members: members.iter().map(|info| (info.member.name.clone(), info.member.address.clone())).collect(),
             awaited: awaited.map(|info| info.member.name.clone()).collect(),
             former_addresses: self.former_addresses.clone(),
+            alone_in: self.alone_in.clone(),
         };
         let is_current = |(notes, written, at): &(Notes, MemberRecord, Instant)| {
             *notes == self.notes && *written == record && at.elapsed() < REWRITE_INTERVAL
@@ -120,7 +124,10 @@ impl Keeper {
         self.written = Some((self.notes.clone(), record.clone(), Instant::now()));
         let (config, notes) = (self.config.clone(), self.notes.clone());
         let writing = tokio::task::spawn_blocking(move || {
-            let records = config.pki_dirs().into_iter().map(|dir| record.write(&dir, &config.name));
+            let records = config.pki_dirs().into_iter().map(|dir| match MemberRecord::is_taken(&dir, &config) {
+                true => Ok(()),
+                false => record.write(&dir, &config.name),
+            });
             records.chain([notes.write(&config.data_dir)]).collect::<Vec<_>>()
         });
         let outcomes = writing.await.unwrap_or_else(|error| vec![Err(error.into())]);

@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use kontiki_raft::StartError;
 use kontiki_storage::create_private_dir;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,9 @@ pub struct MemberRecord {
     pub awaited: BTreeSet<String>,
     /// Peer addresses of the cluster from which this one was restored or recovered. Its members may still run.
     pub former_addresses: Vec<String>,
+    /// The data directory of a replica that can have no peers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alone_in: Option<PathBuf>,
 }
 
 impl MemberRecord {
@@ -58,8 +62,31 @@ impl MemberRecord {
         config.pki_dirs().iter().flat_map(|dir| MemberRecord::files(dir)).map(read).collect()
     }
 
+    fn file(dir: &Path, name: &str) -> PathBuf {
+        dir.join(format!("member-{name}.json"))
+    }
+
     pub fn write(&self, dir: &Path, name: &str) -> anyhow::Result<()> {
-        write(&dir.join(format!("member-{name}.json")), self)
+        write(&MemberRecord::file(dir, name), self)
+    }
+
+    /// The value of `alone_in` for a replica.
+    pub fn alone_in(config: &Config) -> Option<PathBuf> {
+        let is_alone = config.cluster.peer_address.is_none() && config.cluster.members.is_empty();
+        config.data_dir.canonicalize().ok().filter(|dir| is_alone && dir.to_str().is_some())
+    }
+
+    /// Whether this is the record of another replica that runs on this machine, and neither of the two can have peers.
+    /// Its data is then neither lost nor unmounted, and it keeps its port and its clients.
+    pub fn is_of_a_neighbour(&self, config: &Config) -> bool {
+        let (Some(own), Some(other)) = (MemberRecord::alone_in(config), &self.alone_in) else { return false };
+        own != *other && other.is_dir() && matches!(kontiki_raft::lock(other), Err(StartError::Busy { .. }))
+    }
+
+    /// Whether a neighbour with the same name has its record in this directory.
+    pub fn is_taken(dir: &Path, config: &Config) -> bool {
+        let record = read::<MemberRecord>(&MemberRecord::file(dir, &config.name));
+        record.ok().flatten().is_some_and(|record| record.is_of_a_neighbour(config))
     }
 
     /// All peer addresses that the records know.

@@ -34,6 +34,28 @@ fn credentials_without_data_found_no_cluster() {
 }
 
 #[test]
+fn servers_without_peers_share_credentials_only_while_the_first_one_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut first, mut second, mut third, mut with_peers] = machines(dir.path());
+    run(dir.path(), "pki init --pki-dir pki");
+    for machine in [&mut first, &mut second, &mut third] {
+        (machine.name, machine.peer) = ("n1".into(), String::new());
+    }
+    first.start("--pki-dir pki");
+    for _ in 0..2 {
+        second.start("--pki-dir pki");
+        assert_has(&second.log(), &["another cluster on this machine has the same CA"]);
+        second.lose_disk();
+    }
+    assert_has(&with_peers.refused("--pki-dir pki"), &[NEVER]);
+    // A mistyped data directory, and a lost one.
+    first.kill();
+    assert_has(&third.refused("--pki-dir pki"), &[NEVER]);
+    first.lose_disk();
+    assert_has(&first.refused("--pki-dir pki"), &[NEVER]);
+}
+
+#[test]
 fn first_start_can_be_repeated_and_keeps_copied_cas() {
     let dir = tempfile::tempdir().unwrap();
     let [mut n1] = machines(dir.path());

@@ -59,6 +59,7 @@ pub struct Machine {
     pub name: String,
     pub data: PathBuf,
     pub port: u16,
+    /// Empty for a replica without a peer address.
     pub peer: String,
     process: Option<Child>,
 }
@@ -81,7 +82,8 @@ impl Machine {
     pub fn spawn(&mut self, flags: &str) {
         assert!(self.process.is_none(), "{} runs", self.name);
         let Machine { name, port, peer, .. } = &*self;
-        let line = format!("serve --name {name} --bind-address 127.0.0.1 --secure-port {port} --peer-address {peer}");
+        let line = format!("serve --name {name} --bind-address 127.0.0.1 --secure-port {port}");
+        let line = if peer.is_empty() { line } else { format!("{line} --peer-address {peer}") };
         let log = File::create(self.data.with_extension("log")).unwrap();
         let mut command = command(&self.root, &format!("{line} {flags}"));
         command.arg("--data-dir").arg(&self.data).stdout(log.try_clone().unwrap()).stderr(log);
