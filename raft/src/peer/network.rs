@@ -6,6 +6,7 @@ use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,6 +36,7 @@ use crate::format::VoteForm;
 use crate::machine::{Image, RaftSnapshot};
 use crate::trace::Trace;
 use crate::types::{Member, NodeId, TypeConfig, Vote, trace_of};
+use crate::watch;
 
 /// How long the next heartbeat waits for the answer to the last one.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -123,6 +125,13 @@ impl Client {
             }
             codec::encode(&AppendCall::of(&request)).map(|message| frame(&message)).map_err(io::Error::other)
         });
+        // A new leader searches for the end of a member's log with one stream for each step. Waiting for the member to end
+        // a stream would add a round trip to each.
+        let (end, ended) = watch::channel(false);
+        let messages = messages.chain(stream::poll_fn(move |_| {
+            end.set(true);
+            Poll::Ready(None)
+        }));
         let peer = self.peer();
         let (mut restarts, patience) = (peer.restarts.subscribe(), self.peers.local().allow(APPEND_TIMEOUT));
         let response = tokio::select! {
@@ -140,6 +149,7 @@ impl Client {
         let connection = peer.bulk.current().as_ref().map_or_else(Weak::new, Arc::downgrade);
         let answers = stream::unfold(Some((Frames::new(response), 0, Some(proceed))), move |state| {
             let (sent, cut_off, mut restarts) = (sent.clone(), cut_off.clone(), restarts.clone());
+            let mut ended = ended.clone();
             let (traced, peer, connection) = (traced.clone(), peer.clone(), connection.clone());
             async move {
                 let (mut frames, answered, mut proceed) = state?;
@@ -152,10 +162,15 @@ impl Client {
                 let mut waited = Duration::ZERO;
                 let is_open = || connection.upgrade().is_some_and(|dialed| !dialed.connection.is_closed());
                 let bytes = loop {
+                    let is_complete = async {
+                        let has_ended = ended.wait_for(|ended| *ended).await.is_ok();
+                        has_ended && sent.load(Ordering::Acquire) == answered
+                    };
                     let answer = tokio::select! {
                         biased;
                         _ = restarts.changed() => return Some((Err(NetworkError::from_string(NOT_KEPT).into()), None)),
                         answer = timeout(patience, frames.next()) => answer,
+                        true = is_complete => Ok(Ok(None)),
                     };
                     match answer {
                         Ok(Ok(Some(bytes))) => break bytes,

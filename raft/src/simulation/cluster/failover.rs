@@ -178,6 +178,19 @@ fn failover_over_slow_links_takes_ten_round_trips() {
     }
 }
 
+/// The new leader needs several steps to find the end of the follower's log.
+#[test]
+fn long_log_delays_a_failover_by_one_round_trip_for_each_step() {
+    check(play(calm, None, |cluster| {
+        let stop = cluster.load(12, 10);
+        cluster.writes(cluster.leader(), 2_000)?;
+        stop.store(true, Ordering::Relaxed);
+        cluster.network.distance(Field { round_trip: 600, ..Field::NONE });
+        cluster.pass(WARM_UP_MILLIS)?;
+        cluster.fail_over(6_000, kill)
+    }));
+}
+
 #[test]
 fn link_that_becomes_slow_keeps_its_leader() {
     check(play(calm, None, |cluster| {

@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     /// Waits until the replica has applied this many more entries.
-    fn writes(&mut self, at: usize, entries: u64) -> Result<(), String> {
+    pub(super) fn writes(&mut self, at: usize, entries: u64) -> Result<(), String> {
         let applied = |node: &Node| node.replica()?.store().applied().map(|position| position.index);
         let (wanted, end) = (applied(&self.nodes[at]).unwrap_or(0) + entries, self.network.now() + RECOVERY_MILLIS);
         while applied(&self.nodes[at]) < Some(wanted) {
