@@ -126,10 +126,10 @@ impl Fit {
                 }
             }
             (Type::Time, Value::String(text)) => {
-                time::canonical(text).map(|new| changed(text, new)).map(|text| replace(value, text))
+                time::canonical(text).map(|new| changed(text, new)).map(|text| replace_time(value, text))
             }
             (Type::MicroTime, Value::String(text)) => {
-                time::canonical_micro(text).map(|new| changed(text, new)).map(|text| replace(value, text))
+                time::canonical_micro(text).map(|new| changed(text, new)).map(|text| replace_time(value, text))
             }
             (Type::FieldsV1 | Type::RawExtension | Type::Json, _) => Ok(()),
             (Type::Struct(_), other) => Err(format!("cannot restore struct from: {}", go_kind(other))),
@@ -220,5 +220,13 @@ impl Fit {
 fn replace(value: &mut Value, text: Option<String>) {
     if let Some(text) = text {
         *value = Value::String(text);
+    }
+}
+
+/// Go encodes the zero time as null.
+fn replace_time(value: &mut Value, text: Option<String>) {
+    replace(value, text);
+    if value.as_str().is_some_and(time::is_zero) {
+        *value = Value::Null;
     }
 }
