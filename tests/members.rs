@@ -246,7 +246,6 @@ fn replicas_join_lead_leave_and_restart() {
 
     // Two of three voters are needed, so none can be removed.
     n1.signal("-KILL");
-    std::thread::sleep(Duration::from_secs(2));
     let refused = n2.admin(&["member", "remove", "n2"]).unwrap_err();
     assert!(refused.contains("a quorum needs 2"), "{refused}");
     n2.admin(&["member", "remove", "n1"]).unwrap();

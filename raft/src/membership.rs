@@ -14,10 +14,11 @@ use tokio::time::{Instant, timeout};
 
 use crate::identity::joined_id;
 use crate::operation::{ManageError, MemberInfo, Operation, Refusal, Step, TransferError};
+use crate::peer::Peers;
 use crate::route::{Route, pause};
 use crate::types::{Member, Membership, NodeId, Payload, StoredMembership, TypeConfig};
 
-/// A member is considered reachable if it has answered the leader within this time.
+/// A member is considered reachable if it is connected, and has answered the leader within this time.
 const REACHABLE_WITHIN: Duration = Duration::from_millis(1500);
 /// How often the conditions for an operation are checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -117,7 +118,7 @@ impl Manager {
         let found = Situation {
             metrics: &metrics,
             nodes: metrics.membership_config.nodes().collect(),
-            reachable_within: self.reachable_within(),
+            peers: &self.0.route.peers,
         };
         let change = match found.decide(operation) {
             Ok(change) => change,
@@ -183,8 +184,7 @@ impl Manager {
             if raft.state != ServerState::Leader {
                 return Err(TransferError::NotLeader);
             }
-            let situation =
-                Situation { metrics: &raft, nodes: BTreeMap::new(), reachable_within: self.reachable_within() };
+            let situation = Situation { metrics: &raft, nodes: BTreeMap::new(), peers: &route.peers };
             let last = raft.last_log_index.unwrap_or(0);
             // A replica that lags can't lead before it has caught up.
             let near = |id: &&NodeId| last.saturating_sub(situation.matching(**id).unwrap_or(0)) <= MAX_LAG_ENTRIES;
@@ -240,7 +240,7 @@ enum Change {
 struct Situation<'a> {
     metrics: &'a RaftMetrics<TypeConfig>,
     nodes: BTreeMap<&'a NodeId, &'a Member>,
-    reachable_within: Duration,
+    peers: &'a Peers,
 }
 
 impl Situation<'_> {
@@ -351,7 +351,9 @@ impl Situation<'_> {
 
     fn reaches(&self, id: NodeId) -> bool {
         let answered = self.metrics.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
-        id == self.metrics.id || answered.is_some_and(|at| at.elapsed() < self.reachable_within)
+        let is_recent = answered.is_some_and(|at| at.elapsed() < self.peers.local().allow(REACHABLE_WITHIN));
+        // A slow disk makes that time long. A closed connection shows at once that a member is gone.
+        id == self.metrics.id || is_recent && self.peers.is_connected(id)
     }
 
     /// The last entry that a member is known to have.

@@ -179,6 +179,10 @@ impl Peers {
         missing.map(|link| format!("{} at {}", link.member.name, link.address())).collect()
     }
 
+    pub(crate) fn is_connected(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(|peer| peer.control.is_open())
+    }
+
     /// The feature level that the peer supports. None if it has not said hello yet.
     pub(crate) fn level_of(&self, id: NodeId) -> Option<u32> {
         self.0.local.levels.lock().get(&id).copied()
