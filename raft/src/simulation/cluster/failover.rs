@@ -178,7 +178,7 @@ fn failover_over_slow_links_takes_ten_round_trips() {
     }
 }
 
-/// The new leader needs several steps to find the end of the follower's log.
+/// The new leader needs three steps to find the end of the follower's log.
 #[test]
 fn long_log_delays_a_failover_by_one_round_trip_for_each_step() {
     check(play(calm, None, |cluster| {
@@ -187,7 +187,7 @@ fn long_log_delays_a_failover_by_one_round_trip_for_each_step() {
         stop.store(true, Ordering::Relaxed);
         cluster.network.distance(Field { round_trip: 600, ..Field::NONE });
         cluster.pass(WARM_UP_MILLIS)?;
-        cluster.fail_over(6_000, kill)
+        cluster.fail_over((10 + 3) * 600, kill)
     }));
 }
 
