@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use ipnet::IpNet;
+use kontiki_api::features::Gates;
 
 use crate::backup::Location;
 use crate::backup::cipher::Key;
@@ -349,6 +350,8 @@ pub struct Settings {
     pub request_timeout: Duration,
     /// The maximum size of a request body in bytes.
     pub max_body: usize,
+    /// `--feature-gates`.
+    pub gates: Gates,
 }
 
 impl Default for Settings {
@@ -360,6 +363,7 @@ impl Default for Settings {
             min_request_timeout: Duration::from_secs(1800),
             request_timeout: Duration::from_secs(60),
             max_body: 3 << 20,
+            gates: Gates::default(),
         }
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde_json::Value;
 
+use crate::features::Gates;
 use crate::kinds::diff::Change;
 use crate::schema::{Node, Type};
 
@@ -380,6 +381,7 @@ pub struct Errors {
     text: usize,
     omitted: usize,
     warnings: Vec<String>,
+    gates: Gates,
 }
 
 /// The maximum number of errors that are kept.
@@ -389,6 +391,21 @@ pub const MAX_ERRORS: usize = 1000;
 const MAX_TEXT_BYTES: usize = 1 << 20;
 
 impl Errors {
+    /// Starts a validation under these feature gates.
+    pub fn under(gates: Gates) -> Errors {
+        Errors { gates, ..Errors::default() }
+    }
+
+    /// Starts another validation under the same feature gates.
+    pub fn nested(&self) -> Errors {
+        Errors::under(self.gates)
+    }
+
+    /// The feature gates that decide what is valid.
+    pub fn gates(&self) -> Gates {
+        self.gates
+    }
+
     /// Errors that were only counted could be of any kind, so they remain if [`Errors::retain`] has dropped all others.
     pub fn is_empty(&self) -> bool {
         self.count() == 0
@@ -424,7 +441,7 @@ impl Errors {
     }
 
     pub fn clear(&mut self) {
-        *self = Errors::default();
+        *self = self.nested();
     }
 
     /// Drops the kept errors for which `keep` returns false.

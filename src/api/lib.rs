@@ -9,6 +9,7 @@ pub mod custom;
 pub mod discovery;
 pub mod error;
 pub mod etcd;
+pub mod features;
 pub mod field;
 #[cfg(test)]
 mod fixtures;

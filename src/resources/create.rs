@@ -3,7 +3,7 @@
 use kontiki_api::codec::{Texts, encode_for_store};
 use kontiki_api::error::{ApiError, Details, Result};
 use kontiki_api::field::Errors;
-use kontiki_api::kinds::{Kind, Requester, meta};
+use kontiki_api::kinds::{Kind, Requester, drop_disabled, meta};
 use kontiki_api::object::Fields;
 use kontiki_api::time::unix_now;
 use kontiki_storage::{Condition, Key, View};
@@ -47,7 +47,7 @@ pub fn again<T>(request: &mut Request, make: impl FnOnce(&mut Request) -> Result
 fn read(request: &mut Request, options: &WriteOptions) -> Result<Value> {
     let resource = request.resource.clone();
     let mut object = input::decode(request, target(&resource, ""), options)?;
-    resource.rules().default(&mut object);
+    resource.rules().default_with(&mut object, request.gates());
     input::forget_system_fields(&mut object);
     input::agree_on_namespace(request, &mut object)?;
     input::single_owners(&mut object, false, &mut request.warnings);
@@ -69,7 +69,9 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     draw_name(request, view, rules, &mut object);
     input::agree_on_namespace(request, &mut object)?;
     let claims = services::create(request, view, &mut object, options.dry_run)?;
-    rules.prepare_create(&mut object);
+    let gates = request.gates();
+    drop_disabled(rules, gates, &mut object, None);
+    rules.prepare_create_with(&mut object, gates);
     let User { name, uid, groups, extra, .. } = &*request.user;
     rules.set_requester(&mut object, &Requester { name, uid, groups, extra });
     if rules.facts().counts_generation {
@@ -77,7 +79,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     }
     resource.canonicalize(&mut object);
     let name = object.text_at(&["metadata", "name"]).to_owned();
-    let mut errors = Errors::default();
+    let mut errors = Errors::under(gates);
     meta::validate_create(rules, resource.namespaced, &object, &mut errors);
     rules.validate(&object, &mut errors);
     devices::check_new(request, view, &object, &mut errors);
@@ -86,7 +88,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
         texts.show(&mut errors);
         return Err(request.invalid(&name, None, errors).into());
     }
-    request.warnings.extend(rules.warnings(&object, None));
+    request.warnings.extend(rules.warnings_with(&object, None, gates));
     // The `update` permission doesn't imply `create`.
     if request.info.verb != Verb::Create {
         let attributes = Attributes { verb: "create", ..Attributes::of(&request.user, &request.info) };

@@ -43,6 +43,7 @@ use http::{HeaderMap, Method, Response};
 use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::discovery::{BUILTIN, Registry, Resource, Subresource, Verbs};
 use kontiki_api::error::{ApiError, Details, Result, qualified};
+use kontiki_api::features::Gates;
 use kontiki_api::field::{Errors, go_quote};
 use kontiki_api::managed;
 use kontiki_api::patch::{PatchKind, undecoded};
@@ -173,6 +174,10 @@ impl Request {
     /// known, so this must only be called by functions that [`Request::settle`] or [`commit::carry_out`] repeats.
     pub fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
         self.context.authorizer.authorize(attributes, &self.opinions)
+    }
+
+    pub fn gates(&self) -> Gates {
+        self.context.settings.gates
     }
 
     pub fn namespace(&self) -> &str {

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gates;
 use kontiki_api::field::Errors;
 use kontiki_api::kinds::autoscaling::scale;
 use kontiki_api::kinds::{Kind, PartialUpdate};
@@ -60,15 +61,19 @@ impl Face {
                 Ok(object)
             }
             _ => {
-                resource.rules().default(&mut sent);
+                resource.rules().default_with(&mut sent, request.gates());
                 convert::to_working(request, resource, sent)
             }
         }
     }
 
     pub fn prepare(self, rules: &dyn Kind, object: &mut Value, old: &Value) {
+        self.prepare_with(rules, object, old, Gates::default());
+    }
+
+    pub fn prepare_with(self, rules: &dyn Kind, object: &mut Value, old: &Value, gates: Gates) {
         match self {
-            Face::Main | Face::Scale => rules.prepare_update(object, old),
+            Face::Main | Face::Scale => rules.prepare_update_with(object, old, gates),
             Face::Status => rules.prepare_status_update(object, old),
             Face::Part(part) => (part.prepare)(object, old),
         }
@@ -83,8 +88,12 @@ impl Face {
     }
 
     pub fn warnings(self, rules: &dyn Kind, object: &Value, old: &Value) -> Vec<String> {
+        self.warnings_with(rules, object, old, Gates::default())
+    }
+
+    pub fn warnings_with(self, rules: &dyn Kind, object: &Value, old: &Value, gates: Gates) -> Vec<String> {
         match self {
-            Face::Main | Face::Scale => rules.warnings(object, Some(old)),
+            Face::Main | Face::Scale => rules.warnings_with(object, Some(old), gates),
             _ => Vec::new(),
         }
     }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use kontiki_api::codec::encode_for_store;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path};
-use kontiki_api::kinds::meta;
+use kontiki_api::kinds::{drop_disabled, meta};
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Condition, Record, Revision, View};
@@ -93,7 +93,9 @@ pub fn decide(
     };
     input::agree_on_namespace(request, &mut object)?;
     keep(&mut object, &old, "generation");
-    face.prepare(rules, &mut object, &old);
+    let gates = request.gates();
+    drop_disabled(rules, gates, &mut object, Some(&old));
+    face.prepare_with(rules, &mut object, &old, gates);
     keep_system_fields(&mut object, &old);
     resource.canonicalize(&mut object);
     managed::keep_times(&old, &mut object);
@@ -107,7 +109,7 @@ pub fn decide(
         let generation = old.int_at(&["metadata", "generation"]).unwrap_or_default();
         object.set(&["metadata", "generation"], generation + 1);
     }
-    let mut errors = Errors::default();
+    let mut errors = Errors::under(gates);
     if face.is_whole() {
         meta::validate_update(rules, resource.namespaced, &object, &old, &mut errors);
     } else {
@@ -121,7 +123,7 @@ pub fn decide(
         return Err(request.invalid(name, Some(&old), errors).into());
     }
     request.warnings.extend(errors.warnings().iter().cloned());
-    request.warnings.extend(face.warnings(rules, &object, &old));
+    request.warnings.extend(face.warnings_with(rules, &object, &old, gates));
     let validated = admission::validate(request, view, write, &object)?;
     let (value, revision_at) = encode_for_store(&*convert::to_stored(request, &object)?)?;
     let value = input::with_texts(&resource, &texts, value);

@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
+use crate::features::Gates;
 use crate::field::Errors;
 use crate::managed::reset::{self, Reset};
 use crate::object::Fields;
@@ -125,11 +126,17 @@ impl<'a> Facts<'a> {
 }
 
 /// The rules of one kind. The methods are listed in the order of a write.
+///
+/// A server calls the methods that end in `_with`, which know its [feature gates](crate::features).
 pub trait Kind: Send + Sync {
     fn facts(&self) -> Facts<'_>;
 
     /// Sets defaults. The object is in the version of the request, given by its `apiVersion`.
     fn default(&self, _object: &mut Value) {}
+
+    fn default_with(&self, object: &mut Value, _gates: Gates) {
+        self.default(object);
+    }
 
     /// Converts an object from another served version to the storage version (in place, `apiVersion` included).
     fn to_storage(&self, _object: &mut Value) {}
@@ -156,6 +163,10 @@ pub trait Kind: Send + Sync {
         }
     }
 
+    fn prepare_create_with(&self, object: &mut Value, _gates: Gates) {
+        self.prepare_create(object);
+    }
+
     /// Records the authenticated user in a new object.
     fn set_requester(&self, _object: &mut Value, _requester: &Requester<'_>) {}
 
@@ -164,6 +175,10 @@ pub trait Kind: Send + Sync {
         if self.facts().has_status {
             copy_field(object, old, "status");
         }
+    }
+
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _gates: Gates) {
+        self.prepare_update(object, old);
     }
 
     /// Restores fields that an update of the status subresource can't change. By default, only status may change.
@@ -189,6 +204,10 @@ pub trait Kind: Send + Sync {
     /// Returns warnings for the client (`Warning: 299 - "…"` headers). They don't affect the outcome.
     fn warnings(&self, _object: &Value, _old: Option<&Value>) -> Vec<String> {
         Vec::new()
+    }
+
+    fn warnings_with(&self, object: &Value, old: Option<&Value>, _gates: Gates) -> Vec<String> {
+        self.warnings(object, old)
     }
 
     /// Whether an update increments the generation. By default, any change outside metadata and status does.
@@ -245,6 +264,12 @@ pub type Selectable = (&'static str, fn(&Value) -> String);
 /// Returns the values of a text field in a list of objects.
 pub fn texts_of<'v>(items: &'v [Value], field: &str) -> HashSet<&'v str> {
     items.iter().map(|item| item.text_at(&[field])).collect()
+}
+
+/// Drops the fields of feature gates that are off, unless `old` uses them. Runs before the kind prepares the object.
+pub fn drop_disabled(rules: &dyn Kind, gates: Gates, object: &mut Value, old: Option<&Value>) {
+    let Facts { group, kind, .. } = rules.facts();
+    crate::features::fields::drop_disabled(gates, group, kind, object, old);
 }
 
 /// Adds a finalizer that the server itself handles.
