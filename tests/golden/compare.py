@@ -73,10 +73,16 @@ def resources(server):
     return found
 
 
+def transcripts(directory):
+    """The files of the transcripts that need no flags."""
+    files = sorted(glob.glob(os.path.join(directory, "*", "*.json")))
+    return [file for file in files if not os.path.exists(os.path.join(os.path.dirname(file), "flags.txt"))]
+
+
 def recorded(directory):
     """The different objects that the transcripts create, the largest first."""
     objects = set()
-    for file in glob.glob(os.path.join(directory, "*", "*.json")):
+    for file in transcripts(directory):
         with open(file, encoding="utf-8") as transcript:
             scenario = json.load(transcript)
         for step in scenario["steps"]:
@@ -120,7 +126,7 @@ def mutations(whole):
 def shown_values(directory):
     """The values that responses in the transcripts show: for each kind, a map from paths to texts of JSON."""
     found = {}
-    for file in sorted(glob.glob(os.path.join(directory, "*", "*.json"))):
+    for file in transcripts(directory):
         with open(file, encoding="utf-8") as transcript:
             text = re.sub(r"<m?time>", "2026-01-01T00:00:00Z", transcript.read())
         for step in json.loads(text)["steps"]:
