@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use ipnet::IpNet;
+use kontiki_api::discovery::RuntimeConfig;
 use kontiki_api::features::Gates;
 
 use crate::backup::Location;
@@ -352,6 +353,8 @@ pub struct Settings {
     pub max_body: usize,
     /// `--feature-gates`.
     pub gates: Gates,
+    /// `--runtime-config`.
+    pub runtime_config: RuntimeConfig,
 }
 
 impl Default for Settings {
@@ -364,6 +367,7 @@ impl Default for Settings {
             request_timeout: Duration::from_secs(60),
             max_body: 3 << 20,
             gates: Gates::default(),
+            runtime_config: RuntimeConfig::default(),
         }
     }
 }

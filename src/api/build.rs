@@ -15,6 +15,16 @@ use k8s_openapi::api::{
     node::v1 as node, policy::v1 as policy, rbac::v1 as rbac, resource::v1 as resource, scheduling::v1 as scheduling,
     storage::v1 as storage,
 };
+use k8s_openapi::api::{
+    admissionregistration::v1alpha1 as admissionregistration_v1alpha1,
+    admissionregistration::v1beta1 as admissionregistration_v1beta1, apiserverinternal::v1alpha1 as apiserverinternal,
+    certificates::v1alpha1 as certificates_v1alpha1, certificates::v1beta1 as certificates_v1beta1,
+    coordination::v1alpha2 as coordination_v1alpha2, coordination::v1beta1 as coordination_v1beta1,
+    networking::v1beta1 as networking_v1beta1, resource::v1alpha3 as resource_v1alpha3,
+    resource::v1beta1 as resource_v1beta1, resource::v1beta2 as resource_v1beta2,
+    scheduling::v1alpha2 as scheduling_v1alpha2, storage::v1beta1 as storage_v1beta1,
+    storagemigration::v1beta1 as storagemigration,
+};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as apiextensions;
 use k8s_openapi::apimachinery::pkg::{apis::meta::v1 as meta, runtime, version};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1 as apiregistration;
@@ -67,6 +77,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             CSIDriver CSINode CSIStorageCapacity StorageClass VolumeAttachment VolumeAttributesClass
         }
         version { Info }
+
+        admissionregistration_v1alpha1 { MutatingAdmissionPolicy MutatingAdmissionPolicyBinding }
+        admissionregistration_v1beta1 { MutatingAdmissionPolicy MutatingAdmissionPolicyBinding }
+        apiserverinternal { StorageVersion }
+        certificates_v1alpha1 { ClusterTrustBundle }
+        certificates_v1beta1 { ClusterTrustBundle PodCertificateRequest }
+        coordination_v1alpha2 { LeaseCandidate }
+        coordination_v1beta1 { LeaseCandidate }
+        networking_v1beta1 { IPAddress ServiceCIDR }
+        resource_v1alpha3 { DeviceTaintRule ResourcePoolStatusRequest }
+        resource_v1beta1 { DeviceClass ResourceClaim ResourceClaimTemplate ResourceSlice }
+        resource_v1beta2 { DeviceClass DeviceTaintRule ResourceClaim ResourceClaimTemplate ResourceSlice }
+        scheduling_v1alpha2 { PodGroup Workload }
+        storage_v1beta1 { VolumeAttributesClass }
+        storagemigration { StorageVersionMigration }
     }
     let file = File::create(Path::new(&env::var("OUT_DIR")?).join("descriptions.json.deflate"))?;
     let mut encoder = DeflateEncoder::new(file, Compression::best());

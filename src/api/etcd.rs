@@ -13,7 +13,7 @@ use crate::codec::bounds::TooDeep;
 use crate::codec::protobuf::{self, Envelope};
 use crate::codec::request::Meta;
 use crate::codec::{Target, Texts, canonicalize, decode, decode_untyped, encode_for_store};
-use crate::discovery::{BUILTIN, Resource, split, table_of};
+use crate::discovery::{ALL_VERSIONS, Resource, split, table_of};
 use crate::kinds::apiextensions::v1beta1;
 use crate::object::Fields;
 
@@ -29,13 +29,7 @@ const SPECIAL_PATHS: &[(&str, &str)] = &[
 /// own within kube-apiserver.
 const SEPARATE_GROUPS: &[&str] = &["apiextensions.k8s.io", "apiregistration.k8s.io"];
 /// Versions with other fields than the current one, for which there is no conversion.
-const INCOMPATIBLE: &[(&str, &str)] = &[
-    ("extensions/v1beta1", "Ingress"),
-    ("networking.k8s.io/v1beta1", "Ingress"),
-    ("resource.k8s.io/v1beta1", "ResourceClaim"),
-    ("resource.k8s.io/v1beta1", "ResourceClaimTemplate"),
-    ("resource.k8s.io/v1beta1", "ResourceSlice"),
-];
+const INCOMPATIBLE: &[(&str, &str)] = &[("extensions/v1beta1", "Ingress"), ("networking.k8s.io/v1beta1", "Ingress")];
 
 pub const ENCRYPTED: &[u8] = b"k8s:enc:";
 const CBOR: &[u8] = &[0xd9, 0xd9, 0xf7];
@@ -75,9 +69,10 @@ pub struct Layout {
 }
 
 impl Layout {
+    /// The built-in types, also those that are off by default.
     pub fn builtin() -> Layout {
         let mut layout = Layout { types: Vec::new(), by_path: HashMap::new(), by_table: HashMap::new() };
-        for resource in BUILTIN.resources().filter(|resource| resource.is_stored_version()) {
+        for resource in ALL_VERSIONS.resources().filter(|resource| resource.is_stored_version()) {
             let special = SPECIAL_PATHS.iter().find(|(table, _)| *table == &*resource.table);
             let path = match special {
                 Some((_, path)) => (*path).to_owned(),
@@ -213,7 +208,7 @@ fn decode_builtin(resource: &Resource, bytes: &[u8]) -> Result<Value, Unreadable
     };
     // The fields of versions that are no longer served are those of the storage version.
     let (group, version) = split(&api_version);
-    let is_served = BUILTIN.find_kind(group, version, &actual.kind).is_some();
+    let is_served = ALL_VERSIONS.find_kind(group, version, &actual.kind).is_some();
     let api_version = if is_served { api_version } else { resource.api_version() };
     object.set(&["kind"], actual.kind);
     object.set(&["apiVersion"], api_version);
@@ -250,6 +245,7 @@ mod tests {
             ("events/a/b", "events", "a/b"),
             ("clusterroles/system:node", "clusterroles.rbac.authorization.k8s.io", "system:node"),
             ("apiregistration.k8s.io/apiservices/v1.", "apiservices.apiregistration.k8s.io", "v1."),
+            ("clustertrustbundles/a", "clustertrustbundles.certificates.k8s.io", "a"),
             ("g.io/widgets/a/b", "widgets.g.io", "a/b"),
         ] {
             let (stored, found) = layout.locate(key).expect(key);
@@ -275,6 +271,14 @@ mod tests {
         let object = scalers.decode(stored.to_string().as_bytes()).expect("an object");
         assert_eq!(object["apiVersion"], "autoscaling/v2");
         assert_eq!(object["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 70);
+        let claims = layout.of_table("resourceclaims.resource.k8s.io").expect("a type");
+        let stored = json!({
+            "kind": "ResourceClaim", "apiVersion": "resource.k8s.io/v1beta1", "metadata": {"name": "a"},
+            "spec": {"devices": {"requests": [{"name": "r", "deviceClassName": "gpu"}]}},
+        });
+        let object = claims.decode(stored.to_string().as_bytes()).expect("an object");
+        let exactly = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
+        assert_eq!(object["spec"]["devices"]["requests"], json!([{"name": "r", "exactly": exactly}]));
     }
 
     #[test]
@@ -327,8 +331,10 @@ mod tests {
                 let group = if resource.group.is_empty() { "core" } else { &resource.group };
                 let file = |form| dir.join(format!("{group}.{}.{}.{form}", resource.version, resource.kind));
                 values.extend(["json", "pb"].into_iter().filter_map(|form| std::fs::read(file(form)).ok()));
-                let has_none = ["APIService", "CustomResourceDefinition"].contains(&&*resource.kind);
-                assert_eq!(values.len(), if has_none { 1 } else { 3 }, "{}", stored.path);
+                let may_have_none = ["APIService", "CustomResourceDefinition"].contains(&&*resource.kind)
+                    || resource.version.contains("alpha")
+                    || resource.version.contains("beta");
+                assert!(values.len() == 3 || may_have_none, "{}", stored.path);
             }
             for value in &values {
                 let mut first = stored.decode(value).expect(&stored.path);

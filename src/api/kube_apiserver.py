@@ -1,7 +1,7 @@
 """Reads from a running kube-apiserver, for the scripts that generate tables of the built-in types.
 
 The server must be of the release that the tables are for, freshly started and without controllers. The token must
-belong to a member of system:masters. TLS certificates are not verified.
+belong to a member of system:masters. TLS certificates are not verified. CONTRIBUTING.md has the server's flags.
 """
 import argparse
 import json

@@ -6,7 +6,7 @@ use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use http::Method;
-use kontiki_api::discovery::BUILTIN;
+use kontiki_api::discovery::ALL_VERSIONS;
 use kontiki_api::object::Fields;
 use serde_json::{Value, json};
 
@@ -101,7 +101,7 @@ fn target(flags: &ExplainFlags) -> anyhow::Result<Target<'_>> {
     let (plural, group) = match resource.split_once('.') {
         Some(both) => both,
         None => {
-            let known = BUILTIN.resources().find(|known| &*known.plural == resource);
+            let known = ALL_VERSIONS.resources().find(|known| &*known.plural == resource);
             let Some(known) = known else {
                 bail!("no built-in resource is named {resource:?}: use RESOURCE.GROUP for resources of other groups");
             };

@@ -60,6 +60,7 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
         settings: Settings {
             service_ranges: flags.service_cluster_ip_range.iter().map(IpNet::trunc).collect(),
             node_ports: flags.service_node_port_range,
+            runtime_config: super::runtime_config::read(&flags.runtime_config)?,
             event_ttl: flags.event_ttl,
             min_request_timeout: timeout(Duration::from_secs(flags.min_request_timeout)),
             request_timeout: flags.request_timeout,

@@ -4,7 +4,6 @@
 //! work unchanged. All others are refused at start, with the missing feature and the flags to remove.
 
 use Syntax::{Switch, Value};
-use kontiki_api::discovery::Registry;
 
 use super::gates;
 use super::pflag::Flag;
@@ -120,7 +119,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
 ];
 
 /// Flags whose values are `key=value,...`.
-const MAPS: &[&str] = &["feature-gates", "runtime-config"];
+const MAPS: &[&str] = &["feature-gates"];
 
 /// Flags whose values are added to earlier ones.
 const LISTS: &[&str] = &[
@@ -171,7 +170,6 @@ fn verdict(name: &str, value: &str) -> Option<Verdict> {
             return Some(if value.is_empty() { Ignored("the value is empty".into()) } else { uses_etcd() });
         }
         "feature-gates" => parts().find(|part| !is_default_gate(part)),
-        "runtime-config" => parts().find(|part| !is_served(part)),
         _ => {
             let (_, what) = UNSUPPORTED.iter().find(|(start, _)| name.starts_with(start))?;
             return Some(if value.is_empty() { Ignored("the value is empty".into()) } else { whole(lacks(what)) });
@@ -202,31 +200,6 @@ fn is_default_gate(part: &str) -> bool {
     let (gate, value) = part.split_once('=').unwrap_or((part, ""));
     let on = gates::ON.contains(&gate) || gates::GRADUATED.split(' ').any(|name| name == gate);
     if on { ON.contains(&value) } else { OFF.contains(&value) }
-}
-
-/// Whether an item of `--runtime-config` (`v1=true`, `apps/v1=true`, `apps/v1/deployments=true`, `api/beta=false`)
-/// matches the served APIs.
-fn is_served(part: &str) -> bool {
-    let (api, value) = part.split_once('=').unwrap_or((part, "true"));
-    let asked = match (ON.contains(&value) || value.is_empty(), OFF.contains(&value)) {
-        (true, _) => true,
-        (_, true) => false,
-        _ => return false,
-    };
-    let registry = Registry::builtin();
-    let unstable = |stage| registry.resources().any(|resource| resource.version.contains(stage));
-    // Other names of the core group.
-    let api = if matches!(api, "api/v1" | "api/legacy" | "/v1") { "v1" } else { api };
-    let mut names = api.split('/');
-    match (names.next().unwrap_or_default(), names.next(), names.next()) {
-        ("api", Some("ga"), None) => asked,
-        ("api", Some(stage @ ("alpha" | "beta")), None) => !asked && !unstable(stage),
-        ("api", ..) => false,
-        (version, None, None) => asked == registry.version("", version).is_some(),
-        (group, Some(version), None) => asked == registry.version(group, version).is_some(),
-        (group, Some(version), Some(plural)) => asked == registry.find(group, version, plural).is_some(),
-        (_, None, Some(_)) => false,
-    }
 }
 
 /// Whether a flag needs no value.
@@ -325,8 +298,6 @@ mod tests {
             "feature-gates=",
             "feature-gates=WatchList=true,kube:AllAlpha=false,SidecarContainers=true",
             "insecure-port 0",
-            "runtime-config=",
-            "runtime-config=v1=true,apps/v1,api/alpha=false,batch/v2alpha1=false,apps/v1/deployments=true",
             "storage-backend=etcd3",
             "tls-min-version=VersionTLS10",
         ] {
@@ -339,8 +310,6 @@ mod tests {
             ("feature-gates=AllAlpha=true", "remove AllAlpha=true from --feature-gates"),
             ("feature-gates=WatchList=false", "remove WatchList=false from --feature-gates"),
             ("feature-gates=SidecarContainers=false", "remove SidecarContainers=false from --feature-gates"),
-            ("runtime-config=api/all=true", "remove api/all=true from --runtime-config"),
-            ("runtime-config=apps/v1=false", "remove apps/v1=false from --runtime-config"),
             ("insecure-port=8080", "has no insecure port: remove --insecure-port"),
             ("log-dir l --etcd-servers e --log-file=f", "has no log output other than stderr: remove --log-dir and"),
         ] {

@@ -19,6 +19,7 @@ mod member;
 mod pflag;
 mod pki;
 mod recover;
+mod runtime_config;
 mod serve;
 mod snapshot;
 mod status;

@@ -123,6 +123,10 @@ pub struct ServeFlags {
     /// in the default of --service-account-jwks-uri
     #[arg(long, value_name = "string", help_heading = GENERIC)]
     pub external_hostname: Option<String>,
+    /// API versions to switch on or off: group/version=true, group/version/resource=false, or api/all, api/ga, api/beta
+    /// and api/alpha for many. Default: the stable versions
+    #[arg(long, value_name = "mapStringString", value_delimiter = ',', help_heading = GENERIC)]
+    pub runtime_config: Vec<String>,
     /// Maximum number of concurrent read requests. 0 means no limit. With --enable-priority-and-fairness, the sum of
     /// this flag and --max-mutating-requests-inflight is the total concurrency that is divided among priority levels
     #[arg(long, value_name = "int", default_value_t = 400, help_heading = GENERIC)]

@@ -469,7 +469,7 @@ impl Metrics {
 
     /// Records the use of a deprecated API. No release removes any of them yet.
     pub fn deprecated(&self, resource: &Resource, subresource: &str) {
-        let labels = [&*resource.group, &*resource.version, &*resource.plural, subresource, ""];
+        let labels = [&*resource.group, &*resource.version, &*resource.plural, subresource, resource.removed_release()];
         self.deprecated.with_label_values(&labels).set(1);
     }
 

@@ -125,7 +125,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     let context = Arc::new(Context {
         replica: replica.clone(),
         feeds: Feeds::new(replica.store().clone()),
-        types: Types::follow(replica.store(), &stopping),
+        types: Types::follow_with(&config.settings, replica.store(), &stopping),
         watches: LongRunning::new(MAX_WATCHES_OF_SINGLE_USER),
         settings: config.settings.clone(),
         authenticator,

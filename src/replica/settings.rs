@@ -3,6 +3,7 @@
 
 use anyhow::bail;
 use clap::ValueEnum;
+use kontiki_api::discovery::RuntimeConfig;
 use kontiki_api::object::Fields;
 use tokio::sync::watch;
 
@@ -52,6 +53,15 @@ const SETTINGS: &[Setting] = &[
         inherit: |config, value| {
             let (first, last) = value.first()?.split_once('-')?;
             config.settings.node_ports = first.parse().ok()?..=last.parse().ok()?;
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["runtime-config"],
+        what: "API versions that differ from the default",
+        value: |own| own.config.settings.runtime_config.items(),
+        inherit: |config, value| {
+            config.settings.runtime_config = RuntimeConfig::parse(value.iter().map(String::as_str)).ok()?.0;
             Some(())
         },
     },

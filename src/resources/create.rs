@@ -83,6 +83,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     meta::validate_create(rules, resource.namespaced, &object, &mut errors);
     rules.validate(&object, &mut errors);
     devices::check_new(request, view, &object, &mut errors);
+    request.context.types.check_new(&resource, view, &name, &mut errors);
     let texts = input::texts(request, Face::Main, &Texts::default());
     if !errors.is_empty() {
         texts.show(&mut errors);

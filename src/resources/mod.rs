@@ -41,7 +41,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
 use kontiki_api::codec::{Target, decode_untyped};
-use kontiki_api::discovery::{BUILTIN, Registry, Resource, Subresource, Verbs};
+use kontiki_api::discovery::{Registry, Resource, Subresource, Verbs};
 use kontiki_api::error::{ApiError, Details, Result, qualified};
 use kontiki_api::features::Gates;
 use kontiki_api::field::{Errors, go_quote};
@@ -321,8 +321,7 @@ pub enum Answer {
 pub fn resolve(registry: &Registry, info: &RequestInfo, method: &Method) -> Option<Result<Arc<Resource>>> {
     let group = registry.group(&info.group)?;
     let found = group.version(&info.version).and_then(|version| version.resource(&info.resource));
-    let is_builtin = BUILTIN.group(&info.group).is_some();
-    let Some(resource) = found else { return is_builtin.then(|| Err(ApiError::unknown_path())) };
+    let Some(resource) = found else { return group.is_builtin().then(|| Err(ApiError::unknown_path())) };
     let custom = resource.custom().is_some();
     Some(match allowed(resource, info) {
         None if custom && !info.subresource.is_empty() => {
@@ -402,10 +401,14 @@ fn needed(info: &RequestInfo) -> Verbs {
 
 /// Runs the handler for the request's verb.
 pub async fn run(request: &mut Request) -> Result<Answer> {
-    if let Some(text) = request.resource.rules().deprecated().map(str::to_owned) {
+    if let Some(text) = request.resource.deprecation() {
         request.warnings.push(text);
         METRICS.deprecated(&request.resource, &request.info.subresource);
         request.trail.annotate("k8s.io/deprecated", || "true".to_owned());
+        let release = request.resource.removed_release();
+        if !release.is_empty() {
+            request.trail.annotate("k8s.io/removed-release", || release.to_owned());
+        }
     }
     if connect::connects(&request.info) {
         return connect::connect(request).await;

@@ -1,19 +1,21 @@
-//! Registry of the served types, built from the CustomResourceDefinitions in this replica's state.
+//! Registry of the served types, built from the settings and the CustomResourceDefinitions in this replica's state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use kontiki_api::custom::Definition;
-use kontiki_api::discovery::{Registry, Resource, custom_resources};
+use kontiki_api::discovery::{ALL_VERSIONS, Registry, Resource, custom_resources, table_of};
+use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::apiextensions::status::is_established;
 use kontiki_api::object::Fields;
-use kontiki_storage::{Condition, Key, Record, Revision, Store};
+use kontiki_storage::{Condition, Key, Record, Revision, Store, View};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::informer::{Index, Informer};
+use crate::config::Settings;
 use crate::store::decode_stored;
 
 /// The table of CustomResourceDefinitions.
@@ -21,6 +23,7 @@ pub const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 
 /// Keeps the registry up to date with the CustomResourceDefinitions.
 pub struct Types {
+    builtin: Arc<Registry>,
     definitions: Arc<Informer<Definitions>>,
     current: ArcSwap<Snapshot>,
     rebuilding: Mutex<()>,
@@ -107,12 +110,44 @@ impl Index for Definitions {
 }
 
 impl Types {
+    /// Serves the default built-in resources.
     pub fn follow(store: &Store, stopping: &CancellationToken) -> Types {
-        let builtin = Snapshot { generation: 0, registry: Arc::new(Registry::builtin()) };
+        Types::follow_with(&Settings::default(), store, stopping)
+    }
+
+    /// Serves the built-in resources that the settings switch on.
+    pub fn follow_with(settings: &Settings, store: &Store, stopping: &CancellationToken) -> Types {
+        for resource in ALL_VERSIONS.resources().filter(|resource| settings.runtime_config.is_on(resource)) {
+            if let Some(gate) = resource.gate().filter(|gate| !settings.gates.is_on(*gate)) {
+                tracing::warn!("{resource:?} is not served, because the feature gate {gate} is off");
+            }
+        }
+        let builtin = Arc::new(settings.runtime_config.registry(settings.gates));
         Types {
+            current: ArcSwap::from_pointee(Snapshot { generation: 0, registry: builtin.clone() }),
+            builtin,
             definitions: Informer::start(store, stopping),
-            current: ArcSwap::from_pointee(builtin),
             rebuilding: Mutex::default(),
+        }
+    }
+
+    /// The built-in resources that are switched on.
+    pub fn builtin(&self) -> &Registry {
+        &self.builtin
+    }
+
+    /// Refuses a new definition that would take the table of a built-in resource that is switched on or has objects. Only
+    /// resources that are off by default share their table with a definition of the same name.
+    pub fn check_new(&self, resource: &Resource, view: &View, name: &str, errors: &mut Errors) {
+        let is_in = |registry: &Registry| registry.resources().any(|builtin| builtin.table == name);
+        if &*resource.table == DEFINITIONS
+            && is_in(&ALL_VERSIONS)
+            && table_of(name) == name
+            && view.get(&format!("{DEFINITIONS}/{name}")).is_none()
+            && (is_in(&self.builtin) || view.prefix(&format!("{name}/")).next().is_some())
+        {
+            let why = "is the name of a built-in resource that is switched on or has objects";
+            errors.invalid(&Path::new("metadata.name"), name, why);
         }
     }
 
@@ -130,7 +165,17 @@ impl Types {
         if current.generation == generation {
             return current.registry.clone();
         }
-        let registry = Arc::new(Registry::with_custom(definitions.by_key.values().flat_map(|entry| &entry.resources)));
+        let registry =
+            Arc::new(self.builtin.and_custom(definitions.by_key.values().flat_map(|entry| &entry.resources)));
+        for resource in self.builtin.resources() {
+            let has = |registry: &Registry| {
+                let found = registry.find(&resource.group, &resource.version, &resource.plural);
+                found.is_some_and(|found| found.custom().is_none())
+            };
+            if has(&current.registry) && !has(&registry) {
+                tracing::warn!("{resource:?} is not served, because a CustomResourceDefinition has its name");
+            }
+        }
         self.current.store(Arc::new(Snapshot { generation, registry: registry.clone() }));
         registry
     }

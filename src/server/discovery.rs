@@ -2,7 +2,7 @@
 
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH, VARY};
 use http::{Method, Response, StatusCode};
-use kontiki_api::discovery::BUILTIN;
+use kontiki_api::discovery::Group;
 use kontiki_api::discovery::documents::{self, Aggregated};
 use kontiki_api::error::{ApiError, Result};
 
@@ -46,7 +46,7 @@ pub fn answer(
             match registry.version(group, version).zip(registry.group(group)) {
                 Some((version, group)) => documents::api_resource_list(group, version),
                 // Built-in groups have errors of their own.
-                None if BUILTIN.group(group).is_some() => return Err(ApiError::unknown_path()),
+                None if registry.group(group).is_some_and(Group::is_builtin) => return Err(ApiError::unknown_path()),
                 None => return Ok(None),
             }
         }

@@ -14,7 +14,7 @@ use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
-use kontiki_api::discovery::{BUILTIN, Registry, Resource};
+use kontiki_api::discovery::{Registry, Resource};
 use kontiki_api::error::{ApiError, Result};
 use tokio::time::Instant;
 
@@ -315,7 +315,7 @@ impl Exchange {
             found.map(|found| found.map(|resource| (registry, resource)))
         };
         // Built-in versions stay as they are.
-        if BUILTIN.version(&self.info.group, &self.info.version).is_some() {
+        if context.types.builtin().version(&self.info.group, &self.info.version).is_some() {
             return find(context.registry()).transpose();
         }
         if let Some(Ok(found)) = find(context.types.current()) {

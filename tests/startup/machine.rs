@@ -195,7 +195,11 @@ impl Machine {
     }
 
     pub fn post(&self, path: &str, object: &Value) -> Value {
-        serde_json::from_str(&self.request(Method::POST, path, &object.to_string()).unwrap()).unwrap()
+        serde_json::from_str(&self.try_post(path, object).unwrap()).unwrap()
+    }
+
+    pub fn try_post(&self, path: &str, object: &Value) -> Result<String, String> {
+        self.request(Method::POST, path, &object.to_string())
     }
 
     pub fn status(&self) -> Value {

@@ -10,3 +10,4 @@ mod mishaps;
 #[path = "../../chaos/src/ports.rs"]
 mod ports;
 mod settings;
+mod versions;

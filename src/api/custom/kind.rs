@@ -28,6 +28,11 @@ impl Kind for Version {
         }
     }
 
+    /// The definition converts custom resources.
+    fn to_storage(&self, _object: &mut Value) {}
+
+    fn from_storage(&self, _object: &mut Value, _version: &str) {}
+
     fn default(&self, object: &mut Value) {
         let shape = self.compiled.shape();
         coerce::default(shape, object);

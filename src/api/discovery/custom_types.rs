@@ -14,8 +14,8 @@ fn owned(text: &str) -> Name {
     Name::Owned(text.to_owned())
 }
 
-/// The table that stores the custom resources of a definition. If a built-in type has the same name, the custom
-/// resources get a table of their own.
+/// The table that stores the custom resources of a definition. If a built-in type that is served by default has the same
+/// name, the custom resources get a table of their own. This doesn't depend on settings, so that objects never move.
 pub fn table_of(definition: &str) -> String {
     let is_builtin = super::BUILTIN.resources().any(|resource| &*resource.table == definition);
     if is_builtin { format!("_custom.{definition}") } else { definition.to_owned() }
@@ -58,6 +58,8 @@ pub fn resources(definition: &Arc<Definition>) -> Vec<Arc<Resource>> {
             stored: Some(kind(&stored.name)),
             returns_deleted: false,
             hashed: None,
+            gate: None,
+            lifecycle: Default::default(),
             entry: Default::default(),
             origin: Origin::Custom { definition: definition.clone(), version: version.clone(), stored: stored.clone() },
         })
@@ -66,10 +68,17 @@ pub fn resources(definition: &Arc<Definition>) -> Vec<Arc<Resource>> {
 }
 
 impl Registry {
-    /// Returns a registry with the built-in and the custom resources. Built-in resources take precedence if both have
-    /// the same group version.
+    /// Returns a registry with the built-in resources that are served by default, and the custom resources.
     pub fn with_custom<'r>(custom: impl IntoIterator<Item = &'r Arc<Resource>>) -> Registry {
-        let builtin = &*super::BUILTIN;
+        super::BUILTIN.and_custom(custom)
+    }
+
+    /// Returns a registry with these built-in resources and the custom resources. Built-in resources take precedence if
+    /// both have the same group version, unless a definition has their table.
+    pub fn and_custom<'r>(&self, custom: impl IntoIterator<Item = &'r Arc<Resource>>) -> Registry {
+        let custom: Vec<_> = custom.into_iter().collect();
+        let tables: std::collections::HashSet<&str> = custom.iter().map(|resource| &*resource.table).collect();
+        let builtin = self.only(|resource| !tables.contains(&*resource.table));
         let mut groups = builtin.groups.clone();
         let mut places: std::collections::HashMap<Name, usize> = builtin.by_name.clone();
         for resource in custom {

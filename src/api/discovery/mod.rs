@@ -1,12 +1,14 @@
 //! The registry of served groups, versions, resources and subresources, and the discovery documents that describe them.
 //!
-//! Built-in resources are defined by a generated table. When custom resources or aggregated APIs change, a new
+//! Built-in resources are defined by a generated table, and a [`RuntimeConfig`] selects those that are served. When
+//! custom resources or aggregated APIs change, a new
 //! [`Registry`] is created from the groups of the old one. This is cheap because resources are shared. The server then
 //! swaps the whole registry.
 
 pub mod catalog;
 mod custom_types;
 pub mod documents;
+mod runtime_config;
 mod table;
 
 use std::borrow::Cow;
@@ -18,8 +20,10 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 pub use self::custom_types::{resources as custom_resources, table_of};
+pub use self::runtime_config::RuntimeConfig;
 use crate::codec::canonicalize;
 use crate::custom::{self, Definition, compare_versions};
+use crate::features::Gate;
 use crate::kinds::autoscaling::scale::Paths;
 use crate::kinds::{self, Kind};
 use crate::managed::Versions;
@@ -79,6 +83,34 @@ pub fn join(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
 }
 
+/// The maturity of a built-in version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    Alpha,
+    Beta,
+    Stable,
+}
+
+impl Stage {
+    pub fn of(version: &str) -> Stage {
+        match version {
+            _ if version.contains("alpha") => Stage::Alpha,
+            _ if version.contains("beta") => Stage::Beta,
+            _ => Stage::Stable,
+        }
+    }
+}
+
+/// The end of an alpha or beta version of a kind. Empty if it isn't deprecated.
+#[derive(Debug, Clone, Copy, Default)]
+struct Lifecycle {
+    /// Releases, such as `1.36`.
+    deprecated: &'static str,
+    removed: &'static str,
+    /// `GROUP/VERSION/KIND`.
+    replacement: &'static str,
+}
+
 #[derive(Debug, Clone, PartialEq)]
 pub struct Subresource {
     pub name: Name,
@@ -111,6 +143,8 @@ pub struct Resource {
     pub returns_deleted: bool,
     /// The version that `storageVersionHash` is computed from, if it isn't the storage version.
     hashed: Option<Name>,
+    gate: Option<Gate>,
+    lifecycle: Lifecycle,
     origin: Origin,
     /// The encoded entry of aggregated discovery, created on first use.
     entry: OnceLock<Box<str>>,
@@ -149,6 +183,27 @@ impl Resource {
             Origin::BuiltIn { rules, .. } => *rules,
             Origin::Custom { version, .. } => &**version,
         }
+    }
+
+    /// The feature gate without which a built-in resource isn't served.
+    pub fn gate(&self) -> Option<Gate> {
+        self.gate
+    }
+
+    /// The deprecation warning that each response about this resource carries.
+    pub fn deprecation(&self) -> Option<String> {
+        let Lifecycle { deprecated, removed, replacement } = self.lifecycle;
+        if deprecated.is_empty() {
+            return self.rules().deprecated().map(str::to_owned);
+        }
+        let advice = replacement.rsplit_once('/').map(|(version, kind)| format!("; use {version} {kind}"));
+        let (version, kind, advice) = (self.api_version(), &self.kind, advice.unwrap_or_default());
+        Some(format!("{version} {kind} is deprecated in v{deprecated}+, unavailable in v{removed}+{advice}"))
+    }
+
+    /// The release of Kubernetes that removes a deprecated version. Otherwise empty.
+    pub fn removed_release(&self) -> &'static str {
+        self.lifecycle.removed
     }
 
     /// The schema in this version.
@@ -259,6 +314,11 @@ pub struct Version {
 }
 
 impl Version {
+    /// Whether the resources are built in. A version never has both built-in and custom resources.
+    pub fn is_builtin(&self) -> bool {
+        self.resources.first().is_some_and(|resource| resource.custom().is_none())
+    }
+
     pub fn resource(&self, plural: &str) -> Option<&Arc<Resource>> {
         let at = self.resources.binary_search_by(|resource| (*resource.plural).cmp(plural)).ok()?;
         Some(&self.resources[at])
@@ -276,6 +336,11 @@ pub struct Group {
 }
 
 impl Group {
+    /// Whether any version is built in.
+    pub fn is_builtin(&self) -> bool {
+        self.versions.iter().any(Version::is_builtin)
+    }
+
     pub fn version(&self, name: &str) -> Option<&Version> {
         self.versions.iter().find(|version| version.name == name)
     }
@@ -303,10 +368,19 @@ impl Registry {
         Registry { groups, by_name }
     }
 
-    /// The registry of the built-in resources.
+    /// The registry of the built-in resources that are served by default.
     pub fn builtin() -> Registry {
-        static BUILTIN: LazyLock<Vec<Group>> = LazyLock::new(|| table::read(include_str!("resources.txt")));
-        Registry::new(BUILTIN.clone())
+        RuntimeConfig::default().registry(Default::default())
+    }
+
+    /// Returns a registry with only some of the resources.
+    pub fn only(&self, keeps: impl Fn(&Resource) -> bool) -> Registry {
+        let mut groups = self.groups.clone();
+        for group in &mut groups {
+            group.versions.iter_mut().for_each(|version| version.resources.retain(|resource| keeps(resource)));
+            group.versions.retain(|version| !version.resources.is_empty());
+        }
+        Registry::new(groups)
     }
 
     /// The groups in the order of discovery, including the core group.
@@ -338,8 +412,11 @@ impl Registry {
     }
 }
 
-/// The registry of the built-in resources.
+/// The registry of the built-in resources that are served by default.
 pub static BUILTIN: LazyLock<Registry> = LazyLock::new(Registry::builtin);
+
+/// The registry of all built-in resources that can be served.
+pub static ALL_VERSIONS: LazyLock<Registry> = LazyLock::new(|| Registry::new(table::read()));
 
 /// Objects can be converted to every served version.
 impl Versions for Registry {
@@ -400,7 +477,7 @@ mod tests {
         assert!(registry.find("apps", "v2", "deployments").is_none());
         assert!(registry.find_kind("apps", "v1", "Deployment").is_some());
         let unknown =
-            registry.resources().find(|r| crate::schema::builtin().kind(&r.group, &r.version, &r.kind).is_none());
+            ALL_VERSIONS.resources().find(|r| crate::schema::builtin().kind(&r.group, &r.version, &r.kind).is_none());
         assert_eq!(unknown, None, "every kind has a schema");
     }
 

@@ -10,17 +10,28 @@
 //! The first line has the group version, the priority of the group and the priority of the version. Each resource has
 //! its plural, singular and kind, its scope ((n)amespaced or (c)luster) and the letters of its verbs. The subresources
 //! follow, with the group version of kinds from other groups. `stored` marks the storage version, which is this version
-//! or the one after `=`. `hashed=` and `returned` are described in `Resource`.
+//! or the one after `=`. `hashed=` and `returned` are described in `Resource`. `gate=` names the feature gate that
+//! the resource needs. `deprecated=` and `removed=` are releases, and `use=` is the kind that replaces a deprecated one.
+//!
+//! A paragraph without resources is a group version that Kubernetes knows, but doesn't serve.
 
 use std::sync::Arc;
 
 use super::{Group, GroupVersionKind, Name, Origin, Resource, Subresource, Verbs, Version};
+use crate::features::Gate;
 use crate::kinds;
 use crate::schema::{TypeId, builtin};
 
-pub(super) fn read(text: &'static str) -> Vec<Group> {
+const TEXT: &str = include_str!("resources.txt");
+
+/// All group versions, also those without resources.
+pub(super) fn group_versions() -> impl Iterator<Item = (&'static str, &'static str)> {
+    TEXT.split("\n\n").filter_map(|paragraph| paragraph.split_whitespace().next()).map(group_version)
+}
+
+pub(super) fn read() -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
-    for paragraph in text.split("\n\n") {
+    for paragraph in TEXT.split("\n\n") {
         let mut lines = paragraph.trim_matches('\n').lines();
         let mut head = lines.next().unwrap_or_default().split(' ');
         let (group, version) = group_version(head.next().unwrap_or_default());
@@ -32,6 +43,9 @@ pub(super) fn read(text: &'static str) -> Vec<Group> {
                 (Some(line), Some(resource)) => resource.subresources.push(subresource(line, group, version)),
                 _ => resources.push(resource(line, group, version)),
             }
+        }
+        if resources.is_empty() {
+            continue;
         }
         let resources = resources.into_iter().map(Arc::new).collect();
         let version = Version { name: version.into(), priority: order, resources };
@@ -63,6 +77,8 @@ fn resource(line: &'static str, group: &'static str, version: &'static str) -> R
         stored: None,
         returns_deleted: false,
         hashed: None,
+        gate: None,
+        lifecycle: Default::default(),
         entry: Default::default(),
         origin: Origin::BuiltIn {
             rules: kinds::find(group, kind).unwrap_or(&kinds::PLAIN),
@@ -75,6 +91,10 @@ fn resource(line: &'static str, group: &'static str, version: &'static str) -> R
             ("short", names) => resource.short_names = names.split(',').map(Name::from).collect(),
             ("categories", names) => resource.categories = names.split(',').map(Name::from).collect(),
             ("hashed", version) => resource.hashed = Some(version.into()),
+            ("gate", name) => resource.gate = Gate::named(name),
+            ("deprecated", release) => resource.lifecycle.deprecated = release,
+            ("removed", release) => resource.lifecycle.removed = release,
+            ("use", kind) => resource.lifecycle.replacement = kind,
             ("returned", _) => resource.returns_deleted = true,
             ("stored", elsewhere) => {
                 let (group, version) = if elsewhere.is_empty() { (group, version) } else { group_version(elsewhere) };

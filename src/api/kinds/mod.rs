@@ -18,10 +18,12 @@ use crate::object::Fields;
 pub mod admissionregistration;
 pub mod apiextensions;
 pub mod apiregistration;
+pub mod apiserverinternal;
 pub mod apps;
 pub mod autoscaling;
 pub mod batch;
 pub mod certificates;
+mod conversion;
 pub mod coordination;
 pub mod core;
 pub mod diff;
@@ -139,11 +141,15 @@ pub trait Kind: Send + Sync {
     }
 
     /// Converts an object from another served version to the storage version (in place, `apiVersion` included).
-    fn to_storage(&self, _object: &mut Value) {}
+    fn to_storage(&self, object: &mut Value) {
+        conversion::to_storage(object);
+    }
 
     /// Converts an object from the storage version to `version` (in place, `apiVersion` included).
     #[allow(clippy::wrong_self_convention, reason = "it converts the object, not the kind")]
-    fn from_storage(&self, _object: &mut Value, _version: &str) {}
+    fn from_storage(&self, object: &mut Value, version: &str) {
+        conversion::from_storage(object, version);
+    }
 
     /// Returns why an object from a client can't be converted to upstream's internal version, if it can't.
     fn conversion_error(&self, _object: &Value) -> Option<String> {
@@ -316,6 +322,7 @@ static TABLE: LazyLock<HashMap<(&'static str, &'static str), &'static dyn Kind>>
         admissionregistration::webhooks::KINDS,
         apiextensions::definitions::KINDS,
         apiregistration::KINDS,
+        apiserverinternal::KINDS,
         apps::deployments::KINDS,
         apps::sets::KINDS,
         autoscaling::KINDS,
@@ -336,6 +343,7 @@ static TABLE: LazyLock<HashMap<(&'static str, &'static str), &'static dyn Kind>>
         policy::KINDS,
         rbac::KINDS,
         resource::claims::KINDS,
+        resource::pool_status::KINDS,
         resource::slices::KINDS,
         scheduling::KINDS,
         storage::KINDS,

@@ -26,7 +26,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
 use crate::custom;
-use crate::discovery::{BUILTIN, Registry, Resource, Version};
+use crate::discovery::{Registry, Resource, Version};
 use crate::schema::builtin;
 use components::{Components, Kinds, reference};
 use descriptions::Descriptions;
@@ -86,7 +86,7 @@ fn decompress(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The OpenAPI documents of all types.
+/// The OpenAPI documents of all types. All registries that it gets must have the same built-in resources.
 #[derive(Debug, Default)]
 pub struct OpenApi {
     builtin: OnceLock<BTreeMap<String, Arc<Document>>>,
@@ -159,13 +159,13 @@ impl OpenApi {
         let entry = |path: &str, hash: &str| {
             (path.to_owned(), json!({"serverRelativeURL": format!("/openapi/v3/{path}?hash={hash}")}))
         };
-        let builtin = self.builtin().iter().map(|(path, document)| entry(path, &document.hash));
+        let builtin = self.builtin(registry).iter().map(|(path, document)| entry(path, &document.hash));
         builtin.chain(customs(registry).map(|custom| entry(&custom.path(), &custom.hash()))).collect()
     }
 
     /// `/openapi/v3/PATH`, with a path such as `apis/apps/v1`.
     pub fn document(&self, registry: &Registry, path: &str) -> Option<Arc<Document>> {
-        if let Some(document) = self.builtin().get(path) {
+        if let Some(document) = self.builtin(registry).get(path) {
             return Some(document.clone());
         }
         let custom = customs(registry).find(|custom| custom.path() == path)?;
@@ -214,7 +214,7 @@ impl OpenApi {
     fn collected(&self, registry: &Registry) -> v2::Collector {
         let builtin = self.parts.get("", "", || {
             let mut all = v2::Collector::default();
-            each_document(|_, document| all.add(document));
+            each_document(registry, |_, document| all.add(document));
             pack(&all)
         });
         let mut all = unpack(&builtin);
@@ -236,10 +236,10 @@ impl OpenApi {
         self.parts.retain(is_served);
     }
 
-    fn builtin(&self) -> &BTreeMap<String, Arc<Document>> {
+    fn builtin(&self, registry: &Registry) -> &BTreeMap<String, Arc<Document>> {
         self.builtin.get_or_init(|| {
             let mut documents = BTreeMap::new();
-            each_document(|path, document| {
+            each_document(registry, |path, document| {
                 documents.insert(path, Arc::new(Document::new(document.to_string().as_bytes())));
             });
             documents
@@ -318,13 +318,13 @@ static SHARED: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 /// Generates the documents of version 3 one after the other.
-fn each_document(mut take: impl FnMut(String, Value)) {
+fn each_document(registry: &Registry, mut take: impl FnMut(String, Value)) {
     let descriptions = Descriptions::load();
     let kinds = components::kinds(builtin());
     let maker = Maker { descriptions: &descriptions, kinds: &kinds };
-    for group in BUILTIN.groups() {
+    for group in registry.groups().iter().filter(|group| group.is_builtin()) {
         let path = if group.name.is_empty() { "api".to_owned() } else { format!("apis/{}", group.name) };
-        for version in &group.versions {
+        for version in group.versions.iter().filter(|version| version.is_builtin()) {
             take(format!("{path}/{}", version.name), maker.version(&group.name, version));
         }
         let document = maker.single(&path, |components| {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
+use crate::discovery::BUILTIN;
 use crate::fixtures::release;
 
 fn recorded(file: &str) -> Option<Value> {
@@ -167,7 +168,7 @@ fn names_for_client_generators_have_no_hyphens() {
 #[test]
 fn cached_documents_are_small() {
     let openapi = OpenApi::default();
-    let kept: usize = openapi.builtin().values().map(|document| document.gzip.len()).sum();
+    let kept: usize = openapi.builtin(&BUILTIN).values().map(|document| document.gzip.len()).sum();
     assert!(kept < 1_000_000, "{kept} bytes");
 }
 

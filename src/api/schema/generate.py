@@ -49,6 +49,14 @@ PACKAGES = {
     "apimachinery/pkg/api/resource": "resource",
     "apimachinery/pkg/util/intstr": "intstr",
 }
+# Packages of versions that are off by default. They also have kinds that are no longer served, which are left out.
+PRERELEASE = [
+    "admissionregistration/v1alpha1", "admissionregistration/v1beta1", "apiserverinternal/v1alpha1",
+    "certificates/v1alpha1", "certificates/v1beta1", "coordination/v1alpha2", "coordination/v1beta1",
+    "networking/v1beta1", "resource/v1alpha3", "resource/v1beta1", "resource/v1beta2", "scheduling/v1alpha2",
+    "storage/v1beta1", "storagemigration/v1beta1",
+]
+PACKAGES |= {"api/" + name: name for name in PRERELEASE}
 IMPORTS = {"k8s.io/" + path: name for path, name in PACKAGES.items()}
 
 # Lists that distinguish empty from absent, like pointers.
@@ -94,6 +102,9 @@ class Go:
                     continue
                 with open(file, encoding="utf-8") as text:
                     self.read(package, text.read())
+        # An embedded struct may be an alias of one in another version.
+        for name, fields in self.structs.items():
+            self.structs[name] = [(field, kind if field else self.named.get(kind, kind), tags) for field, kind, tags in fields]
 
     def read(self, package, text):
         imports = {}
@@ -278,6 +289,8 @@ class Table:
                 embeds = any(kind == "meta/v1.TypeMeta" and not field for field, kind, _ in fields)
                 if package == "meta/v1":
                     embeds = name in META_KINDS
+                if package in PRERELEASE and not self.definition(struct):
+                    continue
                 if embeds and name not in ("TypeMeta",):
                     kinds.append((("*" if package == "meta/v1" else group or "core"), version, name, struct))
                     self.want(struct)

@@ -67,6 +67,38 @@ fn roles(object: &Value) -> String {
     or(&Vec::from_iter(roles).join(","), NONE).to_owned()
 }
 
+pub fn storage_version(object: &Value) -> Cells {
+    let entry =
+        |server: &Value| format!("{}={}", server.text_at(&["apiServerID"]), server.text_at(&["encodingVersion"]));
+    let servers: Vec<String> = object.list_at(&["status", "storageVersions"]).iter().map(entry).collect();
+    let common = shown(object.at(&["status", "commonEncodingVersion"]), "<unset>");
+    vec![name(object), common.into(), or(&first_of(3, &servers, ","), "<unset>").into(), age(object)]
+}
+
+pub fn pool_status_request(object: &Value) -> Cells {
+    let (pools, count) = (object.list_at(&["status", "pools"]), integer(object, &["status", "poolCount"]));
+    let is_end = |condition: &&Value| {
+        condition["status"] == "True" && matches!(condition.text_at(&["type"]), "Complete" | "Failed")
+    };
+    let end = object.list_at(&["status", "conditions"]).iter().find(is_end);
+    let completion = end.filter(|end| end["type"] == "Complete");
+    let status = match end.map_or("Pending", |end| end.text_at(&["type"])) {
+        "Complete" if count > pools.len() as i64 => format!("Complete ({}/{count} pools)", pools.len()),
+        status => status.to_owned(),
+    };
+    let sum = |field: &str| pools.iter().map(|pool| integer(pool, &[field])).sum::<i64>();
+    let sums = ["totalDevices", "availableDevices", "allocatedDevices", "unavailableDevices"].map(sum);
+    let errors = pools.iter().filter(|pool| pool.get("validationError").is_some()).count() as i64;
+    let is_counted = object.at(&["status"]).is_some() && status != "Failed";
+    let mut cells = vec![name(object), text(object, &["spec", "driver"])];
+    for number in sums.into_iter().chain([errors]) {
+        cells.push(if is_counted { number.to_string().into() } else { "-".into() });
+    }
+    let completed = completion.map_or_else(|| NONE.into(), |end| since(end, &["lastTransitionTime"]));
+    cells.extend([count.into(), status.into(), completed]);
+    cells
+}
+
 pub fn component_status(object: &Value) -> Cells {
     let mut conditions = object.list_at(&["conditions"]).iter();
     let healthy = conditions.find(|condition| condition.text_at(&["type"]) == "Healthy");

@@ -6,7 +6,7 @@ mod objects;
 mod reconcile;
 
 use futures_util::future::join_all;
-use kontiki_api::discovery::{BUILTIN, Registry};
+use kontiki_api::discovery::Registry;
 use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
@@ -113,7 +113,7 @@ fn wanted(server: &Server) -> Vec<Value> {
         ["kube-system", "kube-public", "kube-node-lease", "default"].into_iter().map(namespace).collect();
     wanted.extend(objects::read());
     // The API in which these objects are needs none of them.
-    let groups = BUILTIN.groups().iter().filter(|group| group.name != "apiregistration.k8s.io");
+    let groups = server.context.types.builtin().groups().iter().filter(|group| group.name != "apiregistration.k8s.io");
     wanted.extend(groups.flat_map(|group| {
         group.versions.iter().map(|version| api_service(&group.name, group.priority, &version.name, version.priority))
     }));

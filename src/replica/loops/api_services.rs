@@ -5,8 +5,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
 
 use futures_util::future::join_all;
+use kontiki_api::discovery::Registry;
 use kontiki_api::discovery::catalog::service_name;
-use kontiki_api::discovery::{BUILTIN, Registry};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
@@ -91,7 +91,7 @@ async fn register(
     let mut wanted = HashSet::new();
     let versions =
         registry.groups().iter().flat_map(|group| group.versions.iter().map(move |version| (group, version)));
-    for (group, version) in versions.filter(|(group, version)| BUILTIN.version(&group.name, &version.name).is_none()) {
+    for (group, version) in versions.filter(|(_, version)| !version.is_builtin()) {
         let name = service_name(&group.name, &version.name);
         let spec = json!({
             "group": group.name,

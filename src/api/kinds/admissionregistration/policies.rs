@@ -369,6 +369,11 @@ impl Kind for Binding {
         if let Some(matched) = object.at_mut(&["spec", "matchResources"]) {
             default_resources(matched);
         }
+        if object["apiVersion"] == "admissionregistration.k8s.io/v1alpha1"
+            && let Some(params) = object.at_mut(&["spec", "paramRef"])
+        {
+            params.set_default("parameterNotFoundAction", "Deny");
+        }
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

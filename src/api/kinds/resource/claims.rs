@@ -96,6 +96,10 @@ fn default_claim(spec: &mut Value) {
         if let Some(exactly) = request.at_mut(&["exactly"]).filter(|value| value.is_object()) {
             default_request(exactly);
         }
+        // In v1beta1, the request itself has these fields.
+        if !request.text_at(&["deviceClassName"]).is_empty() {
+            default_request(request);
+        }
         request.items_mut(&["firstAvailable"]).for_each(default_request);
     }
 }

@@ -68,7 +68,9 @@ impl Kind for ResourceSlice {
     /// `timeAdded` of taints defaults to the current time.
     fn default(&self, object: &mut Value) {
         for device in object.items_mut(&["spec", "devices"]) {
-            for taint in device.items_mut(&["taints"]) {
+            // In v1beta1, they are in `basic`.
+            let taints: &[&str] = if device.get("basic").is_some() { &["basic", "taints"] } else { &["taints"] };
+            for taint in device.items_mut(taints) {
                 taint.set_default("timeAdded", time::now());
             }
         }

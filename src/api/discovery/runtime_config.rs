@@ -1,0 +1,226 @@
+//! `--runtime-config`: the built-in resources that are switched on, by group and version.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ALL_VERSIONS, Registry, Resource, Stage, table};
+use crate::features::Gates;
+use crate::field::go_quote;
+
+/// Keys for many versions, in the order in which they apply. `None` stands for all stages.
+const STAGES: [(&str, Option<Stage>); 4] = [
+    ("api/all", None),
+    ("api/ga", Some(Stage::Stable)),
+    ("api/beta", Some(Stage::Beta)),
+    ("api/alpha", Some(Stage::Alpha)),
+];
+
+/// The resources that are switched on. By default, these are those of stable versions.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RuntimeConfig {
+    /// The group, version and plural name of the resources that differ from the default.
+    changed: BTreeSet<[&'static str; 3]>,
+}
+
+/// A key for one group version, or for one of its resources.
+struct Choice<'a> {
+    group: &'a str,
+    version: &'a str,
+    plural: Option<&'a str>,
+    is_on: bool,
+}
+
+impl Choice<'_> {
+    fn covers(&self, resource: &Resource) -> bool {
+        (self.group, self.version) == (&*resource.group, &*resource.version)
+            && self.plural.is_none_or(|plural| plural == resource.plural)
+    }
+}
+
+impl RuntimeConfig {
+    /// Reads items such as `api/beta=true`, `batch/v1=false` and `resource.k8s.io/v1beta2/devicetaintrules`. The last
+    /// value of a key counts, and a more specific key overrides a general one. Also returns the keys that switch on
+    /// something that Kubernetes doesn't serve.
+    ///
+    /// # Errors
+    /// Those of kube-apiserver.
+    pub fn parse<'a>(items: impl IntoIterator<Item = &'a str>) -> Result<(RuntimeConfig, Vec<&'a str>), String> {
+        let values = values(items);
+        if values.len() == 1 && values.get("api/all") == Some(&"false") {
+            return Err("invalid runtime-config with only api/all=false".into());
+        }
+        let mut stages = Vec::new();
+        for (key, stage) in STAGES {
+            match values.get(key).copied() {
+                Some(value @ ("true" | "false")) => stages.push((stage, value == "true")),
+                Some(value) => return Err(format!("invalid value {key}={value}")),
+                None => {}
+            }
+        }
+        let (mut choices, mut unserved) = (Vec::new(), Vec::new());
+        for (key, value) in values.into_iter().filter(|(key, _)| STAGES.iter().all(|(other, _)| other != key)) {
+            let choice = choice(key, value)?;
+            if choice.is_on && !ALL_VERSIONS.resources().any(|resource| choice.covers(resource)) {
+                unserved.push(key);
+            }
+            choices.push(choice);
+        }
+        choices.sort_by_key(|choice| choice.plural.is_some());
+        let differs = |resource: &Resource| {
+            let own = Stage::of(&resource.version);
+            let general = stages.iter().rfind(|(stage, _)| stage.is_none_or(|stage| stage == own));
+            let specific = choices.iter().rfind(|choice| choice.covers(resource));
+            let is_on = specific.map(|choice| choice.is_on).or(general.map(|(_, is_on)| *is_on));
+            is_on.is_some_and(|is_on| is_on != (own == Stage::Stable))
+        };
+        let changed = ALL_VERSIONS.resources().filter(|resource| differs(resource));
+        Ok((RuntimeConfig { changed: changed.map(|resource| name(resource)).collect() }, unserved))
+    }
+
+    /// Whether a built-in resource is switched on. It may also need a [feature gate](Resource::gate).
+    pub fn is_on(&self, resource: &Resource) -> bool {
+        let is_changed = self.changed.iter().any(|changed| *changed == name(resource));
+        (Stage::of(&resource.version) == Stage::Stable) != is_changed
+    }
+
+    /// The differences from the default, as sorted items of the flag. Equivalent configurations have the same items.
+    pub fn items(&self) -> Vec<String> {
+        let item = |[group, version, plural]: &[&str; 3]| {
+            let siblings = ALL_VERSIONS.version(group, version).into_iter().flat_map(|version| &version.resources);
+            let is_whole = siblings.map(|sibling| name(sibling)).all(|sibling| self.changed.contains(&sibling));
+            let resource = if is_whole { String::new() } else { format!("/{plural}") };
+            format!("{group}/{version}{resource}={}", Stage::of(version) != Stage::Stable)
+        };
+        self.changed.iter().map(item).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// The registry of the built-in resources that are switched on, and whose feature gates are on.
+    pub fn registry(&self, gates: Gates) -> Registry {
+        ALL_VERSIONS.only(|resource| self.is_on(resource) && resource.gate().is_none_or(|gate| gates.is_on(gate)))
+    }
+}
+
+fn name(resource: &Resource) -> [&str; 3] {
+    [&resource.group, &resource.version, &resource.plural]
+}
+
+/// The values by key. As in kube-apiserver, `v1/pods` and `api/v1/pods` stand for the whole core group.
+fn values<'a>(items: impl IntoIterator<Item = &'a str>) -> BTreeMap<&'a str, &'a str> {
+    let entry = |item: &'a str| {
+        let (key, value) = item.split_once('=').unwrap_or((item, ""));
+        let key = key.trim();
+        let is_core = key.strip_prefix("api/").unwrap_or(key).split('/').next() == Some("v1");
+        (if is_core { "/v1" } else { key }, value.trim())
+    };
+    items.into_iter().filter(|item| !item.is_empty()).map(entry).filter(|(key, _)| *key != "api/legacy").collect()
+}
+
+fn choice<'a>(key: &'a str, value: &str) -> Result<Choice<'a>, String> {
+    let (group, version, plural) = match key.split('/').collect::<Vec<_>>()[..] {
+        [group, version] => (group, version, None),
+        [group, version, plural] => (group, version, Some(plural)),
+        _ => return Err(format!("runtime-config invalid key {key}")),
+    };
+    let group_version = super::join(group, version);
+    if !table::group_versions().any(|(known, _)| known == group) {
+        return Err(format!("unknown api groups {group_version}"));
+    }
+    if !table::group_versions().any(|known| known == (group, version)) {
+        return Err(format!("group version {group_version} that has not been registered"));
+    }
+    let is_on = match value {
+        "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => true,
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => false,
+        _ => {
+            let why = format!("strconv.ParseBool: parsing {}: invalid syntax", go_quote(value));
+            return Err(format!("invalid value of {key}: {value}, err: {why}"));
+        }
+    };
+    if let Some(plural) = plural.filter(|plural| plural.to_lowercase() != *plural) {
+        let why = "group/version/resource and resource is always lowercase plural";
+        return Err(format!("invalid key {key}: {why}, not {}", go_quote(plural)));
+    }
+    Ok(Choice { group, version, plural, is_on })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::discovery::BUILTIN;
+    use crate::features::Gate;
+
+    fn read(text: &str) -> RuntimeConfig {
+        RuntimeConfig::parse(text.split(',')).expect(text).0
+    }
+
+    #[test]
+    fn specific_keys_override_general_ones_in_any_order() {
+        for (text, items) in [
+            ("", ""),
+            ("v1=true,api/v1,api/legacy=false,apps/v1=,api/ga=true,api/alpha=false,batch/v1beta1=0", ""),
+            ("api/alpha=false,api/beta=false,api/all=true", ""),
+            ("batch/v1=false, batch/v1 = T", ""),
+            ("batch/v1/jobs=false,batch/v1/cronjobs=false", "batch/v1=false"),
+            ("batch/v1/jobs=true,batch/v1=false", "batch/v1/cronjobs=false"),
+            ("/v1/podtemplates=false", "/v1/podtemplates=false"),
+            ("api/v1/podtemplates=false", "/v1=false"),
+            ("storage.k8s.io/v1beta1,api/beta=false", "storage.k8s.io/v1beta1=true"),
+        ] {
+            assert_eq!(read(text).items().join(","), items, "{text}");
+        }
+    }
+
+    #[test]
+    fn errors_are_those_of_kube_apiserver() {
+        for (text, expected) in [
+            ("api/all=false", "invalid runtime-config with only api/all=false"),
+            ("api/all", "invalid value api/all="),
+            ("api/beta=1", "invalid value api/beta=1"),
+            ("apps", "runtime-config invalid key apps"),
+            ("apps/v1/deployments/scale", "runtime-config invalid key apps/v1/deployments/scale"),
+            ("example.com/v1", "unknown api groups example.com/v1"),
+            ("apps/v7=false", "group version apps/v7 that has not been registered"),
+            ("apps/v1=no", "invalid value of apps/v1: no, err: strconv.ParseBool: parsing \"no\": invalid syntax"),
+        ] {
+            assert_eq!(RuntimeConfig::parse(text.split(',')).unwrap_err(), expected);
+        }
+        assert!(RuntimeConfig::parse(["batch/v1/Jobs"]).unwrap_err().ends_with("lowercase plural, not \"Jobs\""));
+        let unserved = RuntimeConfig::parse(["batch/v1beta1", "batch/v1/job", "apps/v1beta1=false"]).unwrap().1;
+        assert_eq!(unserved, ["batch/v1/job", "batch/v1beta1"]);
+    }
+
+    #[test]
+    fn resources_need_their_version_and_their_gate() {
+        let serves = |text: &str, gates| {
+            read(text).registry(gates).find("certificates.k8s.io", "v1beta1", "clustertrustbundles").is_some()
+        };
+        let on = Gates::DEFAULT.with(Gate::ClusterTrustBundle, true);
+        assert_eq!(
+            [serves("api/all=true", on), serves("", on), serves("api/all=true", Gates::DEFAULT)],
+            [true, false, false]
+        );
+        assert_eq!(read("").registry(on).groups(), BUILTIN.groups());
+        assert!(read("api/all=true").registry(Gates::DEFAULT).version("certificates.k8s.io", "v1beta1").is_none());
+    }
+
+    #[test]
+    fn random_configurations_are_read_back_from_their_items() {
+        let resources: Vec<_> = ALL_VERSIONS.resources().collect();
+        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
+        let mut below = |limit: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 33) as usize % limit
+        };
+        for _ in 0..200 {
+            let mut item = || {
+                let [group, version, plural] = name(resources[below(resources.len())]);
+                let keys = [format!("{group}/{version}"), format!("{group}/{version}/{plural}")];
+                let key = keys.get(below(3)).map_or(STAGES[below(4)].0, String::as_str);
+                format!("{key}={}", below(2) == 0)
+            };
+            let text = ["apps/v1".to_owned(), item(), item(), item(), item(), item()].join(",");
+            assert_eq!(read(&read(&text).items().join(",")), read(&text), "{text}");
+            // Any part of it is read or refused, without a panic.
+            let _ = RuntimeConfig::parse(text[below(text.len())..].split(','));
+        }
+    }
+}

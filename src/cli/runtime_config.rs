@@ -1,0 +1,110 @@
+//! Reads `--runtime-config`, and refuses to switch off what the server itself needs.
+
+use kontiki_api::discovery::{BUILTIN, Resource, RuntimeConfig};
+
+use super::pflag::boolean;
+use crate::config::ConfigError;
+
+/// Groups whose stable resources are needed, except for those listed. The server writes their objects, or decides
+/// requests by them. Without their API, such objects would stay in force, and nobody could see or change them.
+const NEEDED: &[(&str, &[&str])] = &[
+    ("", &["componentstatuses", "podtemplates", "replicationcontrollers"]),
+    ("admissionregistration.k8s.io", &[]),
+    ("apiextensions.k8s.io", &[]),
+    ("apiregistration.k8s.io", &[]),
+    ("coordination.k8s.io", &[]),
+    ("discovery.k8s.io", &[]),
+    ("flowcontrol.apiserver.k8s.io", &[]),
+    ("networking.k8s.io", &["ingressclasses", "ingresses", "networkpolicies"]),
+    ("node.k8s.io", &[]),
+    ("policy", &[]),
+    ("rbac.authorization.k8s.io", &[]),
+    ("scheduling.k8s.io", &[]),
+    ("storage.k8s.io", &["csistoragecapacities", "volumeattributesclasses"]),
+];
+
+/// Reads the items of the flag, and logs those without effect.
+pub fn read(items: &[String]) -> Result<RuntimeConfig, ConfigError> {
+    let items: Vec<&str> = items.iter().map(|item| item.trim()).filter(|item| !item.is_empty()).collect();
+    match read_strictly(&items) {
+        // The first release accepted these, unlike kube-apiserver.
+        Err(error) if items.iter().all(|item| states_default(item)) => {
+            tracing::warn!("--runtime-config has no effect: {}", error.problem);
+            Ok(RuntimeConfig::default())
+        }
+        outcome => outcome,
+    }
+}
+
+fn read_strictly(items: &[&str]) -> Result<RuntimeConfig, ConfigError> {
+    let error = |problem, fix: &str| ConfigError { flag: "--runtime-config", problem, fix: fix.into() };
+    let (config, unserved) = RuntimeConfig::parse(items.iter().copied())
+        .map_err(|problem| error(problem, "use items such as api/beta=true or resource.k8s.io/v1beta2=true"))?;
+    let mut missing: Vec<String> = Vec::new();
+    for version in BUILTIN.groups().iter().flat_map(|group| &group.versions) {
+        let off: Vec<_> = version.resources.iter().filter(|resource| !config.is_on(resource)).collect();
+        let mut needed = off.iter().filter(|resource| is_needed(resource));
+        match off.len() == version.resources.len() {
+            true => missing.extend(needed.next().map(|resource| resource.api_version())),
+            false => missing.extend(needed.map(|resource| format!("{resource:?}"))),
+        }
+    }
+    if !missing.is_empty() {
+        let problem = format!("this switches off what the server itself needs: {}", missing.join(", "));
+        return Err(error(problem, "leave these on, and use RBAC to keep users from them"));
+    }
+    for key in unserved {
+        tracing::warn!("--runtime-config: {key} has no effect, because Kubernetes doesn't serve it");
+    }
+    Ok(config)
+}
+
+fn is_needed(resource: &Resource) -> bool {
+    NEEDED.iter().any(|(group, others)| *group == resource.group && !others.contains(&&*resource.plural))
+}
+
+/// Whether an item switches on what is served by default, or switches off anything else, even an unknown name.
+fn states_default(item: &str) -> bool {
+    let (key, value) = item.split_once('=').map_or((item, ""), |(key, value)| (key.trim(), value.trim()));
+    let Some(is_on) = boolean(value).or(value.is_empty().then_some(true)) else { return false };
+    let key = if matches!(key, "api/v1" | "api/legacy" | "/v1") { "v1" } else { key };
+    match key.split('/').collect::<Vec<_>>()[..] {
+        ["api", "ga"] => is_on,
+        ["api", "alpha" | "beta"] => !is_on,
+        [] | ["api", ..] => false,
+        [version] => is_on == BUILTIN.version("", version).is_some(),
+        [group, version] => is_on == BUILTIN.version(group, version).is_some(),
+        [group, version, plural, ..] => is_on == BUILTIN.find(group, version, plural).is_some(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn items(text: &str) -> Result<String, String> {
+        let items: Vec<String> = text.split(',').map(str::to_owned).collect();
+        read(&items).map(|config| config.items().join(",")).map_err(|error| error.problem)
+    }
+
+    #[test]
+    fn values_of_the_first_release_mean_the_default() {
+        for text in [
+            "",
+            "v1=true,apps/v1,api/alpha=false,batch/v2alpha1=false,apps/v1/deployments=true",
+            "api/ga,api/beta=0",
+            "example.com/v1=false,v2=false,v1/pods=false,apps/v1/deployments/scale=T",
+        ] {
+            assert_eq!(items(text), Ok(String::new()), "{text}");
+        }
+        assert_eq!(items("api/all=true,example.com/v1=false"), Err("unknown api groups example.com/v1".into()));
+    }
+
+    #[test]
+    fn needed_resources_stay_on() {
+        assert_eq!(items("apps/v1=false,/v1/podtemplates=false").unwrap(), "/v1/podtemplates=false,apps/v1=false");
+        let error = items("policy/v1=false,/v1/pods=false,networking.k8s.io/v1/ingresses=false").unwrap_err();
+        assert_eq!(error, "this switches off what the server itself needs: v1/pods, policy/v1");
+        assert!(items("api/ga=false").unwrap_err().contains("v1, "));
+    }
+}
