@@ -9,6 +9,7 @@ mod steps;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use common::Cluster;
 use common::skip::{skip, tool};
@@ -70,4 +71,39 @@ fn call_from_pod(cluster: &Cluster) {
     let output = output.expect("kubectl");
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(text.contains("system:serviceaccount:default:default"), "{text}");
+}
+
+#[test]
+fn elected_scheduler_is_replaced_after_it_and_the_leader_have_died() {
+    if Command::new(SCHEDULER).arg("--version").output().is_err() {
+        return skip(&format!("{SCHEDULER} is not in PATH (tests/tools.sh installs it with micromamba)"));
+    }
+    let gate = "--feature-gates=CoordinatedLeaderElection=true";
+    let cluster = Cluster::start(3, &[gate, "--runtime-config=coordination.k8s.io/v1beta1=true"]);
+    let kubeconfig = format!("--kubeconfig={}", cluster.kubeconfig.display());
+    let times =
+        ["--leader-elect-lease-duration=5s", "--leader-elect-renew-deadline=4s", "--leader-elect-retry-period=1s"];
+    let scheduler = || start(SCHEDULER, &[&[&kubeconfig, gate, "--secure-port=0"][..], &times].concat());
+    // With the gate, a scheduler waits until it is named as the holder. Then it sets the time of acquisition.
+    let holder_other_than = |former: &str| {
+        let deadline = Instant::now() + Duration::from_secs(120);
+        loop {
+            let get = ["get", "--raw", "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-scheduler"];
+            let output = cluster.kubectl_command().args(get).output().expect("kubectl");
+            let lease: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let holder = lease["spec"]["holderIdentity"].as_str().filter(|holder| !["", former].contains(holder));
+            if let (Some(holder), true) = (holder, lease["spec"]["acquireTime"].is_string()) {
+                assert_eq!(lease["spec"]["strategy"], "OldestEmulationVersion");
+                return holder.to_owned();
+            }
+            assert!(Instant::now() < deadline, "no new holder: {lease}");
+            std::thread::sleep(Duration::from_millis(250));
+        }
+    };
+    let first = scheduler();
+    let elected = holder_other_than("");
+    drop(first);
+    cluster.kill_leader();
+    let _second = scheduler();
+    cluster.kubectl(&["get", "leasecandidate", "-n=kube-system", &holder_other_than(&elected)]);
 }

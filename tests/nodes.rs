@@ -204,3 +204,61 @@ fn node_joins_and_accesses_only_its_own_objects() {
     node.create(&signing_request("renewal", "a", &key)).unwrap();
     refused(node.create(&signing_request("theft", "b", &key)), "can only create a node CSR with CN=system:node:a");
 }
+
+#[test]
+fn signer_issues_a_certificate_for_the_pod_of_a_node() {
+    let flags = [
+        "--authorization-mode=Node,RBAC",
+        "--feature-gates=PodCertificateRequest=true",
+        "--runtime-config=certificates.k8s.io/v1beta1=true",
+    ];
+    let cluster = Cluster::start(1, &flags);
+    let node = |name: &str| {
+        let key = KeyPair::generate().unwrap();
+        let certificate = cluster.file(&format!("{name}.crt"), &sign(&cluster, &signing_request(name, name, &key)));
+        let key = cluster.file(&format!("{name}.key"), &key.serialize_pem());
+        let credentials =
+            vec![format!("--client-certificate={}", certificate.display()), format!("--client-key={}", key.display())];
+        let client = Client { cluster: &cluster, credentials };
+        client.create(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})).unwrap();
+        client
+    };
+    let (own, other) = (node("a"), node("b"));
+    cluster.kubectl(&["create", "serviceaccount", "default"]);
+    cluster.kubectl(&["create", "-f", cluster.file("pod.json", &pod("mine", "a").to_string()).to_str().unwrap()]);
+
+    let uid = |object: &str| cluster.kubectl(&["get", object, "-o=jsonpath={.metadata.uid}"]);
+    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    let stub = STANDARD.encode(params.serialize_request(&key).unwrap().der());
+    let request = |node: &str| {
+        json!({
+            "apiVersion": "certificates.k8s.io/v1beta1", "kind": "PodCertificateRequest", "metadata": {"name": "r"},
+            "spec": {
+                "signerName": "example.com/pods", "stubPKCS10Request": stub,
+                "podName": "mine", "podUID": uid("pod/mine"),
+                "serviceAccountName": "default", "serviceAccountUID": uid("serviceaccount/default"),
+                "nodeName": node, "nodeUID": uid(&format!("node/{node}")),
+            },
+        })
+    };
+    refused(other.create(&request("a")), "which is not the requesting node \"b\"");
+    refused(other.create(&request("b")), "pod \"default/mine\" is not running on node \"b\"");
+    own.create(&request("a")).unwrap();
+
+    let now = kontiki_api::time::unix_now();
+    let at = |hours: u64| rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(now + hours * 3600);
+    let text = |hours: u64| kontiki_api::time::Time::from_unix(at(hours).unix_timestamp()).to_string();
+    (params.not_before, params.not_after) = (at(0), at(2));
+    let chain = params.self_signed(&key).unwrap().pem();
+    let status = json!({
+        "conditions": [{"type": "Issued", "status": "True", "reason": "Signed", "lastTransitionTime": text(0)}],
+        "certificateChain": chain, "notBefore": text(0), "beginRefreshAt": text(1), "notAfter": text(2),
+    });
+    let path = "/apis/certificates.k8s.io/v1beta1/namespaces/default/podcertificaterequests/r";
+    refused(own.set_status(path, &status), "nodes may not access the status subresource");
+    let patch = json!({"status": status}).to_string();
+    cluster.kubectl(&["patch", "podcertificaterequest/r", "--subresource=status", "--type=merge", "-p", &patch]);
+    let get = ["get", "podcertificaterequest/r", "-o=jsonpath={.status.certificateChain}"];
+    assert_eq!(own.kubectl(&get).unwrap(), chain);
+    refused(other.kubectl(&get), "no relationship found between node 'b' and this object");
+}

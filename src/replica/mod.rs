@@ -120,7 +120,9 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     }
     let rbac = Rbac::follow(replica.store(), &stopping);
     let (store, until) = (replica.store().clone(), stopping.clone());
-    let start_nodes = move || NodeAuthorizer::follow(&store, &until, bootstrap::rules_of("system:node"));
+    let gates = config.settings.gates;
+    let start_nodes =
+        move || NodeAuthorizer::follow_with(&store, &until, bootstrap::rules_with("system:node", gates), gates);
     let serving = stopping.child_token();
     let context = Arc::new(Context {
         replica: replica.clone(),

@@ -30,6 +30,7 @@ pub mod respond;
 pub mod reviews;
 pub mod selection;
 pub mod services;
+mod signers;
 pub mod subresource;
 pub mod tokens;
 pub mod update;

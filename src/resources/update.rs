@@ -16,7 +16,7 @@ use super::create::{self, again, expiry, parse_version};
 use super::options::WriteOptions;
 use super::outside::Decided;
 use super::subresource::Face;
-use super::{Answer, Request, convert, delete, devices, fields, input, services, target};
+use super::{Answer, Request, convert, delete, devices, fields, input, services, signers, target};
 use crate::resources::admission::{self, Operation};
 use crate::store::{check_growth, decode_stored};
 
@@ -117,6 +117,7 @@ pub fn decide(
     }
     face.validate(rules, &object, &shown, &mut errors);
     devices::check_status(request, view, face, &object, &old, &mut errors);
+    signers::check_status(request, &object, &old, &mut errors);
     if !errors.is_empty() {
         texts.show(&mut errors);
         let name = object.text_at(&["metadata", "name"]);

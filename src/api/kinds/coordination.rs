@@ -9,12 +9,16 @@ use super::meta;
 use super::names;
 use super::quantity;
 use super::{Facts, Kind};
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path};
 use crate::kinds::core::node;
 use crate::kinds::core::pod_parts;
 use crate::object::Fields;
 
 pub static KINDS: &[&dyn Kind] = &[&Lease, &RuntimeClass];
+
+/// The election strategy that the API server implements.
+pub const OLDEST_EMULATION_VERSION: &str = "OldestEmulationVersion";
 
 pub struct Lease;
 
@@ -30,11 +34,21 @@ impl Kind for Lease {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        drop_election_fields(object, &Value::Null);
+        self.prepare_create_with(object, Gates::DEFAULT);
+    }
+
+    fn prepare_create_with(&self, object: &mut Value, gates: Gates) {
+        self.prepare_update_with(object, &Value::Null, gates);
     }
 
     fn prepare_update(&self, object: &mut Value, old: &Value) {
-        drop_election_fields(object, old);
+        self.prepare_update_with(object, old, Gates::DEFAULT);
+    }
+
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
+        if !gates.is_on(Gate::CoordinatedLeaderElection) {
+            drop_election_fields(object, old);
+        }
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -56,7 +70,7 @@ impl Kind for Lease {
     }
 }
 
-/// Drops the fields of coordinated leader election, which is disabled by default, unless the old lease has them.
+/// Drops each field of coordinated leader election that the old lease lacks.
 fn drop_election_fields(lease: &mut Value, old: &Value) {
     for field in ["strategy", "preferredHolder"] {
         if old.at(&["spec", field]).is_none() {
@@ -65,14 +79,13 @@ fn drop_election_fields(lease: &mut Value, old: &Value) {
     }
 }
 
-fn check_strategy(strategy: &str, path: &Path<'_>, errors: &mut Errors) {
-    match strategy.matches('/').count() {
-        0 if strategy != "OldestEmulationVersion" => {
-            errors.not_supported(path, strategy, &["OldestEmulationVersion"]);
-        }
-        0 => {}
-        1 => names::invalid_each(errors, path, strategy, names::qualified_name(strategy)),
-        _ => errors.invalid(path, strategy, "must be a fully qualified name"),
+/// Validates an election strategy. Upstream repeats the name of the field in the path.
+pub(super) fn check_strategy(strategy: &str, path: &Path<'_>, errors: &mut Errors) {
+    let path = path.child("strategy");
+    if strategy.contains('/') {
+        names::invalid_each(errors, &path, strategy, names::qualified_name(strategy));
+    } else if strategy != OLDEST_EMULATION_VERSION {
+        errors.not_supported(&path, strategy, &[OLDEST_EMULATION_VERSION]);
     }
 }
 

@@ -176,7 +176,7 @@ impl MetaLooks {
 }
 
 const METADATA: Path<'static> = Path::new("metadata");
-const MAX_ANNOTATIONS: usize = 256 * 1024;
+pub(crate) const MAX_ANNOTATIONS: usize = 256 * 1024;
 
 fn name_messages(form: NameForm, name: &str, prefix: bool) -> Vec<String> {
     let masked = if prefix { names::masked(name) } else { name.to_owned() };

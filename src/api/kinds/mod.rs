@@ -34,9 +34,11 @@ pub mod go_struct;
 mod golden_tests;
 #[cfg(test)]
 pub mod growth_tests;
+pub mod lease_candidates;
 pub mod meta;
 pub mod names;
 pub mod networking;
+pub mod pod_groups;
 pub mod policy;
 pub mod quantity;
 pub mod rbac;
@@ -44,6 +46,7 @@ pub mod resource;
 pub mod scheduling;
 pub mod selector;
 pub mod storage;
+pub mod storagemigration;
 
 /// The required format of `metadata.name`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -309,6 +312,14 @@ pub fn copy_field(object: &mut Value, old: &Value, field: &str) {
     object.put(&[field], old.get(field).cloned());
 }
 
+/// Restores the spec from `old`, and the metadata that upstream's `ResetObjectMetaForStatus` restores.
+fn keep_all_but_status(object: &mut Value, old: &Value) {
+    copy_field(object, old, "spec");
+    for field in ["deletionTimestamp", "generation", "labels", "annotations", "finalizers", "ownerReferences"] {
+        object.put(&["metadata", field], old.at(&["metadata", field]).cloned());
+    }
+}
+
 /// Restores the metadata from `old`, except for managed fields, which record the change.
 pub fn keep_metadata(object: &mut Value, old: &Value) {
     let managers = object.take_at(&["metadata", "managedFields"]);
@@ -339,14 +350,18 @@ static TABLE: LazyLock<HashMap<(&'static str, &'static str), &'static dyn Kind>>
         core::quota::KINDS,
         core::service::KINDS,
         flowcontrol::KINDS,
+        lease_candidates::KINDS,
         networking::KINDS,
+        pod_groups::KINDS,
         policy::KINDS,
         rbac::KINDS,
         resource::claims::KINDS,
         resource::pool_status::KINDS,
         resource::slices::KINDS,
+        resource::taint_rules::KINDS,
         scheduling::KINDS,
         storage::KINDS,
+        storagemigration::KINDS,
     ];
     groups.iter().flat_map(|kinds| kinds.iter()).map(|kind| ((kind.facts().group, kind.facts().kind), *kind)).collect()
 });

@@ -4,6 +4,7 @@
 mod cells;
 mod cluster;
 mod config;
+mod gated;
 mod networking;
 mod pods;
 mod policy;
@@ -180,6 +181,7 @@ pub fn cells(table: &str, object: &Value) -> Cells {
         "apiservices.apiregistration.k8s.io" => cluster::api_service,
         "certificatesigningrequests.certificates.k8s.io" => policy::certificate_signing_request,
         "clusterrolebindings.rbac.authorization.k8s.io" => policy::role_binding,
+        "clustertrustbundles.certificates.k8s.io" => gated::cluster_trust_bundle,
         "componentstatuses" => cluster::component_status,
         "configmaps" => config::config_map,
         "controllerrevisions.apps" => workloads::controller_revision,
@@ -191,6 +193,7 @@ pub fn cells(table: &str, object: &Value) -> Cells {
         "daemonsets.apps" => workloads::daemon_set,
         "deployments.apps" => workloads::deployment,
         "deviceclasses.resource.k8s.io" => cluster::name_and_age,
+        "devicetaintrules.resource.k8s.io" => gated::device_taint_rule,
         "endpoints" => networking::endpoints,
         "endpointslices.discovery.k8s.io" => networking::endpoint_slice,
         "events" => config::event,
@@ -200,6 +203,7 @@ pub fn cells(table: &str, object: &Value) -> Cells {
         "ingresses.networking.k8s.io" => networking::ingress,
         "ipaddresses.networking.k8s.io" => networking::ip_address,
         "jobs.batch" => workloads::job,
+        "leasecandidates.coordination.k8s.io" => gated::lease_candidate,
         "leases.coordination.k8s.io" => cluster::lease,
         "mutatingadmissionpolicies.admissionregistration.k8s.io" => policy::mutating_admission_policy,
         "mutatingadmissionpolicybindings.admissionregistration.k8s.io" => policy::admission_policy_binding,
@@ -209,7 +213,9 @@ pub fn cells(table: &str, object: &Value) -> Cells {
         "nodes" => cluster::node,
         "persistentvolumeclaims" => storage::persistent_volume_claim,
         "persistentvolumes" => storage::persistent_volume,
+        "podcertificaterequests.certificates.k8s.io" => gated::pod_certificate_request,
         "poddisruptionbudgets.policy" => policy::pod_disruption_budget,
+        "podgroups.scheduling.k8s.io" => gated::pod_group,
         "pods" => pods::pod,
         "podtemplates" => workloads::pod_template,
         "priorityclasses.scheduling.k8s.io" => policy::priority_class,
@@ -231,11 +237,13 @@ pub fn cells(table: &str, object: &Value) -> Cells {
         "statefulsets.apps" => workloads::stateful_set,
         "storageclasses.storage.k8s.io" => storage::storage_class,
         "storageversions.internal.apiserver.k8s.io" => cluster::storage_version,
+        "storageversionmigrations.storagemigration.k8s.io" => gated::storage_version_migration,
         "validatingadmissionpolicies.admissionregistration.k8s.io" => policy::validating_admission_policy,
         "validatingadmissionpolicybindings.admissionregistration.k8s.io" => policy::admission_policy_binding,
         "validatingwebhookconfigurations.admissionregistration.k8s.io" => policy::webhook_configuration,
         "volumeattachments.storage.k8s.io" => storage::volume_attachment,
         "volumeattributesclasses.storage.k8s.io" => storage::volume_attributes_class,
+        "workloads.scheduling.k8s.io" => cluster::name_and_age,
         _ => cluster::name_and_creation,
     };
     cells(object)

@@ -18,6 +18,7 @@ const PODS: &str = "pods";
 const VOLUMES: &str = "persistentvolumes";
 const ATTACHMENTS: &str = "volumeattachments.storage.k8s.io";
 const SLICES: &str = "resourceslices.resource.k8s.io";
+const CERTIFICATE_REQUESTS: &str = "podcertificaterequests.certificates.k8s.io";
 
 type NodeName = Arc<str>;
 
@@ -31,7 +32,7 @@ pub struct Graph {
     volumes: HashMap<Key, Volume>,
     /// For each secret, the persistent volumes that need it for mounting.
     volumes_by_secret: HashMap<Key, BTreeSet<Key>>,
-    /// For each volume attachment and resource slice, the node that it names.
+    /// For each volume attachment, resource slice and pod's certificate request, the node that it names.
     assigned: HashMap<Key, NodeName>,
 }
 
@@ -82,7 +83,7 @@ impl Graph {
         match table {
             PODS => self.pods.get(key).is_some_and(|pod| &*pod.node == node),
             VOLUMES => mounts(key),
-            ATTACHMENTS | SLICES => self.assigned.get(key).is_some_and(|name| &**name == node),
+            ATTACHMENTS | SLICES | CERTIFICATE_REQUESTS => self.assigned.get(key).is_some_and(|name| &**name == node),
             _ => {
                 let volumes = self.volumes_by_secret.get(key).into_iter().flatten();
                 uses(key) || volumes.into_iter().any(|volume| mounts(volume.as_str()))
@@ -157,7 +158,7 @@ impl Graph {
 }
 
 impl Index for Graph {
-    const TABLES: &'static [&'static str] = &[PODS, VOLUMES, ATTACHMENTS, SLICES];
+    const TABLES: &'static [&'static str] = &[PODS, VOLUMES, ATTACHMENTS, SLICES, CERTIFICATE_REQUESTS];
 
     fn put(&mut self, table: &str, record: &Record) {
         match table {

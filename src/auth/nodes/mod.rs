@@ -8,6 +8,7 @@ mod graph;
 
 use std::sync::Arc;
 
+use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::go_quote;
 use kontiki_storage::Store;
 use tokio_util::sync::CancellationToken;
@@ -31,6 +32,7 @@ pub struct NodeAuthorizer {
     graph: Arc<Informer<Graph>>,
     /// The permissions of the cluster role `system:node`, which all nodes have.
     rules: Vec<Rule>,
+    gates: Gates,
 }
 
 /// A request of a node for a resource.
@@ -56,7 +58,17 @@ impl NodeAuthorizer {
     /// Starts the authorizer, which follows pods and the objects they refer to until `stopping` is cancelled. `rules`
     /// are those of the cluster role `system:node`.
     pub fn follow(store: &Store, stopping: &CancellationToken, rules: Vec<Rule>) -> Arc<NodeAuthorizer> {
-        Arc::new(NodeAuthorizer { graph: Informer::start(store, stopping), rules })
+        NodeAuthorizer::follow_with(store, stopping, rules, Gates::default())
+    }
+
+    /// Like [`NodeAuthorizer::follow`], with these feature gates.
+    pub fn follow_with(
+        store: &Store,
+        stopping: &CancellationToken,
+        rules: Vec<Rule>,
+        gates: Gates,
+    ) -> Arc<NodeAuthorizer> {
+        Arc::new(NodeAuthorizer { graph: Informer::start(store, stopping), rules, gates })
     }
 
     /// Applies all events that the store has published before the call.
@@ -85,6 +97,9 @@ impl NodeAuthorizer {
                 ("coordination.k8s.io", "leases") => request.lease(),
                 ("storage.k8s.io", "csinodes") => request.csi_node(),
                 ("resource.k8s.io", "resourceslices") => self.slice(&request),
+                ("certificates.k8s.io", "podcertificaterequests") if self.gates.is_on(Gate::PodCertificateRequest) => {
+                    self.certificate_request(&request)
+                }
                 _ => self.like_all_nodes(attributes),
             };
             return verdict;
@@ -166,6 +181,20 @@ impl NodeAuthorizer {
             // Kubelets create and delete mirror pods.
             ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => Ok(()),
             _ => refuse(""),
+        }
+    }
+
+    /// Admission checks that a new request is for a pod of the node.
+    fn certificate_request(&self, request: &Request<'_>) -> Verdict {
+        if !request.subresource.is_empty() {
+            return refuse("nodes may not access the status subresource of PodCertificateRequests");
+        }
+        match request.verb {
+            "create" => Ok(()),
+            "get" => self.related(request),
+            "list" | "watch" if request.selects("spec.nodeName") => Ok(()),
+            "list" | "watch" => refuse("can only list/watch podcertificaterequests with nodeName field selector"),
+            verb => refuse(format!("nodes may not {verb} podcertificaterequests")),
         }
     }
 

@@ -2,12 +2,14 @@
 //! services and the default service range. Every replica creates missing objects when it starts, and updates those of
 //! older releases (`reconcile`).
 
+mod gated;
 mod objects;
 mod reconcile;
 
 use futures_util::future::join_all;
 use kontiki_api::discovery::Registry;
 use kontiki_api::error::Result;
+use kontiki_api::features::Gates;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_storage::{Condition, Outcome, Record, Transaction};
@@ -111,7 +113,7 @@ fn wanted(server: &Server) -> Vec<Value> {
     let now = time::now();
     let mut wanted: Vec<Value> =
         ["kube-system", "kube-public", "kube-node-lease", "default"].into_iter().map(namespace).collect();
-    wanted.extend(objects::read());
+    wanted.extend(gated::read(server.context.settings.gates));
     // The API in which these objects are needs none of them.
     let groups = server.context.types.builtin().groups().iter().filter(|group| group.name != "apiregistration.k8s.io");
     wanted.extend(groups.flat_map(|group| {
@@ -130,9 +132,14 @@ fn wanted(server: &Server) -> Vec<Value> {
 
 /// The rules of a cluster role in a new cluster.
 pub fn rules_of(cluster_role: &str) -> Vec<Rule> {
+    rules_with(cluster_role, Gates::default())
+}
+
+/// Like [`rules_of`], with these feature gates.
+pub fn rules_with(cluster_role: &str, gates: Gates) -> Vec<Rule> {
     let is_wanted =
         |object: &&Value| object["kind"] == "ClusterRole" && object.text_at(&["metadata", "name"]) == cluster_role;
-    let role = objects::read().iter().find(is_wanted).map(Role::deserialize);
+    let role = gated::read(gates).iter().find(is_wanted).map(Role::deserialize);
     role.and_then(std::result::Result::ok).map(|role| role.rules).unwrap_or_default()
 }
 

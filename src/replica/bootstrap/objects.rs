@@ -8,14 +8,19 @@ const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io/v1";
 
 /// The objects without the fields that the server adds.
 pub fn read() -> Vec<Value> {
+    parse(include_str!("objects.txt"))
+}
+
+/// Parses lines in the format of `objects.txt`.
+pub fn parse(text: &'static str) -> Vec<Value> {
     let mut objects = Vec::new();
-    for (number, line) in include_str!("objects.txt").lines().enumerate() {
+    for line in text.lines() {
         let read = match line.strip_prefix(' ') {
             Some(line) => objects.last_mut().and_then(|object| detail(object, line)),
             None => object(line).map(|object| objects.push(object)),
         };
-        // The file is compiled into the program, and a test parses all of it.
-        read.unwrap_or_else(|| panic!("objects.txt, line {}: {line}", number + 1));
+        // The files are compiled into the program, and tests parse all of them.
+        read.unwrap_or_else(|| panic!("invalid line of a bootstrap object: {line}"));
     }
     objects
 }

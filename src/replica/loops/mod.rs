@@ -5,6 +5,7 @@
 mod addresses;
 mod api_services;
 mod definitions;
+mod elections;
 mod endpoints;
 mod flow_schemas;
 mod identity;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use kontiki_api::features::Gate;
 use kontiki_api::time::unix_now;
 use kontiki_storage::{Condition, Revision, Transaction, Write};
 use tokio::time::{Duration, Instant, MissedTickBehavior, sleep};
@@ -50,6 +52,9 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     keep_running(server, flow_schemas::keep);
     keep_running(server, api_services::keep);
     keep_running(server, aggregator::follow);
+    if server.context.settings.gates.is_on(Gate::CoordinatedLeaderElection) {
+        keep_running(server, elections::keep);
+    }
     if let Some(config) = snapshots {
         keep_running(server, move |server| snapshots::keep(server.context.replica.clone(), config.clone()));
     }

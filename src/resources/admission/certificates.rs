@@ -1,13 +1,14 @@
-//! CertificateApproval, CertificateSigning and CertificateSubjectRestriction.
+//! CertificateApproval, CertificateSigning, CertificateSubjectRestriction and ClusterTrustBundleAttest.
 
 use kontiki_api::error::Result;
 use kontiki_api::kinds::certificates::requested_subject;
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
+use super::escalation::only_collected;
 use super::{Admission, Operation, Plugin, unchanged};
-use crate::auth::authorize::Target;
-use crate::auth::{Attributes, Decision, MASTERS};
+use crate::auth::MASTERS;
+use crate::resources::signers;
 
 const TABLE: &str = "certificatesigningrequests.certificates.k8s.io";
 /// The signer of client certificates that the API server accepts.
@@ -28,6 +29,14 @@ pub(super) const SUBJECT: Plugin = Plugin {
     validate: check_subject,
 };
 
+pub(super) const ATTEST: Plugin = Plugin {
+    handles: |admission| {
+        admission.operation != Operation::Delete && admission.table() == "clustertrustbundles.certificates.k8s.io"
+    },
+    mutate: unchanged,
+    validate: check_attestation,
+};
+
 fn is_update(admission: &Admission<'_>, subresource: &str) -> bool {
     admission.operation == Operation::Update
         && admission.table() == TABLE
@@ -37,14 +46,7 @@ fn is_update(admission: &Admission<'_>, subresource: &str) -> bool {
 /// Checks that the user may perform `verb` for this signer, or for all signers of its domain.
 fn authorize(admission: &mut Admission<'_>, object: &Value, verb: &str) -> Result<()> {
     let signer = object.text_at(&["spec", "signerName"]);
-    let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
-    let allowed = [signer, &domain].iter().any(|name| {
-        let group = "certificates.k8s.io";
-        let what = Target::Resource { group, resource: "signers", subresource: "", namespace: "", name };
-        let attributes = Attributes::new(&admission.request.user, verb, what);
-        matches!(admission.request.authorize(&attributes), Decision::Allow(_))
-    });
-    match allowed {
+    match signers::is_allowed(admission.request, verb, signer) {
         true => Ok(()),
         false => {
             let why = format!("user not permitted to {verb} requests with signerName {signer:?}");
@@ -61,6 +63,18 @@ fn check_signing(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
         true => authorize(admission, object, "sign"),
         false => Ok(()),
     }
+}
+
+/// Writing the trust bundle of a signer requires permission to attest for it, except for garbage collection.
+fn check_attestation(admission: &mut Admission<'_>, bundle: &Value) -> Result<()> {
+    let signer = bundle.text_at(&["spec", "signerName"]);
+    if signer.is_empty()
+        || only_collected(admission, bundle)?
+        || signers::is_allowed(admission.request, "attest", signer)
+    {
+        return Ok(());
+    }
+    Err(admission.forbidden(bundle, format!("user not permitted to attest for signerName {signer:?}")))
 }
 
 /// Rejects requests for client certificates of the `system:masters` group.

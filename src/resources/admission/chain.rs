@@ -8,7 +8,7 @@ use super::policies::{Mutations, Params, Policies, Validations};
 use super::webhooks::{Hooks, Phase};
 use super::{
     Plugin, Step, admitted, certificates, escalation, events, limits, namespaces, network, node_restriction, nodes,
-    owners, placement, pod_security, pods, policies, priority, quota, resize, storage, unchanged, webhooks,
+    owners, placement, pod_groups, pod_security, pods, policies, priority, quota, resize, storage, unchanged, webhooks,
 };
 use crate::config::{self, ConfigError};
 
@@ -45,20 +45,20 @@ static CHAIN: &[(&str, When, &dyn Step)] = &[
     ("ExtendedResourceToleration", IfEnabled, &placement::EXTENDED_RESOURCES),
     ("DefaultStorageClass", ByDefault, &storage::DEFAULT_CLASS),
     ("StorageObjectInUseProtection", ByDefault, &storage::IN_USE_PROTECTION),
-    ("PodGroupProtection", ByDefault, &NOTHING),
+    ("PodGroupProtection", ByDefault, &pod_groups::PROTECTION),
     ("OwnerReferencesPermissionEnforcement", IfEnabled, &owners::PLUGIN),
     ("PersistentVolumeClaimResize", ByDefault, &storage::RESIZE),
     ("RuntimeClass", ByDefault, &pods::RUNTIME_CLASS),
     ("CertificateApproval", ByDefault, &certificates::APPROVAL),
     ("CertificateSigning", ByDefault, &certificates::SIGNING),
-    ("ClusterTrustBundleAttest", ByDefault, &NOTHING),
+    ("ClusterTrustBundleAttest", ByDefault, &certificates::ATTEST),
     ("CertificateSubjectRestriction", ByDefault, &certificates::SUBJECT),
     ("DefaultIngressClass", ByDefault, &network::DEFAULT_INGRESS_CLASS),
     ("DenyServiceExternalIPs", IfEnabled, &network::DENY_EXTERNAL_ADDRESSES),
     ("PodTopologyLabels", ByDefault, &pods::TOPOLOGY_LABELS),
-    ("PodGroupWorkloadExists", ByDefault, &NOTHING),
+    ("PodGroupWorkloadExists", ByDefault, &pod_groups::WORKLOAD_EXISTS),
     ("NodeDeclaredFeatureValidator", ByDefault, &resize::DECLARED_FEATURES),
-    ("JobValidation", ByDefault, &NOTHING),
+    ("JobValidation", ByDefault, &pod_groups::JOBS),
     ("PodResizeValidator", ByDefault, &resize::CAPACITY),
     ("RequestedGrants", Always, &escalation::REQUESTED),
     ("MutatingAdmissionPolicy", ByDefault, &policies::MUTATING),
@@ -73,7 +73,6 @@ static CHAIN: &[(&str, When, &dyn Step)] = &[
     ("AlwaysDeny", IfEnabled, &DENY),
 ];
 
-/// For plugins that do nothing, or that only handle resources that Kubernetes 1.36 doesn't serve by default.
 const NOTHING: Plugin = Plugin { handles: |_| false, mutate: unchanged, validate: admitted };
 
 const DENY: Plugin = Plugin {

@@ -122,7 +122,7 @@ fn may(admission: &Admission<'_>, verb: &str, (resource, name): (&str, &str)) ->
 }
 
 /// Whether the update only changes fields that garbage collection needs to change.
-fn only_collected(admission: &Admission<'_>, object: &Value) -> Result<bool> {
+pub(super) fn only_collected(admission: &Admission<'_>, object: &Value) -> Result<bool> {
     let Some(old) = admission.old else { return Ok(false) };
     let node = admission.request.resource.stored_node();
     let rest = |object: &Value| {

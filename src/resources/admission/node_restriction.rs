@@ -14,7 +14,7 @@ use kontiki_api::object::Fields;
 use kontiki_storage::View;
 use serde_json::Value;
 
-use super::{Admission, Operation, Plugin};
+use super::{Admission, Operation, Plugin, node_certificates};
 use crate::auth::authorize::Target;
 use crate::auth::nodes::node_of;
 use crate::auth::{Attributes, Decision};
@@ -68,6 +68,7 @@ fn check(admission: &Admission<'_>, object: &Value) -> Result<()> {
     let write = Write { admission, quoted: go_quote(node), node, operation: admission.operation, old, new: object };
     let verdict = match node {
         "" => refuse(format!("could not determine node from user {}", go_quote(&user.name))),
+        _ if admission.table() == node_certificates::TABLE => return node_certificates::check(admission, node, object),
         _ => write.check(admission.table(), &admission.request.info.subresource),
     };
     verdict.map_err(|refusal| match refusal {
@@ -397,7 +398,7 @@ fn is_empty(value: &Value) -> bool {
     value.as_array().is_some_and(Vec::is_empty)
 }
 
-fn find(view: &View, table: &str, namespace: &str, name: &str) -> Option<Value> {
+pub(super) fn find(view: &View, table: &str, namespace: &str, name: &str) -> Option<Value> {
     let key = match namespace {
         "" => format!("{table}/{name}"),
         namespace => format!("{table}/{namespace}/{name}"),

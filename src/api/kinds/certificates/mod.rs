@@ -1,6 +1,10 @@
 //! CertificateSigningRequest: validation of requests, approval conditions and issued certificates.
 
+mod keys;
+pub mod pod_requests;
+pub mod pod_status;
 pub mod subject;
+pub mod trust_bundles;
 
 use std::collections::{HashMap, HashSet};
 
@@ -17,7 +21,10 @@ use crate::field::{Errors, Path, Raw, go_quote};
 use crate::object::Fields;
 use crate::time;
 
-pub static KINDS: &[&dyn Kind] = &[&CertificateSigningRequest];
+pub static KINDS: &[&dyn Kind] =
+    &[&CertificateSigningRequest, &pod_requests::PodCertificateRequest, &trust_bundles::ClusterTrustBundle];
+
+const GROUP: &str = "certificates.k8s.io";
 
 const USAGES: &[&str] = &[
     "any",
@@ -79,7 +86,7 @@ impl Kind for CertificateSigningRequest {
             name_form: NameForm::PathSegment,
             reset: &[&["spec"], &["status"]],
             reset_by_status: &[&["spec"], &["status", "conditions"]],
-            ..Facts::new("certificates.k8s.io", "CertificateSigningRequest")
+            ..Facts::new(GROUP, "CertificateSigningRequest")
         }
     }
 
@@ -287,7 +294,8 @@ pub fn check_signer_name(name: &str, path: &Path<'_>, errors: &mut Errors) {
         errors.too_long(path, MAX_DOMAIN_BYTES);
     }
     let labels = |text: &str, form: names::Check, errors: &mut Errors| {
-        for label in text.split('.') {
+        // Only the first invalid label is reported.
+        if let Some(label) = text.split('.').find(|label| !form(label).is_empty()) {
             for message in form(label) {
                 errors.invalid(path, text, format!("validating label {}: {message}", go_quote(label)));
             }
@@ -337,6 +345,21 @@ fn next_pem(text: &str) -> Option<(Pem<'_>, &str)> {
         let Ok(bytes) = STANDARD.decode(data) else { continue };
         return Some((Pem { label, headers: headers > 0, bytes }, remainder));
     }
+}
+
+fn pem_blocks(text: &str) -> impl Iterator<Item = Pem<'_>> {
+    let mut rest = text;
+    std::iter::from_fn(move || {
+        let (block, remainder) = next_pem(rest)?;
+        rest = remainder;
+        Some(block)
+    })
+}
+
+/// Parses a certificate. Like Go, it refuses data after the certificate, and repeated extensions.
+fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
+    let (rest, certificate) = X509Certificate::from_der(der).ok()?;
+    (rest.is_empty() && certificate.extensions_map().is_ok()).then_some(certificate)
 }
 
 fn decoded(base64: &str) -> String {

@@ -1,6 +1,7 @@
-//! `resource.k8s.io`: resource claims, device classes, and the slices in which drivers publish devices.
+//! `resource.k8s.io`: resource claims, device classes, taint rules, and the slices in which drivers publish devices.
 
 pub mod claims;
 pub mod pool_status;
 pub mod slices;
+pub mod taint_rules;
 pub(super) mod v1beta1;

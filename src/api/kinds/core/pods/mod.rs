@@ -10,6 +10,7 @@ use crate::field::{Errors, Path};
 use crate::object::Fields;
 
 pub mod admission;
+mod certificates;
 mod containers;
 pub mod defaults;
 pub mod image;

@@ -80,6 +80,13 @@ pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, latitude: &L
     }
     check_os(spec, path, errors);
     check_file_volumes(spec, path, errors);
+    if let Some(group) = spec.at(&["schedulingGroup"]) {
+        let at = path.child("schedulingGroup.podGroupName");
+        match group.at(&["podGroupName"]).and_then(Value::as_str) {
+            Some(name) => names::invalid_each(errors, &at, name, names::dns_subdomain(name)),
+            None => errors.invalid(&at, Value::Null, "must specify one of: `podGroupName`"),
+        }
+    }
 }
 
 fn enumerated(text: &str, known: &[&str], path: &Path<'_>, errors: &mut Errors) {

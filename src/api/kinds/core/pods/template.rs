@@ -41,26 +41,13 @@ fn check_metadata(template: &Value, latitude: &Latitude, path: &Path<'_>, errors
     check_pod_annotations(template, &path, latitude, errors);
 }
 
-/// Removes the fields of disabled features from a pod or template before it is written, unless `old` uses the feature: it
-/// may come from a cluster where the feature is enabled, and most fields of a pod can't change.
+/// Removes stop signals, whose gate can't be enabled, from a pod or template before it is written, unless `old` has one: it
+/// may come from a cluster with that gate, and most fields of a pod can't change. [`crate::features::fields`] has the
+/// fields of other gates.
 pub fn drop_disabled_fields(owner: &mut Value, old: Option<&Value>) {
     const LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
     let Some(spec) = owner.at_mut(&["spec"]) else { return };
     let old = old.and_then(|old| old.at(&["spec"])).unwrap_or(&Value::Null);
-    if old.at(&["schedulingGroup"]).is_none() {
-        spec.take_at(&["schedulingGroup"]);
-    }
-    for projection in ["clusterTrustBundle", "podCertificate"] {
-        let mut used = old.list_at(&["volumes"]).iter().flat_map(|volume| volume.list_at(&["projected", "sources"]));
-        if used.any(|source| source.at(&[projection]).is_some()) {
-            continue;
-        }
-        for volume in spec.items_mut(&["volumes"]) {
-            for source in volume.items_mut(&["projected", "sources"]) {
-                source.take_at(&[projection]);
-            }
-        }
-    }
     let signal = ["lifecycle", "stopSignal"];
     if LISTS.iter().flat_map(|list| old.list_at(&[list])).any(|container| container.at(&signal).is_some()) {
         return;

@@ -480,10 +480,14 @@ fn disabled_fields_stay_in_pods_that_have_them() {
     let mut updated = old.clone();
     updated["metadata"]["labels"] = json!({"a": "b"});
     let sent = updated.clone();
-    Pod.prepare_update(&mut updated, &old);
+    let prepare = |updated: &mut Value, old: &Value| {
+        crate::kinds::drop_disabled(&Pod, crate::features::Gates::DEFAULT, updated, Some(old));
+        Pod.prepare_update(updated, old);
+    };
+    prepare(&mut updated, &old);
     assert_eq!(updated, sent);
     assert_eq!(reported(|errors| Pod.validate_update(&updated, &old, errors)), [""; 0]);
-    Pod.prepare_update(&mut updated, &pod(|_| {}));
+    prepare(&mut updated, &pod(|_| {}));
     assert_eq!(updated["spec"].get("schedulingGroup"), None);
     assert_eq!(updated["spec"]["volumes"][0]["projected"]["sources"], json!([{}]));
 }

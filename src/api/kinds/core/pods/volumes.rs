@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use serde_json::Value;
 
 use super::Latitude;
+use super::certificates::{check_pod_certificate, check_trust_bundle};
 use super::containers::{field_ref, pull_policy, resource_ref};
 use crate::field::{Errors, Path, abridged};
 use crate::kinds::core::persistent::check_claim_spec;
@@ -339,6 +340,14 @@ fn check_projections(projected: &Value, path: &Path<'_>, latitude: &Latitude, er
                 "" => errors.required(&path.child("path"), ""),
                 text if !latitude.any_token_path => local_path(&path.child("path"), text, errors),
                 _ => {}
+            }
+        }
+        for kind in ["clusterTrustBundle", "podCertificate"] {
+            let Some(content) = source.at(&[kind]) else { continue };
+            found += 1;
+            let check = if kind == "podCertificate" { check_pod_certificate } else { check_trust_bundle };
+            for file in check(content, &at.child(kind), errors).into_iter().filter(|file| !taken.insert(*file)) {
+                errors.invalid(path, file, "conflicting duplicate paths");
             }
         }
         if found > 1 {

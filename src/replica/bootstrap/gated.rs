@@ -1,0 +1,81 @@
+//! The roles and bindings that depend on feature gates.
+//!
+//! `gated.txt` has a paragraph for each gate. Its first line is the name of the gate. The others have the format of
+//! `objects.txt`, and list the rules and subjects that exist only while the gate is on, whatever its default. A role or
+//! binding that has nothing else exists only while the gate is on.
+
+use kontiki_api::features::{Gate, Gates};
+use kontiki_api::object::Fields;
+use serde_json::Value;
+
+use super::objects;
+
+/// The objects of `objects.txt`, which has the default gates, for a server with these gates.
+pub fn read(gates: Gates) -> Vec<Value> {
+    let mut objects = objects::read();
+    for (gate, is_on) in gates.changed() {
+        let change = if is_on { add } else { remove };
+        granted_by(gate).into_iter().for_each(|part| change(&mut objects, part));
+    }
+    objects
+}
+
+fn paragraphs() -> impl Iterator<Item = (&'static str, &'static str)> {
+    include_str!("gated.txt").split("\n\n").filter_map(|paragraph| paragraph.split_once('\n'))
+}
+
+fn granted_by(gate: Gate) -> Vec<Value> {
+    paragraphs().filter(|(name, _)| *name == gate.name()).flat_map(|(_, lines)| objects::parse(lines)).collect()
+}
+
+/// The list in which a role or binding grants permissions.
+fn grants(object: &Value) -> &'static str {
+    if object.at(&["roleRef"]).is_some() { "subjects" } else { "rules" }
+}
+
+fn position(objects: &[Value], part: &Value) -> Option<usize> {
+    let paths: [&[&str]; 3] = [&["kind"], &["metadata", "namespace"], &["metadata", "name"]];
+    objects.iter().position(|object| paths.iter().all(|path| object.at(path) == part.at(path)))
+}
+
+fn add(objects: &mut Vec<Value>, part: Value) {
+    let Some(at) = position(objects, &part) else { return objects.push(part) };
+    let list = [grants(&part)];
+    let present = objects[at].list_at(&list);
+    let missing = part.list_at(&list).iter().filter(|item| !present.contains(item));
+    let all: Vec<Value> = present.iter().chain(missing).cloned().collect();
+    objects[at].set(&list, all);
+}
+
+fn remove(objects: &mut Vec<Value>, part: Value) {
+    let Some(at) = position(objects, &part) else { return };
+    let list = [grants(&part)];
+    let mut rest = objects[at].list_at(&list).to_vec();
+    rest.retain(|item| !part.list_at(&list).contains(item));
+    if rest.is_empty() {
+        objects.remove(at);
+    } else {
+        objects[at].set(&list, rest);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permissions_of_a_gate_exist_only_while_it_is_on() {
+        for (name, _) in paragraphs() {
+            let gate = Gate::named(name).unwrap_or_else(|| panic!("{name} is no gate"));
+            for is_on in [false, true] {
+                let objects = read(Gates::DEFAULT.with(gate, is_on));
+                for part in granted_by(gate) {
+                    let list = [grants(&part)];
+                    let present = position(&objects, &part).map_or(&[][..], |at| objects[at].list_at(&list));
+                    let wrong = part.list_at(&list).iter().find(|item| present.contains(item) != is_on);
+                    assert_eq!(wrong, None, "{name}={is_on}: {}", part["metadata"]["name"]);
+                }
+            }
+        }
+    }
+}

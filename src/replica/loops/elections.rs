@@ -1,0 +1,304 @@
+//! Coordinated leader election: chooses the holder of a Lease among its LeaseCandidates.
+//!
+//! An election is due when the lease is free or has expired, or when a better candidate exists. The candidates are pinged,
+//! and those that renew themselves in time take part. The winner gets a free lease. If another process holds it, the
+//! winner becomes the preferred holder, and that process gives it up.
+//!
+//! The leader of the replicas runs the elections. Every write is conditional on the object that it replaces, so a former
+//! leader can't take a lease from a holder that has renewed it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use kontiki_api::discovery::Registry;
+use kontiki_api::error::Result;
+use kontiki_api::kinds::coordination::OLDEST_EMULATION_VERSION;
+use kontiki_api::kinds::lease_candidates::version;
+use kontiki_api::kinds::names;
+use kontiki_api::object::Fields;
+use kontiki_api::time::{self, Time};
+use kontiki_storage::{Record, Transaction, View};
+use serde_json::{Value, json};
+use tokio::task::coop::consume_budget;
+use tokio::time::{Duration, Instant, sleep, timeout};
+
+use super::{TICK, WRITE_TIMEOUT};
+use crate::resources::internal;
+use crate::server::Server;
+use crate::store;
+use crate::store::decode_stored;
+
+const CANDIDATES: &str = "leasecandidates.coordination.k8s.io";
+const LEASES: &str = "leases.coordination.k8s.io";
+
+/// The time that candidates have to answer a ping.
+const ELECTION_SECONDS: i64 = 5;
+/// The time that a winner has to renew its lease for the first time.
+const LEASE_SECONDS: i64 = 5;
+/// A candidate that has not been renewed for this time is deleted. It is pinged after half of it.
+const CANDIDATE_SECONDS: i64 = 30 * 60;
+/// Changes of candidates within this time are processed together.
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_CONCURRENT_WRITES: usize = 256;
+
+/// The next step of an election.
+#[derive(Debug, PartialEq)]
+enum Step {
+    Wait,
+    /// Pings the candidates at these indices.
+    Ping(Vec<usize>),
+    /// Writes this spec to the lease.
+    Write(Value),
+}
+
+pub async fn keep(server: Arc<Server>) {
+    if server.context.registry().find_kind("coordination.k8s.io", "v1beta1", "LeaseCandidate").is_none() {
+        return tracing::warn!(
+            "CoordinatedLeaderElection elects nobody without --runtime-config=coordination.k8s.io/v1beta1=true"
+        );
+    }
+    let replica = &server.context.replica;
+    let news = replica.store().news(CANDIDATES);
+    loop {
+        // Created before the round, so that no answer to a ping is missed.
+        let changed = news.next();
+        if replica.is_leader()
+            && replica.has_quorum()
+            && let Err(error) = round(&server).await
+        {
+            tracing::warn!(%error, "failed to elect the holders of leases");
+        }
+        // Leases expire without a write.
+        if timeout(TICK, changed).await.is_ok() {
+            sleep(BATCH_INTERVAL).await;
+        }
+    }
+}
+
+async fn round(server: &Server) -> Result<()> {
+    let (registry, view, now) = (server.context.registry(), server.context.replica.store().view(), Time::now());
+    let mut writes = Vec::new();
+    let mut elections: BTreeMap<(String, String), (Vec<&Record>, Vec<Value>)> = BTreeMap::new();
+    for record in view.prefix(&format!("{CANDIDATES}/")) {
+        consume_budget().await;
+        let candidate = decode_stored(record)?;
+        if is_within(renewed(&candidate), CANDIDATE_SECONDS, now) {
+            let lease =
+                [["metadata", "namespace"], ["spec", "leaseName"]].map(|path| candidate.text_at(&path).to_owned());
+            let (records, candidates) = elections.entry(lease.into()).or_default();
+            records.push(record);
+            candidates.push(candidate);
+        } else if !is_within(
+            time::parse(candidate.text_at(&["metadata", "creationTimestamp"])).ok(),
+            CANDIDATE_SECONDS,
+            now,
+        ) {
+            writes.extend(delete(record, candidate)?);
+        }
+    }
+    for ((namespace, name), (records, candidates)) in &elections {
+        consume_budget().await;
+        let record = view.get(&format!("{LEASES}/{namespace}/{name}"));
+        let lease = record.map(|record| decode_stored(record)).transpose()?;
+        match (step(lease.as_ref(), candidates, now), record) {
+            (Step::Wait, _) => {}
+            (Step::Ping(indices), _) => {
+                for index in indices {
+                    let ping = |candidate: &mut Value| candidate.set(&["spec", "pingTime"], now.to_micro_string());
+                    writes.push(internal::update(&registry, records[index], ping)?);
+                }
+            }
+            (Step::Write(spec), Some(record)) => {
+                writes.push(internal::update(&registry, record, |lease| lease.set(&["spec"], spec))?);
+            }
+            (Step::Write(spec), None) => writes.extend(create(&registry, &view, namespace, name, spec)?),
+        }
+    }
+    while !writes.is_empty() {
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let batch = writes.split_off(writes.len().saturating_sub(MAX_CONCURRENT_WRITES));
+        // After a conflict, the next round continues with the new state.
+        for outcome in
+            join_all(batch.into_iter().map(|write| store::propose(&server.context.replica, write, deadline))).await
+        {
+            outcome?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates a lease if a client could create it. Candidates can name any lease, and internal writes aren't validated.
+fn create(registry: &Registry, view: &View, namespace: &str, name: &str, spec: Value) -> Result<Option<Transaction>> {
+    let Some(record) = view.get(&format!("namespaces/{namespace}")) else { return Ok(None) };
+    if decode_stored(record)?.at(&["metadata", "deletionTimestamp"]).is_some() || !names::dns_subdomain(name).is_empty()
+    {
+        return Ok(None);
+    }
+    let lease = json!({
+        "kind": "Lease",
+        "apiVersion": "coordination.k8s.io/v1",
+        "metadata": {"name": name, "namespace": namespace},
+        "spec": spec,
+    });
+    let mut transaction = internal::create(registry, lease, internal::MANAGER)?;
+    transaction.conditions.push(kontiki_storage::Condition::At(record.key.clone(), record.modified));
+    Ok(Some(transaction))
+}
+
+fn delete(record: &Record, candidate: Value) -> Result<Option<Transaction>> {
+    let mut transaction = internal::delete(record);
+    if !candidate.list_at(&["metadata", "finalizers"]).is_empty() {
+        if candidate.at(&["metadata", "deletionTimestamp"]).is_some() {
+            return Ok(None);
+        }
+        transaction.writes = vec![internal::marked_as_deleted(record, candidate)?];
+    }
+    Ok(Some(transaction))
+}
+
+fn step(lease: Option<&Value>, candidates: &[Value], now: Time) -> Step {
+    let lease = lease.unwrap_or(&Value::Null);
+    let holder = lease.text_at(&["spec", "holderIdentity"]);
+    let duration = lease.int_at(&["spec", "leaseDurationSeconds"]);
+    let is_held = !holder.is_empty() && duration.is_some_and(|seconds| is_within(renewed(lease), seconds, now));
+    let all: Vec<&Value> = candidates.iter().collect();
+    let is_fresh = |candidate: &Value| is_within(renewed(candidate), CANDIDATE_SECONDS / 2, now);
+    let has_better = strategy(&all) == Some(OLDEST_EMULATION_VERSION) && best(&all).is_some_and(|best| best != holder);
+    if is_held && candidates.iter().all(is_fresh) && !has_better {
+        return Step::Wait;
+    }
+
+    let is_alive = |candidate: &Value| is_within(renewed(candidate), ELECTION_SECONDS, now);
+    let owes_answer = |candidate: &Value| pinged(candidate) > renewed(candidate);
+    let needs_ping = |index: &usize| !is_alive(&candidates[*index]) && !owes_answer(&candidates[*index]);
+    let pings: Vec<usize> = (0..candidates.len()).filter(needs_ping).collect();
+    if !pings.is_empty() {
+        return Step::Ping(pings);
+    }
+    if candidates.iter().any(|candidate| owes_answer(candidate) && is_within(pinged(candidate), ELECTION_SECONDS, now))
+    {
+        return Step::Wait;
+    }
+
+    let alive: Vec<&Value> = candidates.iter().filter(|candidate| is_alive(candidate)).collect();
+    let Some(strategy) = strategy(&alive) else { return Step::Wait };
+    let fresh = [("renewTime", json!(now.to_micro_string())), ("leaseDurationSeconds", json!(LEASE_SECONDS))];
+    let mut spec = if lease.is_null() { fresh.iter().cloned().collect() } else { lease["spec"].clone() };
+    spec.set(&["strategy"], strategy);
+    // With any other strategy, another controller chooses the holder.
+    match best(&alive).filter(|winner| strategy == OLDEST_EMULATION_VERSION && *winner != holder) {
+        Some(winner) if is_held => spec.set(&["preferredHolder"], winner),
+        Some(winner) => {
+            spec.set(&["holderIdentity"], winner);
+            fresh.into_iter().for_each(|(field, value)| spec.set(&[field], value));
+            spec.take_at(&["preferredHolder"]);
+            spec.take_at(&["acquireTime"]);
+        }
+        None => {}
+    }
+    if spec == lease["spec"] { Step::Wait } else { Step::Write(spec) }
+}
+
+/// The strategy of the candidates with the newest binary, if they agree.
+fn strategy<'c>(candidates: &[&'c Value]) -> Option<&'c str> {
+    let newest = candidates.iter().map(|candidate| version(candidate, "binaryVersion")).max()?;
+    let deciding = candidates.iter().copied().filter(|candidate| version(candidate, "binaryVersion") == newest);
+    let mut strategies = deciding.map(|candidate| candidate.text_at(&["spec", "strategy"]));
+    let first = strategies.next()?;
+    strategies.all(|other| other == first).then_some(first)
+}
+
+/// The name of the candidate with the oldest emulated version, then the oldest binary, then the oldest object.
+fn best<'c>(candidates: &[&'c Value]) -> Option<&'c str> {
+    let rank = |candidate: &'c Value| {
+        let [created, name] = ["creationTimestamp", "name"].map(|field| candidate.text_at(&["metadata", field]));
+        Some((version(candidate, "emulationVersion")?, version(candidate, "binaryVersion")?, created, name))
+    };
+    candidates.iter().copied().filter_map(rank).min().map(|(.., name)| name)
+}
+
+fn renewed(object: &Value) -> Option<Time> {
+    time::parse_micro(object.text_at(&["spec", "renewTime"])).ok()
+}
+
+fn pinged(candidate: &Value) -> Option<Time> {
+    time::parse_micro(candidate.text_at(&["spec", "pingTime"])).ok()
+}
+
+/// Whether at most this many seconds have passed since `time`.
+fn is_within(time: Option<Time>, seconds: i64, now: Time) -> bool {
+    time.is_some_and(|time| Time { seconds: time.seconds.saturating_add(seconds), ..time } >= now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Time = Time { seconds: 1_900_000_000, micros: 0 };
+
+    fn ago(seconds: i64) -> String {
+        Time::from_unix(NOW.seconds - seconds).to_micro_string()
+    }
+
+    fn candidate(name: &str, version: &str, renewed: i64, pinged: Option<i64>) -> Value {
+        json!({"metadata": {"name": name}, "spec": {
+            "binaryVersion": version,
+            "emulationVersion": version,
+            "strategy": OLDEST_EMULATION_VERSION,
+            "renewTime": ago(renewed),
+            "pingTime": pinged.map(ago),
+        }})
+    }
+
+    fn spec(holder: &str, renewed: i64) -> Value {
+        json!({
+            "holderIdentity": holder,
+            "renewTime": ago(renewed),
+            "leaseDurationSeconds": LEASE_SECONDS,
+            "strategy": OLDEST_EMULATION_VERSION,
+        })
+    }
+
+    #[test]
+    fn oldest_version_gets_a_missing_or_expired_lease() {
+        let candidates = [candidate("new", "1.36.0", 0, None), candidate("old", "1.9.0", 0, None)];
+        assert_eq!(step(None, &candidates, NOW), Step::Write(spec("old", 0)));
+        assert_eq!(step(Some(&json!({"spec": spec("new", 6)})), &candidates, NOW), Step::Write(spec("old", 0)));
+        assert_eq!(step(Some(&json!({"spec": spec("old", 1)})), &candidates, NOW), Step::Wait);
+    }
+
+    #[test]
+    fn held_lease_is_never_taken() {
+        let candidates = [candidate("new", "1.36.0", 0, None), candidate("old", "1.35.0", 0, None)];
+        let mut preferred = spec("new", 4);
+        preferred["preferredHolder"] = json!("old");
+        assert_eq!(step(Some(&json!({"spec": spec("new", 4)})), &candidates, NOW), Step::Write(preferred.clone()));
+        assert_eq!(step(Some(&json!({"spec": preferred})), &candidates, NOW), Step::Wait);
+    }
+
+    #[test]
+    fn candidate_that_ignores_its_ping_loses() {
+        let pinged = |pinged| [candidate("new", "1.36.0", 1, None), candidate("old", "1.35.0", 60, pinged)];
+        assert_eq!(step(None, &pinged(None), NOW), Step::Ping(vec![1]));
+        assert_eq!(step(None, &pinged(Some(4)), NOW), Step::Wait);
+        assert_eq!(step(None, &pinged(Some(6)), NOW), Step::Write(spec("new", 0)));
+        assert_eq!(step(None, &pinged(Some(6))[1..], NOW), Step::Wait);
+    }
+
+    #[test]
+    fn quiet_candidates_are_pinged_before_they_expire() {
+        let lease = json!({"spec": spec("a", 0)});
+        assert_eq!(step(Some(&lease), &[candidate("a", "1.36.0", 899, Some(900))], NOW), Step::Wait);
+        assert_eq!(step(Some(&lease), &[candidate("a", "1.36.0", 901, Some(902))], NOW), Step::Ping(vec![0]));
+    }
+
+    #[test]
+    fn newest_binary_chooses_the_strategy() {
+        let mut own = candidate("own", "1.36.0", 0, None);
+        own["spec"]["strategy"] = json!("example.com/own");
+        let unheld = json!({"strategy": "example.com/own", "renewTime": ago(0), "leaseDurationSeconds": LEASE_SECONDS});
+        assert_eq!(step(None, &[own.clone(), candidate("a", "1.35.0", 0, None)], NOW), Step::Write(unheld));
+        assert_eq!(step(None, &[own, candidate("a", "1.36.0", 0, None)], NOW), Step::Wait);
+    }
+}

@@ -1,0 +1,84 @@
+//! The part of NodeRestriction for pods' certificate requests. Signers trust the identity in such a request, so it must
+//! be that of a pod on the requesting node.
+
+use kontiki_api::error::{ApiError, Result};
+use kontiki_api::field::go_quote;
+use kontiki_api::kinds::core::pods::admission::is_mirror;
+use kontiki_api::object::Fields;
+use serde_json::Value;
+
+use super::node_restriction::find;
+use super::{Admission, Operation};
+
+pub(super) const TABLE: &str = "podcertificaterequests.certificates.k8s.io";
+
+/// Checks a write by `node`. A missing object or another uid is not `Forbidden`: the node may only be behind.
+pub(super) fn check(admission: &Admission<'_>, node: &str, request: &Value) -> Result<()> {
+    let forbidden = |why: String| Err(admission.forbidden(request, why));
+    if admission.operation != Operation::Create {
+        return forbidden(format!("unexpected operation {}", format!("{:?}", admission.operation).to_uppercase()));
+    }
+    let text = |field: &str| request.text_at(&["spec", field]);
+    let quoted = |field: &str| go_quote(text(field));
+    let namespace = admission.request.namespace();
+    let named = |what: &str, table: &str, namespace: &str, name: &str| {
+        find(admission.view, table, namespace, name).ok_or_else(|| {
+            let place = go_quote(&if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") });
+            let missing = format!("{} {} not found", what.replace(' ', ""), go_quote(name));
+            ApiError::bad_request(format!(
+                "while retrieving {what} {place} named in the PodCertificateRequest: {missing}"
+            ))
+        })
+    };
+    let uid = |object: &Value| go_quote(object.text_at(&["metadata", "uid"]));
+    let has_uid = |object: &Value, field: &str| object.text_at(&["metadata", "uid"]) == text(field);
+    let pod_name = go_quote(&format!("{namespace}/{}", text("podName")));
+    let about = |fault: String| format!("PodCertificateRequest for pod {pod_name} {fault}");
+    let outdated = |fault: String| Err(ApiError::bad_request(about(fault)));
+
+    if text("nodeName") != node {
+        let (named, node) = (quoted("nodeName"), go_quote(node));
+        return forbidden(format!(
+            "PodCertificateRequest.Spec.NodeName={named}, which is not the requesting node {node}"
+        ));
+    }
+    let own = named("node", "nodes", "", node)?;
+    if !has_uid(&own, "nodeUID") {
+        return outdated(format!(
+            "names node UID {}, inconsistent with the running node ({})",
+            quoted("nodeUID"),
+            uid(&own)
+        ));
+    }
+    let pod = named("pod", "pods", namespace, text("podName"))?;
+    if !has_uid(&pod, "podUID") {
+        return outdated(format!(
+            "contains pod UID ({}) which differs from running pod {}",
+            quoted("podUID"),
+            uid(&pod)
+        ));
+    }
+    if pod.text_at(&["spec", "nodeName"]) != node {
+        let node = go_quote(node);
+        return forbidden(format!("pod {pod_name} is not running on node {node} named in the PodCertificateRequest"));
+    }
+    // A node can create mirror pods with any name.
+    if is_mirror(&pod) {
+        return forbidden(format!("pod {pod_name} is a mirror pod"));
+    }
+    let account_name = pod.text_at(&["spec", "serviceAccountName"]);
+    if account_name != text("serviceAccountName") {
+        let (named, actual) = (quoted("serviceAccountName"), go_quote(account_name));
+        return forbidden(about(format!(
+            "contains serviceAccountName ({named}) that differs from running pod ({actual})"
+        )));
+    }
+    let account = named("service account", "serviceaccounts", namespace, account_name)?;
+    if !has_uid(&account, "serviceAccountUID") {
+        let (named, actual) = (quoted("serviceAccountUID"), uid(&account));
+        return outdated(format!(
+            "names service account UID {named}, which differs from the running service account ({actual})"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,87 @@
+//! PodGroupProtection, PodGroupWorkloadExists and JobValidation.
+
+use kontiki_api::error::Result;
+use kontiki_api::features::Gate;
+use kontiki_api::field::go_quote;
+use kontiki_api::kinds::pod_groups::{is_gang, protect};
+use kontiki_api::object::Fields;
+use kontiki_storage::Condition;
+use serde_json::Value;
+
+use super::{Admission, Operation, Plugin, admitted, unchanged};
+use crate::store::decode_stored;
+
+const GROUPS: &str = "podgroups.scheduling.k8s.io";
+const WORKLOADS: &str = "workloads.scheduling.k8s.io";
+
+pub(super) const PROTECTION: Plugin = Plugin {
+    handles: is_new_group,
+    mutate: |_, group| {
+        protect(group);
+        Ok(())
+    },
+    validate: admitted,
+};
+
+pub(super) const WORKLOAD_EXISTS: Plugin =
+    Plugin { handles: is_new_group, mutate: unchanged, validate: check_workload };
+
+pub(super) const JOBS: Plugin = Plugin {
+    handles: |admission| {
+        admission.operation == Operation::Update
+            && admission.is_whole("jobs.batch")
+            && admission.request.gates().is_on(Gate::GenericWorkload)
+    },
+    mutate: unchanged,
+    validate: check_parallelism,
+};
+
+fn is_new_group(admission: &Admission<'_>) -> bool {
+    admission.operation == Operation::Create && admission.is_whole(GROUPS)
+}
+
+/// Checks that the template to which a group refers exists.
+fn check_workload(admission: &mut Admission<'_>, group: &Value) -> Result<()> {
+    let Some(reference) = group.at(&["spec", "podGroupTemplateRef", "workload"]) else { return Ok(()) };
+    let [name, template] = ["workloadName", "podGroupTemplateName"].map(|field| reference.text_at(&[field]));
+    let rejected = |why: String| Err(admission.forbidden(group, format!("PodGroup rejected: {why}")));
+    let quoted = go_quote(name);
+    let Some(record) = admission.view.get(&format!("{WORKLOADS}/{}/{name}", admission.request.namespace())) else {
+        return rejected(format!("Workload {quoted} not found"));
+    };
+    let workload = decode_stored(record)?;
+    if workload.at(&["metadata", "deletionTimestamp"]).is_some() {
+        return rejected(format!("Workload {quoted} is being deleted"));
+    }
+    if !workload.list_at(&["spec", "podGroupTemplates"]).iter().any(|known| known["name"] == template) {
+        return rejected(format!("PodGroupTemplate {} not found in Workload {quoted}", go_quote(template)));
+    }
+    admission.on(Condition::At(record.key.clone(), record.modified));
+    Ok(())
+}
+
+/// The size of a gang can't change, so neither can the parallelism of its job.
+fn check_parallelism(admission: &mut Admission<'_>, job: &Value) -> Result<()> {
+    let parallelism = ["spec", "parallelism"];
+    let Some(old) = admission.old.filter(|old| old.at(&parallelism) != job.at(&parallelism)) else { return Ok(()) };
+    let prefix = format!("{GROUPS}/{}/", admission.request.namespace());
+    let uid = old.text_at(&["metadata", "uid"]);
+    let is_controlled = |group: &Value| {
+        let mut owners = group.list_at(&["metadata", "ownerReferences"]).iter();
+        owners.any(|owner| owner["controller"] == true && owner["uid"] == uid)
+    };
+    let gang = match old.text_at(&["spec", "template", "spec", "schedulingGroup", "podGroupName"]) {
+        "" => {
+            let mut groups = admission.view.prefix(&prefix).filter_map(|record| decode_stored(record).ok());
+            groups.find(|group| is_gang(group) && is_controlled(group))
+        }
+        name => {
+            let record = admission.view.get(&format!("{prefix}{name}"));
+            record.and_then(|record| decode_stored(record).ok()).filter(is_gang)
+        }
+    };
+    let Some(gang) = gang else { return Ok(()) };
+    let name = go_quote(gang.text_at(&["metadata", "name"]));
+    Err(admission
+        .forbidden(job, format!("cannot change parallelism for a Job referencing gang-scheduled PodGroup {name}")))
+}
