@@ -32,6 +32,9 @@ pub struct Config {
     pub cluster: Cluster,
     pub join: Option<Join>,
     pub pki_dir: Option<PathBuf>,
+    pub kubeadm: Option<Kubeadm>,
+    /// `--cert-dir`, where clients expect the serving certificate. Only without `serving_files`.
+    pub cert_dir: Option<PathBuf>,
     pub lease_reads: bool,
     /// The faults that this replica carries out on request.
     pub allowed_faults: BTreeSet<Fault>,
@@ -109,6 +112,15 @@ pub struct Cluster {
     pub members: BTreeMap<String, String>,
     /// Peer addresses at which members may answer that have moved.
     pub hints: Vec<String>,
+}
+
+/// A control plane whose flags and certificates come from kubeadm.
+#[derive(Debug, Clone)]
+pub struct Kubeadm {
+    /// The directory with kubeadm's certificates and keys. It is read-only.
+    pub pki_dir: PathBuf,
+    /// `host:port` of the load balancer in front of the replicas. `None`: the control plane has one machine.
+    pub endpoint: Option<String>,
 }
 
 /// An existing cluster to join.

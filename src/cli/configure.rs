@@ -73,6 +73,9 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
         cluster,
         join,
         pki_dir: flags.pki_dir,
+        // Only under the name kube-apiserver.
+        kubeadm: None,
+        cert_dir: None,
         lease_reads: flags.leader_lease_reads,
         allowed_faults: flags.allow_faults.into_iter().collect(),
         listen: SocketAddr::new(flags.bind_address, flags.secure_port),

@@ -7,11 +7,13 @@ mod authentication_flags;
 mod balancer;
 mod config_file;
 mod configure;
+mod container;
 mod encryption;
 mod export;
 mod foreign;
 mod gates;
 mod import;
+mod kube_apiserver;
 mod kubeconfig;
 mod live;
 mod logging;
@@ -103,19 +105,18 @@ enum Command {
 
 /// Runs the command. Errors are printed to stderr.
 pub fn run() -> ExitCode {
-    let parsed = pflag::read(Cli::command(), std::env::args_os().collect()).and_then(|line| {
+    let arguments: Vec<_> = std::env::args_os().collect();
+    if kube_apiserver::is_called(&arguments) {
+        return kube_apiserver::read(arguments).map_or_else(usage, |call| finish(kube_apiserver::run(call)));
+    }
+    let parsed = pflag::read(Cli::command(), arguments).and_then(|line| {
         let matches = line.cli.try_get_matches_from(line.arguments)?;
         let values = matches.subcommand_matches("serve").cloned().unwrap_or_default();
         Ok((Cli::from_arg_matches(&matches)?, values, line.notes))
     });
     let (cli, values, notes) = match parsed {
         Ok(parsed) => parsed,
-        Err(error) => {
-            // `--help` also ends up here, with exit code 0.
-            let code = error.exit_code();
-            let _ = error.print();
-            return ExitCode::from(u8::try_from(code).unwrap_or(1));
-        }
+        Err(error) => return usage(error),
     };
     let result = match cli.command {
         Command::Serve(flags) => serve::run(*flags, &values, notes),
@@ -135,6 +136,16 @@ pub fn run() -> ExitCode {
         Command::Version(flags) => version::run(flags),
         Command::PauseParent { pid, milliseconds } => pause::parent(pid, Duration::from_millis(milliseconds)),
     };
+    finish(result)
+}
+
+/// Prints an error in the command line. `--help` also ends up here, with exit code 0.
+fn usage(error: clap::Error) -> ExitCode {
+    let _ = error.print();
+    ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
+}
+
+fn finish(result: anyhow::Result<()>) -> ExitCode {
     let written =
         || terminal::failure().map_or(Ok(()), |error| Err(anyhow::anyhow!("failed to write the output: {error}")));
     match result.and_then(|()| written()) {

@@ -14,7 +14,7 @@ use clap::error::{Error, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 use kontiki_api::codec::yaml;
 
-use super::{config_file, foreign, serve};
+use super::{config_file, foreign, kube_apiserver, serve};
 
 /// The command line, ready for clap.
 pub struct Line {
@@ -62,8 +62,11 @@ pub fn read(mut cli: Command, mut arguments: Vec<OsString>) -> Result<Line, Erro
     let mut notes = Notes::default();
     let mut flags = last_values(command, flags, &mut notes);
     if name == "serve" {
+        let heading = |flag: &Flag| own(command, &flag.name).and_then(Arg::get_help_heading);
+        let served: Vec<Flag> = flags.extract_if(.., |flag| heading(flag) == Some(kube_apiserver::HEADING)).collect();
         flags = foreign::remove_ignored(flags, &mut notes.warnings)
             .map_err(|refused| command.error(ErrorKind::UnknownArgument, refused))?;
+        flags.extend(served);
     }
     let mut split_lists = Vec::new();
     for Flag { name: flag, value } in flags {

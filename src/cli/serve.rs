@@ -335,13 +335,21 @@ fn told(matches: &ArgMatches) -> BTreeSet<String> {
 }
 
 pub fn run(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<()> {
+    start(prepare(flags, matches, notes)?)
+}
+
+/// Starts the log, and validates the flags.
+pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<Config> {
     flags.logging.start();
     flags.file.log();
     for what in notes.warnings {
         tracing::warn!("{what}");
     }
     let told = told(matches).into_iter().chain(notes.empty_lists).collect();
-    let config = Config { flags: values(matches), told, ..configure(flags)? };
+    Ok(Config { flags: values(matches), told, ..configure(flags)? })
+}
+
+pub fn start(config: Config) -> anyhow::Result<()> {
     let runtimes = Runtimes::start(config.cluster.peer_address.is_some())?;
     runtimes.threads.serving.runtime().block_on(replica::run(config, runtimes.threads.clone()))
 }

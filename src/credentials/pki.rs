@@ -421,6 +421,13 @@ fn generate_rsa(path: &Path) -> Result<KeyPair, Error> {
     KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, rcgen::RsaKeySize::_2048).map_err(|e| fail(path, e))
 }
 
+/// Issues credentials of an administrator that last an hour, with the CA in `dir`.
+pub fn temporary_admin(dir: &Path, name: &str) -> Result<Pair, Error> {
+    let uses = [ExtendedKeyUsagePurpose::ClientAuth];
+    let leaf = Leaf { name, organization: Some("system:masters"), hosts: &[], uses: &uses };
+    Authority::open(dir, "ca")?.issue(&leaf, Duration::from_secs(3600))
+}
+
 /// Reads the shared files in `dir`, for a replica that joins.
 pub fn pack(dir: &Path) -> Result<BTreeMap<String, String>, Error> {
     let there = SHARED.into_iter().filter(|(name, _)| dir.join(name).exists());

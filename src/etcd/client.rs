@@ -162,11 +162,13 @@ impl Etcd {
         bail!("--etcd-endpoints: no member of etcd answers\n  {}", failures.join("\n  "))
     }
 
-    fn new(access: &Access, endpoint: &str) -> anyhow::Result<Etcd> {
+    pub(super) fn new(access: &Access, endpoint: &str) -> anyhow::Result<Etcd> {
         // etcdctl accepts endpoints without a scheme.
         let url = if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") };
         let origin: Uri = url.parse().with_context(|| format!("--etcd-endpoints: {endpoint:?} is not a URL"))?;
-        let tls = client_config(&access.trust, access.identity.as_ref()).map_err(anyhow::Error::msg)?;
+        // Reading the CAs of the system takes long, and there may be none.
+        let trust = if origin.scheme_str() == Some("http") { &Trust::Anybody } else { &access.trust };
+        let tls = client_config(trust, access.identity.as_ref()).map_err(anyhow::Error::msg)?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http2().build();
         let client = Client::builder(TokioExecutor::new()).http2_only(true).build(connector);
         Ok(Etcd { grpc: Grpc::with_origin(client, origin).max_decoding_message_size(MAX_RESPONSE_BYTES) })

@@ -2,12 +2,14 @@
 //!
 //! - `client` reads and writes a running etcd, and `snapshot` reads the file of `etcdctl snapshot save`.
 //! - `import` converts the entries of etcd to records, and `export` does the opposite.
+//! - `probe` asks whether an etcd has a cluster.
 //!
 //! `kontiki_api::etcd` knows the keys and the encoding of the objects.
 
 pub mod client;
 pub mod export;
 pub mod import;
+pub mod probe;
 pub mod snapshot;
 
 use bytes::Bytes;

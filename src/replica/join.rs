@@ -56,6 +56,10 @@ fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("join.json")
 }
 
+pub(super) fn is_unfinished(data_dir: &Path) -> bool {
+    file(data_dir).exists()
+}
+
 impl Joining {
     fn new() -> Joining {
         Joining {

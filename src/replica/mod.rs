@@ -6,6 +6,7 @@ pub mod bootstrap;
 mod founding;
 pub mod join;
 mod keeper;
+mod kubeadm;
 pub mod loops;
 pub mod pki;
 mod records;
@@ -336,7 +337,7 @@ fn announce(config: &Config, pki: &Pki) {
 fn serving_certificate(config: &Config, pki: &Pki) -> anyhow::Result<CertifiedKey> {
     let pair = match &config.serving_files {
         Some((certificate, key)) => tls::read_pair(("--tls-cert-file", certificate), ("--tls-private-key-file", key))?,
-        None => pki.replica.serving.clone(),
+        None => pki.serving(config)?,
     };
     record_expiration("apiserver", &pair.certificate);
     tls::certified_key(&pair).map_err(anyhow::Error::msg)

@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use kontiki_raft::PeerTls;
 use rustls::pki_types::CertificateDer;
 
 use super::records::{MemberRecord, set_aside};
 use crate::auth::authenticate::OwnAuthorities;
 use crate::config::{Config, ConfigError};
-use crate::credentials::pki::{self, ClusterPki, ReplicaPki};
+use crate::credentials::pki::{self, ClusterPki, Pair, ReplicaPki};
 use crate::metrics::METRICS;
+use crate::server::tls::read_pair;
 
 /// The shared files without which a replica can't run. The private keys of CAs may be stored elsewhere.
 const REQUIRED: [&str; 3] = ["ca.crt", "peer-ca.crt", "sa.key"];
@@ -43,6 +44,30 @@ impl Pki {
         }
     }
 
+    /// The serving certificate without `--tls-cert-file`. One that somebody has put into `--cert-dir` takes precedence.
+    /// Otherwise that directory gets the replica's own, followed by the CA, because clients use the file to verify it.
+    pub fn serving(&self, config: &Config) -> anyhow::Result<Pair> {
+        let (own, authority) = (&self.replica.serving, &self.cluster.authority.certificate);
+        let Some(dir) = &config.cert_dir else { return Ok(own.clone()) };
+        let (chain_file, key_file) = (dir.join("apiserver.crt"), dir.join("apiserver.key"));
+        let [chain, key] = [&chain_file, &key_file].map(|path| path.exists().then(|| pki::read(path)).transpose());
+        let (chain, key) = (chain?, key?);
+        let is_own = match &chain {
+            Some(chain) => share_a_certificate(chain.as_bytes(), authority.as_bytes()),
+            None => key.as_ref().is_none_or(|key| *key == own.key),
+        };
+        if !is_own {
+            return Ok(read_pair(("--cert-dir", &chain_file), ("--cert-dir", &key_file))?);
+        }
+        let published = format!("{}{authority}", own.certificate);
+        if (chain.as_ref(), key.as_ref()) != (Some(&published), Some(&own.key)) {
+            std::fs::create_dir_all(dir).with_context(|| format!("--cert-dir: {}", dir.display()))?;
+            pki::write(&key_file, &own.key, 0o600)?;
+            pki::write(&chain_file, &published, 0o644)?;
+        }
+        Ok(own.clone())
+    }
+
     /// Creates missing shared files, unless they belong in `--pki-dir`.
     pub fn create(config: &Config) -> anyhow::Result<()> {
         match &config.pki_dir {
@@ -64,8 +89,10 @@ impl Pki {
         let front_proxy = (has("front-proxy-client.crt") && !has(FRONT_PROXY)).then_some(FRONT_PROXY);
         check_shared(&config.shared_pki(), REQUIRED.into_iter().chain(front_proxy))?;
         let cluster = ClusterPki::open(&config.shared_pki())?;
+        // kubeadm's serving certificate is not valid for 127.0.0.1.
+        let url = if config.kubeadm.is_some() { format!("https://{}", config.advertise) } else { config.local_url() };
         let (admin, server) = match &config.pki_dir {
-            None => (config.data_dir.join("admin.kubeconfig"), Some(config.local_url())),
+            None => (config.data_dir.join("admin.kubeconfig"), Some(url)),
             Some(_) => (cluster.admin_kubeconfig(), None),
         };
         let made = cluster.ensure_admin(&admin, server.as_deref());

@@ -21,7 +21,7 @@ use super::pki::Pki;
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::settings::{self, InForce};
 use super::threads::Threads;
-use super::{addresses, front_proxy_certificate, serving_certificate};
+use super::{addresses, front_proxy_certificate, kubeadm, serving_certificate};
 use crate::audit::Audit;
 use crate::auth::jwt::issuers::Configuration;
 use crate::auth::{Authenticator, authorization_config};
@@ -109,6 +109,7 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     if !told.allow_privileged {
         forbid_privileged();
     }
+    let told = &kubeadm::resolve(told, resident.is_some()).await?;
     let attempt = join::prepare(told, resident.as_ref()).await?;
     let permission = founding::decide(told, resident.as_ref(), attempt.is_some())?;
     if permission.keys {
@@ -137,6 +138,7 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     raft.storage.encryption = data_keys.as_ref().map(|keys| keys.encryption().clone()).unwrap_or_default();
     // A replica with a damaged state waits for the others.
     let replica = threads.raft.spawn(Replica::start(raft)).await?.map_err(|error| no_start(&config, error))?;
+    kubeadm::note_data(&config)?;
     if let Some(joining) = &mut joining {
         joining.note_data(&config.data_dir)?;
     }

@@ -1,0 +1,290 @@
+//! The binary under the name `kube-apiserver`: `kontiki serve` for programs that write kube-apiserver's command line.
+//!
+//! Such a command line names an etcd and no data directory. So this module chooses the directory, and refuses to begin
+//! with an empty one where that could hide a cluster.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use kontiki_api::discovery::documents;
+use kontiki_api::object::Fields;
+use kontiki_api::version;
+
+use super::container::{is_in_root_mount, root_is_overlay};
+use super::pflag::{self, Notes};
+use super::{ServeFlags, block_on, peer_address, serve};
+use crate::config::{Config, Kubeadm, hostname, is_name};
+use crate::credentials::tls::Trust;
+use crate::etcd::PREFIX;
+use crate::etcd::client::Access;
+use crate::etcd::probe::{self, Finding};
+use crate::server::tls::read_pair;
+
+const NAME: &str = "kube-apiserver";
+/// The heading of the flags that `kontiki serve` ignores or refuses.
+pub const HEADING: &str = "Flags under the name kube-apiserver";
+const DATA_DIR: &str = "/var/lib/kontiki";
+/// The default data directory within `--cert-dir`.
+const DATA_IN_CERT_DIR: &str = "kontiki";
+const PEER_PORT: u16 = 7001;
+
+#[derive(Args)]
+struct Flags {
+    /// Directory with apiserver.crt and apiserver.key, which are created if they are missing. Ignored with
+    /// --tls-cert-file
+    #[arg(long, value_name = "path", help_heading = HEADING)]
+    cert_dir: Option<PathBuf>,
+    /// The controlPlaneEndpoint of kubeadm. A replica without data joins the cluster that answers there, with the CA
+    /// beside --client-ca-file. --name defaults to the host name, and --peer-address to port 7001 of --advertise-address
+    #[arg(long, value_name = "host:port", value_parser = peer_address, requires = "client_ca_file",
+          conflicts_with_all = ["join", "initial_cluster", "pki_dir"], help_heading = HEADING)]
+    control_plane_endpoint: Option<String>,
+    /// URLs of an etcd. Nothing is stored there. A replica without data starts only if this etcd has no objects
+    #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = HEADING)]
+    etcd_servers: Vec<String>,
+    /// Other etcds as group/resource#URL;URL, which must have no objects either
+    #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = HEADING)]
+    etcd_servers_overrides: Vec<String>,
+    /// File with the CA of etcd's certificates
+    #[arg(long, value_name = "file", help_heading = HEADING)]
+    etcd_cafile: Option<PathBuf>,
+    /// File with the client certificate for etcd
+    #[arg(long, value_name = "file", requires = "etcd_keyfile", help_heading = HEADING)]
+    etcd_certfile: Option<PathBuf>,
+    /// File with the private key for --etcd-certfile
+    #[arg(long, value_name = "file", requires = "etcd_certfile", help_heading = HEADING)]
+    etcd_keyfile: Option<PathBuf>,
+    /// Prefix of the keys in etcd
+    #[arg(long, value_name = "string", default_value = PREFIX, help_heading = HEADING)]
+    etcd_prefix: String,
+}
+
+/// What a command line asks for.
+pub enum Call {
+    Print(String),
+    Serve(ArgMatches, Notes),
+}
+
+/// Whether the program was started under this name, for example through a link.
+pub fn is_called(arguments: &[OsString]) -> bool {
+    arguments.first().and_then(|program| Path::new(program).file_name()).is_some_and(|name| name == NAME)
+}
+
+/// Reads the arguments of the process.
+pub fn read(mut arguments: Vec<OsString>) -> Result<Call, clap::Error> {
+    let mut asked = None;
+    arguments.retain(|argument| {
+        let text = match argument.to_str().and_then(|argument| argument.strip_prefix("--version")) {
+            Some("") => Some(short_version()),
+            Some("=raw") => Some(raw_version()),
+            value => match value.and_then(|value| pflag::boolean(value.strip_prefix('=')?)) {
+                Some(is_on) => is_on.then(short_version),
+                None => return true,
+            },
+        };
+        asked = text;
+        false
+    });
+    if let Some(text) = asked {
+        return Ok(Call::Print(text));
+    }
+    arguments.insert(1, "serve".into());
+    let line = pflag::read(command(), arguments)?;
+    let matches = line.cli.try_get_matches_from(line.arguments)?;
+    Ok(Call::Serve(matches.subcommand_matches("serve").cloned().unwrap_or_default(), line.notes))
+}
+
+fn command() -> Command {
+    let help = "Directory for the Raft log, the objects and the certificates of this replica. With --cert-dir, the default \
+                is the directory kontiki within it";
+    let serve = Flags::augment_args(ServeFlags::augment_args(Command::new("serve")))
+        .mut_arg("data_dir", |flag| flag.required(false).default_value(DATA_DIR).help(help))
+        .about("Kontiki in the place of kube-apiserver and etcd. --version prints the version of Kubernetes")
+        .override_usage("kube-apiserver [flags]")
+        .after_help("Under the name kontiki, this program has commands for status, membership, backups and imports.");
+    Command::new(NAME).subcommand(serve)
+}
+
+fn short_version() -> String {
+    format!("Kubernetes {}", version::GIT)
+}
+
+/// Go's syntax for the struct behind `/version`.
+fn raw_version() -> String {
+    let version = documents::version();
+    let names = "Major Minor EmulationMajor EmulationMinor MinCompatibilityMajor MinCompatibilityMinor GitVersion \
+                 GitCommit GitTreeState BuildDate GoVersion Compiler Platform";
+    let field = |name: &str| {
+        let key = name[..1].to_lowercase() + &name[1..];
+        format!("{name}:{:?}", version.text_at(&[key.as_str()]))
+    };
+    format!("version.Info{{{}}}", names.split_whitespace().map(field).collect::<Vec<_>>().join(", "))
+}
+
+pub fn run(call: Call) -> anyhow::Result<()> {
+    let (matches, notes) = match call {
+        Call::Serve(matches, notes) => (matches, notes),
+        Call::Print(text) => {
+            println!("{text}");
+            return Ok(());
+        }
+    };
+    let flags = Flags::from_arg_matches(&matches)?;
+    let mut config = serve::prepare(ServeFlags::from_arg_matches(&matches)?, &matches, notes)?;
+    let is_given = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let etcd_flags = ["servers", "servers_overrides", "cafile", "certfile", "keyfile", "prefix"];
+    for flag in etcd_flags.into_iter().filter(|flag| is_given(&format!("etcd_{flag}"))) {
+        tracing::warn!(
+            "--etcd-{} is only used to look for an existing cluster: nothing is stored in etcd",
+            flag.replace('_', "-")
+        );
+    }
+    match (&flags.cert_dir, &config.serving_files) {
+        (Some(_), Some(_)) => tracing::warn!("--cert-dir is not used for certificates, because of --tls-cert-file"),
+        _ => config.cert_dir.clone_from(&flags.cert_dir),
+    }
+    let is_temporary = block_on(choose_data_dir(&flags, &mut config))?;
+    if !is_temporary {
+        check_mount(&config.data_dir)?;
+        follow_kubeadm(&flags, &mut config)?;
+    }
+    config.flags.insert("data-dir".into(), config.data_dir.display().to_string());
+    config.flags.insert("name".into(), config.name.clone());
+    config.flags.insert("peer-address".into(), config.cluster.peer_address.clone().unwrap_or_default());
+    tracing::info!(dir = %config.data_dir.display(), "this is Kontiki {}, which stores the objects itself", version::OWN);
+    serve::start(config)
+}
+
+/// Sets the data directory, and fails if it is empty while an etcd may have the cluster. Returns whether the etcd is the
+/// placeholder of a test rig, whose data need not last.
+async fn choose_data_dir(flags: &Flags, config: &mut Config) -> anyhow::Result<bool> {
+    let is_told = config.told.contains("data-dir");
+    // kube-apiserver's default is in /run, which a reboot empties.
+    let lasts = |dir: &&PathBuf| !dir.starts_with("/run") && !dir.starts_with("/var/run");
+    if let Some(dir) = config.cert_dir.as_ref().filter(lasts).filter(|_| !is_told) {
+        config.data_dir = dir.join(DATA_IN_CERT_DIR);
+    }
+    if flags.etcd_servers.is_empty() && flags.etcd_servers_overrides.is_empty() || config.join.is_some() {
+        return Ok(false);
+    }
+    // The start reports a directory that can't be read.
+    let has_data = !matches!(kontiki_raft::resident(&config.data_dir), Ok(None));
+    let may_be_placeholder = flags.etcd_servers.iter().any(|url| probe::may_be_placeholder(url));
+    if has_data && (config.data_dir != Path::new(DATA_DIR) || is_told || !may_be_placeholder) {
+        return Ok(false);
+    }
+    let prefix = format!("/{}/", flags.etcd_prefix.trim_matches('/')).replace("//", "/");
+    for endpoints in flags.etcds()? {
+        let found = async { probe::examine(&flags.access(&endpoints)?, &prefix).await }.await;
+        let (etcd, dir) = (endpoints.join(","), config.data_dir.display().to_string());
+        let import =
+            format!("stop all kube-apiservers and run `kontiki import --data-dir {dir} --etcd-endpoints {etcd}`");
+        match found {
+            Ok(Finding::Placeholder { data_dir }) => {
+                let own = flags.cert_dir.as_ref().map(|dir| dir.join(DATA_IN_CERT_DIR)).or(data_dir);
+                if let Some(own) = own.filter(|_| !is_told) {
+                    config.data_dir = own;
+                }
+                return Ok(true);
+            }
+            _ if has_data => break,
+            Ok(Finding::Empty) => {}
+            Ok(Finding::Objects) => bail!(
+                "--etcd-servers: {etcd} has a cluster below {prefix}, and {dir} has no data. This is Kontiki, which does \
+                 not use etcd: it would serve an empty cluster, and kubelets would stop all pods. To move the cluster, \
+                 {import}. To keep etcd, run the real kube-apiserver"
+            ),
+            Err(error) => bail!(
+                "--etcd-servers: can't tell whether {etcd} has a cluster ({error:#}), and {dir} has no data. This is \
+                 Kontiki, which does not use etcd. To move a cluster, {import}. For a new one, give the flag an empty value"
+            ),
+        }
+    }
+    Ok(false)
+}
+
+impl Flags {
+    /// The URLs of the members of each etcd.
+    fn etcds(&self) -> anyhow::Result<Vec<Vec<String>>> {
+        let mut etcds = vec![self.etcd_servers.clone()];
+        for item in &self.etcd_servers_overrides {
+            let wrong = || format!("--etcd-servers-overrides: expected group/resource#URL;URL, not {item:?}");
+            etcds.push(item.split_once('#').with_context(wrong)?.1.split(';').map(str::to_owned).collect());
+        }
+        etcds.retain(|endpoints| !endpoints.is_empty());
+        Ok(etcds)
+    }
+
+    fn access(&self, endpoints: &[String]) -> anyhow::Result<Access> {
+        let trust = match &self.etcd_cafile {
+            Some(path) => {
+                let read = crate::credentials::text::read(path);
+                Trust::Bundle(read.with_context(|| format!("--etcd-cafile: {}", path.display()))?)
+            }
+            None => Trust::System,
+        };
+        let files = self.etcd_certfile.as_deref().zip(self.etcd_keyfile.as_deref());
+        let identity = files.map(|(chain, key)| read_pair(("--etcd-certfile", chain), ("--etcd-keyfile", key)));
+        let scheme = if self.etcd_cafile.is_some() || files.is_some() { "https" } else { "http" };
+        let url = |url: &String| if url.contains("://") { url.clone() } else { format!("{scheme}://{url}") };
+        Ok(Access { endpoints: endpoints.iter().map(url).collect(), trust, identity: identity.transpose()? })
+    }
+}
+
+/// Refuses a data directory that disappears with its container. Tests often run in containers and choose a temporary
+/// directory, but then this is not the container's first process.
+fn check_mount(dir: &Path) -> anyhow::Result<()> {
+    let is_container = rustix::process::getpid().is_init() || dir == Path::new(DATA_DIR) && root_is_overlay();
+    if is_container && is_in_root_mount(dir).with_context(|| format!("--data-dir: {}", dir.display()))? {
+        bail!(
+            "--data-dir: {0} is in the file system of a container, so a restart would leave an empty cluster. This is \
+             Kontiki, which stores the objects there and not in etcd. Mount a directory of the machine at {0}; with \
+             kubeadm, add it to apiServer.extraVolumes",
+            dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Derives the settings that differ between machines, if the flags are those of kubeadm.
+fn follow_kubeadm(flags: &Flags, config: &mut Config) -> anyhow::Result<()> {
+    let pki_dir = config.authentication.client_ca_file.as_deref().and_then(Path::parent).map(Path::to_owned);
+    let has_files =
+        |dir: &PathBuf| ["ca.crt", "front-proxy-ca.crt", "sa.key"].iter().all(|name| dir.join(name).exists());
+    let endpoint = flags.control_plane_endpoint.clone();
+    let Some(pki_dir) = pki_dir.filter(has_files) else {
+        if endpoint.is_some() {
+            bail!(
+                "--control-plane-endpoint needs kubeadm's ca.crt, front-proxy-ca.crt and sa.key beside --client-ca-file"
+            );
+        }
+        return Ok(());
+    };
+    let is_set_up = ["data-dir", "pki-dir", "join", "initial-cluster"].iter().any(|flag| config.told.contains(*flag));
+    if endpoint.is_none() && (is_set_up || config.data_dir != Path::new(DATA_DIR)) {
+        return Ok(());
+    }
+    if !config.told.contains("name") {
+        let resident = kontiki_raft::resident(&config.data_dir).ok().flatten();
+        let of_host = || hostname().map(|name| name.replace(['.', '_'], "-")).filter(|name| is_name(name));
+        let name = resident.map(|resident| resident.name).or_else(of_host);
+        config.name = name.context("--name: the host name is not usable as the name of a replica; set the flag")?;
+    }
+    if endpoint.is_some() {
+        config.cluster.peer_address.get_or_insert(SocketAddr::new(config.advertise.ip(), PEER_PORT).to_string());
+    }
+    config.kubeadm = Some(Kubeadm { pki_dir, endpoint });
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn command_definition_is_valid() {
+        super::command().debug_assert();
+    }
+}

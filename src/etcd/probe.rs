@@ -1,0 +1,84 @@
+//! Asks the etcd of a kube-apiserver's command line whether it has a cluster.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use bytes::Bytes;
+use futures_util::future::select_ok;
+use http::StatusCode;
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::client::{Access, Etcd};
+
+/// etcd is often started together with the API server, and may not listen yet.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_VERSION_BYTES: usize = 16 << 10;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// The `etcd` of a test rig, which stores nothing. It may name a directory that ends with the test.
+    Placeholder {
+        data_dir: Option<PathBuf>,
+    },
+    Empty,
+    Objects,
+}
+
+/// The placeholder has no TLS.
+pub fn may_be_placeholder(url: &str) -> bool {
+    url.starts_with("http://")
+}
+
+/// Asks all members at once. The read is linearizable, so the first answer is that of the whole etcd.
+pub async fn examine(access: &Access, prefix: &str) -> anyhow::Result<Finding> {
+    anyhow::ensure!(!access.endpoints.is_empty(), "no member is named");
+    let end = Instant::now() + TIMEOUT;
+    let members = access.endpoints.iter().map(|url| Box::pin(keep_asking(access, url, prefix, end)));
+    select_ok(members).await.map(|(finding, _)| finding)
+}
+
+async fn keep_asking(access: &Access, url: &str, prefix: &str, end: Instant) -> anyhow::Result<Finding> {
+    let (mut pause, mut failure) = (FIRST_RETRY_INTERVAL, anyhow!("no answer"));
+    loop {
+        match timeout_at(end, ask(access, url, prefix)).await {
+            Ok(Ok(finding)) => return Ok(finding),
+            Ok(Err(error)) => failure = error,
+            Err(_) => {}
+        }
+        if Instant::now() + pause >= end {
+            return Err(failure);
+        }
+        sleep(pause).await;
+        pause = MAX_RETRY_INTERVAL.min(2 * pause);
+    }
+}
+
+async fn ask(access: &Access, url: &str, prefix: &str) -> anyhow::Result<Finding> {
+    if may_be_placeholder(url)
+        && let Some(placeholder) = placeholder(url).await
+    {
+        return Ok(placeholder);
+    }
+    let is_empty = Etcd::new(access, url)?.is_empty(prefix).await?;
+    Ok(if is_empty { Finding::Empty } else { Finding::Objects })
+}
+
+/// `None` for any other answer, and for none: an etcd may serve only gRPC at this port.
+async fn placeholder(url: &str) -> Option<Finding> {
+    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
+    let response = client.get(format!("{}/version", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
+    if response.status() != StatusCode::OK {
+        return None;
+    }
+    let body = Limited::new(response.into_body(), MAX_VERSION_BYTES).collect().await.ok()?.to_bytes();
+    let version: Value = serde_json::from_slice(&body).ok()?;
+    let data_dir = version["dataDir"].as_str().filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    (version["kontiki"] == "placeholder").then_some(Finding::Placeholder { data_dir })
+}

@@ -1,0 +1,154 @@
+//! The start of a replica whose flags and certificates come from kubeadm.
+//!
+//! All machines of such a control plane have the same flags and the key of the CA. With that key, a replica without data
+//! gets a join token from the control plane's endpoint. An endpoint that doesn't answer is no proof that there is no
+//! cluster, and kubeadm's certificates keep no record of one. So only a replica that finds the file [`FIRST`] founds a
+//! cluster. The file is in the data directory and is used once, so a machine that loses its data has no such permission.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use http::{Method, StatusCode};
+use rustls::pki_types::ServerName;
+use serde::Deserialize;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::join::{self, Reminder};
+use super::pki::share_a_certificate;
+use crate::config::{Config, Join, Kubeadm};
+use crate::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
+use crate::credentials::pki::{self, Pair};
+use crate::credentials::tls::{Trust, client_config};
+use crate::server::members::TOKENS;
+
+/// The file in the data directory that allows a replica to found a cluster.
+const FIRST: &str = "first";
+/// The time to wait for the cluster. The kubelet starts the replica again after it.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const TOKEN_LIFETIME: &str = "10m";
+
+/// The response to the creation of a join token.
+#[derive(Deserialize)]
+struct Created {
+    token: String,
+    /// The replica itself. The load balancer might send later requests to the one that joins.
+    server: String,
+}
+
+/// Returns the configuration with the cluster to join, if there is one. Fails if the replica has no data and may neither
+/// join nor found a cluster.
+pub async fn resolve(told: &Config, has_data: bool) -> anyhow::Result<Config> {
+    let mut config = told.clone();
+    let Some(kubeadm) = &told.kubeadm else { return Ok(config) };
+    if !has_data {
+        config.join = find_cluster(told, kubeadm).await?;
+    } else if let Some(endpoint) = kubeadm.endpoint.as_ref().filter(|_| join::is_unfinished(&told.data_dir)) {
+        // The cluster may need this replica for a quorum, so the join continues without a token, too.
+        let asked = ask(kubeadm, endpoint, &administrator(told, kubeadm)?).await;
+        config.join = asked.inspect_err(|error| tracing::warn!("got no join token from {endpoint}: {error:#}")).ok();
+    }
+    if has_data || config.join.is_none() {
+        adopt_authorities(told, kubeadm)?;
+    }
+    Ok(config)
+}
+
+/// Ends the permission to found a cluster, once the replica has data.
+pub fn note_data(config: &Config) -> anyhow::Result<()> {
+    if config.kubeadm.is_none() {
+        return Ok(());
+    }
+    let path = config.data_dir.join(FIRST);
+    match std::fs::remove_file(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| path.display().to_string()),
+    }
+}
+
+/// `None` if this replica founds the cluster.
+async fn find_cluster(config: &Config, kubeadm: &Kubeadm) -> anyhow::Result<Option<Join>> {
+    let (dir, first) = (config.data_dir.display(), config.data_dir.join(FIRST));
+    let cures = format!(
+        "This replica does not found an empty cluster with kubeadm's certificates, because kubelets would stop all pods. \
+         If the disk is not mounted, mount it. If the cluster is in etcd, use `kontiki import`. If no member is left, use \
+         `kontiki snapshot restore`. On the first machine of a new cluster, run `touch {}`",
+        first.display()
+    );
+    let Some(endpoint) = &kubeadm.endpoint else {
+        if first.exists() {
+            return Ok(None);
+        }
+        bail!("{dir} has no data, and there is no --control-plane-endpoint at which to join a cluster. {cures}");
+    };
+    let identity = administrator(config, kubeadm)?;
+    let (end, mut reminder) = (Instant::now() + JOIN_TIMEOUT, Reminder::default());
+    let mut has_answered = false;
+    loop {
+        let error = match ask(kubeadm, endpoint, &identity).await {
+            Ok(join) => return Ok(Some(join)),
+            Err(error) => error,
+        };
+        let code = error.downcast_ref::<Failed>().map(|failed| failed.code);
+        has_answered |= code.is_some();
+        if code == Some(StatusCode::NOT_FOUND) {
+            bail!(
+                "{dir} has no data, and the cluster at {endpoint} is served by kube-apiserver. To move it, stop all \
+                 kube-apiservers and run `kontiki import`"
+            );
+        }
+        if !has_answered && first.exists() {
+            return Ok(None);
+        }
+        let problem = format!("{dir} has no data, and {endpoint} lets nobody join ({error:#}). {cures}");
+        if Instant::now() >= end {
+            bail!(problem);
+        }
+        if reminder.is_due(Instant::now()) {
+            tracing::warn!("{problem}");
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn administrator(config: &Config, kubeadm: &Kubeadm) -> anyhow::Result<Pair> {
+    let issued = pki::temporary_admin(&kubeadm.pki_dir, &format!("kontiki:replica:{}", config.name));
+    issued.context("--control-plane-endpoint needs the key of kubeadm's CA")
+}
+
+async fn ask(kubeadm: &Kubeadm, endpoint: &str, identity: &Pair) -> anyhow::Result<Join> {
+    let trust = Trust::Bundle(pki::read(&kubeadm.pki_dir.join("ca.crt"))?);
+    let tls = client_config(&trust, Some(identity)).map_err(anyhow::Error::msg)?;
+    let (url, path) = (format!("https://{endpoint}"), format!("{TOKENS}?ttl={TOKEN_LIFETIME}"));
+    let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
+    let asking = async { client::body(client::exchange(&url, tls, name, Method::POST, &path, None, "").await?).await };
+    let body = timeout(REQUEST_TIMEOUT, asking).await.map_err(|_| anyhow!("timed out"))??;
+    let Created { token, server } = serde_json::from_slice(&body).context("invalid response")?;
+    Ok(Join { url: server, token: token.parse().map_err(anyhow::Error::msg)?, learner: false })
+}
+
+/// Makes kubeadm's CAs and key those of the replica, so that its join tokens and its kubeconfig fit the certificate that it
+/// serves. The copies follow a rotation, in which the old and the new `ca.crt` have a certificate in common.
+fn adopt_authorities(config: &Config, kubeadm: &Kubeadm) -> anyhow::Result<()> {
+    // Without the key of kubeadm's CA, the replica has CAs of its own. In a rotation, the key may not fit for a while.
+    if administrator(config, kubeadm).is_err() {
+        return Ok(());
+    }
+    let dir = config.own_pki();
+    let (mut theirs, own) = (pki::pack(&kubeadm.pki_dir)?, pki::pack(&dir)?);
+    if let Some((theirs, own)) = theirs.get("ca.crt").zip(own.get("ca.crt"))
+        && !share_a_certificate(theirs.as_bytes(), own.as_bytes())
+    {
+        bail!(
+            "{} belongs to a cluster with another CA than the one in {1}. `kubeadm reset` does not delete this \
+             directory: move it aside. If you have replaced the CA of this cluster, copy ca.crt and ca.key from {1} to {2}",
+            config.data_dir.display(),
+            kubeadm.pki_dir.display(),
+            dir.display()
+        );
+    }
+    theirs.retain(|name, content| own.get(name) != Some(content));
+    Ok(pki::unpack(&dir, &theirs)?)
+}
