@@ -104,6 +104,18 @@ if ! command -v kube-controller-manager >/dev/null || ! command -v kube-schedule
     echo "$0: kube-controller-manager or kube-scheduler is missing: tests/controllers.rs is skipped" >&2
   export PATH="$PATH:$tools/kubernetes/bin"
 fi
+# What a machine of kubeadm needs besides Debian (tests/kubeadm). The packages are unpacked, because containerd's starts a
+# service.
+if [ -n "${DEBIAN_ROOT:-}" ] && command -v kubeadm >/dev/null && command -v kubelet >/dev/null; then
+  export NODE_ROOT="$tools/node"
+  if [ ! -e "$NODE_ROOT" ]; then
+    mkdir -p "$NODE_ROOT.$$"
+    (cd "$NODE_ROOT.$$" && apt-get download -qq busybox-static containerd containernetworking-plugins runc &&
+      for package in *.deb; do dpkg-deb -x "$package" . && rm "$package" || exit; done) ||
+      die "containerd could not be downloaded"
+    mv -T "$NODE_ROOT.$$" "$NODE_ROOT" || rm -r "${NODE_ROOT:?}.$$"
+  fi
+fi
 CHROMIUM="$(command -v chromium || command -v chromium-headless-shell || true)"
 if [ -z "$CHROMIUM" ]; then
   need_packages chromium-headless-shell

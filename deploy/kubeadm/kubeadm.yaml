@@ -1,28 +1,23 @@
-# Configuration for `kubeadm init`, in which Kontiki takes the place of kube-apiserver and etcd.
+# Configuration for `kubeadm init`, in which Kontiki takes the place of kube-apiserver and etcd (docs/kubeadm.md).
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
-localAPIEndpoint:
-  advertiseAddress: 192.168.10.1
-patches:
-  # Contains kube-apiserver+json.yaml, which replaces the image and the command.
-  directory: /etc/kubernetes/patches
+nodeRegistration:
+  # There is no etcd to ask.
+  ignorePreflightErrors: [ExternalEtcdVersion]
 ---
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
-kubernetesVersion: v1.36.0
+kubernetesVersion: v1.36.2
 # A load balancer or virtual IP in front of the replicas.
 controlPlaneEndpoint: 192.168.10.100:8443
 etcd:
-  # kubeadm needs an etcd. It only writes the endpoint of an external one to the flag that is emptied below.
+  # Keeps kubeadm from starting an etcd. It only writes this endpoint to the flag that is emptied below.
   external:
     endpoints: [https://etcd.invalid:2379]
 apiServer:
-  # For `kontiki balancer`, and for commands on the machine itself.
-  certSANs: [127.0.0.1]
   extraArgs:
   - {name: etcd-servers, value: ""}
-  # The flags that differ between machines: name, peer-address, join and token.
-  - {name: config, value: /etc/kontiki/kontiki.yaml}
+  # The same as controlPlaneEndpoint. New replicas join the cluster through it.
+  - {name: control-plane-endpoint, value: "192.168.10.100:8443"}
   extraVolumes:
-  - {name: kontiki-config, hostPath: /etc/kontiki, mountPath: /etc/kontiki, readOnly: true}
   - {name: kontiki-data, hostPath: /var/lib/kontiki, mountPath: /var/lib/kontiki, pathType: DirectoryOrCreate}

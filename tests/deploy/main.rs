@@ -1,4 +1,4 @@
-//! What `deploy/` offers to operators: the runbook, the package, the container image and the files for kubeadm.
+//! What `deploy/` offers to operators: the runbook, the package and the container image.
 //!
 //! These tests need root and the Debian system that `tests/tools.sh` creates.
 
@@ -7,15 +7,11 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod machines;
-#[path = "../../chaos/src/ports.rs"]
-mod ports;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use kontiki::credentials::pki::{ClusterPki, ReplicaPki};
 use machines::{Machine, Network};
 use serde_json::Value;
 
@@ -174,37 +170,6 @@ fn runbook_works_on_fresh_machines() {
 }
 
 #[test]
-fn manifest_of_kubeadm_starts_a_replica() {
-    let dir = tempfile::tempdir().unwrap();
-    let pki = dir.path().join("pki");
-    // The files that kubeadm creates have the same names.
-    let cluster = ClusterPki::create(&pki).unwrap();
-    ReplicaPki::ensure(&pki, &cluster, "n1", &["127.0.0.1".to_owned()]).unwrap();
-    let config = dir.path().join("kontiki.yaml");
-    std::fs::write(&config, format!("data-dir: {}\nname: n1\n", dir.path().join("data").display())).unwrap();
-
-    let manifest = std::fs::read(repository().join("tests/release/kubeadm-apiserver.yaml")).unwrap();
-    let manifest = kontiki_api::codec::from_yaml(&manifest).unwrap().value;
-    let container = &manifest["spec"]["containers"][0];
-    assert!(container["image"].as_str().unwrap().contains("/kontiki:"));
-    let words = container["command"].as_array().unwrap().iter().map(|word| word.as_str().unwrap());
-    let port = ports::reserve().unwrap();
-    let words = words.map(|word| {
-        word.replace("/etc/kubernetes/pki", pki.to_str().unwrap())
-            .replace("/etc/kontiki/kontiki.yaml", config.to_str().unwrap())
-            .replace("--secure-port=6443", &format!("--secure-port={port}"))
-    });
-    let words: Vec<String> = words.collect();
-    assert_eq!(words[0], "kontiki");
-    let mut replica = Command::new(common::program("kontiki"));
-    let mut replica = replica.args(&words[1..]).stdout(Stdio::piped()).spawn().unwrap();
-    let ready = BufReader::new(replica.stdout.take().unwrap()).lines().next();
-    replica.kill().unwrap();
-    replica.wait().unwrap();
-    assert!(ready.is_some_and(|line| line.unwrap().contains("is ready")));
-}
-
-#[test]
 fn image_contains_all_that_the_binary_needs() {
     if !rustix::process::geteuid().is_root() {
         return common::skip::skip("chroot needs root");
@@ -228,6 +193,8 @@ fn image_contains_all_that_the_binary_needs() {
         assert!(output.stdout.starts_with(b"kontiki "), "{output:?}");
         let output = Command::new("chroot").arg(&root).args(["/usr/bin/kontiki-chaos", "--version"]).output().unwrap();
         assert!(output.stdout.starts_with(b"kontiki-chaos "), "{output:?}");
+        let output = Command::new("chroot").arg(&root).args(["/usr/bin/kube-apiserver", "--version"]).output().unwrap();
+        assert!(output.stdout.starts_with(b"Kubernetes v1."), "{output:?}");
         std::fs::remove_dir_all(&root).unwrap();
     }
 }

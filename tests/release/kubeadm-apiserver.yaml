@@ -11,13 +11,12 @@ metadata:
 spec:
   containers:
   - command:
-    - kontiki
-    - serve
+    - kube-apiserver
     - --advertise-address=10.0.0.1
     - --allow-privileged=true
     - --authorization-mode=Node,RBAC
     - --client-ca-file=/etc/kubernetes/pki/ca.crt
-    - --config=/etc/kontiki/kontiki.yaml
+    - --control-plane-endpoint=192.168.10.100:8443
     - --enable-admission-plugins=NodeRestriction
     - --enable-bootstrap-token-auth=true
     - --etcd-servers=
@@ -38,7 +37,7 @@ spec:
     - --service-cluster-ip-range=10.96.0.0/12
     - --tls-cert-file=/etc/kubernetes/pki/apiserver.crt
     - --tls-private-key-file=/etc/kubernetes/pki/apiserver.key
-    image: docker.io/library/kontiki:0.1.0
+    image: registry.k8s.io/kube-apiserver:v1.36.2
     imagePullPolicy: IfNotPresent
     livenessProbe:
       failureThreshold: 8
@@ -87,9 +86,6 @@ spec:
     - mountPath: /etc/kubernetes/pki
       name: k8s-certs
       readOnly: true
-    - mountPath: /etc/kontiki
-      name: kontiki-config
-      readOnly: true
     - mountPath: /var/lib/kontiki
       name: kontiki-data
     - mountPath: /usr/local/share/ca-certificates
@@ -117,10 +113,6 @@ spec:
       path: /etc/kubernetes/pki
       type: DirectoryOrCreate
     name: k8s-certs
-  - hostPath:
-      path: /etc/kontiki
-      type: ""
-    name: kontiki-config
   - hostPath:
       path: /var/lib/kontiki
       type: DirectoryOrCreate

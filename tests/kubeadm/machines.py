@@ -1,0 +1,199 @@
+"""Machines with containerd and a kubelet, and their network 192.168.10.0/24.
+
+This process is the first one of its namespaces (see `run`). Its own network namespace has the bridge, the load balancer,
+and the gateway of the machines, which leads nowhere. Disks are in memory.
+"""
+
+import hashlib
+import io
+import json
+import os
+import re
+import shutil
+import subprocess
+import tarfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+ENDPOINT = "192.168.10.100"
+WAIT_SECONDS = 300
+COMMAND_SECONDS = 900
+
+CONTAINERD = """version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "{pause}"
+restrict_oom_score_adj = true
+disable_apparmor = true
+[plugins."io.containerd.grpc.v1.cri".cni]
+bin_dir = "/usr/lib/cni"
+"""
+HAPROXY = f"""global
+  maxconn 500
+defaults
+  mode tcp
+  timeout connect 1s
+  timeout client 1h
+  timeout server 1h
+  retries 3
+  option redispatch 1
+listen api
+  bind {ENDPOINT}:8443
+  option httpchk GET /readyz
+  default-server check check-ssl verify none inter 1s fall 2 rise 1 on-marked-down shutdown-sessions
+  timeout check 10s
+""" + "".join(f"  server n{host} 192.168.10.{host}:6443\n" for host in (1, 2, 3))
+
+
+class Failed(Exception):
+    """A command has failed, or a condition was not met in time."""
+
+
+def call(*command: str | Path) -> str:
+    """Runs a command, and returns its output and its errors."""
+    done = subprocess.run(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=COMMAND_SECONDS,
+        check=False,
+    )
+    if done.returncode != 0:
+        raise Failed(f"{command[-1]}\n{done.stdout}")
+    return done.stdout
+
+
+def wait_for(what: str, is_met: Callable[[], object]) -> None:
+    """Waits for a condition. A command that fails means that it is not met."""
+    end, failure = time.monotonic() + WAIT_SECONDS, ""
+    while time.monotonic() < end:
+        try:
+            if is_met():
+                return
+        except Failed as error:
+            failure = str(error)
+        time.sleep(1)
+    raise Failed(f"timed out waiting for {what}\n{failure}")
+
+
+def program(name: str) -> Path:
+    found = shutil.which(name)
+    if found is None:
+        raise Failed(f"{name} is missing; tests/tools.sh installs it")
+    return Path(found).resolve()
+
+
+def write_image(archive: Path, names: list[str], binary: Path, entrypoint: list[str] | None = None) -> None:
+    """Writes an image that has one program with its libraries, in the format of `docker save`."""
+    libraries = subprocess.run(["ldd", binary], capture_output=True, text=True, check=False).stdout
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w", dereference=True) as files:
+        files.add(binary, f"usr/bin/{binary.name}")
+        # A static position-independent program may still name the loader.
+        for library in {*re.findall(r"/\S+", libraries), *map(str, Path("/lib64").glob("ld-linux*"))}:
+            files.add(library)
+    config = {
+        "architecture": call("dpkg", "--print-architecture").strip(),
+        "os": "linux",
+        "config": {"Env": ["PATH=/usr/bin"], "Entrypoint": entrypoint},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getbuffer()).hexdigest()}"]},
+    }
+    manifest = [{"Config": "config.json", "RepoTags": names, "Layers": ["layer.tar"]}]
+    contents = {"config.json": json.dumps(config).encode(), "manifest.json": json.dumps(manifest).encode()}
+    with tarfile.open(archive, "w") as image:
+        for name, content in {**contents, "layer.tar": layer.getvalue()}.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(content)
+            image.addfile(entry, io.BytesIO(content))
+
+
+class Network:
+    """Also has the files that all machines see. Images in `images` are imported at the first start of a machine."""
+
+    def __init__(self, work: Path, pause: str) -> None:
+        call("mount", "-t", "tmpfs", "tmpfs", work)
+        self.work, self.files = work, work / "files"
+        self.images, self.programs, self.home = (self.files / path for path in ("images", "usr/local/bin", "root"))
+        for directory in (self.images, self.programs, self.home, self.files / "etc/containerd"):
+            directory.mkdir(parents=True)
+        for name in ("kubeadm", "kubelet"):
+            shutil.copy(program(name), self.programs)
+        shutil.copy(os.environ["KUBECTL"], self.programs / "kubectl")
+        shutil.copytree(HERE / "units", self.files / "etc/systemd/system")
+        (self.files / "etc/containerd/config.toml").write_text(CONTAINERD.format(pause=pause))
+        (self.files / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
+        busybox = next(Path(os.environ["NODE_ROOT"]).glob("**/bin/busybox"))
+        # As the first process of a pod, a shell must ask for SIGTERM.
+        idle = ["busybox", "sh", "-c", "trap exit TERM; busybox sleep 1000000 & wait"]
+        write_image(self.images / "busybox.tar", [pause, "docker.io/library/busybox:1"], busybox, idle)
+        for command in ("link set lo up", "link add lan up type bridge", f"address add {ENDPOINT}/24 dev lan"):
+            call("ip", *command.split())
+        (work / "haproxy.cfg").write_text(HAPROXY)
+        call("haproxy", "-q", "-D", "-f", work / "haproxy.cfg")
+
+
+class Machine:
+    """The machine nHOST, with the address 192.168.10.HOST."""
+
+    def __init__(self, network: Network, host: int) -> None:
+        self.network, self.host, self.name = network, host, f"n{host}"
+        self.address = f"192.168.10.{host}"
+        self.switch_on()
+        ranges = [[{"subnet": f"10.244.{host}.0/24"}]]
+        bridge = {"type": "bridge", "isDefaultGateway": True, "ipam": {"type": "host-local", "ranges": ranges}}
+        self.write(
+            "/etc/cni/net.d/pods.conflist", json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]})
+        )
+        self.run("for image in /images/*; do ctr --namespace k8s.io image import $image; done")
+
+    def switch_on(self) -> None:
+        namespaces = ["--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc"]
+        disk = self.network.work / self.name
+        self.process = subprocess.Popen(["unshare", *namespaces, HERE / "boot", self.name, disk, self.network.files])
+        children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
+        wait_for(f"{self.name} to start", children.read_text)
+        self.init = children.read_text().strip()
+        wait_for(f"{self.name} to boot", Path(f"/proc/{self.init}/root/run/booted").exists)
+        call("ip", "link", "add", self.name, "up", "master", "lan", "type", "veth", "peer", "eth0", "netns", self.init)
+        self.run(
+            f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up\n"
+            f"ip route add default via {ENDPOINT}"
+        )
+        wait_for(f"containerd on {self.name}", lambda: self.run("ctr version"))
+
+    def switch_off(self) -> None:
+        """Without notice: the cable goes first."""
+        call("ip", "link", "delete", self.name)
+        os.kill(int(self.init), 9)
+        self.process.wait()
+
+    def run(self, script: str) -> str:
+        """Runs commands in the home directory of root, and returns their output and their errors."""
+        enter = "".join(
+            f"echo $$ >{self.group(group)}/cgroup.procs; " for group in os.environ["CONTROL_GROUPS"].split()
+        )
+        inside = ["nsenter", "--all", "--target", self.init, "env", "-i", "HOME=/root"]
+        inside += [
+            "PATH=/usr/local/bin:/usr/sbin:/usr/bin",
+            "bash",
+            "-eo",
+            "pipefail",
+            "-c",
+            f"cd # {self.name}\n{script}",
+        ]
+        return call("bash", "-ec", f'{enter}exec "$@"', "bash", *inside)
+
+    def group(self, parent: str) -> Path:
+        """The control group for commands. In version 2, a group with children has no processes."""
+        own = Path(parent, self.name)
+        return own / "init.scope" if (own / "init.scope").exists() else own
+
+    def write(self, path: str, text: str) -> None:
+        self.run(f"mkdir -p $(dirname {path})\ncat >{path} <<'END'\n{text}\nEND")
+
+    def logs(self) -> str:
+        files = "/var/log/kubelet.log /var/log/pods/*/{kube-apiserver,kube-controller-manager,etcd}/*"
+        return self.run(f"tail -n 15 {files} 2>/dev/null | cut -c -500 || true")

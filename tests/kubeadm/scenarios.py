@@ -1,0 +1,330 @@
+"""Runs the commands of docs/kubeadm.md as they are written, and checks their effects. `run` starts this file.
+
+The page names versions of Kubernetes 1.36. They are replaced by versions that the installed kubeadm accepts.
+"""
+
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import ssl
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+from machines import ENDPOINT, HERE, Failed, Machine, Network, call, program, wait_for, write_image
+
+REPOSITORY = HERE.parent.parent
+INSTALLED, UPGRADED = "v1.36.2", "v1.36.3"
+ADMIN = "--kubeconfig /var/lib/kontiki/admin.kubeconfig"
+KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf --request-timeout 20s"
+# The machines have no images of these addons, and may have version 1 of control groups.
+FOR_THESE_MACHINES = """dns: {disabled: true}
+proxy: {disabled: true}
+---
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+cgroupDriver: cgroupfs
+failCgroupV1: false
+failSwapOn: false
+fileCheckFrequency: 2s
+"""
+# Debian's etcd is older than these paths of kubeadm's probes.
+PROBES = {f"{probe}Probe": {"httpGet": {"path": "/health"}} for probe in ("liveness", "readiness", "startup")}
+ETCD_PATCH = json.dumps({"spec": {"containers": [{"name": "etcd", **PROBES}]}})
+
+
+def deployment(replicas: int) -> dict[str, Any]:
+    serve = "busybox hostname >/index.html; trap exit TERM; busybox httpd -f -h / & wait"
+    container = {
+        "name": "web",
+        "image": "busybox:1",
+        "imagePullPolicy": "Never",
+        "command": ["busybox", "sh", "-c", serve],
+        "readinessProbe": {"httpGet": {"port": 80}, "periodSeconds": 2, "timeoutSeconds": 10},
+    }
+    pod = {
+        "containers": [container],
+        "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}],
+    }
+    template = {"metadata": {"labels": {"app": "web"}}, "spec": pod}
+    spec = {"replicas": replicas, "selector": {"matchLabels": {"app": "web"}}, "template": template}
+    return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec}
+
+
+def check(is_true: object, what: object) -> None:
+    if not is_true:
+        raise Failed(f"not as expected: {what}")
+
+
+class Cluster:
+    def __init__(self, work: Path, kontiki: Path) -> None:
+        self.kontiki, self.began = kontiki, time.monotonic()
+        self.page = (REPOSITORY / "docs/kubeadm.md").read_text()
+        self.words: dict[str, str] = {}
+        kubeadm = call("kubeadm", "version", "--output", "short").strip()
+        minor = kubeadm.rsplit(".", 1)[0]
+        # The server reports 1.36 whatever its tag is. kubeadm 1.34 takes an upgrade for a step back by two releases, which
+        # it allows only to a pre-release and with --force.
+        self.words[INSTALLED], self.words[UPGRADED] = f"{minor}.0", f"{minor}.1-rc.0"
+        self.words["--yes"] = "--yes --force"
+        images = call("kubeadm", "config", "images", "list", "--kubernetes-version", kubeadm)
+        self.network = Network(work, next(image for image in images.split() if "/pause:" in image))
+        for name in ("kube-controller-manager", "kube-scheduler"):
+            names = [f"registry.k8s.io/{name}:{self.words[version]}" for version in (INSTALLED, UPGRADED)]
+            write_image(self.network.images / f"{name}.tar", names, program(name))
+        self.example = self.adapt((REPOSITORY / "deploy/kubeadm/kubeadm.yaml").read_text()) + FOR_THESE_MACHINES
+        (self.network.home / "kubeadm.yaml").write_text(self.example)
+        self.machines: dict[str, Machine] = {}
+
+    def say(self, text: str) -> None:
+        print(f"{time.monotonic() - self.began:4.0f}s {text}")
+
+    def adapt(self, text: str) -> str:
+        for word, value in self.words.items():
+            text = text.replace(word, value)
+        return text
+
+    def start(self, count: int, versions: list[str]) -> list[Machine]:
+        """Builds the package and the images of Kontiki as the page does, and starts the machines."""
+        check(f"deploy/image --kubeadm {INSTALLED}" in self.page, "the page builds the image")
+        for version in versions:
+            flags = ["--kubeadm", self.words[version], "--binary", str(self.kontiki), "--out", str(self.network.home)]
+            call(REPOSITORY / "deploy/image", *flags)
+        package = self.network.work / "package"
+        call(REPOSITORY / "deploy/package", "--binary", self.kontiki, "--out", package)
+        call("dpkg-deb", "--extract", next(package.iterdir()), package)
+        # Debian has /lib as a link to /usr/lib, which a directory in a higher layer would hide.
+        for source, target in (("usr", "usr"), ("lib", "usr/lib")):
+            shutil.copytree(package / source, self.network.files / target, symlinks=True, dirs_exist_ok=True)
+        self.say("starting the machines")
+        for host in range(1, count + 1):
+            self.machines[f"n{host}"] = Machine(self.network, host)
+        return list(self.machines.values())
+
+    def follow(self, section: str, rename: dict[str, str] | None = None) -> str:
+        """Runs the code blocks of a section on those of their machines that exist, and returns the output."""
+        text = re.split(r"\n##+ ", self.page.split(f"# {section}\n")[1])[0]
+        for old, new in (rename or {}).items():
+            text = text.replace(old, new)
+        blocks = re.findall(r"^```sh ([n\d ]+)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+        check(blocks, f"{section} has commands")
+        output = ""
+        for names, commands in blocks:
+            for name in (name for name in names.split() if name in self.machines):
+                self.say(f"{section}: {name}")
+                output += self.run(self.machines[name], commands)
+        return output
+
+    def run(self, machine: Machine, commands: str) -> str:
+        """Takes the placeholders of `kubeadm join` from the output of `kubeadm init`."""
+        output = machine.run(self.adapt(commands))
+        found = re.search(
+            r"--token (\S+) \\\s+--discovery-token-ca-cert-hash (\S+) \\\s+--control-plane --certificate-key (\S+)",
+            output,
+        )
+        if found:
+            self.words.update(zip(("TOKEN", "HASH", "KEY"), found.groups(), strict=True))
+        return output
+
+    def kubectl(self, command: str, on: str = "n1") -> str:
+        return self.machines[on].run(f"{KUBECTL} {command}")
+
+    def members(self, on: str = "n1") -> list[dict[str, Any]]:
+        members: list[dict[str, Any]] = json.loads(self.machines[on].run(f"kontiki member list -o json {ADMIN}"))[
+            "members"
+        ]
+        return members
+
+    def wait_for_voters(self, *names: str) -> None:
+        def are_voters() -> bool:
+            roles = sorted((member["name"], member["role"]) for member in self.members())
+            return roles == [(name, "Voter") for name in names]
+
+        wait_for(f"the voters {names}", are_voters)
+        for name in names:
+            self.wait_until_ready(name)
+
+    def wait_until_ready(self, name: str) -> None:
+        own = f"--server https://{self.machines[name].address}:6443 get --raw /readyz"
+        wait_for(f"the API of {name}", lambda: self.kubectl(own, name) and self.kubectl("get --raw /readyz", name))
+
+    def deploy(self, replicas: int, on: str = "n1") -> None:
+        """Applies the Deployment, and waits for its pods."""
+        self.say(f"running {replicas} pods")
+        self.machines[on].write("web.json", json.dumps(deployment(replicas)))
+        self.kubectl("apply --filename web.json", on)
+        ready = "get deployment web --output jsonpath={.status.readyReplicas}"
+        wait_for(f"{replicas} pods", lambda: self.kubectl(ready, on) == str(replicas))
+
+    def pods(self) -> str:
+        """What changes if a pod is created anew, or a kubelet has stopped it."""
+        fields = "{range .items[*]}{.metadata.uid} {.status.containerStatuses[0].containerID} {end}"
+        return self.kubectl(f"get pods --output 'jsonpath={fields}'")
+
+    def wait_for_refusal(self, name: str, text: str) -> None:
+        self.say(f"waiting for {name} to say {text!r}")
+        logs = "cat /var/log/pods/*/kube-apiserver/*"
+        wait_for(f"{text!r} in the log of {name}", lambda: text in self.machines[name].run(logs))
+
+
+def served_certificate(machine: Machine) -> bytes | None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    try:
+        with socket.create_connection((machine.address, 6443), 10) as plain, context.wrap_socket(plain) as secure:
+            return secure.getpeercert(binary_form=True)
+    except OSError as error:
+        raise Failed(f"{machine.name}: {error}") from error
+
+
+def wait_for_new_certificates(machines: list[Machine], before: list[bytes | None]) -> None:
+    for machine, old in zip(machines, before, strict=True):
+        new = ssl.PEM_cert_to_DER_cert(machine.run("cat /etc/kubernetes/pki/apiserver.crt"))
+        check(new != old, f"kubeadm has renewed the certificate of {machine.name}")
+        wait_for(f"{machine.name} to serve it", lambda machine=machine, new=new: served_certificate(machine) == new)  # type: ignore[misc]
+
+
+def lose_data(cluster: Cluster, machine: Machine) -> None:
+    cluster.say(f"{machine.name} loses its data")
+    machine.switch_off()
+    shutil.rmtree(cluster.network.work / machine.name / "lib/kontiki")
+    machine.switch_on()
+
+
+def one(cluster: Cluster) -> None:
+    """A control plane of one machine runs pods, and does not start anew after the loss of its data."""
+    (n1,) = cluster.start(1, [INSTALLED])
+    cluster.follow("Create the cluster")
+    cluster.deploy(2)
+    check("kontiki" in cluster.kubectl("get --raw /version"), "Kontiki serves")
+    name = cluster.kubectl("get pods --output jsonpath={.items[0].metadata.name}")
+    check(name in cluster.kubectl(f"exec {name} -- busybox wget -qO- 127.0.0.1"), "a pod answers")
+    lose_data(cluster, n1)
+    cluster.wait_for_refusal("n1", "does not found an empty cluster")
+    check(not n1.run("ss --no-header --listening --tcp sport = :6443"), "nothing is served")
+
+
+def three(cluster: Cluster) -> None:
+    """The life of a control plane of three machines."""
+    machines = cluster.start(3, [INSTALLED, UPGRADED])
+    cluster.follow("Create the cluster")
+    cluster.follow("Add machines")
+    cluster.wait_for_voters("n1", "n2", "n3")
+    cluster.deploy(3)
+
+    leader = next(member["name"] for member in cluster.members() if member["leader"])
+    other = next(name for name in cluster.machines if name != leader)
+    cluster.say(f"switching off the leader {leader}")
+    cluster.machines[leader].switch_off()
+    wait_for("a write", lambda: cluster.kubectl("annotate namespace default leader=off --overwrite", other))
+    cluster.machines[leader].switch_on()
+    cluster.wait_for_voters("n1", "n2", "n3")
+    own = f"--server https://{cluster.machines[leader].address}:6443"
+    check(
+        'leader: "off"' in cluster.kubectl(f"{own} get namespace default --output yaml"), "the old leader has the write"
+    )
+    cluster.deploy(4)
+
+    before = [served_certificate(machine) for machine in machines]
+    cluster.follow("Renew certificates")
+    wait_for_new_certificates(machines, before)
+
+    before, pods = [served_certificate(machine) for machine in machines], cluster.pods()
+    output = cluster.follow("Upgrade")
+    check(f"Cluster version: {cluster.words[INSTALLED].lstrip('v')}\n" in output, output)
+    cluster.wait_for_voters("n1", "n2", "n3")
+    wait_for_new_certificates(machines, before)
+    images = cluster.kubectl(
+        "get pods -n kube-system -l component=kube-apiserver -o jsonpath={..spec.containers[0].image}"
+    )
+    check(images.split() == [f"registry.k8s.io/kube-apiserver:{cluster.words[UPGRADED]}"] * 3, images)
+    check(cluster.pods() == pods, "the pods have continued")
+
+    lose_data(cluster, machines[0])
+    cluster.wait_for_refusal("n1", "kontiki member remove n1")
+    cluster.follow("Replace lost data")
+    cluster.wait_for_voters("n1", "n2", "n3")
+
+    machines[2].run("systemctl restart kubelet")
+    check(len(cluster.members()) == 3, "only a reset removes a member")
+    cluster.follow("Remove a machine")
+    cluster.wait_for_voters("n1", "n2")
+    cluster.follow("Remove a machine", {"n3": "n2"})
+    cluster.wait_for_voters("n1")
+    cluster.deploy(5)
+
+
+def move(cluster: Cluster) -> None:
+    """A cluster with kube-apiserver and etcd moves to Kontiki, and its pods continue. Then it loses its quorum."""
+    version, images = cluster.words[INSTALLED], cluster.network.images
+    write_image(images / "api.tar", [f"registry.k8s.io/kube-apiserver:{version}"], program("kube-apiserver"))
+    etcd = call(os.environ["ETCD"], "--version").split()[2]
+    write_image(images / "etcd.tar", [f"registry.k8s.io/etcd:{etcd}"], Path(os.environ["ETCD"]))
+    n1, n2, n3 = cluster.start(3, [INSTALLED])
+    header = "apiVersion: kubeadm.k8s.io/v1beta4\nkind:"
+    with_etcd = f"{header} InitConfiguration\npatches: {{directory: /patches}}\n---\n{header} ClusterConfiguration\n"
+    with_etcd += (
+        f"kubernetesVersion: {version}\ncontrolPlaneEndpoint: {ENDPOINT}:8443\netcd: {{local: {{imageTag: {etcd}}}}}\n"
+    )
+    n1.write("etcd.yaml", with_etcd + FOR_THESE_MACHINES)
+    join = f"kubeadm join {ENDPOINT}:8443 --token TOKEN --discovery-token-ca-cert-hash HASH --control-plane --certificate-key KEY"
+    for machine in (n1, n2, n3):
+        cluster.say(f"creating the cluster with etcd: {machine.name}")
+        machine.write("/patches/etcd.yaml", ETCD_PATCH)
+        cluster.run(
+            machine, "kubeadm init --config etcd.yaml --upload-certs" if machine is n1 else f"{join} --patches /patches"
+        )
+    cluster.deploy(3)
+    pods = cluster.pods()
+    check("kontiki" not in cluster.kubectl("get --raw /version"), "kube-apiserver serves")
+
+    cluster.say("swapping the image on n3")
+    cluster.run(n3, f"ctr --namespace k8s.io image import kube-apiserver_{INSTALLED}_*.tar")
+    n3.run("sed -i 's/^  - command:/  - workingDir: \\/\\n    command:/' /etc/kubernetes/manifests/kube-apiserver.yaml")
+    cluster.wait_for_refusal("n3", "run `kontiki import")
+
+    cluster.follow("Move from etcd")
+    cluster.wait_for_voters("n1", "n2", "n3")
+    check("kontiki" in cluster.kubectl("get --raw /version"), "Kontiki serves")
+    wait_for("the end of etcd", lambda: not cluster.kubectl("get pods -n kube-system -l component=etcd -o name"))
+    check(cluster.pods() == pods, "the pods have continued")
+    check(
+        "control-plane-endpoint" in cluster.kubectl("get configmap -n kube-system kubeadm-config -o yaml"), "uploaded"
+    )
+    cluster.deploy(4)
+
+    cluster.say("n2 and n3 are lost for good")
+    n2.switch_off()
+    n3.switch_off()
+    cluster.follow("Recover from the loss of a quorum")
+    cluster.wait_for_voters("n1")
+    cluster.kubectl("annotate deployment web recovered=yes")
+
+
+def main() -> int:
+    work, kontiki, name = sys.argv[1:]
+    scenario = {"one": one, "three": three, "move": move}[name]
+    # The first process of a namespace ignores signals without a handler.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    cluster = Cluster(Path(work), Path(kontiki))
+    try:
+        scenario(cluster)
+    except Failed as error:
+        for machine in cluster.machines.values():
+            if machine.process.poll() is None:
+                print(f"======== {machine.name}\n{machine.logs()}")
+        cluster.say(f"FAILED: {error}")
+        if os.environ.get("KEEP_MACHINES"):
+            print("the machines keep running; enter one with `nsenter --all --target PID` of its containerd")
+            signal.pause()
+        return 1
+    cluster.say("passed")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
