@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kontiki_storage::{Ready, SnapshotError, Staged};
 use tokio::task::JoinError;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::host;
 use crate::peer::message::{FrameError, Frames};
@@ -13,6 +13,7 @@ use crate::peer::message::{FrameError, Frames};
 /// How long the next chunk may take. If the sender's machine has failed, the kernel may keep the connection for 15
 /// minutes, and other replicas can't send a snapshot meanwhile.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a snapshot was not received.
 pub(crate) enum Failure {
@@ -29,6 +30,7 @@ pub(crate) async fn receive(
     frames: &mut Frames,
     has_space: impl Fn() -> bool,
 ) -> Result<Ready, Failure> {
+    let (mut bytes, mut logged) = (0, Instant::now());
     while !staged.is_complete() {
         let next = timeout(CHUNK_TIMEOUT, frames.next()).await;
         let chunk = match next.unwrap_or_else(|_| Err(FrameError::Broken(io::ErrorKind::TimedOut.into()))) {
@@ -44,6 +46,11 @@ pub(crate) async fn receive(
                 return Err(Failure::Interrupted(Box::new(rest), broken.err().unwrap_or(FrameError::Short)));
             }
         };
+        bytes += chunk.len();
+        if logged.elapsed() >= PROGRESS_INTERVAL {
+            logged = Instant::now();
+            tracing::info!(bytes, "receiving a snapshot");
+        }
         let added = host::blocking(move || staged.add(&chunk).map(|()| staged)).await.map_err(Failure::Stopped)?;
         staged = added.map_err(Failure::Unusable)?;
     }

@@ -3,6 +3,7 @@
 
 mod addresses;
 pub mod bootstrap;
+mod catch_up;
 mod founding;
 pub mod join;
 mod keeper;
@@ -269,6 +270,7 @@ async fn get_ready(
     mut keeper: Keeper,
 ) -> anyhow::Result<Infallible> {
     let replica = &server.context.replica;
+    let progress = joining.is_some().then(|| catch_up::log_progress(replica));
     match Target::follow(config, &pki.cluster.authority.certificate, replica, keeper.past(), &server.stopping) {
         None => first_quorum(replica).await,
         Some(target) => {
@@ -279,6 +281,7 @@ async fn get_ready(
             target.confirm(keeper.past()).await?;
         }
     }
+    drop(progress);
     // No write is acknowledged before the credentials know their cluster.
     keeper.write_files().await;
     server.health.set_caught_up();

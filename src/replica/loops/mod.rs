@@ -4,6 +4,7 @@
 
 mod addresses;
 mod api_services;
+mod controller_manager;
 mod definitions;
 mod elections;
 mod endpoints;
@@ -55,6 +56,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     if server.context.settings.gates.is_on(Gate::CoordinatedLeaderElection) {
         keep_running(server, elections::keep);
     }
+    keep_running(server, controller_manager::warn_if_absent);
     if let Some(config) = snapshots {
         keep_running(server, move |server| snapshots::keep(server.context.replica.clone(), config.clone()));
     }

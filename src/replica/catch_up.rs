@@ -1,0 +1,32 @@
+//! Logs the progress of a replica that joins, until it has the state of the cluster.
+
+use std::time::Duration;
+
+use kontiki_raft::Replica;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Logs now, and then periodically until the result is dropped.
+pub fn log_progress(replica: &Replica) -> DropGuard {
+    let (replica, began, ended) = (replica.clone(), Instant::now(), CancellationToken::new());
+    let log = move || {
+        let status = replica.status();
+        tracing::info!(
+            received_index = status.last_log_index,
+            applied_index = status.applied_index,
+            revision = status.revision,
+            seconds = began.elapsed().as_secs(),
+            "catching up with the cluster"
+        );
+    };
+    log();
+    tokio::spawn(ended.clone().run_until_cancelled_owned(async move {
+        loop {
+            sleep(INTERVAL).await;
+            log();
+        }
+    }));
+    ended.drop_guard()
+}
