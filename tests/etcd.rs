@@ -109,7 +109,8 @@ fn objects_are_unchanged_after_import_and_export() {
         client.display(),
         client.display()
     );
-    run(&format!("export {} {access}", file.display()));
+    let exported: Value = serde_json::from_str(&run(&format!("export {} {access} -o json", file.display()))).unwrap();
+    assert!(exported["objects"].as_u64().unwrap() >= expected.len() as u64, "{exported}");
     let again = kontiki(&format!("export {} {access}", file.display())).output().unwrap();
     assert!(String::from_utf8_lossy(&again.stderr).contains("already has objects"));
     let second = dir.join("second");

@@ -10,7 +10,10 @@ mod etcd;
 mod history;
 mod journal;
 mod load;
+#[path = "../../src/cli/manual.rs"]
+mod manual;
 mod measure;
+mod output;
 mod ports;
 mod process;
 mod rig;
@@ -18,7 +21,7 @@ mod rig;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 /// Start test clusters, measure API servers under load, and run failure drills.
 #[derive(Parser)]
@@ -44,7 +47,13 @@ enum Command {
     Check {
         /// File that `kontiki-chaos drill --history` has written
         file: PathBuf,
+        #[command(flatten)]
+        output: output::OutputFlag,
     },
+    /// Print the script with which a shell completes commands and flags
+    Completion(manual::CompletionFlags),
+    /// Write a man page for each command
+    Manual(manual::ManualFlags),
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -56,7 +65,11 @@ fn main() -> anyhow::Result<ExitCode> {
             Command::Load(args) => load::run(args).await.map(|()| ExitCode::SUCCESS),
             Command::Measure(args) => measure::run(args).await.map(|()| ExitCode::SUCCESS),
             Command::Drill(args) => drill::run(*args).await,
-            Command::Check { file } => drill::check(&file),
+            Command::Check { file, output } => drill::check(&file, &output),
+            Command::Completion(flags) => {
+                manual::completion("kontiki-chaos", &Cli::command(), &flags).map(|()| ExitCode::SUCCESS)
+            }
+            Command::Manual(flags) => manual::manual(Cli::command(), &flags).map(|()| ExitCode::SUCCESS),
         }
     })
 }

@@ -14,6 +14,7 @@ use tokio::time::MissedTickBehavior;
 use crate::client::{Access, Client};
 use crate::cluster::{self, Cluster};
 use crate::load::{lease, make_namespace, quantile, resource_version};
+use crate::output::OutputFlag;
 use crate::process::{Usage, usage};
 
 #[derive(clap::Args)]
@@ -33,6 +34,8 @@ pub struct Args {
     /// Writes per second at the leader before and while a replica joins
     #[arg(long, default_value_t = 200)]
     rate: u32,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 const NAMESPACE: &str = "kontiki-measure";
@@ -55,13 +58,12 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     fill(&cluster.access, &args).await?;
     let size = admin.get(&format!("{MAPS}/m0")).await?.ok()?.body.len();
     let total = size * args.objects;
-    println!(
-        "{} objects of {size} bytes, {:.0} MB, in {:.1} s",
-        args.objects,
-        total as f64 / 1e6,
-        began.elapsed().as_secs_f64()
+    let seconds = began.elapsed().as_secs_f64();
+    args.output.print(
+        &format!("{} objects of {size} bytes, {:.0} MB, in {seconds:.1} s", args.objects, total as f64 / 1e6),
+        &json!({"step": "fill", "seconds": seconds, "objects": args.objects, "bytes": total}),
     );
-    restart(&mut cluster, &idle, total).await?;
+    restart(&mut cluster, &idle, total, &args.output).await?;
     if cluster.size() > 1 {
         restart_all(&mut cluster, &args).await?;
     }
@@ -101,7 +103,7 @@ fn config_map(name: &str, bytes: usize) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"text": text}})
 }
 
-async fn restart(cluster: &mut Cluster, idle: &Usage, total: usize) -> anyhow::Result<()> {
+async fn restart(cluster: &mut Cluster, idle: &Usage, total: usize, output: &OutputFlag) -> anyhow::Result<()> {
     let full = of(cluster, 0)?;
     cluster.kill(0)?;
     let began = Instant::now();
@@ -112,15 +114,18 @@ async fn restart(cluster: &mut Cluster, idle: &Usage, total: usize) -> anyhow::R
     tokio::time::sleep(MEMORY_SETTLE_DURATION).await;
     let after = of(cluster, 0)?;
     let times = |usage: &Usage| usage.resident_bytes.saturating_sub(idle.resident_bytes) as f64 / (total.max(1)) as f64;
-    println!("restart after kill -9: ready after {:.2} s", took.as_secs_f64());
-    println!(
-        "resident: {:.0} MB idle, {:.0} MB full (+{:.2} times the objects), {:.0} MB after the restart (+{:.2} times)",
+    let text = format!(
+        "restart after kill -9: ready after {:.2} s\n\
+         resident: {:.0} MB idle, {:.0} MB full (+{:.2} times the objects), {:.0} MB after the restart (+{:.2} times)",
+        took.as_secs_f64(),
         idle.resident_bytes as f64 / 1e6,
         full.resident_bytes as f64 / 1e6,
         times(&full),
         after.resident_bytes as f64 / 1e6,
         times(&after)
     );
+    let resident = json!({"idle": idle.resident_bytes, "full": full.resident_bytes, "restarted": after.resident_bytes});
+    output.print(&text, &json!({"step": "restart", "seconds": took.as_secs_f64(), "residentBytes": resident}));
     Ok(())
 }
 
@@ -141,13 +146,19 @@ async fn restart_all(cluster: &mut Cluster, args: &Args) -> anyhow::Result<()> {
     let took = began.elapsed();
     done.store(true, Ordering::Relaxed);
     let times = writing.await?.context("a write failed during the rolling restart")?;
-    println!(
+    let [p99, longest] = [0.99, 1.0].map(|part| quantile(&times, part).as_secs_f64());
+    let text = format!(
         "rolling restart in {:.1} s: none of {} writes failed, p99 {:.2} ms, longest {:.0} ms",
         took.as_secs_f64(),
         times.len(),
-        quantile(&times, 0.99).as_secs_f64() * 1e3,
-        quantile(&times, 1.0).as_secs_f64() * 1e3
+        p99 * 1e3,
+        longest * 1e3
     );
+    let json = json!({
+        "step": "rolling-restart", "seconds": took.as_secs_f64(),
+        "writes": times.len(), "p99Seconds": p99, "longestSeconds": longest,
+    });
+    args.output.print(&text, &json);
     Ok(())
 }
 
@@ -171,15 +182,20 @@ async fn join(cluster: &mut Cluster, args: &Args) -> anyhow::Result<()> {
     joined.store(true, Ordering::Relaxed);
     let (before, during) = (before?, writing.await??);
     let p99 = |times: &[Duration]| quantile(times, 0.99).as_secs_f64() * 1e3;
-    println!("a replica joined with a snapshot in {:.2} s", took.as_secs_f64());
-    println!(
-        "writes at the leader: p99 {:.2} ms before ({}), {:.2} ms during the transfer ({}), factor {:.2}",
+    let text = format!(
+        "a replica joined with a snapshot in {:.2} s\n\
+         writes at the leader: p99 {:.2} ms before ({}), {:.2} ms during the transfer ({}), factor {:.2}",
+        took.as_secs_f64(),
         p99(&before),
         before.len(),
         p99(&during),
         during.len(),
         p99(&during) / p99(&before).max(f64::MIN_POSITIVE)
     );
+    let [before, during] =
+        [before, during].map(|times| json!({"writes": times.len(), "p99Seconds": p99(&times) / 1e3}));
+    args.output
+        .print(&text, &json!({"step": "join", "seconds": took.as_secs_f64(), "before": before, "during": during}));
     Ok(())
 }
 

@@ -115,4 +115,4 @@ pub use status::{Announced, Leader, Leadership, ReplicaStatus, Role, Unreachable
 pub use timing::{PeerTiming, Timings};
 pub use trace::{Step, Trace, report_steps};
 pub use types::{LEVEL, Member, NodeId};
-pub use verify::{Verified, verify};
+pub use verify::{Verified, verify, verify_with_progress};

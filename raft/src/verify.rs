@@ -1,6 +1,7 @@
 //! Reads and checks a whole data directory while no replica uses it.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki_storage::{Encryption, Options, Store, Survey, codec};
 
@@ -48,6 +49,15 @@ impl Verified {
 
 /// Fails only if there is no data directory or a replica uses it.
 pub fn verify(data_dir: &Path, encryption: &Encryption) -> Result<Verified, StartError> {
+    verify_with_progress(data_dir, encryption, &AtomicU64::default())
+}
+
+/// The same, and adds each log entry and each object to `progress` as it is read.
+pub fn verify_with_progress(
+    data_dir: &Path,
+    encryption: &Encryption,
+    progress: &AtomicU64,
+) -> Result<Verified, StartError> {
     let (log_dir, state_dir) = (data_dir.join("log"), data_dir.join("state"));
     if !log_dir.exists() && !state_dir.exists() {
         let detail = "this is no data directory of a replica: it has neither a log nor a state".into();
@@ -55,14 +65,15 @@ pub fn verify(data_dir: &Path, encryption: &Encryption) -> Result<Verified, Star
     }
     idle(data_dir)?;
     let mut verified = Verified::default();
-    let notes = match read_log(&log_dir, encryption, &mut verified) {
+    let notes = match read_log(&log_dir, encryption, &mut verified, progress) {
         Ok(notes) => Some(notes),
         Err(error) => {
             verified.defect(error);
             None
         }
     };
-    match Store::survey(&state_dir, &Options::with(encryption), |error| verified.defect(error)) {
+    match Store::survey_with_progress(&state_dir, &Options::with(encryption), |error| verified.defect(error), progress)
+    {
         Ok(state) => verified.state = Some(state),
         Err(error) => verified.defect(error),
     }
@@ -77,6 +88,7 @@ fn read_log(
     path: &Path,
     encryption: &Encryption,
     verified: &mut Verified,
+    progress: &AtomicU64,
 ) -> Result<(Notes, Option<LogId>), StartError> {
     let (db, loss) = log::open_remains(path)?;
     if let Some(loss) = loss {
@@ -105,6 +117,7 @@ fn read_log(
             first.get_or_insert(entry.log_id.index);
             last = Some(entry.log_id);
             entries += 1;
+            progress.fetch_add(1, Ordering::Relaxed);
             if let Payload::Normal(batch) = &entry.payload
                 && let Err(error) = batch.proposals()
             {

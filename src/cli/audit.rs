@@ -8,11 +8,15 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::output::OutputFlag;
 use super::{Output, duration, table};
 use crate::audit::chain::Checker;
 use crate::audit::file::{lines, series};
+
+/// Further problems are counted in the JSON output, and printed to stderr.
+const MAX_LISTED_PROBLEMS: usize = 50;
 
 #[derive(Args)]
 pub struct AuditCommand {
@@ -75,6 +79,8 @@ struct VerifyFlags {
     /// or a completely rewritten log can't be noticed
     #[arg(long, value_name = "hash")]
     contains: Vec<String>,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 fn since(text: &str) -> Result<Time, String> {
@@ -202,7 +208,7 @@ impl QueryFlags {
 }
 
 fn verify(flags: VerifyFlags) -> anyhow::Result<()> {
-    let (mut rows, mut problems) = (Vec::new(), 0);
+    let (mut rows, mut logs, mut listed, mut problems) = (Vec::new(), Vec::new(), Vec::new(), 0);
     let mut missing = flags.contains;
     for log in series(flags.files) {
         let mut checker = Checker::default();
@@ -210,6 +216,9 @@ fn verify(flags: VerifyFlags) -> anyhow::Result<()> {
             if let Some(problem) = checker.check(&text) {
                 eprintln!("{}:{line}: {problem}", file.display());
                 problems += 1;
+                if listed.len() < MAX_LISTED_PROBLEMS {
+                    listed.push(json!({ "file": file.to_string_lossy(), "line": line, "problem": problem }));
+                }
             }
             let hash = checker.end().to_string();
             missing.retain(|wanted| *wanted != hash);
@@ -219,9 +228,12 @@ fn verify(flags: VerifyFlags) -> anyhow::Result<()> {
         if checker.records > 0 && checker.events == 0 {
             bail!("{name}: there are no audit events in JSON format");
         }
-        rows.push([name, log.len().to_string(), checker.records.to_string(), checker.end().to_string()]);
+        let last = checker.end().to_string();
+        logs.push(json!({ "log": name, "files": log.len(), "records": checker.records, "lastRecord": last }));
+        rows.push([name, log.len().to_string(), checker.records.to_string(), last]);
     }
-    print!("{}", table(["LOG", "FILES", "RECORDS", "LAST RECORD"], rows));
+    let shown = json!({ "logs": logs, "problems": listed, "problemCount": problems, "missingHashes": missing });
+    flags.output.print(&table(["LOG", "FILES", "RECORDS", "LAST RECORD"], rows), &shown);
     for hash in &missing {
         eprintln!("no record has the hash {hash}");
     }
@@ -234,7 +246,6 @@ fn verify(flags: VerifyFlags) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use serde_json::json;
 
     use super::*;
 

@@ -11,6 +11,7 @@ use kontiki_api::object::Fields;
 use serde_json::{Value, json};
 
 use super::kubeconfig::{KubeconfigFlag, ask};
+use super::output::OutputFlag;
 use crate::auth::authorize::Target;
 use crate::auth::explain::{Granted, Objects};
 use crate::auth::{AUTHENTICATED, Attributes, User, split_account};
@@ -57,15 +58,16 @@ struct ExplainFlags {
     groups: Vec<String>,
     #[command(flatten)]
     kubeconfig: KubeconfigFlag,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 pub fn run(command: AuthCommand) -> anyhow::Result<()> {
     let Action::Explain(flags) = command.action;
-    print!("{}", super::block_on(explain(&flags.kubeconfig.read()?, &flags))?);
-    Ok(())
+    super::block_on(explain(&flags.kubeconfig.read()?, &flags))
 }
 
-async fn explain(kubeconfig: &Kubeconfig, flags: &ExplainFlags) -> anyhow::Result<String> {
+async fn explain(kubeconfig: &Kubeconfig, flags: &ExplainFlags) -> anyhow::Result<()> {
     let mut user = match split_account(&flags.user) {
         Some((namespace, name)) => User::of_account(namespace, name),
         None => User { name: flags.user.clone(), ..User::default() },
@@ -90,7 +92,30 @@ async fn explain(kubeconfig: &Kubeconfig, flags: &ExplainFlags) -> anyhow::Resul
         cluster_role_bindings: list("clusterrolebindings").await?,
         role_bindings: list("rolebindings").await?,
     };
-    Ok(text(&attributes, &answer["status"], &objects))
+    let status = &answer["status"];
+    flags.output.print(&text(&attributes, status, &objects), &shown(&attributes, status, &objects));
+    Ok(())
+}
+
+fn shown(attributes: &Attributes<'_>, status: &Value, objects: &Objects) -> Value {
+    let allowed = status.bool_at(&["allowed"]) == Some(true);
+    let grant = |Granted { binding, subject, role, rule }| {
+        let rule = json!({
+            "verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": rule.resources,
+            "resourceNames": rule.resource_names, "nonResourceURLs": rule.non_resource_urls,
+        });
+        json!({ "binding": binding, "subject": subject, "role": role, "rule": rule })
+    };
+    let grants: Vec<Value> = objects.granted(attributes).into_iter().map(grant).collect();
+    let roles = if allowed { Vec::new() } else { objects.roles_that_allow(attributes) };
+    json!({
+        "request": spec(attributes),
+        "allowed": allowed,
+        "reason": status.text_at(&["reason"]),
+        "evaluationError": status.text_at(&["evaluationError"]),
+        "grants": grants,
+        "rolesThatWouldAllow": roles,
+    })
 }
 
 fn target(flags: &ExplainFlags) -> anyhow::Result<Target<'_>> {

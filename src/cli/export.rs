@@ -7,8 +7,10 @@ use anyhow::{Context, bail};
 use clap::Args;
 use kontiki_api::time::unix_now;
 use kontiki_storage::{ArchiveError, read_archive};
+use serde_json::json;
 
 use super::import::EtcdFlags;
+use super::output::OutputFlag;
 use super::snapshot::Source;
 use crate::etcd::export::{Exported, convert};
 
@@ -29,6 +31,8 @@ pub struct ExportFlags {
     snapshot: Source,
     #[command(flatten)]
     etcd: EtcdFlags,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 pub fn run(flags: ExportFlags) -> anyhow::Result<()> {
@@ -45,13 +49,13 @@ pub fn run(flags: ExportFlags) -> anyhow::Result<()> {
     })?;
     let exported = convert(&records)?;
     drop(records);
-    super::block_on(write(&flags.etcd, exported, snapshot.revision))
+    super::block_on(write(&flags, exported, snapshot.revision))
 }
 
 /// Writes the objects to etcd. `known` is the newest revision that clients know.
-async fn write(flags: &EtcdFlags, exported: Vec<Exported>, known: u64) -> anyhow::Result<()> {
-    let prefix = flags.prefix();
-    let mut etcd = flags.connect().await?;
+async fn write(flags: &ExportFlags, exported: Vec<Exported>, known: u64) -> anyhow::Result<()> {
+    let prefix = flags.etcd.prefix();
+    let mut etcd = flags.etcd.connect().await?;
     if !etcd.is_empty(&prefix).await? {
         bail!("etcd already has objects below {prefix}; nothing was changed. Use a new etcd");
     }
@@ -79,7 +83,8 @@ async fn write(flags: &EtcdFlags, exported: Vec<Exported>, known: u64) -> anyhow
     }
     let count = entries.len();
     let revision = etcd.write(entries).await?;
-    println!("{count} objects written to etcd at revision {revision}");
+    let text = format!("{count} objects written to etcd at revision {revision}\n");
+    flags.output.print(&text, &json!({ "objects": count, "etcdRevision": revision, "snapshotRevision": known }));
     if revision <= known {
         eprintln!(
             "warning: clients know revision {known} and maybe later ones, and would miss changes: raise the revision of \

@@ -7,16 +7,21 @@ use clap::{ArgGroup, Args};
 use kontiki_api::etcd::ENCRYPTED;
 use kontiki_api::time::unix_now;
 use kontiki_raft::{create_from, reserve};
+use serde_json::{Value, json};
 
 use super::encryption::{EncryptionFlags, runtime};
+use super::output::OutputFlag;
+use super::progress::{ProgressFlag, Step, Unit};
 use super::snapshot::NewCluster;
 use super::table;
 use crate::credentials::tls::Trust;
 use crate::encryption::Providers;
 use crate::etcd::client::{Access, Etcd};
-use crate::etcd::import::{Import, convert};
+use crate::etcd::import::{Import, convert_with_progress};
 use crate::etcd::{Contents, PREFIX, snapshot};
 use crate::server::tls::read_pair;
+
+const KEYS: Unit = Unit::Items("keys");
 
 /// How to reach the etcd of a kube-apiserver.
 #[derive(Args)]
@@ -94,6 +99,10 @@ pub struct ImportFlags {
     /// Import the other objects if some are not supported
     #[arg(long)]
     skip_unsupported: bool,
+    #[command(flatten)]
+    output: OutputFlag,
+    #[command(flatten)]
+    progress: ProgressFlag,
 }
 
 pub fn run(flags: ImportFlags) -> anyhow::Result<()> {
@@ -103,17 +112,25 @@ pub fn run(flags: ImportFlags) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let _context = runtime.enter();
     let mut contents = match &flags.etcd_snapshot {
-        Some(file) => snapshot::read(file, &prefix).with_context(|| file.display().to_string())?,
-        None => runtime.block_on(async { flags.etcd.connect().await?.read(&prefix).await })?,
+        Some(file) => {
+            let _step = flags.progress.step("reading the etcd snapshot", Unit::Nothing, None);
+            snapshot::read(file, &prefix).with_context(|| file.display().to_string())?
+        }
+        None => {
+            let step = flags.progress.step("reading etcd", KEYS, None);
+            runtime.block_on(async { flags.etcd.connect().await?.read_with_progress(&prefix, step.counter()).await })?
+        }
     };
     if contents.entries.is_empty() {
         bail!("there are no objects below {prefix}; kube-apiserver's flag --etcd-prefix has the right value");
     }
+    let keys = Some(contents.entries.len() as u64);
     if let Some(providers) = flags.encryption.providers()? {
-        runtime.block_on(decrypt(&mut contents, &providers))?;
+        runtime.block_on(decrypt(&mut contents, &providers, flags.progress.step("decrypting", KEYS, None)))?;
     }
-    let now = unix_now();
-    let import = convert(contents, &prefix, now);
+    let step = flags.progress.step("converting", KEYS, keys);
+    let import = convert_with_progress(contents, &prefix, unix_now(), step.counter());
+    drop(step);
     if !import.running_servers.is_empty() && flags.etcd_snapshot.is_none() {
         let servers = import.running_servers.join(", ");
         eprintln!(
@@ -125,9 +142,10 @@ pub fn run(flags: ImportFlags) -> anyhow::Result<()> {
         eprint!("{}", refused(&import));
     }
     let objects: usize = import.objects.values().sum();
+    let mut shown = shown(&import, objects, flags.dry_run);
     let Some(data_dir) = data_dir else {
-        print!("{}", accepted(&import));
-        println!("{objects} objects at revision {} can be imported; nothing was changed", import.revision);
+        let result = format!("{objects} objects at revision {} can be imported; nothing was changed", import.revision);
+        flags.output.print(&format!("{}{result}\n", accepted(&import)), &shown);
         return Ok(());
     };
     if !import.refused.is_empty() && !flags.skip_unsupported {
@@ -135,23 +153,36 @@ pub fn run(flags: ImportFlags) -> anyhow::Result<()> {
         bail!("{count} objects are not supported; nothing was imported. --skip-unsupported imports the others");
     }
     let encryption = flags.encryption.create(data_dir)?;
-    let created = create_from(&flags.cluster.replica(data_dir, &encryption), import.revision, import.records);
-    let created = created.context("--data-dir")?;
-    println!(
-        "{}: created cluster {:016x} with replica {} and {objects} objects at revision {}",
-        data_dir.display(),
-        created.cluster,
-        flags.cluster.name,
-        created.revision
-    );
+    let step = flags.progress.step("writing the state", Unit::Items("records"), Some(import.records.len() as u64));
+    let records = import.records.into_iter().inspect(|_| step.add(1));
+    let created = create_from(&flags.cluster.replica(data_dir, &encryption), import.revision, records);
+    drop(step);
+    let (text, cluster) = flags.cluster.report(data_dir, &created.context("--data-dir")?, objects as u64);
+    for (field, value) in cluster.as_object().into_iter().flatten() {
+        shown[field] = value.clone();
+    }
+    flags.output.print(&text, &shown);
     Ok(())
 }
 
+fn shown(import: &Import, objects: usize, is_dry_run: bool) -> Value {
+    let refused = import.refused.iter();
+    let refused = refused.map(|((path, why), count)| json!({ "type": path, "reason": why, "objects": count }));
+    json!({
+        "dryRun": is_dry_run,
+        "etcdRevision": import.revision,
+        "objects": objects,
+        "types": import.objects,
+        "unsupported": refused.collect::<Vec<_>>(),
+    })
+}
+
 /// Decrypts the objects that kube-apiserver has encrypted.
-async fn decrypt(contents: &mut Contents, providers: &Providers) -> anyhow::Result<()> {
+async fn decrypt(contents: &mut Contents, providers: &Providers, step: Step) -> anyhow::Result<()> {
     for entry in contents.entries.iter_mut().filter(|entry| entry.value.starts_with(ENCRYPTED)) {
         let value = providers.decrypt(&entry.value, &entry.key).await;
         entry.value = value.map_err(anyhow::Error::msg).with_context(|| entry.key.escape_ascii().to_string())?.into();
+        step.add(1);
     }
     Ok(())
 }

@@ -13,13 +13,17 @@ mod export;
 mod foreign;
 mod gates;
 mod import;
+mod issue;
 mod kube_apiserver;
 mod kubeconfig;
 mod live;
 mod logging;
+mod manual;
 mod member;
+mod output;
 mod pflag;
 mod pki;
+mod progress;
 mod recover;
 mod runtime_config;
 mod serve;
@@ -74,6 +78,8 @@ enum Command {
     Balancer(balancer::BalancerFlags),
     /// Create the certificates and keys that the replicas of a cluster share
     Pki(pki::PkiCommand),
+    /// Issue credentials for the controller manager, the scheduler, a node or a user
+    Kubeconfig(issue::KubeconfigCommand),
     /// Show the role, term, applied index, revision, lag and size of every replica
     Status(status::StatusFlags),
     /// List, remove and promote replicas
@@ -96,6 +102,11 @@ enum Command {
     Recover(recover::RecoverFlags),
     /// Explain authorization decisions
     Auth(auth::AuthCommand),
+    /// Print the script with which a shell completes commands and flags
+    #[command(after_help = "Examples:\n  source <(kontiki completion bash)")]
+    Completion(manual::CompletionFlags),
+    /// Write a man page for each command
+    Manual(manual::ManualFlags),
     /// Print the version
     Version(version::VersionFlags),
     /// Stop the replica that starts this command, and continue it later
@@ -122,6 +133,7 @@ pub fn run() -> ExitCode {
         Command::Serve(flags) => serve::run(*flags, &values, notes),
         Command::Balancer(flags) => balancer::run(flags, &notes.warnings),
         Command::Pki(command) => pki::run(command),
+        Command::Kubeconfig(command) => issue::run(command),
         Command::Status(flags) => status::run(flags),
         Command::Member(command) => member::run_member(command),
         Command::Leader(command) => member::run_leader(command),
@@ -133,6 +145,8 @@ pub fn run() -> ExitCode {
         Command::Verify(flags) => verify::run(flags),
         Command::Recover(flags) => recover::run(flags),
         Command::Auth(command) => auth::run(command),
+        Command::Completion(flags) => manual::completion("kontiki", &Cli::command(), &flags),
+        Command::Manual(flags) => manual::manual(Cli::command(), &flags),
         Command::Version(flags) => version::run(flags),
         Command::PauseParent { pid, milliseconds } => pause::parent(pid, Duration::from_millis(milliseconds)),
     };

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use serde_json::json;
 
+use super::output::OutputFlag;
 use crate::config::is_server;
 use crate::replica;
 
@@ -37,11 +39,13 @@ struct InitFlags {
     /// new kubeconfig: https://127.0.0.1:6443
     #[arg(long, value_name = "url", value_parser = server)]
     server: Option<String>,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 const DEFAULT_SERVER: &str = "https://127.0.0.1:6443";
 
-fn server(text: &str) -> Result<String, String> {
+pub fn server(text: &str) -> Result<String, String> {
     if is_server(text) { Ok(text.to_owned()) } else { Err("expected https://host:port".into()) }
 }
 
@@ -54,8 +58,12 @@ pub fn run(command: PkiCommand) -> anyhow::Result<()> {
     let admin = pki.admin_kubeconfig();
     let server = flags.server.as_deref().or((!admin.exists()).then_some(DEFAULT_SERVER));
     pki.ensure_admin(&admin, server)?;
-    println!("The cluster's certificates and keys are in {}", flags.pki_dir.display());
-    println!("Start each replica with: kontiki serve --pki-dir {} …", flags.pki_dir.display());
-    println!("Then: export KUBECONFIG={}", admin.display());
+    let (dir, admin) = (flags.pki_dir.to_string_lossy(), admin.to_string_lossy());
+    let text = format!(
+        "The cluster's certificates and keys are in {dir}\n\
+         Start each replica with: kontiki serve --pki-dir {dir} …\n\
+         Then: export KUBECONFIG={admin}\n"
+    );
+    flags.output.print(&text, &json!({ "pkiDir": dir, "kubeconfig": admin }));
     Ok(())
 }

@@ -8,8 +8,10 @@ use anyhow::{Context, bail};
 use clap::Args;
 use kontiki_api::time::unix_micros;
 use kontiki_raft::{Survivor, unseen_revision};
+use serde_json::json;
 
 use super::encryption::{EncryptionFlags, runtime};
+use super::output::OutputFlag;
 use super::peer_address;
 
 /// Timeout for connecting to another member.
@@ -53,6 +55,8 @@ pub struct RecoverFlags {
     accept_loss: bool,
     #[command(flatten)]
     encryption: EncryptionFlags,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
@@ -62,11 +66,14 @@ pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
     let read = if flags.accept_loss { Survivor::read_remains } else { Survivor::read };
     let survivor = read(&flags.data_dir, &encryption).context("--data-dir")?;
     let (name, quorum) = (survivor.name().to_owned(), survivor.quorum_with());
-    let mut answering = 0;
+    let (mut answering, mut voters) = (0, Vec::new());
     for other in &survivor.others {
         let there = answers(&other.address);
         answering += usize::from(there);
-        println!("{}\t{}\t{}", other.name, other.address, if there { "answers" } else { "does not answer" });
+        voters.push(json!({ "name": other.name, "peerAddress": other.address, "answers": there }));
+        if flags.output.is_text() {
+            println!("{}\t{}\t{}", other.name, other.address, if there { "answers" } else { "does not answer" });
+        }
     }
     // The only voter can't simply start again if it refuses to serve.
     let is_stuck = quorum == 0 && (survivor.has_lost_writes || survivor.is_held_back);
@@ -89,8 +96,9 @@ pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
             found.revision
         );
     }
+    let mut shown = json!({ "dryRun": flags.dry_run, "name": name, "otherVoters": voters });
     if flags.dry_run {
-        println!("{name} can be recovered as a new cluster; nothing was changed");
+        flags.output.print(&format!("{name} can be recovered as a new cluster; nothing was changed\n"), &shown);
         return Ok(());
     }
     let address = flags.peer_address.as_deref().unwrap_or(survivor.address()).to_owned();
@@ -98,12 +106,18 @@ pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
     let skip = flags.bump_revision.unwrap_or_else(later);
     let copy = survivor.copy_path(&flags.data_dir);
     let cluster = survivor.recover(&flags.data_dir, flags.peer_address.as_deref(), skip)?;
-    println!(
-        "{name} is now the only member of the new cluster {cluster:016x}. Start it as before, but without --initial-cluster:"
-    );
     let peers = if address.is_empty() { String::new() } else { format!(" --peer-address {address}") };
-    println!("  kontiki serve --data-dir {} --name {name}{peers} …", flags.data_dir.display());
-    println!("The data directory as it was is in {}. Delete that when the new cluster works.", copy.display());
+    let text = format!(
+        "{name} is now the only member of the new cluster {cluster:016x}. Start it as before, but without --initial-cluster:\n  \
+         kontiki serve --data-dir {} --name {name}{peers} …\n\
+         The data directory as it was is in {}. Delete that when the new cluster works.\n",
+        flags.data_dir.display(),
+        copy.display()
+    );
+    shown["cluster"] = json!(format!("{cluster:016x}"));
+    shown["peerAddress"] = json!(address);
+    shown["previousData"] = json!(copy.to_string_lossy());
+    flags.output.print(&text, &shown);
     Ok(())
 }
 

@@ -12,13 +12,15 @@ use clap::{Args, Subcommand};
 use http::Method;
 use http_body_util::BodyExt;
 use kontiki_api::time::{Time, unix_micros};
-use kontiki_raft::{FirstReplica, RestoreError, reserve, restore};
+use kontiki_raft::{Created, FirstReplica, RestoreError, reserve, restore};
 use kontiki_storage::{ArchiveError, Encryption, SnapshotHeader, check_archive};
 use serde_json::{Value, json};
 
 use super::encryption::{EncryptionFlags, runtime};
 use super::kubeconfig::KubeconfigFlag;
-use super::{Output, peer_address, replica_name};
+use super::output::OutputFlag;
+use super::progress::{ProgressFlag, Unit};
+use super::{peer_address, replica_name};
 use crate::backup::cipher::Key;
 use crate::backup::{Location, create_file};
 use crate::credentials::client;
@@ -63,6 +65,8 @@ struct Save {
     /// Skip the linearizable read and save the replica's own state, which may be outdated. Works without a quorum
     #[arg(long)]
     stale: bool,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 /// A snapshot file to read.
@@ -84,9 +88,8 @@ pub struct Source {
 struct Status {
     #[command(flatten)]
     source: Source,
-    /// Output format
-    #[arg(short, long, value_enum)]
-    output: Option<Output>,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 #[derive(Args)]
@@ -98,6 +101,10 @@ struct RestoreFlags {
     data_dir: PathBuf,
     #[command(flatten)]
     cluster: NewCluster,
+    #[command(flatten)]
+    output: OutputFlag,
+    #[command(flatten)]
+    progress: ProgressFlag,
 }
 
 /// A new cluster of one replica.
@@ -126,19 +133,33 @@ impl NewCluster {
             encryption,
         }
     }
+
+    /// The report about the new cluster, as text and as JSON.
+    pub fn report(&self, data_dir: &Path, created: &Created, objects: u64) -> (String, Value) {
+        let (dir, name) = (data_dir.to_string_lossy(), &self.name);
+        let (cluster, revision) = (format!("{:016x}", created.cluster), created.revision);
+        (
+            format!(
+                "{dir}: created cluster {cluster} with replica {name} and {objects} objects at revision {revision}\n"
+            ),
+            json!({ "dataDir": dir, "cluster": cluster, "name": name, "objects": objects, "revision": revision }),
+        )
+    }
 }
 
 pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     match command.command {
         Command::Save(flags) => {
             let header = save(&flags.kubeconfig.read()?, &flags.file, flags.stale)?;
-            println!(
-                "{}: {} objects at revision {}, state hash {:016x}",
+            let text = format!(
+                "{}: {} objects at revision {}, state hash {:016x}\n",
                 flags.file.display(),
                 header.records,
                 header.revision,
                 header.hash
             );
+            let size = flags.file.metadata().with_context(|| flags.file.display().to_string())?.len();
+            flags.output.print(&text, &shown(&header, size)?);
         }
         Command::Status(flags) => {
             let size = Cell::new(0);
@@ -149,34 +170,36 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 checked.with_context(|| flags.source.file.clone())
             })?;
             let shown = shown(&header, size.get())?;
-            match flags.output {
-                Some(Output::Json) => println!("{}", serde_json::to_string_pretty(&shown)?),
-                None => print!("{}", lines(&shown)),
-            }
+            flags.output.print(&lines(&shown), &shown);
         }
         Command::Restore(flags) => {
             reserve(&flags.data_dir).context("--data-dir")?;
             let (snapshot, created) = flags.source.read(|open| {
                 let encryption = flags.source.encryption.create(&flags.data_dir)?;
+                let (is_checked, size) = (Cell::new(false), flags.source.size());
+                let open = || {
+                    let what = if is_checked.replace(true) { "writing the state" } else { "checking the snapshot" };
+                    open().map(|file| flags.progress.step(what, Unit::Bytes, size).reading(file))
+                };
                 restore(&flags.cluster.replica(&flags.data_dir, &encryption), open).map_err(|error| match error {
                     RestoreError::Archive(error) => anyhow::Error::new(error).context(flags.source.file.clone()),
                     error => anyhow::Error::new(error).context("--data-dir"),
                 })
             })?;
-            println!(
-                "{}: created cluster {:016x} with replica {} and {} objects at revision {}",
-                flags.data_dir.display(),
-                created.cluster,
-                flags.cluster.name,
-                snapshot.records,
-                created.revision
-            );
+            let (text, json) = flags.cluster.report(&flags.data_dir, &created, snapshot.records);
+            flags.output.print(&text, &json);
         }
     }
     Ok(())
 }
 
 impl Source {
+    /// The number of bytes that will be read. It is known for a local file that is not encrypted.
+    fn size(&self) -> Option<u64> {
+        let found = Path::new(&self.file).metadata().ok()?;
+        (found.is_file() && self.encryption_key_file.is_none()).then_some(found.len())
+    }
+
     /// Calls `read` with a function that opens the file.
     pub fn read<T>(
         &self,

@@ -4,9 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use kontiki_raft::{Verified, verify};
+use kontiki_raft::{Verified, verify_with_progress};
+use serde_json::{Value, json};
 
 use super::encryption::{EncryptionFlags, runtime};
+use super::output::OutputFlag;
+use super::progress::{ProgressFlag, Unit};
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \
@@ -18,17 +21,27 @@ pub struct VerifyFlags {
     data_dir: PathBuf,
     #[command(flatten)]
     encryption: EncryptionFlags,
+    #[command(flatten)]
+    output: OutputFlag,
+    #[command(flatten)]
+    progress: ProgressFlag,
 }
 
 pub fn run(flags: VerifyFlags) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let _context = runtime.enter();
     let encryption = flags.encryption.existing(&flags.data_dir)?;
-    let verified = verify(&flags.data_dir, &encryption).context("--data-dir")?;
-    print!("{}", lines(&verified));
+    let step = flags.progress.step("checking", Unit::Items("log entries and objects"), None);
+    let verified = verify_with_progress(&flags.data_dir, &encryption, step.counter()).context("--data-dir")?;
+    drop(step);
+    let (mut text, mut outdated) = (lines(&verified), Vec::new());
     for (table, rows) in encryption.outdated() {
-        println!("encryption  {rows} rows of {table} are not stored as configured; the replica will rewrite them");
+        text += &format!(
+            "encryption  {rows} rows of {table} are not stored as configured; the replica will rewrite them\n"
+        );
+        outdated.push(json!({ "table": table, "rows": rows }));
     }
+    flags.output.print(&text, &shown(&verified, &outdated));
     for defect in &verified.defects {
         eprintln!("defect: {defect}");
     }
@@ -43,6 +56,33 @@ pub fn run(flags: VerifyFlags) -> anyhow::Result<()> {
             )
         }
     }
+}
+
+fn shown(verified: &Verified, outdated: &[Value]) -> Value {
+    let replica = verified
+        .identity
+        .as_ref()
+        .map(|(name, cluster, id)| json!({ "name": name, "id": id, "cluster": format!("{cluster:016x}") }));
+    let (first, last) = verified.log.unzip();
+    let state = verified.state.as_ref().map(|state| {
+        json!({
+            "objects": state.records,
+            "revision": state.revision,
+            "appliedIndex": state.position.map_or(0, |position| position.index),
+            "hash": format!("{:016x}", state.hash),
+            "events": state.events,
+            "compactedRevision": state.compacted,
+            "aheadOfLog": verified.state_is_ahead,
+        })
+    });
+    json!({
+        "replica": replica,
+        "log": { "entries": verified.entries, "firstIndex": first, "lastIndex": last, "term": verified.term },
+        "state": state,
+        "outdatedEncryption": outdated,
+        "defects": verified.defects,
+        "defectCount": verified.defects.len() + verified.more,
+    })
 }
 
 fn lines(verified: &Verified) -> String {

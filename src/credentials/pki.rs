@@ -5,6 +5,8 @@
 //! valid there. The certificates of a single replica (`apiserver`, `front-proxy-client`, `peer`) are signed by these
 //! CAs and are in its data directory. Files are replaced atomically, and private keys have mode 0600.
 
+mod users;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;

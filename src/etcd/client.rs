@@ -1,5 +1,6 @@
 //! A client for etcd's gRPC API (`etcdserverpb`), with the few messages that are needed.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -201,6 +202,11 @@ impl Etcd {
 
     /// Reads all keys with this prefix, as of one revision.
     pub async fn read(&mut self, prefix: &str) -> anyhow::Result<Contents> {
+        self.read_with_progress(prefix, &AtomicU64::default()).await
+    }
+
+    /// The same, and adds each key to `progress` as it arrives.
+    pub async fn read_with_progress(&mut self, prefix: &str, progress: &AtomicU64) -> anyhow::Result<Contents> {
         let mut contents = Contents::default();
         let mut next = prefix.as_bytes().to_vec();
         loop {
@@ -214,6 +220,7 @@ impl Etcd {
             if contents.revision == 0 {
                 contents.revision = page.header.unwrap_or_default().revision.unsigned_abs();
             }
+            progress.fetch_add(page.kvs.len() as u64, Ordering::Relaxed);
             contents.entries.extend(page.kvs.into_iter().map(Entry::from));
             let Some(last) = contents.entries.last().filter(|_| page.more) else { break };
             next = [&last.key[..], &[0]].concat();

@@ -2,6 +2,7 @@
 //! `resourceVersion`.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki_api::discovery::BUILTIN;
 use kontiki_api::etcd::Layout;
@@ -38,6 +39,11 @@ pub struct Import {
 
 /// `prefix` ends with a slash. `now` is the time in Unix seconds.
 pub fn convert(contents: Contents, prefix: &str, now: u64) -> Import {
+    convert_with_progress(contents, prefix, now, &AtomicU64::default())
+}
+
+/// The same, and adds each entry to `progress` as it is converted.
+pub fn convert_with_progress(contents: Contents, prefix: &str, now: u64, progress: &AtomicU64) -> Import {
     let mut layout = Layout::builtin();
     let paths = contents.entries.iter().filter_map(|entry| Some((path_of(entry, prefix)?, entry)));
     for (_, entry) in paths.filter(|(path, _)| path.starts_with(DEFINITIONS)) {
@@ -49,6 +55,7 @@ pub fn convert(contents: Contents, prefix: &str, now: u64) -> Import {
     let mut import = Import { revision: contents.revision, ..Import::default() };
     let mut claims = Vec::new();
     for entry in &contents.entries {
+        progress.fetch_add(1, Ordering::Relaxed);
         let Some(path) = path_of(entry, prefix) else { continue };
         if NOT_NEEDED.iter().any(|start| path.starts_with(start)) {
             import.running_servers.extend(path.strip_prefix(RUNNING_SERVERS).map(str::to_owned));

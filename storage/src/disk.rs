@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 
 use bytes::Bytes;
@@ -149,7 +150,7 @@ impl Disk {
         }
         remove_others(root, generation).map_err(cannot)?;
         let disk = Disk::create(root, generation, Resources::new(options), true)?;
-        let state = disk.load(&mut Err)?;
+        let state = disk.load(&mut Err, &AtomicU64::default())?;
         Ok((disk, state))
     }
 
@@ -383,10 +384,13 @@ impl Disk {
     }
 
     /// Reads the whole state and checks its rows individually and against each other.
-    pub(crate) fn load(&self, defect: OnDefect) -> Result<State, OpenError> {
+    pub(crate) fn load(&self, defect: OnDefect, objects_read: &AtomicU64) -> Result<State, OpenError> {
         let mut reading = Reading::default();
         for family in [META, OBJECTS] {
-            self.each(family, Direction::Forward, defect, |key, row| reading.row(family, key, row))?;
+            self.each(family, Direction::Forward, defect, |key, row| {
+                objects_read.fetch_add(u64::from(family == OBJECTS), Ordering::Relaxed);
+                reading.row(family, key, row)
+            })?;
         }
         self.load_rest(reading, defect)
     }

@@ -1,6 +1,7 @@
 //! Reads a stored state while no replica uses it.
 
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 
@@ -25,12 +26,23 @@ pub struct Survey {
 impl Store {
     /// Reads and checks the state in `dir` without changing it. Calls `defect` for each defect and continues if
     /// possible.
-    pub fn survey(dir: &Path, options: &Options, mut defect: impl FnMut(OpenError)) -> Result<Survey, OpenError> {
+    pub fn survey(dir: &Path, options: &Options, defect: impl FnMut(OpenError)) -> Result<Survey, OpenError> {
+        Store::survey_with_progress(dir, options, defect, &AtomicU64::default())
+    }
+
+    /// The same, and adds each object to `progress` as it is read.
+    pub fn survey_with_progress(
+        dir: &Path,
+        options: &Options,
+        mut defect: impl FnMut(OpenError),
+        progress: &AtomicU64,
+    ) -> Result<Survey, OpenError> {
         let disk = Disk::open_read_only(dir, options)?;
-        let state = disk.load(&mut |error| {
+        let mut note = |error| {
             defect(error);
             Ok(())
-        })?;
+        };
+        let state = disk.load(&mut note, progress)?;
         Ok(Survey {
             position: state.position,
             membership: state.membership.clone(),

@@ -17,11 +17,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use clap::ValueEnum;
 use clap::builder::{ArgPredicate, PossibleValue, PossibleValuesParser, TypedValueParser};
 use jiff::Timestamp;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use serde_json::json;
 
 use self::clients::Profile;
 use self::faults::{FAULTS, Fault, Remote};
@@ -32,6 +32,7 @@ use self::report::{Report, Round};
 use crate::cluster;
 use crate::conditions::Conditions;
 use crate::history::{History, judge};
+use crate::output::{Output, OutputFlag};
 use crate::process::interrupted;
 
 #[derive(clap::Args)]
@@ -123,11 +124,6 @@ const ONLY_FOR_TEST_CLUSTERS: [&str; 13] = [
     "sync_stalls",
     "starve_cpu",
 ];
-
-#[derive(Clone, Copy, ValueEnum)]
-enum Output {
-    Json,
-}
 
 /// `None`: a random fault in each round.
 type Drill = Option<&'static Fault>;
@@ -327,7 +323,7 @@ fn quoted(word: &str) -> String {
 }
 
 /// `kontiki-chaos check`: checks the histories that a drill has saved.
-pub fn check(path: &Path) -> anyhow::Result<ExitCode> {
+pub fn check(path: &Path, output: &OutputFlag) -> anyhow::Result<ExitCode> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
     let mut failed = false;
     for (number, line) in text.lines().enumerate() {
@@ -335,11 +331,13 @@ pub fn check(path: &Path) -> anyhow::Result<ExitCode> {
         let history: History = serde_json::from_str(line).with_context(|| format!("line {number}"))?;
         let verdict = judge(&history);
         let (operations, acknowledged) = (history.operations.len(), verdict.acknowledged);
-        println!("round {number}: {operations} operations, {acknowledged} writes acknowledged");
-        for violation in verdict.violations() {
-            failed = true;
-            println!("  {violation}");
-        }
+        let violations: Vec<String> = verdict.violations().collect();
+        failed |= !violations.is_empty();
+        let round = format!("round {number}: {operations} operations, {acknowledged} writes acknowledged");
+        output.print(
+            &violations.iter().fold(round, |text, violation| format!("{text}\n  {violation}")),
+            &json!({"round": number, "operations": operations, "acknowledged": acknowledged, "violations": violations}),
+        );
     }
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

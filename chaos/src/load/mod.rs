@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::client::{Access, Answer, Client};
+use crate::output::OutputFlag;
 use crate::process::{Usage, usage};
 pub use objects::lease;
 use objects::{DEFINITIONS, Kind, definition, definition_path};
@@ -55,6 +56,8 @@ pub struct Args {
     /// Keep the objects
     #[arg(long)]
     keep: bool,
+    #[command(flatten)]
+    output: OutputFlag,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -143,10 +146,12 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let scenarios = if args.scenarios.is_empty() { Scenario::value_variants() } else { &args.scenarios };
-    println!(
-        "{:<30} {:>9} {:>9} {:>9} {:>9} {:>11} {:>10} {:>9} {:>10} {:>7}",
-        "scenario", "ops", "ops/s", "p50 ms", "p99 ms", "CPU µs/op", "disk B/op", "RSS MB", "RSS B/op", "errors"
-    );
+    if args.output.is_text() {
+        println!(
+            "{:<30} {:>9} {:>9} {:>9} {:>9} {:>11} {:>10} {:>9} {:>10} {:>7}",
+            "scenario", "ops", "ops/s", "p50 ms", "p99 ms", "CPU µs/op", "disk B/op", "RSS MB", "RSS B/op", "errors"
+        );
+    }
     for scenario in scenarios {
         match scenario {
             Scenario::CreateWithPolicies => admission::add_policies(&admin, &args.namespace).await?,
@@ -159,7 +164,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
             Operation::Watch(kind) => watch(&access, &args, kind, clients).await?,
             _ => operations(&access, &args, operation, clients).await?,
         };
-        report.print(name);
+        report.print(name, &args.output);
         admission::remove(&admin).await?;
     }
     if !args.keep {
@@ -201,36 +206,40 @@ struct Report {
 }
 
 impl Report {
-    fn print(&self, scenario: &str) {
+    fn print(&self, scenario: &str, output: &OutputFlag) {
         let mut times = self.times.clone();
         times.sort_unstable();
-        let at = |part: f64| quantile(&times, part).as_secs_f64() * 1e3;
-        let count = times.len().max(1);
-        let (cpu, disk, rss, growth) = match &self.used {
-            Some((before, after)) => (
-                format!("{:.1}", (after.cpu - before.cpu).as_secs_f64() * 1e6 / count as f64),
-                format!("{:.0}", (after.written_bytes - before.written_bytes) as f64 / count as f64),
-                format!("{:.0}", after.resident_bytes as f64 / 1e6),
-                format!("{:.0}", (after.resident_bytes as f64 - before.resident_bytes as f64) / count as f64),
-            ),
-            None => ("-".into(), "-".into(), "-".into(), "-".into()),
-        };
-        println!(
+        let [p50, p99] = [0.50, 0.99].map(|part| quantile(&times, part).as_secs_f64());
+        let (count, rate) = (times.len().max(1) as f64, times.len() as f64 / self.elapsed.as_secs_f64());
+        let used = self.used.as_ref();
+        let cpu = used.map(|(before, after)| (after.cpu - before.cpu).as_secs_f64() / count);
+        let disk = used.map(|(before, after)| (after.written_bytes - before.written_bytes) as f64 / count);
+        let resident = used.map(|(_, after)| after.resident_bytes);
+        let growth = used.map(|(before, after)| (after.resident_bytes as f64 - before.resident_bytes as f64) / count);
+        let cell = |value: Option<f64>, digits: usize| value.map_or("-".into(), |value| format!("{value:.digits$}"));
+        let mut text = format!(
             "{:<30} {:>9} {:>9.0} {:>9.2} {:>9.2} {:>11} {:>10} {:>9} {:>10} {:>7}",
             scenario,
             times.len(),
-            times.len() as f64 / self.elapsed.as_secs_f64(),
-            at(0.50),
-            at(0.99),
-            cpu,
-            disk,
-            rss,
-            growth,
+            rate,
+            p50 * 1e3,
+            p99 * 1e3,
+            cell(cpu.map(|seconds| seconds * 1e6), 1),
+            cell(disk, 0),
+            cell(resident.map(|bytes| bytes as f64 / 1e6), 0),
+            cell(growth, 0),
             self.errors,
         );
         if let Some(error) = &self.first_error {
-            println!("  first error: {error}");
+            text += &format!("\n  first error: {error}");
         }
+        let json = json!({
+            "scenario": scenario, "operations": times.len(), "operationsPerSecond": rate,
+            "p50Seconds": p50, "p99Seconds": p99, "cpuSecondsPerOperation": cpu, "diskBytesPerOperation": disk,
+            "residentBytes": resident, "residentBytesPerOperation": growth,
+            "errors": self.errors, "firstError": self.first_error,
+        });
+        output.print(&text, &json);
     }
 }
 

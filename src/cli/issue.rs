@@ -1,0 +1,140 @@
+//! `kontiki kubeconfig`: issues credentials with the identities that kubeadm gives, which the bootstrap roles expect.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use kontiki_api::codec::from_yaml;
+use kontiki_api::kinds::names::dns_subdomain;
+use serde_json::Value;
+
+use super::{Output, duration};
+use crate::config::ConfigError;
+use crate::credentials::kubeconfig::Kubeconfig;
+use crate::credentials::pki::{self, Authority};
+use crate::terminal::inline;
+
+/// The directory of a replica that runs as the service of the package.
+const SERVICE_PKI: &str = "/var/lib/kontiki/pki";
+const ADMIN: &str = "admin.kubeconfig";
+
+#[derive(Args)]
+#[command(after_help = "\
+    The cluster's CA signs the certificate, so no replica needs to run. A certificate can't be revoked: it is valid \
+    until it expires.\n\n\
+    Examples:\n  \
+    kontiki kubeconfig controller-manager --pki-dir ./data/pki --file controller-manager.conf\n  \
+    kontiki kubeconfig scheduler --pki-dir ./data/pki --file scheduler.conf\n  \
+    kontiki kubeconfig node w1 --pki-dir ./data/pki --server https://192.168.10.100:8443 --file kubelet.conf\n  \
+    kontiki kubeconfig user alice --group devs --ttl 720h --pki-dir ./data/pki --file alice.conf")]
+pub struct KubeconfigCommand {
+    #[command(subcommand)]
+    holder: Holder,
+    /// Directory with ca.crt and ca.key: the --pki-dir of the replicas, or pki in a --data-dir
+    #[arg(long, global = true, value_name = "dir", default_value = SERVICE_PKI)]
+    pki_dir: PathBuf,
+    /// URL of the API server: a replica, or a load balancer. Default: that of the admin.kubeconfig in or beside --pki-dir
+    #[arg(long, global = true, value_name = "url", value_parser = super::pki::server)]
+    server: Option<String>,
+    /// Time until the certificate expires
+    #[arg(long, global = true, value_name = "duration", default_value = "8760h", value_parser = lifetime)]
+    ttl: Duration,
+    /// File to write, which only its owner can read. Default: stdout
+    #[arg(long, global = true, value_name = "file")]
+    file: Option<PathBuf>,
+    /// Format of the kubeconfig. Default: YAML
+    #[arg(short, long, global = true, value_enum)]
+    output: Option<Output>,
+}
+
+#[derive(Subcommand)]
+enum Holder {
+    /// For kube-controller-manager, as the user system:kube-controller-manager
+    ///
+    /// Start it with --use-service-account-credentials: this user has few permissions of its own.
+    ControllerManager,
+    /// For kube-scheduler, as the user system:kube-scheduler
+    Scheduler,
+    /// For a kubelet, as the user system:node:NAME in the group system:nodes
+    Node {
+        /// Name of the node
+        #[arg(value_parser = node_name)]
+        name: String,
+    },
+    /// For a person or a program, whose permissions come from role bindings
+    User {
+        /// Name of the user
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        name: String,
+        /// Group of the user. Can be repeated
+        #[arg(long = "group", value_name = "string", value_parser = NonEmptyStringValueParser::new())]
+        groups: Vec<String>,
+    },
+}
+
+impl Holder {
+    /// The user and its groups.
+    fn identity(self) -> (String, Vec<String>) {
+        match self {
+            Holder::ControllerManager => ("system:kube-controller-manager".into(), Vec::new()),
+            Holder::Scheduler => ("system:kube-scheduler".into(), Vec::new()),
+            Holder::Node { name } => (format!("system:node:{name}"), vec!["system:nodes".into()]),
+            Holder::User { name, groups } => (name, groups),
+        }
+    }
+}
+
+fn node_name(text: &str) -> Result<String, String> {
+    let wrong = "expected at most 253 lower case letters, digits, dashes and dots, for example w1";
+    if dns_subdomain(text).is_empty() { Ok(text.to_owned()) } else { Err(wrong.into()) }
+}
+
+fn lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = duration(text)?;
+    if lifetime.as_secs() > 0 { Ok(lifetime) } else { Err("a certificate must be valid for at least a second".into()) }
+}
+
+pub fn run(command: KubeconfigCommand) -> anyhow::Result<()> {
+    let authority = Authority::of_clients(&command.pki_dir).map_err(|error| ConfigError {
+        flag: "--pki-dir",
+        problem: error.to_string(),
+        fix: "use the --pki-dir of the replicas, or pki in the --data-dir of one".into(),
+    })?;
+    if let Err(error) = authority.check_dates() {
+        eprintln!("warning: {error}");
+    }
+    let server = command.server.map_or_else(|| server_of_admin(&command.pki_dir), Ok)?;
+    let (user, groups) = command.holder.identity();
+    let kubeconfig = authority.kubeconfig(&server, &user, &groups, command.ttl).context("--pki-dir")?;
+    // In quotes, any name is a string to YAML.
+    let yaml = kubeconfig.to_yaml(&Value::from(&*inline(&user)).to_string());
+    let text = match command.output {
+        None => yaml,
+        Some(Output::Json) => format!("{:#}\n", from_yaml(yaml.as_bytes()).map_err(anyhow::Error::msg)?.value),
+    };
+    match &command.file {
+        // The file is replaced, which must not happen to a device or a link such as /dev/stdout.
+        Some(file) if file.symlink_metadata().is_ok_and(|found| !found.is_file()) => {
+            let problem = format!("{} is not a regular file", file.display());
+            return Err(
+                ConfigError { flag: "--file", problem, fix: "omit the flag to print the kubeconfig".into() }.into()
+            );
+        }
+        Some(file) => pki::write(file, &text, 0o600).context("--file")?,
+        None => print!("{text}"),
+    }
+    Ok(())
+}
+
+/// A shared directory contains the admin kubeconfig. That of a single replica is beside it.
+fn server_of_admin(pki_dir: &Path) -> anyhow::Result<String> {
+    match [pki_dir.join(ADMIN), pki_dir.join("..").join(ADMIN)].into_iter().find(|path| path.exists()) {
+        Some(path) => Ok(Kubeconfig::read(&path).context("the default of --server")?.server),
+        None => {
+            let problem = format!("there is no {ADMIN} in or beside {}", pki_dir.display());
+            Err(ConfigError { flag: "--server", problem, fix: "give the URL of the API server".into() }.into())
+        }
+    }
+}

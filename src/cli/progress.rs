@@ -1,0 +1,111 @@
+//! The flag `--progress` of commands that can take long, and their lines on stderr.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use clap::{Args, ValueEnum};
+
+use super::status::size;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Args)]
+pub struct ProgressFlag {
+    /// When to print the progress to stderr. With auto, only for steps that take longer than 2 seconds
+    #[arg(long, value_enum, value_name = "when", default_value = "auto")]
+    progress: When,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum When {
+    Auto,
+    Always,
+    Never,
+}
+
+/// What a step counts.
+#[derive(Clone, Copy)]
+pub enum Unit {
+    Nothing,
+    Bytes,
+    /// The plural of a noun.
+    Items(&'static str),
+}
+
+impl ProgressFlag {
+    /// Begins a step. `total` is the count at its end, if that is known.
+    pub fn step(&self, what: &'static str, unit: Unit, total: Option<u64>) -> Step {
+        let (done, when, began) = (Arc::new(AtomicU64::new(0)), self.progress, Instant::now());
+        let (running, ended) = mpsc::channel::<()>();
+        let count = done.clone();
+        let report = move || {
+            let show = || eprintln!("{}", line(what, unit, count.load(Ordering::Relaxed), total, began.elapsed()));
+            let mut is_shown = when == When::Always;
+            while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                is_shown = true;
+                show();
+            }
+            if is_shown {
+                show();
+            }
+        };
+        Step { done, reporter: (when != When::Never).then(|| (running, std::thread::spawn(report))) }
+    }
+}
+
+/// A part of a command's work. It ends on drop.
+pub struct Step {
+    done: Arc<AtomicU64>,
+    reporter: Option<(Sender<()>, JoinHandle<()>)>,
+}
+
+impl Step {
+    pub fn counter(&self) -> &AtomicU64 {
+        &self.done
+    }
+
+    pub fn add(&self, count: usize) {
+        self.done.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    /// Counts the bytes that are read from `file`. The step ends with the file.
+    pub fn reading<R: Read>(self, file: R) -> Reading<R> {
+        Reading { file, step: self }
+    }
+}
+
+impl Drop for Step {
+    fn drop(&mut self) {
+        if let Some((running, thread)) = self.reporter.take() {
+            drop(running);
+            // Its last line comes before the result of the command.
+            let _ = thread.join();
+        }
+    }
+}
+
+pub struct Reading<R> {
+    file: R,
+    step: Step,
+}
+
+impl<R: Read> Read for Reading<R> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        self.file.read(to).inspect(|read| self.step.add(*read))
+    }
+}
+
+fn line(what: &str, unit: Unit, done: u64, total: Option<u64>, elapsed: Duration) -> String {
+    let amount = match (unit, total) {
+        (Unit::Nothing, _) => String::new(),
+        (Unit::Bytes, None) => format!(": {}", size(done as f64)),
+        (Unit::Bytes, Some(total)) => format!(": {} of {}", size(done as f64), size(total as f64)),
+        (Unit::Items(items), None) => format!(": {done} {items}"),
+        (Unit::Items(items), Some(total)) => format!(": {done} of {total} {items}"),
+    };
+    format!("{what}{amount} ({}s)", elapsed.as_secs())
+}
