@@ -1,15 +1,18 @@
 # The common part of deploy/package and deploy/image: reads their flags and builds the binaries.
 #   --arch amd64|arm64   for another architecture than that of this machine
 #   --binary FILE        an existing binary, with kontiki-chaos beside it
+#   --native-binary FILE with --arch: an existing binary for this machine, which writes the man pages of the package
 #   --out DIR            the directory for the result, dist by default
-# Sets $arch, $machine, $binary, $binaries, $out, $version, and $work, a temporary directory.
-arch=$(dpkg --print-architecture) binary="" out=""
+# Sets $arch, $machine, $binary, $binaries, $out, $version, and $work, a temporary directory. If $needs_native is set,
+# also sets $native, a binary that runs on this machine.
+arch=$(dpkg --print-architecture) binary="" native="" out=""
 while [ $# -gt 0 ]; do
   case "$1" in
     --arch) arch=$2 ;;
     --binary) binary=$(realpath "$2") ;;
+    --native-binary) native=$(realpath "$2") ;;
     --out) out=$(realpath "$2") ;;
-    *) echo "usage: $0 [--arch amd64|arm64] [--binary FILE] [--out DIR]" >&2; exit 1 ;;
+    *) echo "usage: $0 [--arch amd64|arm64] [--binary FILE] [--native-binary FILE] [--out DIR]" >&2; exit 1 ;;
   esac
   shift 2
 done
@@ -22,6 +25,11 @@ case "$arch" in
 esac
 cross="" # The prefix of the compilers for another architecture.
 if [ "$arch" != "$(dpkg --print-architecture)" ]; then
+  if [ -n "${needs_native:-}" ] && [ -z "$native" ]; then
+    # In a subshell, because deploy/env.sh chooses the RocksDB library of one architecture.
+    native=$(unset ROCKSDB_LIB_DIR && . deploy/env.sh >&2 && cargo build --release --locked -p kontiki -p kontiki-chaos --bins >&2 &&
+      echo "$CARGO_TARGET_DIR/release/kontiki")
+  fi
   cross=$machine-linux-gnu-
   export CARGO_BUILD_TARGET=$machine-unknown-linux-gnu
   export TARGET_CC=${cross}gcc TARGET_CXX=${cross}g++ TARGET_AR=${cross}ar
@@ -38,6 +46,7 @@ if [ -z "$binary" ]; then
   cargo build --release --locked -p kontiki -p kontiki-chaos --bins
   binary="$CARGO_TARGET_DIR/${CARGO_BUILD_TARGET:+$CARGO_BUILD_TARGET/}release/kontiki"
 fi
+native=${native:-$binary}
 # The files for /usr/bin, by name.
 declare -A binaries=([kontiki]=$binary)
 if [ -x "${binary%/*}/kontiki-chaos" ]; then

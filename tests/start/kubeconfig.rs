@@ -1,0 +1,72 @@
+//! `kontiki kubeconfig`: who the API takes the holders for, and errors.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use kontiki::credentials::kubeconfig::Kubeconfig;
+use kontiki::credentials::pki::expires;
+use kontiki_api::time::unix_now;
+use serde_json::{Value, json};
+
+use crate::logged::{Replica, run};
+use crate::{kontiki, kubectl};
+
+#[test]
+fn holders_have_the_identities_that_kubeadm_gives() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let replica = Replica::new(dir, "n1");
+    let _running = replica.start(&[]);
+    let file = dir.join("issued");
+    // Its length takes two bytes in the certificate.
+    let long = "g".repeat(300);
+    for (holder, user, groups, allowed) in [
+        ("controller-manager", "system:kube-controller-manager", &[][..], "yes"),
+        ("scheduler", "system:kube-scheduler", &[], "yes"),
+        ("node w1.example", "system:node:w1.example", &["system:nodes"], "yes"),
+        ("user alice", "alice", &[], "no"),
+        ("user 007 -o json --group devs", "007", &["devs"], "no"),
+        (&format!("user #zoë:\" --group a --group b,c --group {long}"), "#zoë:\"", &["a", "b,c", &long], "no"),
+    ] {
+        let printed = run(&mut kontiki(dir, &format!("kubeconfig {holder} --pki-dir n1/pki --file issued")));
+        assert_eq!(printed.unwrap(), "");
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        let review: Value = serde_json::from_str(&kubectl(&file, "auth whoami -o json").unwrap()).unwrap();
+        let found = &review["status"]["userInfo"];
+        assert_eq!(found["username"], user);
+        assert_eq!(found["groups"], json!([groups, &["system:authenticated"]].concat()), "{holder}");
+        assert_eq!(kubectl(&file, "auth can-i create events").is_ok(), allowed == "yes", "{holder}");
+    }
+
+    let before = unix_now() as i64;
+    let line = "kubeconfig user bob --pki-dir n1/pki --ttl 2h --server https://api.example.com:8443";
+    fs::write(&file, run(&mut kontiki(dir, line)).unwrap()).unwrap();
+    let issued = Kubeconfig::read(&file).unwrap();
+    assert_eq!(issued.server, "https://api.example.com:8443");
+    let start = expires(&issued.client.unwrap().0).unwrap() - 7200;
+    assert!((before..=unix_now() as i64).contains(&start));
+}
+
+#[test]
+fn errors_name_the_flag() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    run(&mut kontiki(dir, "pki init --pki-dir pki")).unwrap();
+    fs::create_dir(dir.join("public")).unwrap();
+    fs::copy(dir.join("pki/ca.crt"), dir.join("public/ca.crt")).unwrap();
+    std::os::unix::fs::symlink("pki/ca.crt", dir.join("link")).unwrap();
+    for (line, expected) in [
+        ("scheduler --pki-dir nowhere", "--pki-dir: nowhere/ca.crt: No such file"),
+        ("scheduler --pki-dir public", "--server: there is no admin.kubeconfig in or beside public"),
+        ("scheduler --pki-dir public --server https://a", "--pki-dir: public/ca.key: is missing"),
+        ("scheduler --pki-dir pki --file nowhere/file", "--file: nowhere/file: No such file"),
+        ("scheduler --pki-dir pki --file link", "--file: link is not a regular file"),
+        ("scheduler --pki-dir pki --ttl 0s", "a certificate must be valid for at least a second"),
+        ("scheduler --pki-dir pki --server http://a", "expected https://host:port"),
+        ("scheduler --pki-dir pki --group devs", "unexpected argument '--group'"),
+        ("node W1 --pki-dir pki", "expected at most 253 lower case letters"),
+    ] {
+        let said = run(&mut kontiki(dir, &format!("kubeconfig {line}"))).unwrap_err();
+        assert!(said.contains(expected), "{line}: {said}");
+    }
+}
