@@ -82,6 +82,7 @@ const KIND_SPECIFIC: &[(&str, &str)] = &[
     ("src/api/custom", "fields of a CustomResourceDefinition"),
     ("src/api/discovery", "APIService and CustomResourceDefinition define resources"),
     ("src/api/etcd.rs", "old versions that can't be converted"),
+    ("src/api/features", "fields of feature gates"),
     ("src/api/table", "cells of `kubectl get`"),
     ("src/audit", "audit events"),
     ("src/auth", "roles, bindings, and objects that kubelets may read"),

@@ -268,6 +268,22 @@ async fn tokens_of_issuers_and_the_webhook_are_accepted_by_every_replica() {
     .unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn fetches_of_keys_have_no_metrics_without_their_gate() {
+    let issuer = Issuer::start().await;
+    tokio::task::spawn_blocking(move || {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("authentication.json");
+        std::fs::write(&file, configuration(&[issuer.authenticator("oidc:")])).unwrap();
+        let gate = "--feature-gates=StructuredAuthenticationConfigurationJWKSMetrics=false";
+        let cluster = Cluster::start(1, &[&format!("--authentication-config={}", file.display()), gate]);
+        wait_for(&cluster, &issuer.token(json!({})), Ok("oidc:jane"));
+        assert!(!metrics(&cluster).contains("_jwks_fetch_"));
+    })
+    .await
+    .unwrap();
+}
+
 /// Answers as a signer that names its current key `KEY_1`, `KEY_2` and so on. It publishes this key only.
 fn sign(keys: &Mutex<Vec<rcgen::KeyPair>>, method: &str, message: &[u8]) -> Result<Vec<u8>, String> {
     let keys = keys.lock().unwrap();

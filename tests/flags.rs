@@ -149,7 +149,7 @@ fn wrong_flags_are_refused() {
         (&["--api-audiences=a\"b"], "does not enclose a whole item"),
         (&["--service-account-issuer="], "one of the issuers is empty"),
         (&["--etcd-servers=a", "--etcd-servers="], "does not use etcd"),
-        (&["--feature-gates=WatchList=true", "--feature-gates=WatchList=false"], "remove WatchList=false"),
+        (&["--feature-gates=KMSv1=false", "--feature-gates=KMSv1=true"], "does not implement KMSv1=true"),
         (&["--config=nowhere"], "nowhere: No such file"),
     ] {
         let said = refusal(dir.path(), flags);

@@ -2,32 +2,55 @@
 
 mod common;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use common::Cluster;
 use serde_json::Value;
 
-#[test]
-fn transcripts_are_answered_as_recorded() {
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/replay.py");
+fn golden() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
+}
+
+/// Replays the transcripts of a directory with a new replica, and returns the names of the scenarios that fail.
+fn replay(transcripts: &Path, more_flags: &str) -> Vec<Value> {
     let dir = tempfile::tempdir().expect("a directory");
     let tokens = dir.path().join("tokens.csv");
     std::fs::write(&tokens, "admin-token,admin,admin-uid,system:masters\nusertoken,bob,bob-uid,devs\n")
         .expect("tokens");
     let flag = format!("--token-auth-file={}", tokens.display());
     // The same settings as for the recording.
-    let nodes = ["--authorization-mode=Node,RBAC", "--enable-admission-plugins=NodeRestriction"];
-    let cluster = Cluster::start(1, &[&flag, nodes[0], nodes[1]]);
+    let mut flags = vec![&*flag, "--authorization-mode=Node,RBAC", "--enable-admission-plugins=NodeRestriction"];
+    flags.extend(more_flags.lines());
+    let cluster = Cluster::start(1, &flags);
     let results = dir.path().join("results.json");
     let mut command = Command::new("python3");
-    command.arg(&program).args(["--server", &cluster.server, "--admin-token", "admin-token"]);
+    command.arg(golden().join("replay.py")).arg(transcripts);
+    command.args(["--server", &cluster.server, "--admin-token", "admin-token"]);
     let output =
         command.args(["--user-token", "usertoken", "-q", "-v", "--json"]).arg(&results).output().expect("python3");
     println!("{}", String::from_utf8_lossy(&output.stdout));
     let text = std::fs::read(&results).unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)));
     let found: Value = serde_json::from_slice(&text).expect("results");
     let scenarios = found["scenarios"].as_array().expect("scenarios").iter();
-    let failed: Vec<&Value> = scenarios.filter(|one| one["passed"] != true).map(|one| &one["name"]).collect();
+    scenarios.filter(|one| one["passed"] != true).map(|one| one["name"].clone()).collect()
+}
+
+#[test]
+fn transcripts_are_answered_as_recorded() {
+    let failed = replay(&golden(), "");
+    assert!(failed.is_empty(), "these scenarios are not answered as recorded: {failed:#?}");
+}
+
+#[test]
+fn transcripts_with_flags_are_answered_as_recorded() {
+    let only = std::env::var("GOLDEN").ok();
+    let entries = std::fs::read_dir(golden()).expect("the transcripts").map(|entry| entry.expect("an entry").path());
+    let categories: Vec<PathBuf> = entries
+        .filter(|path| path.join("flags.txt").exists() && only.as_ref().is_none_or(|name| path.ends_with(name)))
+        .collect();
+    assert!(!categories.is_empty(), "no category with flags.txt");
+    let flags = |category: &Path| std::fs::read_to_string(category.join("flags.txt")).expect("flags");
+    let failed: Vec<Value> = categories.iter().flat_map(|category| replay(category, &flags(category))).collect();
     assert!(failed.is_empty(), "these scenarios are not answered as recorded: {failed:#?}");
 }

@@ -46,10 +46,14 @@ struct Nodes {
 
 impl Nodes {
     fn start() -> Nodes {
+        Nodes::start_with(3, "")
+    }
+
+    fn start_with(replicas: usize, gates: &str) -> Nodes {
         let files = tempfile::tempdir().unwrap();
         let authority = certificates(files.path());
         let flag = format!("--kubelet-certificate-authority={}", authority.display());
-        let cluster = Cluster::start(3, &[&flag]);
+        let cluster = Cluster::start(replicas, &[&flag, &format!("--feature-gates={gates}")]);
         let client_authority = cluster.kubeconfig.with_file_name("pki").join("ca.crt");
         fs::copy(client_authority, files.path().join("client-ca.crt")).unwrap();
         cluster.kubectl(&["create", "serviceaccount", "default"]);
@@ -169,6 +173,28 @@ fn kubectl_streams_work_with_every_protocol() {
         }
         assert!(fs::read(&back).unwrap() == fs::read(&local).unwrap(), "{what}");
         forward(&nodes, pod, websockets, &big);
+    }
+}
+
+#[test]
+fn gates_decide_whether_websockets_are_translated() {
+    for (gates, handled) in [
+        ("ExtendWebSocketsToKubelet=false", "translated_at_apiserver"),
+        (
+            "ExtendWebSocketsToKubelet=false,TranslateStreamCloseWebsocketRequests=false,PortForwardWebsockets=false",
+            "proxied_to_kubelet",
+        ),
+    ] {
+        let nodes = Nodes::start_with(1, gates);
+        let (code, out, errors) = run(nodes.kubectl(true, &["exec", "new", "--", "echo", "out"]), b"");
+        assert_eq!((code, &*out), (Some(0), &b"out\n"[..]), "{gates}: {errors}");
+        forward(&nodes, "new", true, b"data");
+        let metrics = nodes.cluster.kubectl(&["get", "--raw", "/metrics"]);
+        for subresource in ["exec", "portforward"] {
+            let labels = format!("\"{handled}\",subresource=\"{subresource}\"}} ");
+            let count = metrics.lines().find_map(|line| line.split_once(&labels)).map(|(_, count)| count);
+            assert!(count.is_some_and(|count| count != "0"), "{gates}: {labels}{count:?}");
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, CONNECTION, HeaderValue, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::aggregate;
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
@@ -169,6 +170,7 @@ pub struct Authenticator {
     verified: TokenCache,
     /// Receives the Secrets of legacy tokens that are used, for the task that labels them.
     used_secrets: mpsc::Sender<Key>,
+    gates: Gates,
 }
 
 const INVALID: &str = "invalid bearer token";
@@ -196,7 +198,20 @@ impl Authenticator {
             config: config.clone(),
             verified: TokenCache::new(),
             used_secrets,
+            gates: Gates::default(),
         })
+    }
+
+    /// Applies the feature gates, or refuses flags that need a gate that is off.
+    pub fn with_gates(self, gates: Gates) -> std::result::Result<Authenticator, ConfigError> {
+        if !gates.is_on(Gate::RemoteRequestHeaderUID) && !self.config.front_proxy.uid_headers.is_empty() {
+            return Err(ConfigError {
+                flag: "--requestheader-uid-headers",
+                problem: "requires the \"RemoteRequestHeaderUID\" feature to be enabled".into(),
+                fix: "remove the flag, or enable the gate".into(),
+            });
+        }
+        Ok(Authenticator { gates, ..self })
     }
 
     /// Checks the certificate of a new connection, once for all its requests.
@@ -224,7 +239,7 @@ impl Authenticator {
             refused(&format!("the chain has more than {MAX_CHAIN} certificates"));
             return Identity { trust, certificate: Some(Certificate::Bad), is_front_proxy: false, valid_until: None };
         }
-        let named = certificates::name(own).and_then(refuse_kubelet_client).inspect_err(refused).ok();
+        let named = certificates::name_with(own, self.gates).and_then(refuse_kubelet_client).inspect_err(refused).ok();
         let is_allowed = |named: &certificates::Named| {
             let names = &self.config.front_proxy.allowed_names;
             names.is_empty() || named.user.as_ref().is_some_and(|user| names.contains(&user.name))

@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use kontiki_api::features::{Gate, Gates};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -86,8 +87,13 @@ pub struct Named {
 
 /// Reads the user of a certificate: the common name is the user name, the organizations are the groups.
 pub fn name(certificate: &CertificateDer<'_>) -> Result<Named, String> {
+    name_with(certificate, Gates::default())
+}
+
+pub fn name_with(certificate: &CertificateDer<'_>, gates: Gates) -> Result<Named, String> {
     let Certificate { subject, not_after: expires, .. } = Certificate::parse(certificate)?;
     let uid = match subject.uids.as_slice() {
+        _ if !gates.is_on(Gate::AllowParsingUserUIDFromCertAuth) => String::new(),
         [] => String::new(),
         [uid] if !uid.is_empty() => uid.clone(),
         _ => return Err("the certificate has an empty UID, or several".into()),
@@ -201,6 +207,18 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, "authority");
         params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         Authority { certificate: params.self_signed(&key).unwrap().der().clone(), key }
+    }
+
+    #[test]
+    fn uid_is_read_unless_its_gate_is_off() {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]), "7");
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let uid = |on: bool| {
+            let gates = Gates::default().with(Gate::AllowParsingUserUIDFromCertAuth, on);
+            name_with(certificate.der(), gates).unwrap().user.unwrap().uid
+        };
+        assert_eq!([uid(true), uid(false)], ["7", ""]);
     }
 
     /// A certificate of version 1 for user `jane` in group `devs`, like those of `openssl x509 -req`.

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::{Errors, Path, aggregate, go_quote};
 use kontiki_api::kinds::names;
 use kontiki_raft::Replica;
@@ -52,7 +53,18 @@ const MODES: [Mode; 4] = [
 /// The index in [`MODES`] that was allowed last for each user; `MODES.len()` is the unconstrained way. It is tried
 /// first next time, so that errors refer to the mode that the client uses.
 #[derive(Default)]
-pub struct Remembered(Mutex<HashMap<String, usize>>);
+pub struct Remembered {
+    ways: Mutex<HashMap<String, usize>>,
+    /// The first way that is tried at all.
+    first: usize,
+}
+
+impl Remembered {
+    pub fn new(gates: Gates) -> Remembered {
+        let first = if gates.is_on(Gate::ConstrainedImpersonation) { 0 } else { MODES.len() };
+        Remembered { first, ..Remembered::default() }
+    }
+}
 
 /// Returns the impersonated user, or `None` without impersonation headers, and the verb that allows constrained
 /// impersonation. `asked` has the attributes of the request for its sender. The headers are removed.
@@ -64,18 +76,18 @@ pub async fn impersonated(
     opinions: &Opinions,
     remembered: &Remembered,
 ) -> Result<Option<(User, String)>> {
-    let Some(wanted) = wanted(headers)? else { return Ok(None) };
+    let Some(wanted) = wanted(headers, remembered.first < MODES.len())? else { return Ok(None) };
     let requestor = &asked.user.name;
-    let last = remembered.0.lock().get(requestor).copied();
-    let mut chosen = opinions.settle(|| choose(asked, &wanted, last, authorizer, opinions)).await;
+    let (first, last) = (remembered.first, remembered.ways.lock().get(requestor).copied());
+    let mut chosen = opinions.settle(|| choose(asked, &wanted, first, last, authorizer, opinions)).await;
     // Another replica may have acknowledged the write that grants the permission. As for other requests, denials of
     // anonymous ones aren't confirmed.
     if chosen.as_ref().is_err_and(|error| error.code == 403) && asked.user.name != ANONYMOUS {
         authorizer.prepare_denial(replica).await?;
-        chosen = opinions.settle(|| choose(asked, &wanted, last, authorizer, opinions)).await;
+        chosen = opinions.settle(|| choose(asked, &wanted, first, last, authorizer, opinions)).await;
     }
     let (way, user) = chosen?;
-    let mut remembered = remembered.0.lock();
+    let mut remembered = remembered.ways.lock();
     if remembered.len() >= MAX_REMEMBERED {
         remembered.clear();
     }
@@ -84,17 +96,18 @@ pub async fn impersonated(
     Ok(Some((user, constraint.unwrap_or_default())))
 }
 
-/// Finds the first way that is allowed. `last` is tried first.
+/// Finds an allowed way, from `first` on. `last` is tried before the others.
 fn choose(
     asked: &Attributes<'_>,
     wanted: &User,
+    first: usize,
     last: Option<usize>,
     authorizer: &Authorizer,
     opinions: &Opinions,
 ) -> Result<(usize, User)> {
     let requestor = asked.user;
     let mut first_error = None;
-    for way in last.into_iter().chain((0..=MODES.len()).filter(|way| Some(*way) != last)) {
+    for way in last.into_iter().chain((first..=MODES.len()).filter(|way| Some(*way) != last)) {
         let mode = MODES.get(way);
         if mode.is_some_and(|mode| !(mode.suits)(wanted, requestor)) {
             continue;
@@ -108,7 +121,7 @@ fn choose(
 }
 
 /// Reads and removes the impersonation headers, so that servers behind this one don't evaluate them again.
-fn wanted(headers: &mut HeaderMap) -> Result<Option<User>> {
+fn wanted(headers: &mut HeaderMap, may_be_constrained: bool) -> Result<Option<User>> {
     // A header with invalid UTF-8 must not be skipped, or the request would run as its sender.
     let read = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
     let text = |name| headers.get(name).map(read).unwrap_or_default();
@@ -124,7 +137,10 @@ fn wanted(headers: &mut HeaderMap) -> Result<Option<User>> {
         return Ok(None);
     }
     if wanted.name.is_empty() {
-        return Err(ApiError::bad_request(format!("requested {} without impersonating a user name", shown(&wanted))));
+        return Err(ApiError::bad_request(match may_be_constrained {
+            true => format!("requested {} without impersonating a user name", shown(&wanted)),
+            false => format!("requested [{}] without impersonating a user", shown_as_references(&wanted)),
+        }));
     }
     let is_ours = |name: &&HeaderName| [USER, UID, GROUP].contains(&name.as_str()) || name.as_str().starts_with(EXTRA);
     let names: Vec<HeaderName> = headers.keys().filter(is_ours).cloned().collect();
@@ -149,6 +165,18 @@ fn shown(user: &User) -> String {
     };
     let (name, uid) = (go_quote(&user.name), go_quote(&user.uid));
     format!("&user.DefaultInfo{{Name:{name}, UID:{uid}, Groups:[]string{groups}, Extra:map[string][]string{extra}}}")
+}
+
+/// Formats the groups, extra values and uid like `%v` of `ObjectReference`s in Go.
+fn shown_as_references(user: &User) -> String {
+    let mut all: Vec<String> = user.groups.iter().map(|group| format!("{{Group  {group}    }}")).collect();
+    for (key, values) in &user.extra {
+        all.extend(values.iter().map(|value| format!("{{UserExtra  {value}  {AUTHENTICATION}/v1  {key}}}")));
+    }
+    if !user.uid.is_empty() {
+        all.push(format!("{{UID  {}  {AUTHENTICATION}/v1  }}", user.uid));
+    }
+    all.join(" ")
 }
 
 fn is_only_named(user: &User) -> bool {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use kontiki_api::features::{self, Gates};
 
 use super::ServeFlags;
 use crate::backup::Location;
@@ -64,6 +65,7 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
             event_ttl: flags.event_ttl,
             min_request_timeout: timeout(Duration::from_secs(flags.min_request_timeout)),
             request_timeout: flags.request_timeout,
+            gates: gates(&flags.feature_gates)?,
             ..Settings::default()
         },
         name: flags.name,
@@ -111,6 +113,11 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
             configuration_file: flags.admission_control_config_file.filter(|path| !path.as_os_str().is_empty()),
         },
     })
+}
+
+fn gates(items: &[String]) -> Result<Gates, ConfigError> {
+    let parsed = features::flag::parse(items.iter().map(String::as_str));
+    parsed.map(|parsed| parsed.gates).map_err(|refusal| error("--feature-gates", refusal.problem, &refusal.fix))
 }
 
 /// Splits `host`, `host:port` or an IPv6 address, with or without brackets.

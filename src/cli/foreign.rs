@@ -4,8 +4,8 @@
 //! work unchanged. All others are refused at start, with the missing feature and the flags to remove.
 
 use Syntax::{Switch, Value};
+use kontiki_api::features;
 
-use super::gates;
 use super::pflag::Flag;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -120,9 +120,6 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("tls-sni-cert-key", "additional serving certificates (SNI)"),
 ];
 
-/// Flags whose values are `key=value,...`.
-const MAPS: &[&str] = &["feature-gates"];
-
 /// Flags whose values are added to earlier ones.
 const LISTS: &[&str] = &[
     "admission-control",
@@ -164,27 +161,17 @@ fn verdict(name: &str, value: &str) -> Option<Verdict> {
             false => Some(whole(lacks(missed))),
         };
     }
-    let parts = || value.split(',').map(str::trim).filter(|part| !part.is_empty());
-    let other: Option<&str> = match name {
+    match name {
         // kubeadm always passes --etcd-servers, but its value can be emptied.
         "etcd-servers" | "etcd-servers-overrides" | "etcd-cafile" | "etcd-certfile" | "etcd-keyfile" => {
             let uses_etcd = || whole("Kontiki stores its data itself and does not use etcd".into());
-            return Some(if value.is_empty() { Ignored("the value is empty".into()) } else { uses_etcd() });
+            Some(if value.is_empty() { Ignored("the value is empty".into()) } else { uses_etcd() })
         }
-        "feature-gates" => parts().find(|part| !is_default_gate(part)),
         _ => {
             let (_, what) = UNSUPPORTED.iter().find(|(start, _)| name.starts_with(start))?;
-            return Some(if value.is_empty() { Ignored("the value is empty".into()) } else { whole(lacks(what)) });
+            Some(if value.is_empty() { Ignored("the value is empty".into()) } else { whole(lacks(what)) })
         }
-    };
-    let Some(part) = other else {
-        return Some(Ignored("this is the default".into()));
-    };
-    let why = format!(
-        "Kontiki {} only supports the defaults of Kubernetes 1.36, which exclude {part}",
-        kontiki_api::version::OWN
-    );
-    Some(Refused(why, format!("{part} from --{name}")))
+    }
 }
 
 /// Whether this is a flag of kube-apiserver that Kontiki does not implement.
@@ -196,14 +183,6 @@ fn lacks(what: &str) -> String {
     format!("Kontiki {} has no {what}", kontiki_api::version::OWN)
 }
 
-/// Whether `Gate=true` or `kube:Gate=false` matches the default of the gate.
-fn is_default_gate(part: &str) -> bool {
-    let part = part.strip_prefix("kube:").unwrap_or(part);
-    let (gate, value) = part.split_once('=').unwrap_or((part, ""));
-    let on = gates::ON.contains(&gate) || gates::GRADUATED.split(' ').any(|name| name == gate);
-    if on { ON.contains(&value) } else { OFF.contains(&value) }
-}
-
 /// Whether a flag needs no value.
 pub fn is_switch(name: &str) -> bool {
     let ignored = IGNORED.iter().map(|(flag, syntax, _)| (*flag, *syntax));
@@ -213,33 +192,13 @@ pub fn is_switch(name: &str) -> bool {
 
 /// Whether all values of a repeated flag count.
 pub fn collects(name: &str) -> bool {
-    MAPS.contains(&name) || LISTS.contains(&name)
-}
-
-/// Joins the values of each map. The last value of a key counts.
-fn merge_maps(flags: &mut Vec<Flag>) {
-    for map in MAPS {
-        let values: Vec<Flag> = flags.extract_if(.., |flag| flag.name == *map).collect();
-        if values.is_empty() {
-            continue;
-        }
-        let mut entries: Vec<String> = Vec::new();
-        for flag in values {
-            for entry in flag.value.to_string_lossy().split(',') {
-                let entry = entry.split('=').map(str::trim).collect::<Vec<_>>().join("=");
-                let key = |entry: &str| entry.trim_start_matches("kube:").split('=').next().map(str::to_owned);
-                entries.retain(|earlier| key(earlier) != key(&entry));
-                entries.push(entry);
-            }
-        }
-        flags.push(Flag { name: (*map).into(), value: entries.join(",").into() });
-    }
+    LISTS.contains(&name)
 }
 
 /// Removes the ignored flags from those of `kontiki serve`, and adds a warning for each. The error lists all refused
 /// flags.
-pub fn remove_ignored(mut flags: Vec<Flag>, warnings: &mut Vec<String>) -> Result<Vec<Flag>, String> {
-    merge_maps(&mut flags);
+pub fn remove_ignored(flags: Vec<Flag>, warnings: &mut Vec<String>) -> Result<Vec<Flag>, String> {
+    check_gates(&flags, warnings)?;
     let mut rest = Vec::new();
     let mut refused: Vec<(String, Vec<String>)> = Vec::new();
     for flag in flags {
@@ -257,6 +216,15 @@ pub fn remove_ignored(mut flags: Vec<Flag>, warnings: &mut Vec<String>) -> Resul
     }
     let lines = refused.iter().map(|(why, what)| format!("{why}: remove {}", enumeration(what)));
     Err(lines.collect::<Vec<_>>().join("\n       "))
+}
+
+/// Refuses the feature gates that Kontiki lacks, and adds warnings for those without an effect.
+fn check_gates(flags: &[Flag], warnings: &mut Vec<String>) -> Result<(), String> {
+    let values = flags.iter().filter(|flag| flag.name == "feature-gates").map(|flag| flag.value.to_string_lossy());
+    let items = values.collect::<Vec<_>>().join(",");
+    let parsed = features::flag::parse(items.split(',')).map_err(|refusal| format!("--feature-gates: {refusal}"))?;
+    warnings.extend(parsed.warnings.iter().map(|warning| format!("--feature-gates: {warning}")));
+    Ok(())
 }
 
 /// `a`, `a and b`, `a, b and c`.
@@ -297,8 +265,6 @@ mod tests {
             "cloud-config=",
             "endpoint-reconciler-type lease",
             "etcd-servers=",
-            "feature-gates=",
-            "feature-gates=WatchList=true,kube:AllAlpha=false,SidecarContainers=true",
             "insecure-port 0",
             "storage-backend=etcd3",
             "tls-min-version=VersionTLS10",
@@ -309,9 +275,6 @@ mod tests {
         for (flag, told) in [
             ("logtostderr=false", "has no log output other than stderr: remove --logtostderr"),
             ("admission-control=Priority", "--disable-admission-plugins: remove --admission-control"),
-            ("feature-gates=AllAlpha=true", "remove AllAlpha=true from --feature-gates"),
-            ("feature-gates=WatchList=false", "remove WatchList=false from --feature-gates"),
-            ("feature-gates=SidecarContainers=false", "remove SidecarContainers=false from --feature-gates"),
             ("insecure-port=8080", "has no insecure port: remove --insecure-port"),
             ("log-dir l --etcd-servers e --log-file=f", "has no log output other than stderr: remove --log-dir and"),
         ] {
@@ -329,22 +292,12 @@ mod tests {
             assert_eq!(verdict(own, "x"), None, "--{own}");
         }
         let facts = include_str!("../../tests/release/flags.txt");
-        for gate in gates::ON {
-            assert!(facts.contains(&format!("gate {gate} on\n")), "{gate} has graduated or is gone");
-        }
-        for line in facts.lines() {
-            let [fact, name, value] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
-            match fact {
-                "gate" => assert_eq!(gates::ON.contains(&name), value == "on", "{name}"),
-                "flag" => {
-                    let own = serve.get_arguments().any(|argument| argument.get_long() == Some(name));
-                    assert!(own || verdict(name, "x").is_some() || matches!(name, "help" | "version"), "--{name}");
-                    let ignored = IGNORED.iter().any(|row| row.0 == name);
-                    if ignored || IGNORED_VALUES.iter().any(|row| row.0 == name) {
-                        assert_eq!(is_switch(name), value == "switch", "--{name}");
-                    }
-                }
-                _ => {}
+        for (name, value) in facts.lines().filter_map(|line| line.strip_prefix("flag ")?.split_once(' ')) {
+            let own = serve.get_arguments().any(|argument| argument.get_long() == Some(name));
+            assert!(own || verdict(name, "x").is_some() || matches!(name, "help" | "version"), "--{name}");
+            let ignored = IGNORED.iter().any(|row| row.0 == name);
+            if ignored || IGNORED_VALUES.iter().any(|row| row.0 == name) {
+                assert_eq!(is_switch(name), value == "switch", "--{name}");
             }
         }
     }

@@ -11,7 +11,6 @@ mod container;
 mod encryption;
 mod export;
 mod foreign;
-mod gates;
 mod import;
 mod issue;
 mod kube_apiserver;

@@ -154,6 +154,10 @@ pub struct ServeFlags {
     #[arg(long, value_name = "float", default_value_t = 0.0, value_parser = goaway_chance, allow_negative_numbers = true,
           help_heading = GENERIC)]
     pub goaway_chance: f64,
+    /// Feature gates of Kubernetes to switch on or off, for example HPAScaleToZero=true,WatchList=false. AllBeta switches
+    /// all beta gates. Gates of other components are accepted
+    #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = GENERIC)]
+    pub feature_gates: Vec<String>,
 
     #[command(flatten)]
     pub authentication: AuthenticationFlags,

@@ -34,6 +34,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::Authorizer;
+use crate::auth::impersonate::Remembered;
 use crate::auth::nodes::NodeAuthorizer;
 use crate::auth::rbac::Rbac;
 use crate::config::{Config, ConfigError};
@@ -150,15 +151,15 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     let server = Arc::new(Server {
         aggregator: Aggregator::new(context.clone(), front_proxy, &stopping),
         context,
-        openapi: OpenApi::default(),
+        openapi: OpenApi::new(config.settings.gates),
         making_openapi: Default::default(),
         address: address.to_string(),
         shared_pki: pki.cluster.dir.clone(),
         joining: Default::default(),
         allowed_faults: config.allowed_faults.clone(),
-        impersonation: Default::default(),
+        impersonation: Remembered::new(config.settings.gates),
         health: Health::default(),
-        pages: Pages::new(config.flags.clone()),
+        pages: Pages::new(config.flags.clone()).with_gates(config.settings.gates),
         audit,
         fairness: match config.priority_and_fairness {
             true => Fairness::follow(replica.store(), config.max_reading + config.max_writing, &stopping),

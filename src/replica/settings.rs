@@ -4,6 +4,7 @@
 use anyhow::bail;
 use clap::ValueEnum;
 use kontiki_api::discovery::RuntimeConfig;
+use kontiki_api::features::{self, Support};
 use kontiki_api::object::Fields;
 use tokio::sync::watch;
 
@@ -148,6 +149,18 @@ const SETTINGS: &[Setting] = &[
         what: "configured admission plugins",
         value: |own| sorted(&own.configured_plugins),
         inherit: NEEDS_FILE,
+    },
+    Setting {
+        flags: &["feature-gates"],
+        what: "gates of the API server that are not at their defaults",
+        value: |own| {
+            let changed = own.config.settings.gates.changed().filter(|(gate, _)| gate.support() == Support::Switched);
+            changed.map(|(gate, on)| format!("{gate}={on}")).collect()
+        },
+        inherit: |config, value| {
+            config.settings.gates = features::flag::parse(value.iter().map(String::as_str)).ok()?.gates;
+            Some(())
+        },
     },
 ];
 

@@ -69,11 +69,12 @@ impl Prepared {
         let pki = Pki::open(config)?;
         let front_proxy = front_proxy_certificate(config, &pki)?;
         let (used_secrets, secrets_to_label) = mpsc::channel(legacy_tokens::MAX_WAITING);
-        let authentication = Configuration::read(&config.authentication)?;
+        let authentication = Configuration::read_with(&config.authentication, config.settings.gates)?;
         let own_key = &pki.cluster.service_account_key;
         let authenticator =
             Authenticator::new(&config.authentication, &authentication, pki.authorities(), own_key, used_secrets)
-                .await?;
+                .await?
+                .with_gates(config.settings.gates)?;
         let certificate = tls::Certificate::new(serving_certificate(config, &pki)?);
         let clients = authenticator.handshake();
         let tls = tls::server_config(config.tls_min_version, &config.tls_cipher_suites, certificate.clone(), clients)?;

@@ -6,6 +6,7 @@
 use http::Response;
 use kontiki_api::codec::canonicalize;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::object::Fields;
 use kontiki_api::schema;
@@ -231,13 +232,19 @@ async fn stream(request: &Request, client: ClientRequest) -> Result<Response<Bod
         path,
         query: backends::encode_query(parameters),
     };
-    backends.stream(client, target, subresource, streams, kubelet.speaks_websockets).await
+    let gates = request.gates();
+    let translates = match subresource {
+        "portforward" => gates.is_on(Gate::PortForwardWebsockets),
+        _ => gates.is_on(Gate::TranslateStreamCloseWebsocketRequests),
+    };
+    let passes_on = !translates || kubelet.speaks_websockets && gates.is_on(Gate::ExtendWebSocketsToKubelet);
+    backends.stream(client, target, subresource, streams, passes_on).await
 }
 
 /// WebSocket clients send GET and SPDY clients send POST. Both need the `create` permission.
 async fn may_create(request: &Request) -> Result<()> {
     let asked = Attributes::of(&request.user, &request.info);
-    if asked.verb == "create" {
+    if asked.verb == "create" || !request.gates().is_on(Gate::AuthorizePodWebsocketUpgradeCreatePermission) {
         return Ok(());
     }
     match request.opinions.settle(|| request.authorize(&Attributes { verb: "create", ..asked })).await {

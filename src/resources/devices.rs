@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::object::Fields;
 use kontiki_storage::View;
@@ -44,6 +45,9 @@ pub fn check_status(request: &Request, view: &View, face: Face, object: &Value, 
     };
     if let (None, Some(i)) = (granted(old), granted(object)) {
         check_admin_access(request, view, &Path::new("status.allocation.devices.results").index(i), errors);
+    }
+    if !request.gates().is_on(Gate::DRAResourceClaimGranularStatusAuthorization) {
+        return;
     }
     let verb = &request.info.verb_name;
     let allocation = object.at(&["status", "allocation"]);

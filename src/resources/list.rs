@@ -13,6 +13,7 @@ use base64::{Engine, alphabet};
 use kontiki_api::codec::json::{Syntax, decode_untyped, kind_of};
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Cause, Details, Result};
+use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
 use kontiki_storage::{Compacted, Record, Revision, View};
@@ -209,7 +210,7 @@ impl Options {
         let limit = number(query, "limit")?;
         let labels = LabelSelector::parse(query.text("labelSelector")).map_err(ApiError::bad_request)?;
         let fields = FieldSelector::parse(query.text("fieldSelector")).map_err(ApiError::bad_request)?;
-        let initial_events = initial_events(query)?;
+        let initial_events = initial_events(query, request.gates().is_on(Gate::WatchList))?;
         let namespace = if request.resource.namespaced { request.namespace() } else { "" };
         Ok(Options {
             selection: Selection::new(&request.resource, namespace, request.name(), labels, fields)?,
@@ -247,12 +248,12 @@ fn page_size(limit: i64, verb: Verb, version: &str, table: &str) -> usize {
 
 /// Validates the combination of `ListOptions` (KEP-2523 and KEP-3157). Returns whether a watch starts with the existing
 /// objects.
-fn initial_events(query: &Query) -> Result<Option<bool>> {
+fn initial_events(query: &Query, streams_lists: bool) -> Result<Option<bool>> {
     let (version, mut matching) = (query.text("resourceVersion"), query.text("resourceVersionMatch"));
     let mut initial = query.get("sendInitialEvents").map(|_| query.flag("sendInitialEvents"));
     // False for `/watch/` paths: upstream validates their options as those of a list.
     let watch = query.flag("watch");
-    if watch && initial.is_none() && matching.is_empty() && matches!(version, "" | "0") {
+    if watch && streams_lists && initial.is_none() && matching.is_empty() && matches!(version, "" | "0") {
         (initial, matching) = (Some(true), "NotOlderThan");
     }
     let mut errors = Errors::default();
@@ -261,6 +262,10 @@ fn initial_events(query: &Query) -> Result<Option<bool>> {
     if watch {
         if initial.is_some() && matching != "NotOlderThan" {
             errors.forbidden(&match_path, "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan");
+        }
+        if initial.is_some() && !streams_lists {
+            let detail = "sendInitialEvents is forbidden for watch unless the WatchList feature gate is enabled";
+            errors.forbidden(&initial_path, detail);
         }
         if !matching.is_empty() {
             if initial.is_none() {

@@ -8,7 +8,7 @@ use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::Errors;
 use kontiki_api::kinds::core::config::Binding;
-use kontiki_api::kinds::core::pods::subresources::{bind, set_condition};
+use kontiki_api::kinds::core::pods::subresources::{bind_with, set_condition};
 use kontiki_api::kinds::policy;
 use kontiki_api::kinds::{Kind, selector};
 use kontiki_api::object::Fields;
@@ -53,7 +53,7 @@ pub async fn binding(request: &mut Request) -> Result<Answer> {
         let record = view.get(key.as_str()).ok_or_else(|| ApiError::not_found("", "pods", name))?;
         let mut pod = decode_stored(record)?;
         meant_for(&binding, &pod)?;
-        bind(&mut pod, &binding)?;
+        bind_with(&mut pod, &binding, request.gates())?;
         canonicalize(pod_node()?, &mut pod);
         let (value, revision_at) = encode_for_store(&pod)?;
         let mut plan = Plan::new(success(), None).on(Condition::At(key.clone(), record.modified));

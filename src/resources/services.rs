@@ -9,6 +9,7 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use kontiki_api::codec::encode_for_store;
 use kontiki_api::error::Result;
+use kontiki_api::features::Gates;
 use kontiki_api::kinds::core::service_alloc::{self, Claims};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
@@ -77,6 +78,10 @@ impl Claims for Taken<'_> {
 
     fn dry_run(&self) -> bool {
         self.dry_run
+    }
+
+    fn gates(&self) -> Gates {
+        self.settings.gates
     }
 }
 

@@ -75,7 +75,7 @@ impl Face {
         match self {
             Face::Main | Face::Scale => rules.prepare_update_with(object, old, gates),
             Face::Status => rules.prepare_status_update(object, old),
-            Face::Part(part) => (part.prepare)(object, old),
+            Face::Part(part) => rules.prepare_partial_update_with(part, object, old, gates),
         }
     }
 

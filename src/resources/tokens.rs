@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
@@ -68,7 +69,14 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
             "the UID in the token request ({uid}) does not match the UID of the service account ({})",
             account.uid
         );
-        return Err(ApiError::conflict("authentication.k8s.io", "TokenRequest", &name, why));
+        if request.gates().is_on(Gate::TokenRequestServiceAccountUIDValidation) {
+            return Err(ApiError::conflict("authentication.k8s.io", "TokenRequest", &name, why));
+        }
+        request.warnings.push(format!(
+            "{why} but TokenRequestServiceAccountUIDValidation is not enabled. In the future, this will return a conflict \
+             error"
+        ));
+        request.trail.annotate("authentication.k8s.io/token-request-uid-mismatch", || why);
     }
     let context = request.context.clone();
     let accounts = &context.authenticator.service_accounts;

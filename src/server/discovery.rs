@@ -5,6 +5,8 @@ use http::{Method, Response, StatusCode};
 use kontiki_api::discovery::Group;
 use kontiki_api::discovery::documents::{self, Aggregated};
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gate;
+use kontiki_api::object::Fields;
 
 use crate::request::negotiate::{self, Offer};
 use crate::request::{Accept, Query};
@@ -27,7 +29,7 @@ pub fn answer(
     // In kube-apiserver, the aggregator serves these two paths. It ignores the method and has its own errors.
     let aggregators = matches!(parts.as_slice(), ["apis"] | ["apis", _]);
     let is_allowed = aggregators || *method == Method::GET;
-    let document = match parts.as_slice() {
+    let mut document = match parts.as_slice() {
         ["api"] if is_allowed && wants_aggregated(headers) => {
             return Ok(Some(aggregated(catalog.aggregated_core(), headers)));
         }
@@ -55,6 +57,11 @@ pub fn answer(
     };
     if !is_allowed {
         return Err(ApiError::method_not_allowed());
+    }
+    if !server.context.settings.gates.is_on(Gate::StorageVersionHash) {
+        for resource in document.items_mut(&["resources"]) {
+            resource.take_at(&["storageVersionHash"]);
+        }
     }
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let accept = Accept::negotiate(accept, Offer::Plain).map_err(|error| match aggregators {

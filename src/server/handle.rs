@@ -8,7 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http::header::{
-    ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, EXPECT, HeaderName, HeaderValue, RETRY_AFTER, USER_AGENT,
+    ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, EXPECT, HeaderName, HeaderValue, RETRY_AFTER,
+    USER_AGENT,
 };
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode, Version};
@@ -16,6 +17,7 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use kontiki_api::discovery::{Registry, Resource};
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gate;
 use tokio::time::Instant;
 
 use super::outgoing::panicked;
@@ -350,6 +352,13 @@ impl Exchange {
         // else with its permissions.
         if peer.is_in_process() {
             return Ok(not_found());
+        }
+        // The gate doesn't concern OpenAPI documents, nor the responses of backends.
+        if !self.server.context.settings.gates.is_on(Gate::APIResponseCompression)
+            && !connects(&self.info)
+            && !self.info.path.starts_with("/openapi/")
+        {
+            self.head.headers.remove(ACCEPT_ENCODING);
         }
         if !self.info.is_resource {
             let _seat = match self.seat(&user, 1, queue_timeout).await {

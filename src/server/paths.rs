@@ -83,6 +83,7 @@ pub async fn answer(
     let answer: Page = match path {
         "/" => index,
         "/metrics" => metrics,
+        _ if server.pages.is_disabled(path) => return Ok(None),
         STATUSZ => return server.pages.statusz(query, &head.headers).map(Some),
         FLAGZ => return server.pages.flagz(query, &head.headers).map(Some),
         SLIS => {
@@ -174,7 +175,8 @@ fn index(server: &Server) -> Response<Body> {
         STATUS,
         TOKENS,
     ];
-    let others = others.into_iter().chain(checks.iter().map(String::as_str));
+    let others =
+        others.into_iter().filter(|path| !server.pages.is_disabled(path)).chain(checks.iter().map(String::as_str));
     pretty(&documents::root_paths(&server.aggregator.catalog(), others))
 }
 
@@ -213,6 +215,7 @@ fn metrics(server: &Server) -> Response<Body> {
     let _ = timing_metrics(&mut text, &server.context.replica);
     let _ = server.fairness.write_metrics(&mut text);
     let _ = settings::write_metrics(&server.context.replica, &mut text);
+    let _ = settings::write_gates(server.context.settings.gates, &mut text);
     with_type(METRICS_TYPE, text.into())
 }
 

@@ -1,6 +1,7 @@
 //! The record of the settings that must agree on all replicas: the cluster's values, and those of each member.
 //! `replica::settings` lists the settings.
 
+use kontiki_api::features::{Gate, Gates, Stage};
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
@@ -107,6 +108,21 @@ pub fn write_metrics(replica: &Replica, text: &mut String) -> fmt::Result {
     for setting in published.agreed.keys() {
         let found = differences.iter().find(|difference| difference.setting == *setting);
         writeln!(text, "{name}{{setting=\"{setting}\"}} {}", found.map_or(0, |found| found.members.len()))?;
+    }
+    Ok(())
+}
+
+pub fn write_gates(gates: Gates, text: &mut String) -> fmt::Result {
+    let name = "kubernetes_feature_enabled";
+    family(text, name, "gauge", "Whether a feature gate is on.")?;
+    for gate in Gate::all() {
+        let stage = match gate.spec().stage {
+            Stage::Alpha => "ALPHA",
+            Stage::Beta => "BETA",
+            Stage::GA => "",
+            Stage::Deprecated => "DEPRECATED",
+        };
+        writeln!(text, "{name}{{name=\"{gate}\",stage=\"{stage}\"}} {}", u8::from(gates.is_on(gate)))?;
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use http::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
 use jiff::Timestamp;
 use kontiki_api::codec::Media;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::{Gate, Gates};
 use kontiki_api::version::{GIT, MAJOR, MINOR};
 use serde_json::{Value, json};
 
@@ -30,15 +31,30 @@ pub struct Pages {
     started: Timestamp,
     /// The values of the flags, without secrets.
     flags: BTreeMap<String, String>,
+    gates: Gates,
 }
 
 impl Pages {
     /// The replica starts now.
     pub fn new(flags: BTreeMap<String, String>) -> Pages {
-        Pages { started: Timestamp::now(), flags }
+        Pages { started: Timestamp::now(), flags, gates: Gates::default() }
+    }
+
+    pub fn with_gates(self, gates: Gates) -> Pages {
+        Pages { gates, ..self }
+    }
+
+    /// Whether this is the path of a page whose gate is off.
+    pub fn is_disabled(&self, path: &str) -> bool {
+        match path {
+            FLAGZ => !self.gates.is_on(Gate::ComponentFlagz),
+            STATUSZ => !self.gates.is_on(Gate::ComponentStatusz),
+            _ => false,
+        }
     }
 
     pub fn statusz(&self, query: &Query, headers: &HeaderMap) -> Result<Response<Body>> {
+        let paths: Vec<&str> = PATHS.into_iter().filter(|path| !self.is_disabled(path)).collect();
         let up = Timestamp::now().duration_since(self.started).as_secs().max(0);
         let (version, emulated) = (GIT.trim_start_matches('v'), format!("{MAJOR}.{MINOR}"));
         let text = format!(
@@ -48,7 +64,7 @@ impl Pages {
             up / 3600,
             up / 60 % 60,
             up % 60,
-            PATHS.join(" "),
+            paths.join(" "),
         );
         let object = json!({
             "startTime": self.started.strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
@@ -56,7 +72,7 @@ impl Pages {
             "goVersion": "",
             "binaryVersion": version,
             "emulationVersion": emulated,
-            "paths": PATHS,
+            "paths": paths,
         });
         page("Statusz", &text, object, query, headers)
     }

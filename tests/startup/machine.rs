@@ -164,7 +164,7 @@ impl Machine {
         fs::remove_file(self.data.join(format!("pki/member-{}.json", self.name))).unwrap();
     }
 
-    fn kubeconfig(&self) -> Kubeconfig {
+    pub fn kubeconfig(&self) -> Kubeconfig {
         let files = [self.data.join("admin.kubeconfig"), self.root.join("pki/admin.kubeconfig")];
         let admin = Kubeconfig::read(files.iter().find(|file| file.exists()).unwrap()).unwrap();
         Kubeconfig { server: format!("https://127.0.0.1:{}", self.port), ..admin }

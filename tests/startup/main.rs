@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
 mod founding;
+mod gates;
 mod joining;
 mod machine;
 mod mishaps;

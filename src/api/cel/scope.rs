@@ -1,5 +1,6 @@
 //! The variables and their types for each place in which expressions are used.
 
+use crate::features::{Gate, Gates};
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
@@ -133,18 +134,23 @@ static NAMESPACE: LazyLock<Type> = LazyLock::new(|| {
 /// The maximum number of attributes and capacities of a device.
 const MAX_DEVICE_PROPERTIES: u64 = 32;
 
-static DEVICE: LazyLock<Arc<Decl>> = LazyLock::new(|| {
+static DEVICE: LazyLock<Arc<Decl>> = LazyLock::new(|| device(true));
+static UNSHARED_DEVICE: LazyLock<Arc<Decl>> = LazyLock::new(|| device(false));
+
+fn device(may_be_shared: bool) -> Arc<Decl> {
     let properties =
         |of: Type| Decl::map_of(&Decl::map_of(&Decl::plain(of), MAX_DEVICE_PROPERTIES), MAX_DEVICE_PROPERTIES);
-    let fields = [
+    let mut fields = vec![
         ("driver", Decl::plain(Type::String)),
         ("attributes", properties(Type::Any)),
         ("capacity", properties(types::QUANTITY)),
-        ("allowMultipleAllocations", Decl::plain(Type::Bool)),
     ];
-    let fields = fields.map(|(name, decl)| (name.to_owned(), decl));
+    if may_be_shared {
+        fields.push(("allowMultipleAllocations", Decl::plain(Type::Bool)));
+    }
+    let fields = fields.into_iter().map(|(name, decl)| (name.to_owned(), decl));
     Decl::plain(Type::Object(Object::new("kubernetes.DRADevice", fields)))
-});
+}
 
 impl Scope {
     fn of(variables: impl IntoIterator<Item = (&'static str, Type)>) -> Scope {
@@ -210,7 +216,12 @@ impl Scope {
 
     /// The scope of device selectors.
     pub fn device() -> Scope {
-        Scope { binds: true, ..Scope::of([("device", DEVICE.of.clone())]) }
+        Scope::device_with(Gates::default())
+    }
+
+    pub fn device_with(gates: Gates) -> Scope {
+        let device = if gates.is_on(Gate::DRAConsumableCapacity) { &DEVICE } else { &UNSHARED_DEVICE };
+        Scope { binds: true, ..Scope::of([("device", device.of.clone())]) }
     }
 
     /// The scope of a validation rule in the schema of a custom resource, for values of this type. `optional_old`: the

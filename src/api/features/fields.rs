@@ -12,21 +12,124 @@ use crate::object::Fields;
 enum Root {
     /// The spec of a pod, or of a pod template.
     PodSpec,
+    /// The spec of a resource claim, or of a template for claims.
+    ClaimSpec,
     /// An object of this group and kind, in its storage version.
     Object(&'static str, &'static str),
 }
 
-use Root::{Object, PodSpec};
+use Root::{ClaimSpec, Object, PodSpec};
 
-/// A gate and its fields. The steps of a path are separated by dots. `*` stands for all items of a list, and `a|b` for
-/// both fields.
+/// A gate and its fields. The steps of a path are separated by dots. `*` stands for all items of a list or map, and `a|b`
+/// for both fields. In the last step, `a!x` is the field `a` unless its value is `x`.
 type Row = (Gate, Root, &'static [&'static str]);
 
+const POD: Root = Object("", "Pod");
+const CLAIM: Root = Object(RESOURCE, "ResourceClaim");
+const SLICE: Root = Object(RESOURCE, "ResourceSlice");
+const RESOURCE: &str = "resource.k8s.io";
+
+/// In the order of the gates' names.
 const ROWS: &[Row] = &[
+    (
+        Gate::CRDObservedGenerationTracking,
+        Object("apiextensions.k8s.io", "CustomResourceDefinition"),
+        &["status.observedGeneration", "status.conditions.*.observedGeneration"],
+    ),
     (Gate::ClusterTrustBundleProjection, PodSpec, &["volumes.*.projected.sources.*.clusterTrustBundle"]),
+    (
+        Gate::ContainerRestartRules,
+        PodSpec,
+        &[
+            "containers|ephemeralContainers.*.restartPolicy|restartPolicyRules",
+            "initContainers.*.restartPolicy!Always|restartPolicyRules",
+        ],
+    ),
     (Gate::CoordinatedLeaderElection, Object("coordination.k8s.io", "Lease"), &["spec.strategy|preferredHolder"]),
+    (
+        Gate::DRAConsumableCapacity,
+        CLAIM,
+        &[
+            "spec.devices.constraints.*.distinctAttribute",
+            "spec.devices.requests.*.exactly.capacity",
+            "spec.devices.requests.*.firstAvailable.*.capacity",
+            "status.allocation.devices.results.*.shareID|consumedCapacity",
+            "status.devices.*.shareID",
+        ],
+    ),
+    (
+        Gate::DRAConsumableCapacity,
+        ClaimSpec,
+        &[
+            "devices.constraints.*.distinctAttribute",
+            "devices.requests.*.exactly.capacity",
+            "devices.requests.*.firstAvailable.*.capacity",
+        ],
+    ),
+    (
+        Gate::DRAConsumableCapacity,
+        SLICE,
+        &["spec.devices.*.allowMultipleAllocations", "spec.devices.*.capacity.*.requestPolicy"],
+    ),
+    (
+        Gate::DRADeviceBindingConditions,
+        CLAIM,
+        &["status.allocation.devices.results.*.bindingConditions|bindingFailureConditions"],
+    ),
+    (
+        Gate::DRADeviceBindingConditions,
+        SLICE,
+        &["spec.devices.*.bindingConditions|bindingFailureConditions|bindsToNode"],
+    ),
+    (
+        Gate::DRADeviceTaints,
+        ClaimSpec,
+        &["devices.requests.*.exactly.tolerations", "devices.requests.*.firstAvailable.*.tolerations"],
+    ),
+    (Gate::DRADeviceTaints, SLICE, &["spec.devices.*.taints"]),
+    (Gate::DRAExtendedResource, Object(RESOURCE, "DeviceClass"), &["spec.extendedResourceName"]),
+    (Gate::DRAExtendedResource, POD, &["status.extendedResourceClaimStatus"]),
+    (
+        Gate::DRAPartitionableDevices,
+        SLICE,
+        &[
+            "spec.sharedCounters|perDeviceNodeSelection",
+            "spec.devices.*.consumesCounters|nodeName|nodeSelector|allNodes",
+        ],
+    ),
+    (Gate::DRAPrioritizedList, ClaimSpec, &["devices.requests.*.firstAvailable"]),
+    (Gate::DRAResourceClaimDeviceStatus, CLAIM, &["status.devices"]),
+    (Gate::DeploymentReplicaSetTerminatingReplicas, Object("apps", "Deployment"), &["status.terminatingReplicas"]),
+    (Gate::DeploymentReplicaSetTerminatingReplicas, Object("apps", "ReplicaSet"), &["status.terminatingReplicas"]),
+    (Gate::EnvFiles, PodSpec, &["containers|initContainers|ephemeralContainers.*.env.*.valueFrom.fileKeyRef"]),
     (Gate::GenericWorkload, PodSpec, &["schedulingGroup"]),
+    (
+        Gate::HPAConfigurableTolerance,
+        Object("autoscaling", "HorizontalPodAutoscaler"),
+        &["spec.behavior.scaleUp|scaleDown.tolerance"],
+    ),
+    (Gate::HostnameOverride, PodSpec, &["hostnameOverride"]),
+    (Gate::InPlacePodLevelResourcesVerticalScaling, POD, &["status.resources|allocatedResources"]),
+    (Gate::MatchLabelKeysInPodTopologySpread, PodSpec, &["topologySpreadConstraints.*.matchLabelKeys"]),
+    (
+        Gate::MaxUnavailableStatefulSet,
+        Object("apps", "StatefulSet"),
+        &["spec.updateStrategy.rollingUpdate.maxUnavailable"],
+    ),
+    (Gate::NodeDeclaredFeatures, Object("", "Node"), &["status.declaredFeatures"]),
     (Gate::PodCertificateRequest, PodSpec, &["volumes.*.projected.sources.*.podCertificate"]),
+    (Gate::PodLevelResources, PodSpec, &["resources"]),
+    (
+        Gate::ResourceHealthStatus,
+        POD,
+        &["status.containerStatuses|initContainerStatuses|ephemeralContainerStatuses.*.allocatedResourcesStatus"],
+    ),
+    (
+        Gate::ResourceHealthStatusMessage,
+        POD,
+        &["status.containerStatuses|initContainerStatuses|ephemeralContainerStatuses.*.\
+           allocatedResourcesStatus.*.resources.*.message"],
+    ),
 ];
 
 impl Root {
@@ -40,7 +143,9 @@ impl Root {
             | (PodSpec, "apps", "DaemonSet" | "Deployment" | "ReplicaSet" | "StatefulSet")
             | (PodSpec, "batch", "Job") => Some(&["spec", "template", "spec"]),
             (PodSpec, "batch", "CronJob") => Some(&["spec", "jobTemplate", "spec", "template", "spec"]),
-            (PodSpec, ..) => None,
+            (ClaimSpec, RESOURCE, "ResourceClaim") => Some(&["spec"]),
+            (ClaimSpec, RESOURCE, "ResourceClaimTemplate") => Some(&["spec", "spec"]),
+            (PodSpec | ClaimSpec, ..) => None,
         }
     }
 }
@@ -56,24 +161,97 @@ pub fn drop_disabled(gates: Gates, group: &str, kind: &str, object: &mut Value, 
     }
 }
 
+/// The gates that apply to an update of a pod spec: those that are on, and those whose fields the old spec uses.
+pub fn with_used(gates: Gates, old_spec: &Value) -> Gates {
+    let off = ROWS.iter().filter(|(gate, root, _)| matches!(root, PodSpec) && !gates.is_on(*gate));
+    let used = off.filter(|(.., paths)| paths.iter().any(|path| has(old_spec, path)));
+    used.fold(gates, |gates, (gate, ..)| gates.with(*gate, true))
+}
+
 /// Whether `value` has a field at `path`, in the notation of the table.
 pub fn has(value: &Value, path: &str) -> bool {
-    match path.split_once('.') {
-        None => path.split('|').any(|field| value.at(&[field]).is_some()),
-        Some(("*", rest)) => value.list_at(&[]).iter().any(|item| has(item, rest)),
-        Some((fields, rest)) => fields.split('|').filter_map(|field| value.get(field)).any(|inner| has(inner, rest)),
+    match (path.split_once('.'), value) {
+        (None, _) => path.split('|').any(|step| present(value, step).is_some()),
+        (Some(("*", rest)), Value::Array(items)) => items.iter().any(|item| has(item, rest)),
+        (Some(("*", rest)), Value::Object(items)) => items.values().any(|item| has(item, rest)),
+        (Some((fields, rest)), _) => {
+            fields.split('|').filter_map(|field| value.get(field)).any(|inner| has(inner, rest))
+        }
     }
 }
 
+/// The field that the last step of a path names, if `value` has it.
+fn present<'s>(value: &Value, step: &'s str) -> Option<&'s str> {
+    let (field, except) = step.split_once('!').map_or((step, None), |(field, except)| (field, Some(except)));
+    value.at(&[field]).filter(|found| except.is_none() || found.as_str() != except).map(|_| field)
+}
+
 fn remove(value: &mut Value, path: &str) {
-    match path.split_once('.') {
-        None => path.split('|').for_each(|field| drop(value.take_at(&[field]))),
-        Some(("*", rest)) => value.items_mut(&[]).for_each(|item| remove(item, rest)),
-        Some((fields, rest)) => {
+    match (path.split_once('.'), value) {
+        (None, value) => {
+            for step in path.split('|') {
+                if let Some(field) = present(value, step) {
+                    value.take_at(&[field]);
+                }
+            }
+        }
+        (Some(("*", rest)), Value::Array(items)) => items.iter_mut().for_each(|item| remove(item, rest)),
+        (Some(("*", rest)), Value::Object(items)) => items.values_mut().for_each(|item| remove(item, rest)),
+        (Some((fields, rest)), value) => {
             for field in fields.split('|') {
                 if let Some(inner) = value.get_mut(field) {
                     remove(inner, rest);
                 }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::Support;
+    use super::*;
+
+    #[test]
+    fn fields_are_dropped_unless_the_old_object_uses_the_feature() {
+        let gates = Gates::default().with(Gate::ContainerRestartRules, false);
+        let job = |containers: Value, init: Value| {
+            let spec = json!({"containers": containers, "initContainers": init});
+            json!({"spec": {"jobTemplate": {"spec": {"template": {"spec": spec}}}}})
+        };
+        let (sidecar, never) = (json!({"restartPolicy": "Always"}), json!({"restartPolicy": "Never"}));
+        let sent = job(json!([sidecar]), json!([sidecar, never]));
+        let written = |gates: Gates, old: Option<&Value>| {
+            let mut object = sent.clone();
+            drop_disabled(gates, "batch", "CronJob", &mut object, old);
+            object
+        };
+        let dropped = job(json!([{}]), json!([sidecar, {}]));
+        assert_eq!(written(gates, None), dropped);
+        assert_eq!(written(gates, Some(&dropped)), dropped);
+        assert_eq!(written(gates, Some(&job(json!([]), json!([never])))), sent);
+        assert_eq!(written(Gates::default(), None), sent);
+    }
+
+    /// The types of Kubernetes mark these fields, but kube-apiserver doesn't drop them for that gate.
+    const KEPT: &[(Gate, &str)] = &[
+        (Gate::DRADeviceBindingConditions, "allocationTimestamp"),
+        (Gate::DRAResourceClaimDeviceStatus, "allocationTimestamp"),
+        (Gate::DRAResourceClaimDeviceStatus, "bindingConditions"),
+        (Gate::DRAResourceClaimDeviceStatus, "bindingFailureConditions"),
+        (Gate::DRAResourceClaimDeviceStatus, "bindsToNode"),
+    ];
+
+    #[test]
+    fn every_marked_field_has_a_row() {
+        for gate in Gate::all().filter(|gate| gate.support() == Support::Switched) {
+            let paths = ROWS.iter().filter(|row| row.0 == gate).flat_map(|row| row.2);
+            let dropped: Vec<&str> =
+                paths.flat_map(|path| path.rsplit('.').take(1)).flat_map(|last| last.split('|')).collect();
+            for (owner, field) in gate.spec().fields.iter().filter_map(|field| field.split_once('.')) {
+                assert!(dropped.contains(&field) || KEPT.contains(&(gate, field)), "{gate}: {owner}.{field}");
             }
         }
     }

@@ -8,8 +8,12 @@
 //!   starts with [`Errors::nested`](crate::field::Errors::nested). `Errors::default()` has the default gates.
 //! - **Defaults, preparation and warnings** that depend on a gate override the methods of [`Kind`](crate::kinds::Kind)
 //!   that end in `_with`. The method without the suffix then calls it with the default gates.
+//!
+//! [`flag`] refuses a gate of the API server until [`Gate::support`] lists it.
 
 pub mod fields;
+pub mod flag;
+mod support;
 
 use std::fmt;
 
@@ -39,6 +43,7 @@ macro_rules! gates {
 
 mod table;
 
+pub use support::Support;
 pub use table::Gate;
 use table::SPECS;
 
@@ -136,5 +141,22 @@ impl Default for Gates {
 impl fmt::Debug for Gates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.changed()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_has_the_gates_and_defaults_of_the_release() {
+        let facts = include_str!("../../../tests/release/flags.txt").lines();
+        let mut recorded: Vec<_> = facts.filter_map(|line| line.strip_prefix("gate ")?.split_once(' ')).collect();
+        recorded.retain(|(name, _)| !matches!(*name, "AllAlpha" | "AllBeta"));
+        recorded.sort_unstable();
+        let listed = Gate::all().filter(|gate| matches!(gate.spec().stage, Stage::Alpha | Stage::Beta));
+        let own: Vec<_> =
+            listed.map(|gate| (gate.name(), if Gates::DEFAULT.is_on(gate) { "on" } else { "off" })).collect();
+        assert_eq!(own, recorded);
     }
 }

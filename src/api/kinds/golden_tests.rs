@@ -17,6 +17,7 @@ use super::{Kind, Requester, find, meta};
 use crate::codec::{Media, Target, Validation, canonicalize, decode_body};
 use crate::discovery::Registry;
 use crate::error::ApiError;
+use crate::features::Gates;
 use crate::field::Errors;
 use crate::fixtures::golden;
 use crate::kinds::core::pods::{admission, subresources};
@@ -182,6 +183,7 @@ impl Subject {
             "Node" => crate::kinds::core::node::taint_until_ready(&mut object),
             _ => super::protect_in_use(&mut object),
         }
+        super::drop_disabled(self.rules, Gates::default(), &mut object, None);
         self.rules.prepare_create(&mut object);
         let groups = &["system:masters", "system:authenticated"].map(str::to_owned);
         let requester = Requester { name: "admin", uid: "admin-uid", groups, extra: &BTreeMap::new() };
@@ -212,6 +214,7 @@ impl Subject {
                 _ => {}
             }
         }
+        super::drop_disabled(self.rules, Gates::default(), &mut object, Some(&old));
         let own = POD_SUBRESOURCES.iter().find(|(name, ..)| *name == place.subresource);
         match own {
             Some((_, prepare, _)) => prepare(&mut object, &old),

@@ -202,7 +202,7 @@ pub fn long_name(errors: &mut Errors, object: &Value) {
 
 /// Validates the metadata of a new object, whose name has already been generated.
 pub fn validate_create(rules: &dyn Kind, namespaced: bool, object: &Value, errors: &mut Errors) {
-    check_whole(rules.facts().name_form, namespaced, object, errors);
+    check_whole(rules.name_form_with(errors.gates()), namespaced, object, errors);
     if rules.facts().meta_looks.finalizers {
         check_kubernetes_finalizers(object, errors);
     }

@@ -200,6 +200,16 @@ pub trait Kind: Send + Sync {
         &[]
     }
 
+    /// Prepares an update of one of these subresources.
+    fn prepare_partial_update_with(&self, part: &PartialUpdate, object: &mut Value, old: &Value, _gates: Gates) {
+        (part.prepare)(object, old);
+    }
+
+    /// The format of the names of new objects.
+    fn name_form_with(&self, _gates: Gates) -> NameForm {
+        self.facts().name_form
+    }
+
     /// Validates a whole object. The general rules for `metadata` have already been checked.
     fn validate(&self, _object: &Value, _errors: &mut Errors) {}
 

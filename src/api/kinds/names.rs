@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 use serde_json::Value;
 
+use crate::features::Gate;
 use crate::field::{Errors, Path, Shown, go_quote};
 use crate::go;
 
@@ -348,7 +349,8 @@ fn mapped(ip: &IpAddr) -> Option<Ipv4Addr> {
     }
 }
 
-fn strict_ip(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpAddr> {
+/// Validates an IP address that must not be ambiguous, whatever the feature gates are.
+pub fn strict_ip(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpAddr> {
     let Some(ip) = parse_ip(text) else {
         errors.invalid(path, text, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
         return None;
@@ -364,9 +366,11 @@ fn strict_ip(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpAddr>
     Some(ip)
 }
 
-/// Validates an IP address, which may be in non-canonical form.
+/// Validates an IP address, which may be in non-canonical form. Without strict validation, it may also be ambiguous.
 pub fn ip(errors: &mut Errors, path: &Path<'_>, text: &str) {
-    strict_ip(errors, path, text);
+    if errors.gates().is_on(Gate::StrictIPCIDRValidation) || parse_ip(text).is_none() {
+        strict_ip(errors, path, text);
+    }
 }
 
 /// Validates an IP address in canonical form.
@@ -401,9 +405,11 @@ fn strict_cidr(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpNet
     None
 }
 
-/// Validates a CIDR, which may be in non-canonical form.
+/// Validates a CIDR, which may be in non-canonical form. Without strict validation, it may also be ambiguous.
 pub fn cidr(errors: &mut Errors, path: &Path<'_>, text: &str) {
-    strict_cidr(errors, path, text);
+    if errors.gates().is_on(Gate::StrictIPCIDRValidation) || parse_cidr(text).is_none() {
+        strict_cidr(errors, path, text);
+    }
 }
 
 /// Validates a CIDR in canonical form.
@@ -435,9 +441,35 @@ pub fn spelling_warning(path: &str, text: &str) -> Option<String> {
     differs.then(|| format!("{path}: IPv6 {what} {text} should be in RFC 5952 canonical format ({canonical})"))
 }
 
+/// Like [`spelling_warning`], and also warns about CIDRs that strict validation refuses.
+pub fn cidr_warnings(path: &str, text: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    if let Some(net) = parse_cidr(text) {
+        let quoted = go_quote(text);
+        let network = match mapped(&net.network()).zip(net.prefix_len().checked_sub(96)) {
+            Some((v4, length)) => go_quote(&format!("{v4}/{length}")),
+            None => go_quote(&net.trunc().to_string()),
+        };
+        if net.addr() != net.network() {
+            let single = go_quote(&format!("{}/{}", net.addr().to_canonical(), net.max_prefix_len()));
+            found.push(format!(
+                "{path}: CIDR value {quoted} is ambiguous in this context (should be {network} or {single}?)"
+            ));
+        }
+        if go::ip::network(text).is_none() || mapped(&net.addr()).is_some() {
+            found.push(format!("{path}: non-standard CIDR value {quoted} is invalid: use {network}"));
+        }
+    }
+    if found.is_empty() {
+        found.extend(spelling_warning(path, text));
+    }
+    found
+}
+
+/// The warnings for a list of addresses or CIDRs.
 pub fn spelling_warnings(path: &str, items: &[Value]) -> Vec<String> {
     let items = items.iter().enumerate();
-    items.filter_map(|(i, item)| spelling_warning(&format!("{path}[{i}]"), item.as_str()?)).collect()
+    items.flat_map(|(i, item)| cidr_warnings(&format!("{path}[{i}]"), item.as_str().unwrap_or_default())).collect()
 }
 
 #[cfg(test)]

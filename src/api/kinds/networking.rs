@@ -8,6 +8,7 @@ use super::go_struct;
 use super::meta;
 use super::names;
 use super::{Facts, Kind, NameForm, copy_field, keep_metadata, texts_of};
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path, Raw};
 use crate::managed::reset;
 use crate::object::Fields;
@@ -27,7 +28,7 @@ impl Kind for Ingress {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        check_ingress(object, errors);
+        check_ingress(object, service_names(None, errors.gates()), errors);
         let annotation = object.at(&["metadata", "annotations", CLASS_ANNOTATION]).and_then(Value::as_str);
         let class = object.at(&["spec", "ingressClassName"]).and_then(Value::as_str);
         if let (Some(annotation), Some(class)) = (annotation, class)
@@ -42,8 +43,8 @@ impl Kind for Ingress {
         }
     }
 
-    fn validate_update(&self, object: &Value, _old: &Value, errors: &mut Errors) {
-        check_ingress(object, errors);
+    fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        check_ingress(object, service_names(Some(old), errors.gates()), errors);
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
@@ -84,7 +85,22 @@ pub fn balancer_hostname(ingress: &Value, path: &Path<'_>, errors: &mut Errors) 
     }
 }
 
-fn check_ingress(object: &Value, errors: &mut Errors) {
+/// The format of the names of backends. They may begin with a digit if services may, or if one did before.
+fn service_names(old: Option<&Value>, gates: Gates) -> names::Check {
+    let has_relaxed = |old: &Value| {
+        let paths = old.list_at(&["spec", "rules"]).iter().flat_map(|rule| rule.list_at(&["http", "paths"]));
+        let backends = paths.filter_map(|path| path.at(&["backend"])).chain(old.at(&["spec", "defaultBackend"]));
+        let mut all = backends.map(|backend| backend.text_at(&["service", "name"]));
+        all.any(|name| names::dns_label(name).is_empty() && !names::dns1035_label(name).is_empty())
+    };
+    if gates.is_on(Gate::RelaxedServiceNameValidation) || old.is_some_and(has_relaxed) {
+        names::dns_label
+    } else {
+        names::dns1035_label
+    }
+}
+
+fn check_ingress(object: &Value, services: names::Check, errors: &mut Errors) {
     let spec = Path::new("spec");
     let rules = object.list_at(&["spec", "rules"]);
     let backend = object.at(&["spec", "defaultBackend"]);
@@ -93,11 +109,11 @@ fn check_ingress(object: &Value, errors: &mut Errors) {
         errors.invalid_for(&spec, &spec.child("rules"), Raw("null".into()), detail);
     }
     if let Some(backend) = backend {
-        check_backend(backend, &spec.child("defaultBackend"), errors);
+        check_backend(backend, services, &spec.child("defaultBackend"), errors);
     }
     let list = spec.child("rules");
     for (i, rule) in rules.iter().enumerate() {
-        check_rule(rule, &list.index(i), errors);
+        check_rule(rule, services, &list.index(i), errors);
     }
     let list = spec.child("tls");
     for (i, tls) in object.list_at(&["spec", "tls"]).iter().enumerate() {
@@ -121,7 +137,7 @@ fn host_messages(host: &str) -> Vec<String> {
     if host.contains('*') { names::wildcard_dns_subdomain(host) } else { names::dns_subdomain(host) }
 }
 
-fn check_rule(rule: &Value, path: &Path<'_>, errors: &mut Errors) {
+fn check_rule(rule: &Value, services: names::Check, path: &Path<'_>, errors: &mut Errors) {
     let host = rule.text_at(&["host"]);
     if !host.is_empty() {
         if names::parse_ip(host).is_some() {
@@ -139,11 +155,11 @@ fn check_rule(rule: &Value, path: &Path<'_>, errors: &mut Errors) {
         errors.required(&list, "");
     }
     for (i, item) in paths.iter().enumerate() {
-        check_path(item, &list.index(i), errors);
+        check_path(item, services, &list.index(i), errors);
     }
 }
 
-fn check_path(item: &Value, path: &Path<'_>, errors: &mut Errors) {
+fn check_path(item: &Value, services: names::Check, path: &Path<'_>, errors: &mut Errors) {
     let Some(kind) = item.at(&["pathType"]).and_then(Value::as_str) else {
         return errors.required(&path.child("pathType"), "pathType must be specified");
     };
@@ -168,10 +184,10 @@ fn check_path(item: &Value, path: &Path<'_>, errors: &mut Errors) {
         }
         _ => errors.not_supported(&path.child("pathType"), kind, PATH_TYPES),
     }
-    check_backend(item.at(&["backend"]).unwrap_or(&json!({})), &path.child("backend"), errors);
+    check_backend(item.at(&["backend"]).unwrap_or(&json!({})), services, &path.child("backend"), errors);
 }
 
-fn check_backend(backend: &Value, path: &Path<'_>, errors: &mut Errors) {
+fn check_backend(backend: &Value, services: names::Check, path: &Path<'_>, errors: &mut Errors) {
     match (backend.at(&["resource"]), backend.at(&["service"])) {
         (Some(_), Some(_)) => errors.invalid(path, "", "cannot set both resource and service backends"),
         (Some(resource), None) => {
@@ -184,7 +200,7 @@ fn check_backend(backend: &Value, path: &Path<'_>, errors: &mut Errors) {
             if name.is_empty() {
                 errors.required(&at.child("name"), "");
             } else {
-                names::invalid_each(errors, &at.child("name"), name, names::dns_label(name));
+                names::invalid_each(errors, &at.child("name"), name, services(name));
             }
             let port = at.child("port");
             let port_name = service.text_at(&["port", "name"]);
@@ -320,7 +336,7 @@ impl Kind for NetworkPolicy {
                 for (j, peer) in rule.list_at(&[peers]).iter().enumerate() {
                     let path = format!("spec.{direction}[{i}].{peers}[{j}].ipBlock");
                     let cidr = peer.text_at(&["ipBlock", "cidr"]);
-                    warnings.extend(names::spelling_warning(&format!("{path}.cidr"), cidr));
+                    warnings.extend(names::cidr_warnings(&format!("{path}.cidr"), cidr));
                     let except = peer.list_at(&["ipBlock", "except"]);
                     warnings.extend(names::spelling_warnings(&format!("{path}.except"), except));
                 }
@@ -523,6 +539,18 @@ impl Kind for ServiceCidr {
             meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
             reset_by_status: reset::METADATA_AND_SPEC,
             ..Facts::new(GROUP, "ServiceCIDR")
+        }
+    }
+
+    fn prepare_create_with(&self, object: &mut Value, gates: Gates) {
+        if gates.is_on(Gate::ServiceCIDRStatusFieldWiping) {
+            self.prepare_create(object);
+        }
+    }
+
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
+        if gates.is_on(Gate::ServiceCIDRStatusFieldWiping) {
+            self.prepare_update(object, old);
         }
     }
 

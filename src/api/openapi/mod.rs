@@ -27,6 +27,7 @@ use sha2::{Digest, Sha512};
 
 use crate::custom;
 use crate::discovery::{Registry, Resource, Version};
+use crate::features::{Gate, Gates};
 use crate::schema::builtin;
 use components::{Components, Kinds, reference};
 use descriptions::Descriptions;
@@ -89,6 +90,7 @@ fn decompress(bytes: &[u8]) -> Vec<u8> {
 /// The OpenAPI documents of all types. All registries that it gets must have the same built-in resources.
 #[derive(Debug, Default)]
 pub struct OpenApi {
+    gates: Gates,
     builtin: OnceLock<BTreeMap<String, Arc<Document>>>,
     /// The documents of custom resources, by path.
     custom: Cache<Document>,
@@ -153,7 +155,32 @@ impl<T> Cache<T> {
     }
 }
 
+/// Removes the lists of allowed values. A property with the name `enum` is a schema, not a list.
+fn remove_enums(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|name, field| name != "enum" || !field.is_array());
+            fields.values_mut().for_each(remove_enums);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_enums),
+        _ => {}
+    }
+}
+
 impl OpenApi {
+    pub fn new(gates: Gates) -> OpenApi {
+        OpenApi { gates, ..OpenApi::default() }
+    }
+
+    fn each_builtin(&self, registry: &Registry, mut take: impl FnMut(String, Value)) {
+        each_document(registry, |path, mut document| {
+            if !self.gates.is_on(Gate::OpenAPIEnums) {
+                remove_enums(&mut document);
+            }
+            take(path, document);
+        });
+    }
+
     /// `/openapi/v3`: the URLs of the documents, by path.
     pub fn index(&self, registry: &Registry) -> Map<String, Value> {
         let entry = |path: &str, hash: &str| {
@@ -214,7 +241,7 @@ impl OpenApi {
     fn collected(&self, registry: &Registry) -> v2::Collector {
         let builtin = self.parts.get("", "", || {
             let mut all = v2::Collector::default();
-            each_document(registry, |_, document| all.add(document));
+            self.each_builtin(registry, |_, document| all.add(document));
             pack(&all)
         });
         let mut all = unpack(&builtin);
@@ -239,7 +266,7 @@ impl OpenApi {
     fn builtin(&self, registry: &Registry) -> &BTreeMap<String, Arc<Document>> {
         self.builtin.get_or_init(|| {
             let mut documents = BTreeMap::new();
-            each_document(registry, |path, document| {
+            self.each_builtin(registry, |path, document| {
                 documents.insert(path, Arc::new(Document::new(document.to_string().as_bytes())));
             });
             documents

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use http::Uri;
 use kontiki_api::cel::{self, Output, Program, Scope};
+use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::kinds::names;
 use serde::Deserialize;
@@ -298,6 +299,11 @@ impl Issuer {
             errors.invalid(&path.child("certificateAuthority"), "<omitted>", why);
         }
         let at = path.child("egressSelectorType");
+        let gate = Gate::StructuredAuthenticationConfigurationEgressSelector;
+        if !self.egress_selector_type.is_empty() && !errors.gates().is_on(gate) {
+            let why = format!("egress selector is not supported when {gate} feature gate is disabled");
+            errors.invalid(&at, self.egress_selector_type.as_str(), why);
+        }
         match (self.network(), self.egress_selector_type.as_str()) {
             (Network::Other, "") => {}
             (Network::Other, other) => {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::{Errors, Path as Field, aggregate, go_quote};
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
@@ -22,7 +23,7 @@ use super::configuration::{
 };
 use super::key_cache::{KeyCache, Unverified};
 use super::keys;
-use super::provider::Provider;
+use super::provider::{Provider, WithoutMetrics};
 use super::rules::{Claims, Mapping, Rules};
 use crate::auth::User;
 use crate::auth::metrics::TOKENS;
@@ -54,11 +55,16 @@ pub struct Configuration {
     own_issuers: Vec<String>,
     /// The configuration file and its content.
     file: Option<(File, Vec<u8>)>,
+    gates: Gates,
 }
 
 impl Configuration {
     /// Reads and validates `--authentication-config`, or the `--oidc-*` flags.
     pub fn read(flags: &config::Authentication) -> Result<Configuration, ConfigError> {
+        Configuration::read_with(flags, Gates::default())
+    }
+
+    pub fn read_with(flags: &config::Authentication, gates: Gates) -> Result<Configuration, ConfigError> {
         let file = |flag, path: &Path| File { flag, path: path.to_owned(), fix: DOCUMENTATION };
         let (source, parsed, content) = match (&flags.configuration_file, &flags.openid_connect) {
             (Some(path), _) => {
@@ -70,7 +76,7 @@ impl Configuration {
             (None, Some(flags)) => (file("--oidc-issuer-url", Path::new("")), of_flags(flags)?, None),
             (None, None) => (file("", Path::new("")), AuthenticationConfiguration::default(), None),
         };
-        let mut errors = Errors::default();
+        let mut errors = Errors::under(gates);
         let own_issuers = flags.service_accounts.issuers.clone();
         let rules = parsed.compile(&own_issuers, &mut errors);
         if !errors.is_empty() {
@@ -96,7 +102,15 @@ impl Configuration {
             anonymous.enabled = false;
         }
         let file = content.map(|content| (source, content));
-        Ok(Configuration { anonymous, anonymous_in_file: parsed.anonymous, rules, algorithms, own_issuers, file })
+        Ok(Configuration {
+            anonymous,
+            anonymous_in_file: parsed.anonymous,
+            rules,
+            algorithms,
+            own_issuers,
+            file,
+            gates,
+        })
     }
 }
 
@@ -158,7 +172,7 @@ impl Issuers {
     /// Fetches the keys of the issuers, and follows the configuration file.
     pub async fn follow(self: Arc<Issuers>, mut first: Configuration, callouts: Callouts) {
         let rules = std::mem::take(&mut first.rules);
-        self.0.store(Arc::new(self.trust(rules, &first.algorithms, &callouts).unwrap_or_else(|error| {
+        self.0.store(Arc::new(self.trust(rules, &first, &callouts).unwrap_or_else(|error| {
             // The certificates were parsed before.
             tracing::error!(error, "failed to connect to the issuers of tokens");
             Vec::new()
@@ -178,7 +192,7 @@ impl Issuers {
     ) -> Result<(), Failure> {
         let parsed = AuthenticationConfiguration::decode(file, &content);
         let parsed = parsed.map_err(|error| Failure::Invalid(error.problem))?;
-        let mut errors = Errors::default();
+        let mut errors = Errors::under(first.gates);
         let rules = parsed.compile(&first.own_issuers, &mut errors);
         if parsed.anonymous != first.anonymous_in_file {
             errors.forbidden(&Field::new("anonymous"), "changed from initial configuration file");
@@ -186,7 +200,7 @@ impl Issuers {
         if !errors.is_empty() {
             return Err(Failure::Invalid(aggregate(errors.kept())));
         }
-        let trusted = self.trust(rules, &first.algorithms, callouts).map_err(Failure::Invalid)?;
+        let trusted = self.trust(rules, first, callouts).map_err(Failure::Invalid)?;
         let previous = self.0.load_full();
         for issuer in &trusted {
             if previous.iter().any(|known| Arc::ptr_eq(&known.keys, &issuer.keys)) {
@@ -210,7 +224,7 @@ impl Issuers {
     fn trust(
         &self,
         rules: Vec<Rules>,
-        algorithms: &[String],
+        first: &Configuration,
         callouts: &Callouts,
     ) -> Result<Vec<Arc<Trusted>>, String> {
         let current = self.0.load();
@@ -221,10 +235,19 @@ impl Issuers {
                 Some(known) => known.keys.clone(),
                 None => {
                     let provider = Provider { issuer: rules.issuer.clone(), client: client.clone() };
-                    Arc::new(KeyCache::follow(provider))
+                    Arc::new(match first.gates.is_on(Gate::StructuredAuthenticationConfigurationJWKSMetrics) {
+                        true => KeyCache::follow(provider),
+                        false => KeyCache::follow(WithoutMetrics(provider)),
+                    })
                 }
             };
-            Ok(Arc::new(Trusted { rules, algorithms: algorithms.to_vec(), keys, client, runtime: Handle::current() }))
+            Ok(Arc::new(Trusted {
+                rules,
+                algorithms: first.algorithms.clone(),
+                keys,
+                client,
+                runtime: Handle::current(),
+            }))
         };
         rules.into_iter().map(trust).collect()
     }

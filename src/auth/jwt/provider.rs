@@ -42,11 +42,28 @@ struct KeySet {
 
 impl Source for Provider {
     async fn fetch(&self) -> Result<(Vec<Key>, Duration), String> {
+        self.keys(true).await
+    }
+}
+
+/// A provider whose fetches don't show in the metrics.
+pub struct WithoutMetrics(pub Provider);
+
+impl Source for WithoutMetrics {
+    async fn fetch(&self) -> Result<(Vec<Key>, Duration), String> {
+        self.0.keys(false).await
+    }
+}
+
+impl Provider {
+    async fn keys(&self, has_metrics: bool) -> Result<(Vec<Key>, Duration), String> {
         let late = |_| Err("context deadline exceeded".to_owned());
         let fetched = timeout(FETCH_TIMEOUT, self.key_set()).await.unwrap_or_else(late);
         let read = fetched.and_then(|document| Ok((read(&document)?, document)));
         let issuer = self.issuer.url.as_str();
-        TOKENS.keys_fetched(issuer, read.as_ref().ok().map(|(_, document)| &**document));
+        if has_metrics {
+            TOKENS.keys_fetched(issuer, read.as_ref().ok().map(|(_, document)| &**document));
+        }
         match read {
             Ok((keys, _)) => Ok((keys, KEYS_LIFETIME)),
             Err(error) => {
@@ -55,9 +72,7 @@ impl Source for Provider {
             }
         }
     }
-}
 
-impl Provider {
     /// Returns the JSON Web Key Set.
     async fn key_set(&self) -> Result<Bytes, String> {
         let Issuer { url, discovery_url, .. } = &self.issuer;

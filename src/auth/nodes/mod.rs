@@ -161,6 +161,10 @@ impl NodeAuthorizer {
     /// Kubelets read service accounts for credential providers, and create tokens for pods.
     fn use_account(&self, request: &Request<'_>) -> Verdict {
         if request.verb == "get" && request.subresource.is_empty() {
+            let readers = [Gate::KubeletServiceAccountTokenForCredentialProviders, Gate::PodCertificateRequest];
+            if !readers.iter().any(|gate| self.gates.is_on(*gate)) {
+                return refuse("not allowed to get service accounts");
+            }
             return self.read_object(request);
         }
         if request.verb != "create" || request.name.is_empty() {

@@ -17,6 +17,13 @@ pub fn read(gates: Gates) -> Vec<Value> {
         let change = if is_on { add } else { remove };
         granted_by(gate).into_iter().for_each(|part| change(&mut objects, part));
     }
+    // These pages share a rule with others.
+    for (gate, page) in [(Gate::ComponentFlagz, "/flagz"), (Gate::ComponentStatusz, "/statusz")] {
+        let rules = objects.iter_mut().filter(|_| !gates.is_on(gate)).flat_map(|role| role.items_mut(&["rules"]));
+        for urls in rules.filter_map(|rule| rule.get_mut("nonResourceURLs")?.as_array_mut()) {
+            urls.retain(|url| url != page);
+        }
+    }
     objects
 }
 

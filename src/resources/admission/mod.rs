@@ -35,6 +35,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use kontiki_api::error::ApiError;
+use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Condition, Transaction, View};
 use serde::Deserialize;
@@ -109,6 +110,10 @@ impl SecondPass {
 impl<'a> Admission<'a> {
     fn plugins(&self) -> &'a Plugins {
         &self.request.context.admission
+    }
+
+    fn is_on(&self, gate: Gate) -> bool {
+        self.request.gates().is_on(gate)
     }
 
     /// Adds a precondition to the write's transaction.

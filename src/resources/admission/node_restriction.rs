@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use kontiki_api::codec::{canonicalize, to_yaml};
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gate;
 use kontiki_api::field::go_quote;
 use kontiki_api::kinds::certificates::requested_subject;
 use kontiki_api::kinds::core::pods::admission::is_mirror;
@@ -292,6 +293,9 @@ impl Write<'_> {
         refuse_if(pod.text_at(&["spec", "nodeName"]) != self.node, || {
             "node requested token bound to a pod scheduled on a different node".to_owned()
         })?;
+        if !self.admission.is_on(Gate::ServiceAccountNodeAudienceRestriction) {
+            return Ok(());
+        }
         let audience = match spec.list_at(&["audiences"]) {
             [] => "",
             [one] => one.as_str().unwrap_or_default(),
@@ -384,7 +388,8 @@ impl Write<'_> {
         let signer = self.new.text_at(&["spec", "signerName"]);
         let is_of_kubelets =
             matches!(signer, "kubernetes.io/kubelet-serving" | "kubernetes.io/kube-apiserver-client-kubelet");
-        if self.operation != Operation::Create || !is_of_kubelets {
+        let is_unchecked = self.admission.is_on(Gate::AllowInsecureKubeletCertificateSigningRequests);
+        if self.operation != Operation::Create || !is_of_kubelets || is_unchecked {
             return Ok(());
         }
         let subject = requested_subject(self.new);

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use kontiki_api::error::Result;
+use kontiki_api::features::Gate;
 use kontiki_api::kinds::core::pods::admission as rules;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Store, View};
@@ -124,7 +125,8 @@ pub(super) const TOPOLOGY_LABELS: Plugin = Plugin {
     handles: |admission| {
         let info = &admission.request.info;
         let binding = info.resource == "pods" && info.subresource == "binding" || info.resource == "bindings";
-        is_new_pod(admission) || binding && admission.operation == Operation::Create
+        admission.is_on(Gate::PodTopologyLabelsAdmission)
+            && (is_new_pod(admission) || binding && admission.operation == Operation::Create)
     },
     mutate: |admission, object| {
         let bound = object.text_at(&["target", "name"]);

@@ -2,6 +2,7 @@
 //! instead of leaving this to the kubelet.
 
 use kontiki_api::error::Result;
+use kontiki_api::features::Gate;
 use kontiki_api::field::go_quote;
 use kontiki_api::kinds::core::pods::resources::is_sidecar;
 use kontiki_api::object::Fields;
@@ -13,7 +14,7 @@ use super::{Admission, Operation, Plugin, unchanged};
 use crate::store::decode_stored;
 
 pub(super) const DECLARED_FEATURES: Plugin = Plugin {
-    handles: |admission| changes_pod(admission, &["", "resize"]),
+    handles: |admission| admission.is_on(Gate::NodeDeclaredFeatures) && changes_pod(admission, &["", "resize"]),
     mutate: unchanged,
     validate: check_features,
 };

@@ -133,7 +133,7 @@ impl<'a> Subject<'a> {
         match Face::of(self.request) {
             Ok(Face::Scale) => *object = Face::Scale.take(self.request, shown, Some(object))?,
             Ok(_) if self.operation != Operation::Connect => {
-                form.resource.rules().default(&mut shown);
+                form.resource.rules().default_with(&mut shown, self.request.gates());
                 *object = convert::to_working(self.request, &form.resource, shown)?;
             }
             _ => *object = shown,

@@ -6,6 +6,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gate;
 use kontiki_api::field::go_quote;
 use kontiki_storage::View;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -73,6 +74,9 @@ impl Aggregator {
         let remote = service.remote.as_ref().filter(|remote| remote.is_available).ok_or_else(unavailable)?;
         let endpoint = endpoint(&self.context.replica.store().view(), remote).map_err(|_| unavailable())?;
         let mut headers = identify(user)?;
+        if !self.context.settings.gates.is_on(Gate::RemoteRequestHeaderUID) {
+            headers.remove(REMOTE_UID);
+        }
         let server = ApiServer { client: self.client(remote, &mut headers)?, host: remote.host(), endpoint };
         let query = encode_query(query.pairs().map(|(name, value)| (name, value.to_owned())).collect());
         let answered = self.context.backends.delegate(client, &server, info.path.clone(), query, headers);

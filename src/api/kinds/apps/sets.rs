@@ -11,6 +11,7 @@ use super::{
     default_template, int_or_percent, keep_annotation, nonnegative, nonnegative_fields, prepare_create, prepare_update,
     template_warnings,
 };
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path, go_quote};
 use crate::kinds::core::persistent::{check_claim_spec, claim_spec_warnings, default_claim_spec};
 use crate::kinds::core::pods;
@@ -267,7 +268,7 @@ impl StatefulSet {
         let old = old.map(pod_template);
         // Sets with an invalid template, created before templates were validated, can still be updated.
         let accepted = old.as_ref().is_none_or(|old| {
-            let mut before = Errors::default();
+            let mut before = errors.nested();
             pods::validate_template(old, None, path, &mut before);
             before.is_empty()
         });
@@ -305,14 +306,6 @@ impl StatefulSet {
                 errors.invalid(path, shown, "must be 'RollingUpdate' or 'OnDelete'");
             }
         }
-    }
-}
-
-/// Drops `maxUnavailable`, whose feature gate is disabled by default, unless the old object has it.
-fn drop_max_unavailable(object: &mut Value, old: Option<&Value>) {
-    let path = ["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"];
-    if old.is_none_or(|old| old.at(&path).is_none()) {
-        object.take_at(&path);
     }
 }
 
@@ -365,14 +358,22 @@ impl Kind for StatefulSet {
         default_template(object);
     }
 
+    fn default_with(&self, object: &mut Value, gates: Gates) {
+        self.default(object);
+        if gates.is_on(Gate::MaxUnavailableStatefulSet)
+            && object.text_at(&["spec", "updateStrategy", "type"]) == "RollingUpdate"
+            && let Some(update) = object.at_mut(&["spec", "updateStrategy", "rollingUpdate"])
+        {
+            update.set_default("maxUnavailable", 1);
+        }
+    }
+
     fn prepare_create(&self, object: &mut Value) {
         prepare_create(object);
-        drop_max_unavailable(object, None);
     }
 
     fn prepare_update(&self, object: &mut Value, old: &Value) {
         prepare_update(object, old);
-        drop_max_unavailable(object, Some(old));
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

@@ -5,6 +5,7 @@ mod v1;
 
 use serde_json::{Value, json};
 
+use crate::features::Gate;
 use crate::field::{Errors, Path};
 use crate::kinds::apps::nonnegative_fields;
 use crate::kinds::{Facts, Kind, meta, names, quantity};
@@ -68,7 +69,8 @@ fn check_spec(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let spec = &object["spec"];
     let path = Path::new("spec");
     let (min, max) = (spec.int_at(&["minReplicas"]), spec.int_at(&["maxReplicas"]).unwrap_or_default());
-    let lowest = i64::from(old.is_none_or(|old| old.int_at(&["spec", "minReplicas"]) != Some(0)));
+    let was_zero = old.is_some_and(|old| old.int_at(&["spec", "minReplicas"]) == Some(0));
+    let lowest = if was_zero || errors.gates().is_on(Gate::HPAScaleToZero) { 0 } else { 1 };
     if let Some(min) = min.filter(|min| *min < lowest) {
         errors.invalid(&path.child("minReplicas"), min, format!("must be greater than or equal to {lowest}"));
     }

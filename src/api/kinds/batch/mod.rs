@@ -3,10 +3,12 @@
 pub mod cron;
 pub mod status;
 
+use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 
+use crate::features::Gate;
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::apps::{check_labels, name_warning, nonnegative_fields};
 use crate::kinds::core::pods;
@@ -430,13 +432,23 @@ impl Job {
     /// Validates that the template does not change. While a job is suspended and has no active pods, its scheduling
     /// directives and container resources are mutable.
     fn check_template_change(object: &Value, old: &Value, errors: &mut Errors) {
-        let suspended = old.bool_at(&["spec", "suspend"]) == Some(true)
+        let suspended = old.bool_at(&["spec", "suspend"]) == Some(true);
+        let unstarted = old.at(&["status", "startTime"]).is_none();
+        let idle = suspended
             && old.int_at(&["status", "active"]).unwrap_or_default() == 0
-            && (old.at(&["status", "startTime"]).is_none() || status::has_condition(old, "Suspended"));
+            && (unstarted || status::has_condition(old, "Suspended"));
+        let may_move = match errors.gates().is_on(Gate::MutableSchedulingDirectivesForSuspendedJobs) {
+            true => idle,
+            false => suspended && unstarted,
+        };
         let spec = Path::new("spec");
-        let (new, old) = (&object["spec"]["template"], &old["spec"]["template"]);
-        if !suspended {
-            if new != old {
+        let new = &object["spec"]["template"];
+        let mut expected = Cow::Borrowed(&old["spec"]["template"]);
+        if may_move {
+            Self::take_scheduling_directives(expected.to_mut(), new);
+        }
+        if !idle || !errors.gates().is_on(Gate::MutablePodResourcesForSuspendedJobs) {
+            if *new != *expected {
                 errors.invalid(
                     &spec.child("template"),
                     go_struct::by_value(Some(new), "core/v1.PodTemplateSpec"),
@@ -445,16 +457,7 @@ impl Job {
             }
             return;
         }
-        let mut expected = old["spec"].clone();
-        let new = &new["spec"];
-        for path in [&["nodeSelector"][..], &["tolerations"], &["schedulingGates"], &["affinity", "nodeAffinity"]] {
-            expected.put(path, new.at(path).cloned());
-        }
-        if new.at(&["affinity"]).is_some() {
-            expected.make_map(&["affinity"]);
-        } else if expected.map_at(&["affinity"]).is_some_and(|map| map.is_empty()) {
-            expected.take_at(&["affinity"]);
-        }
+        let (new, mut expected) = (&new["spec"], expected["spec"].clone());
         for list in ["containers", "initContainers"] {
             let theirs = new.list_at(&[list]);
             if theirs.len() != expected.list_at(&[list]).len() {
@@ -472,6 +475,26 @@ impl Job {
                 go_struct::by_value(Some(new), "core/v1.PodSpec"),
                 meta::FIELD_IMMUTABLE,
             );
+        }
+    }
+
+    /// Copies the fields of a template that decide where its pods run.
+    fn take_scheduling_directives(template: &mut Value, from: &Value) {
+        for path in [
+            &["metadata", "labels"][..],
+            &["metadata", "annotations"],
+            &["spec", "nodeSelector"],
+            &["spec", "tolerations"],
+            &["spec", "schedulingGates"],
+            &["spec", "affinity", "nodeAffinity"],
+        ] {
+            template.put(path, from.at(path).cloned());
+        }
+        let affinity = ["spec", "affinity"];
+        if from.at(&affinity).is_some() {
+            template.make_map(&affinity);
+        } else if template.map_at(&affinity).is_some_and(|map| map.is_empty()) {
+            template.take_at(&affinity);
         }
     }
 }

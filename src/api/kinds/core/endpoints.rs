@@ -17,7 +17,7 @@ pub const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 /// Rejects addresses that can't be endpoints: unspecified, loopback, link-local and link-local multicast addresses.
 pub fn not_special(errors: &mut Errors, path: &Path<'_>, text: &str) {
     use std::net::IpAddr;
-    let Some(ip) = names::parse_ip(text) else {
+    let Some(ip) = names::parse_ip(text).map(|ip| ip.to_canonical()) else {
         return errors.invalid(path, text, "must be a valid IP address");
     };
     let (link_local, local_multicast) = match ip {
@@ -258,11 +258,15 @@ fn check_endpoint(endpoint: &Value, kind: &str, path: &Path<'_>, errors: &mut Er
         match kind {
             "IPv4" | "IPv6" => {
                 let before = errors.count();
-                names::ip(errors, &at, text);
+                if kind == "IPv4" {
+                    names::ip(errors, &at, text);
+                } else {
+                    names::strict_ip(errors, &at, text);
+                }
                 if errors.count() > before {
                     continue;
                 }
-                if names::parse_ip(text).is_some_and(|ip| ip.is_ipv4() != (kind == "IPv4")) {
+                if names::parse_ip(text).is_some_and(|ip| ip.to_canonical().is_ipv4() != (kind == "IPv4")) {
                     errors.invalid(&list, text, format!("must be an {kind} address"));
                 }
                 not_special(errors, &at, text);

@@ -55,7 +55,7 @@ pub fn about_a_value(error: &Error) -> bool {
 
 /// Runs a check and adds its errors. If `lenient` is set, errors about values in `matchExpressions` are ignored.
 pub fn leniently(lenient: bool, errors: &mut Errors, check: impl FnOnce(&mut Errors)) {
-    let mut found = Errors::default();
+    let mut found = errors.nested();
     check(&mut found);
     if lenient {
         found.retain(|error| !about_a_value(error));

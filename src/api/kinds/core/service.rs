@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use serde_json::{Map, Value, json};
 
 use super::endpoints::{PROTOCOLS, not_special};
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Lazy, Path, Raw};
 use crate::kinds::go_struct;
 use crate::kinds::meta;
@@ -125,6 +126,10 @@ impl Kind for Service {
     fn prepare_update(&self, object: &mut Value, old: &Value) {
         copy_field(object, old, "status");
         drop_by_type(object, old);
+    }
+
+    fn name_form_with(&self, gates: Gates) -> NameForm {
+        if gates.is_on(Gate::RelaxedServiceNameValidation) { NameForm::Label } else { NameForm::Label1035 }
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

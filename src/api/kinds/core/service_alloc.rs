@@ -17,6 +17,7 @@ use super::service::{
     check_cluster_ips, has_node_ports, headless, kind_of, needs_cluster_ip, needs_health_check, node_ports, shown_list,
 };
 use crate::error::{ApiError, Result};
+use crate::features::Gates;
 use crate::field::{Errors, Path};
 use crate::kinds::names;
 use crate::object::Fields;
@@ -38,6 +39,10 @@ pub trait Claims {
     /// A dry run returns ports outside the valid range. Another service could take a valid port in the meantime.
     fn dry_run(&self) -> bool {
         false
+    }
+
+    fn gates(&self) -> Gates {
+        Gates::default()
     }
 }
 
@@ -291,7 +296,7 @@ impl Allocator<'_> {
             let fallback = if selectorless { "RequireDualStack" } else { "SingleStack" };
             service.set(&policy, inherited.unwrap_or_else(|| fallback.into()));
         }
-        let mut errors = Errors::default();
+        let mut errors = Errors::under(self.claims.gates());
         check_cluster_ips(service, old, &mut errors);
         if !errors.is_empty() {
             return Err(invalid(service, &errors));

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::cel::{self, Output, Scope};
 use crate::codec::escape_html;
+use crate::features::Gate;
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::core::pod_parts;
 use crate::kinds::core::volume_sources::csi_driver_name;
@@ -119,6 +120,9 @@ fn check_claim(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
         match (constraint.at(&["matchAttribute"]), constraint.at(&["distinctAttribute"])) {
             (Some(name), _) => check_full_name(name, &path.child("matchAttribute"), errors),
             (None, Some(name)) => check_full_name(name, &path.child("distinctAttribute"), errors),
+            (None, None) if !errors.gates().is_on(Gate::DRAConsumableCapacity) => {
+                errors.required(&path.child("matchAttribute"), "");
+            }
             (None, None) => errors.required(
                 path,
                 "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but multiple fields are set",
@@ -183,7 +187,7 @@ fn check_devices(request: &Value, path: &Path<'_>, errors: &mut Errors) {
 }
 
 fn check_selectors(selectors: &[Value], path: &Path<'_>, errors: &mut Errors) {
-    let scope = Scope::device();
+    let scope = Scope::device_with(errors.gates());
     bounded(selectors, MAX_SELECTORS, path, errors, |selector, path, errors| {
         let path = path.child("cel");
         let Some(cel) = selector.at(&["cel"]) else { return errors.required(&path, "") };
@@ -591,7 +595,7 @@ impl Kind for ResourceClaimTemplate {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.validate(object, errors);
+        validate_again(self, object, old, &["spec"], errors);
         if object.at(&["spec"]) != old.at(&["spec"]) {
             let shown = go_struct::by_value(object.at(&["spec"]), "resource/v1.ResourceClaimTemplateSpec");
             errors.invalid(&Path::new("spec"), shown, meta::FIELD_IMMUTABLE);
@@ -622,6 +626,20 @@ impl Kind for DeviceClass {
             errors.invalid(&spec.child("extendedResourceName"), name, "must be a valid extended resource name");
         }
     }
+
+    fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        validate_again(self, object, old, &["spec", "selectors"], errors);
+    }
+}
+
+/// Validates an updated object. Unchanged `selectors` stay valid if a gate that they need has been switched off.
+fn validate_again(rules: &dyn Kind, object: &Value, old: &Value, selectors: &[&str], errors: &mut Errors) {
+    if object.at(selectors) != old.at(selectors) {
+        return rules.validate(object, errors);
+    }
+    let mut found = Errors::under(errors.gates().with(Gate::DRAConsumableCapacity, true));
+    rules.validate(object, &mut found);
+    errors.append(found);
 }
 
 #[cfg(test)]

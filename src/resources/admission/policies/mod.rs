@@ -18,6 +18,7 @@ mod validating;
 use std::time::Instant;
 
 use kontiki_api::cel::Composed;
+use kontiki_api::features::Gate;
 use kontiki_storage::Condition;
 use serde_json::Value;
 
@@ -39,7 +40,9 @@ pub(super) const VALIDATING: Plugin<Undecided> = Plugin { handles, mutate: uncha
 
 /// Deletions have no object to modify.
 pub(super) const MUTATING: Plugin<Undecided> = Plugin {
-    handles: |admission| admission.operation != Operation::Delete && handles(admission),
+    handles: |admission| {
+        admission.is_on(Gate::MutatingAdmissionPolicy) && admission.operation != Operation::Delete && handles(admission)
+    },
     mutate: mutating::mutate,
     validate: admitted,
 };

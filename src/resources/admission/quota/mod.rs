@@ -11,6 +11,7 @@ use std::sync::Arc;
 use kontiki_api::codec::encode_for_store;
 use kontiki_api::discovery::BUILTIN;
 use kontiki_api::error::{ApiError, Result, qualified};
+use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
 use kontiki_api::quantity::Quantity;
 use kontiki_storage::{Condition, Record, Write};
@@ -104,7 +105,10 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     if records.is_empty() && limited.limited_resources.is_empty() {
         return Ok(());
     }
-    let used = usage::of(view, &table, object);
+    let mut used = usage::of(view, &table, object);
+    if table == DEVICE_CLAIMS && !admission.is_on(Gate::DRAExtendedResource) {
+        used.retain(|name, _| usage::limits(&table, name));
+    }
     let before = old.map(|old| usage::of(view, &table, old));
     let more = |before: Option<&Usage>| {
         let amount = |(name, amount): (&String, &Quantity)| {

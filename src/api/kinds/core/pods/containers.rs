@@ -8,6 +8,7 @@ use super::resources::{amounts, fits_whole_pod, is_huge_pages, is_sidecar, resta
 use super::security::check_security_context;
 use super::volumes::{Volumes, descending_path};
 use super::{Latitude, probes};
+use crate::features::{Gate, Gates};
 use crate::field::{ErrorKind, Errors, Lazy, MAX_ERRORS, Path};
 use crate::kinds::core::endpoints::PROTOCOLS;
 use crate::kinds::core::volume_sources::no_backsteps;
@@ -57,7 +58,7 @@ pub fn check_containers(pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors) {
         check_common(container, pod, &at, errors);
         duplicate_name(&mut seen, container.text_at(&["name"]), &at, errors);
         probes::check_running(container, pod, &at, errors);
-        check_restart_policy(container, &at, errors);
+        check_restart_policy(container, pod.latitude.gates, &at, errors);
     }
     host_port_conflicts(containers, path, errors);
 }
@@ -67,7 +68,15 @@ pub fn check_init_containers(pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors
     for (i, container) in pod.spec.list_at(&["initContainers"]).iter().enumerate() {
         let at = path.index(i);
         check_common(container, pod, &at, errors);
-        check_restart_policy(container, &at, errors);
+        let gates = pod.latitude.gates;
+        if is_sidecar(container) && !gates.is_on(Gate::RestartAllContainersOnContainerExits) {
+            if !container.list_at(&["restartPolicyRules"]).is_empty() {
+                let detail = "restartPolicyRules are not allowed for init containers with restart policy Always";
+                errors.forbidden(&at.child("restartPolicyRules"), detail);
+            }
+        } else {
+            check_restart_policy(container, gates, &at, errors);
+        }
         let name = container.text_at(&["name"]);
         if !name.is_empty() || seen.contains("") {
             duplicate_name(&mut seen, name, &at, errors);
@@ -165,7 +174,7 @@ fn check_common(container: &Value, pod: &Pod<'_>, path: &Path<'_>, errors: &mut 
         other => errors.not_supported(&policy, other, &["File", "FallbackToLogsOnError"]),
     }
     check_ports(container.list_at(&["ports"]), &path.child("ports"), errors);
-    check_env(container.list_at(&["env"]), &path.child("env"), errors);
+    check_env(container.list_at(&["env"]), pod.latitude.gates, &path.child("env"), errors);
     check_env_from(container.list_at(&["envFrom"]), &path.child("envFrom"), errors);
     check_mounts(container, pod, &path.child("volumeMounts"), errors);
     check_devices(container, pod, &path.child("volumeDevices"), errors);
@@ -260,7 +269,7 @@ fn variable_name(text: &str) -> Vec<String> {
     messages
 }
 
-fn check_env(variables: &[Value], path: &Path<'_>, errors: &mut Errors) {
+fn check_env(variables: &[Value], gates: Gates, path: &Path<'_>, errors: &mut Errors) {
     for (i, variable) in variables.iter().enumerate() {
         let at = path.index(i);
         match variable.text_at(&["name"]) {
@@ -268,12 +277,12 @@ fn check_env(variables: &[Value], path: &Path<'_>, errors: &mut Errors) {
             name => form(errors, &at.child("name"), name, variable_name),
         }
         if let Some(source) = variable.at(&["valueFrom"]) {
-            check_value_from(source, variable.text_at(&["value"]), &at.child("valueFrom"), errors);
+            check_value_from(source, variable.text_at(&["value"]), gates, &at.child("valueFrom"), errors);
         }
     }
 }
 
-fn check_value_from(source: &Value, value: &str, path: &Path<'_>, errors: &mut Errors) {
+fn check_value_from(source: &Value, value: &str, gates: Gates, path: &Path<'_>, errors: &mut Errors) {
     let mut found = 0;
     let mut each = |field: &'static str| {
         let reference = source.at(&[field]);
@@ -300,9 +309,12 @@ fn check_value_from(source: &Value, value: &str, path: &Path<'_>, errors: &mut E
         file_key_ref(reference, &path.child("fileKeyRef"), errors);
     }
     if found == 0 {
-        let detail =
-            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`";
-        errors.invalid(path, "", detail);
+        let last = if gates.is_on(Gate::EnvFiles) { ", `secretKeyRef` or `fileKeyRef`" } else { " or `secretKeyRef`" };
+        errors.invalid(
+            path,
+            "",
+            format!("must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`{last}"),
+        );
     } else if !value.is_empty() {
         errors.invalid(path, "", "may not be specified when `value` is not empty");
     } else if found > 1 {
@@ -694,7 +706,7 @@ const MAX_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
 
 /// Validates a container's `restartPolicy`, which overrides that of the pod, and its restart rules for exit codes.
-fn check_restart_policy(container: &Value, path: &Path<'_>, errors: &mut Errors) {
+fn check_restart_policy(container: &Value, gates: Gates, path: &Path<'_>, errors: &mut Errors) {
     const POLICIES: &[&str] = &["Always", "Never", "OnFailure"];
     let rules = container.list_at(&["restartPolicyRules"]);
     match container.at(&["restartPolicy"]).and_then(Value::as_str) {
@@ -710,11 +722,15 @@ fn check_restart_policy(container: &Value, path: &Path<'_>, errors: &mut Errors)
     if rules.len() > MAX_RULES {
         errors.too_many(&list, rules.len(), MAX_RULES);
     }
+    let actions: &[&str] = match gates.is_on(Gate::RestartAllContainersOnContainerExits) {
+        true => &["Restart", "RestartAllContainers"],
+        false => &["Restart"],
+    };
     for (i, rule) in rules.iter().enumerate() {
         let at = list.index(i);
         let action = rule.text_at(&["action"]);
-        if !matches!(action, "Restart" | "RestartAllContainers") {
-            errors.not_supported(&at.child("action"), action, &["Restart", "RestartAllContainers"]);
+        if !actions.contains(&action) {
+            errors.not_supported(&at.child("action"), action, actions);
         }
         let codes = at.child("exitCodes");
         if rule.at(&["exitCodes"]).is_none() {

@@ -6,6 +6,7 @@
 
 use serde_json::Value;
 
+use crate::features::{Gate, Gates, fields};
 use crate::field::{Errors, Path};
 use crate::object::Fields;
 
@@ -42,13 +43,16 @@ pub use warnings::warnings;
 pub struct Latitude {
     /// The spec belongs to a pod, not to a template.
     pod: bool,
+    /// The gates that are on, and those whose features the old object uses.
+    gates: Gates,
     any_deletion_cost: bool,
     any_huge_pages: bool,
     any_host_sysctls: bool,
     any_node_values: bool,
     any_pod_values: bool,
     any_resize_restart: bool,
-    any_selinux_policy: bool,
+    /// Whether the selectors of topology spread constraints may have the keys of `matchLabelKeys`, which are merged.
+    merged_spread_keys: bool,
     any_spread_selector: bool,
     any_token_path: bool,
     any_user_devices: bool,
@@ -56,25 +60,50 @@ pub struct Latitude {
 
 impl Latitude {
     /// `old` is the existing pod or template on update, `None` on creation.
-    fn of(old: Option<&Value>, pod: bool) -> Latitude {
-        let Some(old) = old else { return Latitude { pod, ..Latitude::default() } };
+    fn of(old: Option<&Value>, pod: bool, gates: Gates) -> Latitude {
+        let Some(old) = old else {
+            let merged_spread_keys = scheduling::merges_spread_keys(gates);
+            return Latitude { pod, gates, merged_spread_keys, ..Latitude::default() };
+        };
         let empty = Value::Null;
         let spec = old.at(&["spec"]).unwrap_or(&empty);
         Latitude {
             pod,
+            gates: with_used(gates, spec),
+            merged_spread_keys: scheduling::has_merged_spread_keys(spec, gates),
             any_deletion_cost: update::deletion_cost(old).is_err(),
             any_huge_pages: has_odd_huge_pages(spec),
             any_host_sysctls: has_host_sysctls(spec),
             any_node_values: scheduling::has_odd_node_values(spec),
             any_pod_values: scheduling::has_odd_pod_values(spec),
             any_resize_restart: spec.list_at(&["initContainers"]).iter().any(restarts_to_resize),
-            any_selinux_policy: spec.at(&["securityContext", "seLinuxChangePolicy"]).is_some(),
             any_spread_selector: scheduling::has_odd_spread(spec),
             any_token_path: has_odd_token_path(spec),
             any_user_devices: spec.bool_at(&["hostUsers"]) == Some(false)
                 && security::containers(spec).any(|(_, _, own)| !own.list_at(&["volumeDevices"]).is_empty()),
         }
     }
+}
+
+/// Adds the gates whose features an existing spec uses.
+fn with_used(gates: Gates, spec: &Value) -> Gates {
+    let mut gates = fields::with_used(gates, spec);
+    if spec.at(&["securityContext", "seLinuxChangePolicy"]).is_some() {
+        gates = gates.with(Gate::SELinuxMount, true);
+    }
+    let restarts_all = |container: &Value| {
+        let mut rules = container.list_at(&["restartPolicyRules"]).iter();
+        rules.any(|rule| rule.text_at(&["action"]) == "RestartAllContainers")
+    };
+    let sidecar_rules = |own: &Value| resources::is_sidecar(own) && !own.list_at(&["restartPolicyRules"]).is_empty();
+    let all = Gate::RestartAllContainersOnContainerExits;
+    if !gates.is_on(all)
+        && security::containers(spec)
+            .any(|(list, _, own)| restarts_all(own) || list == "initContainers" && sidecar_rules(own))
+    {
+        gates = gates.with(all, true);
+    }
+    gates
 }
 
 fn restarts_to_resize(container: &Value) -> bool {

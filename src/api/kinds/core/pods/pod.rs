@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::defaults::default_pod;
-use super::resources::qos_class;
+use super::resources::{default_resources, qos_class};
 use super::scheduling::{check_label_key_count, merge_label_keys};
 use super::security::{APP_ARMOR, app_armor_field, check_profile_annotations};
 use super::subresources::{self, grace_period};
@@ -11,6 +11,7 @@ use super::template::{PodTemplate, drop_disabled_fields};
 use super::update::{check_pod, check_update};
 use super::warnings::{app_armor_warning, warnings};
 use super::{Latitude, status};
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path};
 use crate::kinds::{Facts, Kind, PartialUpdate, Selectable, copy_field, names};
 use crate::managed::reset;
@@ -52,7 +53,22 @@ impl Kind for Pod {
         default_pod(object);
     }
 
+    /// Pod-level resources get no defaults from the containers while their gate is off.
+    fn default_with(&self, object: &mut Value, gates: Gates) {
+        let path = ["spec", "resources"];
+        let aside = if gates.is_on(Gate::PodLevelResources) { None } else { object.take_at(&path) };
+        default_pod(object);
+        if let Some(resources) = aside {
+            object.set(&path, resources);
+            default_resources(&mut object["spec"]);
+        }
+    }
+
     fn prepare_create(&self, object: &mut Value) {
+        self.prepare_create_with(object, Gates::default());
+    }
+
+    fn prepare_create_with(&self, object: &mut Value, gates: Gates) {
         let class = object.at(&["spec"]).map_or("BestEffort", qos_class);
         object.set(&["status"], json!({ "phase": "Pending", "qosClass": class }));
         drop_disabled_fields(object, None);
@@ -66,7 +82,7 @@ impl Kind for Pod {
             });
             object.set(&["status", "conditions"], json!([condition]));
         }
-        merge_label_keys(object);
+        merge_label_keys(object, gates);
         adopt_app_armor_annotations(object);
     }
 
@@ -79,8 +95,15 @@ impl Kind for Pod {
         status::prepare(object, old);
     }
 
+    fn prepare_partial_update_with(&self, part: &PartialUpdate, object: &mut Value, old: &Value, gates: Gates) {
+        if !gates.is_on(Gate::InPlacePodLevelResourcesVerticalScaling) {
+            object.put(&["spec", "resources"], old.at(&["spec", "resources"]).cloned());
+        }
+        (part.prepare)(object, old);
+    }
+
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        check_pod(object, &Latitude::of(None, true), errors);
+        check_pod(object, &Latitude::of(None, true, errors.gates()), errors);
         let spec_path = Path::new("spec");
         let spec = object.at(&["spec"]).unwrap_or(&Value::Null);
         check_label_key_count(spec, &spec_path, errors);

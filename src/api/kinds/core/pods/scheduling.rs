@@ -5,9 +5,10 @@ use std::collections::{HashMap, HashSet};
 use serde_json::{Value, json};
 
 use super::Latitude;
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path, abridged};
 use crate::kinds::core::pod_parts::{self, about_a_value, leniently};
-use crate::kinds::{meta, names};
+use crate::kinds::{meta, names, texts_of};
 use crate::object::Fields;
 
 pub const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -165,6 +166,39 @@ fn selected_twice<'k>(selector: Option<&Value>, keys: &[&'k str]) -> Vec<(usize,
     twice
 }
 
+/// Validates the label keys of a topology spread constraint that the scheduler merges into its selector.
+fn check_unmerged_keys(constraint: &Value, path: &Path<'_>, errors: &mut Errors) {
+    let keys = texts(constraint, "matchLabelKeys");
+    if keys.is_empty() {
+        return;
+    }
+    let at = path.child("matchLabelKeys");
+    if constraint.at(&["labelSelector"]).is_none() {
+        errors.forbidden(&at, "must not be specified when labelSelector is not set");
+    }
+    let selected = texts_of(constraint.list_at(&["labelSelector", "matchExpressions"]), "key");
+    for (i, key) in keys.into_iter().enumerate() {
+        names::invalid_each(errors, &at.index(i), key, names::qualified_name(key));
+        if selected.contains(key) || constraint.at(&["labelSelector", "matchLabels", key]).is_some() {
+            errors.invalid(&at.index(i), key, "exists in both matchLabelKeys and labelSelector");
+        }
+    }
+}
+
+/// Whether the label keys of the topology spread constraints of new pods are merged into their selectors.
+pub fn merges_spread_keys(gates: Gates) -> bool {
+    gates.is_on(Gate::MatchLabelKeysInPodTopologySpreadSelectorMerge)
+}
+
+/// Like [`merges_spread_keys`], for an existing spec. If that is only valid in the other way, it stays valid.
+pub fn has_merged_spread_keys(spec: &Value, gates: Gates) -> bool {
+    let merges = merges_spread_keys(gates);
+    let check = if merges { check_label_keys } else { check_unmerged_keys };
+    let mut found = Errors::default();
+    spec.list_at(&["topologySpreadConstraints"]).iter().for_each(|constraint| check(constraint, &ROOT, &mut found));
+    merges == found.is_empty()
+}
+
 const ACTIONS: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];
 const POSITIVE: &str = "must be greater than zero";
 
@@ -206,7 +240,11 @@ pub fn check_spread_constraints(spec: &Value, path: &Path<'_>, latitude: &Latitu
                 errors.not_supported(&at.child(field), policy, &["Honor", "Ignore"]);
             }
         }
-        check_label_keys(constraint, &at, errors);
+        if latitude.merged_spread_keys {
+            check_label_keys(constraint, &at, errors);
+        } else {
+            check_unmerged_keys(constraint, &at, errors);
+        }
         if let Some(selector) = constraint.at(&["labelSelector"]).filter(|_| !latitude.any_spread_selector) {
             meta::label_selector(errors, &at.child("labelSelector"), selector);
         }
@@ -234,7 +272,7 @@ pub fn check_label_key_count(spec: &Value, path: &Path<'_>, errors: &mut Errors)
 
 /// Merges `matchLabelKeys` and `mismatchLabelKeys` into the label selectors on creation, with the values of the pod's
 /// labels.
-pub fn merge_label_keys(pod: &mut Value) {
+pub fn merge_label_keys(pod: &mut Value, gates: Gates) {
     let labels = pod.at(&["metadata", "labels"]).cloned().unwrap_or_default();
     let Some(spec) = pod.at_mut(&["spec"]).filter(|spec| !has_too_many_label_keys(spec)) else { return };
     for kind in ["podAffinity", "podAntiAffinity"] {
@@ -245,7 +283,9 @@ pub fn merge_label_keys(pod: &mut Value) {
             }
         }
     }
-    spec.items_mut(&["topologySpreadConstraints"]).for_each(|constraint| merge_keys(constraint, &labels));
+    if merges_spread_keys(gates) {
+        spec.items_mut(&["topologySpreadConstraints"]).for_each(|constraint| merge_keys(constraint, &labels));
+    }
 }
 
 fn merge_keys(term: &mut Value, labels: &Value) {

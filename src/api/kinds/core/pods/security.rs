@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::Latitude;
 use super::volumes::descending_path;
+use crate::features::Gate;
 use crate::field::{Errors, Lazy, Path, go_quote};
 use crate::kinds::{go_struct, names};
 use crate::object::Fields;
@@ -87,7 +88,8 @@ pub fn check_pod_security_context(spec: &Value, path: &Path<'_>, latitude: &Lati
     check_windows_options(context, path, errors);
     check_profile(context, "appArmorProfile", "AppArmor", path, errors);
     one_of(context, "supplementalGroupsPolicy", &["Merge", "Strict"], path, errors);
-    let policies: &[&str] = if latitude.any_selinux_policy { &["MountOption", "Recursive"] } else { &["Recursive"] };
+    let policies: &[&str] =
+        if latitude.gates.is_on(Gate::SELinuxMount) { &["MountOption", "Recursive"] } else { &["Recursive"] };
     one_of(context, "seLinuxChangePolicy", policies, path, errors);
 }
 

@@ -10,6 +10,7 @@ use super::scheduling::{check_affinity, check_spread_constraints};
 use super::security::{check_os, check_pod_security_context};
 use super::volumes::check_volumes;
 use super::{Latitude, security};
+use crate::features::Gate;
 use crate::field::{Errors, Path};
 use crate::kinds::core::pod_parts;
 use crate::kinds::{go_struct, meta, names, quantity};
@@ -27,7 +28,7 @@ pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, latitude: &L
     check_containers(&whole, &path.child("containers"), errors);
     check_init_containers(&whole, &path.child("initContainers"), errors);
     check_ephemeral_containers(&whole, &path.child("ephemeralContainers"), errors);
-    if spec.at(&["resources"]).is_some() {
+    if spec.at(&["resources"]).is_some() && errors.gates().is_on(Gate::PodLevelResources) {
         check_whole_resources(&whole, &path.child("resources"), errors);
     }
     check_host_network(spec, path, latitude, errors);

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 use super::security::check_id;
 use super::update::check_annotation_change;
 use super::{Latitude, drop_disabled_fields};
+use crate::features::Gate;
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::{copy_field, meta, names, texts_of};
 use crate::object::Fields;
@@ -52,7 +53,7 @@ fn keep_observed_generations(status: &mut Value, before: &Value) {
 const OWN_CONDITIONS: &[&str] = &["PodScheduled", "Ready", "Initialized"];
 
 pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
-    check_annotation_change(pod, old, &Latitude::of(Some(old), true), errors);
+    check_annotation_change(pod, old, &Latitude::of(Some(old), true, errors.gates()), errors);
     let (status, before) = (&pod["status"], &old["status"]);
     check_observed_generation(status, &STATUS, errors);
     let conditions = STATUS.child("conditions");
@@ -68,7 +69,9 @@ pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
     if !nominated.is_empty() && nominated != before.text_at(&["nominatedNodeName"]) {
         let at = STATUS.child("nominatedNodeName");
         names::invalid_each(errors, &at, nominated, names::dns_subdomain(nominated));
-        if !pod.text_at(&["spec", "nodeName"]).is_empty() {
+        if !pod.text_at(&["spec", "nodeName"]).is_empty()
+            && errors.gates().is_on(Gate::ClearingNominatedNodeNameAfterBinding)
+        {
             errors.forbidden(&at, "may not be set on pods that are already bound to a node");
         }
     }

@@ -9,6 +9,8 @@ use super::resources::{Amounts, amounts, is_sidecar, qos_class, restarting_polic
 use super::update::{check_annotation_change, check_pod};
 use super::{Latitude, drop_disabled_fields};
 use crate::error::ApiError;
+use crate::features::fields::has;
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path, go_quote};
 use crate::kinds::{copy_field, go_struct};
 use crate::object::Fields;
@@ -45,7 +47,7 @@ pub fn validate_ephemeral_update(pod: &Value, old: &Value, errors: &mut Errors) 
         errors.clear();
         return errors.forbidden(&ROOT, "static pods do not support ephemeral containers");
     }
-    let latitude = Latitude::of(Some(old), true);
+    let latitude = Latitude::of(Some(old), true, errors.gates());
     check_pod(pod, &latitude, errors);
     check_annotation_change(pod, old, &latitude, errors);
     let path = SPEC.child("ephemeralContainers");
@@ -112,7 +114,7 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
         return errors.forbidden(&ROOT, why);
     }
     let start = errors.count();
-    check_pod(pod, &Latitude::of(Some(old), true), errors);
+    check_pod(pod, &Latitude::of(Some(old), true, errors.gates()), errors);
     let (spec, before) = (&pod["spec"], &old["spec"]);
     if qos_class(before) != qos_class(spec) {
         let class = pod.text_at(&["status", "qosClass"]);
@@ -121,6 +123,13 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
     if !node_resizes(old) {
         errors.forbidden(&SPEC, "Pod running on node without support for resize");
     }
+    let gates = errors.gates();
+    if !gates.is_on(Gate::InPlacePodLevelResourcesVerticalScaling) && has(before, "resources.requests|limits") {
+        let detail = "resize of pods with pod-level resources is forbidden when \
+                      InPlacePodLevelResourcesVerticalScalingEnabled feature gate is disabled";
+        return errors.forbidden(&ROOT, detail);
+    }
+    let is_fixed = |init: &Value| !is_sidecar(init) && !gates.is_on(Gate::InPlacePodVerticalScalingInitContainers);
     let mut rest = spec.clone();
     let whole = SPEC.child("resources");
     if spec.at(&["resources"]).is_none() && before.at(&["resources"]).is_some() {
@@ -138,8 +147,10 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
     for list in ["initContainers", "containers"] {
         let path = SPEC.child(list);
         for (i, (container, before)) in spec.list_at(&[list]).iter().zip(before.list_at(&[list])).enumerate() {
-            let at = path.index(i);
-            check_kept_resources(container, before, "resource", &at.child("resources"), errors);
+            if list == "containers" || !is_fixed(before) {
+                let at = path.index(i);
+                check_kept_resources(container, before, "resource", &at.child("resources"), errors);
+            }
         }
     }
     for (container, before) in rest.items_mut(&["containers"]).zip(before.list_at(&["containers"])) {
@@ -151,6 +162,10 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
     let path = SPEC.child("initContainers");
     let starting = rest.items_mut(&["initContainers"]).zip(before.list_at(&["initContainers"]));
     for (i, (container, before)) in starting.enumerate().filter(|(_, (container, before))| container != before) {
+        if is_fixed(container) {
+            errors.forbidden(&SPEC, "resources for non-sidecar init containers are immutable");
+            continue;
+        }
         keep_usual_resources(container, before);
         if container != before {
             let detail = "only cpu and memory resources for init or sidecar containers are mutable";
@@ -224,6 +239,10 @@ fn keep_usual_resources(owner: &mut Value, before: &Value) {
 
 /// Applies a `pods/binding` request: assigns the pod to a node, and copies the annotations and labels of the binding.
 pub fn bind(pod: &mut Value, binding: &Value) -> Result<(), ApiError> {
+    bind_with(pod, binding, Gates::default())
+}
+
+pub fn bind_with(pod: &mut Value, binding: &Value, gates: Gates) -> Result<(), ApiError> {
     let name = pod.text_at(&["metadata", "name"]).to_owned();
     let refuse = |why: String| Err(ApiError::conflict("", "pods/binding", &name, why));
     if pod.at(&["metadata", "deletionTimestamp"]).is_some() {
@@ -237,8 +256,10 @@ pub fn bind(pod: &mut Value, binding: &Value) -> Result<(), ApiError> {
         return refuse(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
     pod.set(&["spec", "nodeName"], binding.text_at(&["target", "name"]));
-    pod.take_at(&["status", "nominatedNodeName"]);
-    for field in ["annotations", "labels"] {
+    if gates.is_on(Gate::ClearingNominatedNodeNameAfterBinding) {
+        pod.take_at(&["status", "nominatedNodeName"]);
+    }
+    for field in ["annotations"].into_iter().chain(gates.is_on(Gate::PodTopologyLabelsAdmission).then_some("labels")) {
         if let Some(more) = binding.map_at(&["metadata", field]).filter(|more| !more.is_empty()) {
             pod.make_map(&["metadata", field]).extend(more.clone());
         }

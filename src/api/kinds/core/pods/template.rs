@@ -14,7 +14,7 @@ use crate::object::Fields;
 /// Validates a template `{metadata, spec}`. On update, `old` is the existing template; some invalid values that it
 /// already has are still accepted.
 pub fn validate_template(template: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
-    let latitude = Latitude::of(old, false);
+    let latitude = Latitude::of(old, false, errors.gates());
     check_metadata(template, &latitude, path, errors);
     let empty = Value::Null;
     let annotations = template.at(&["metadata", "annotations"]).unwrap_or(&empty);
@@ -29,7 +29,7 @@ pub fn validate_template(template: &Value, old: Option<&Value>, path: &Path<'_>,
 
 /// Validates only the labels and annotations of a template.
 pub fn validate_template_metadata(template: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
-    check_metadata(template, &Latitude::of(old, false), path, errors);
+    check_metadata(template, &Latitude::of(old, false, errors.gates()), path, errors);
 }
 
 fn check_metadata(template: &Value, latitude: &Latitude, path: &Path<'_>, errors: &mut Errors) {

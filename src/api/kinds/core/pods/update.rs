@@ -9,6 +9,7 @@ use super::containers::check_image_padding;
 use super::scheduling::REQUIRED;
 use super::security::{APP_ARMOR, check_security_annotations};
 use super::spec::check_spec;
+use crate::features::Gate;
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::core::pod_parts;
 use crate::kinds::{copy_field, go_struct, texts_of};
@@ -38,7 +39,7 @@ pub fn check_pod_annotations(pod: &Value, path: &Path<'_>, latitude: &Latitude, 
     if let Some(mirror) = annotations.get(MIRROR).filter(|_| spec.text_at(&["nodeName"]).is_empty()) {
         errors.invalid(&path.key(MIRROR), mirror, "must set spec.nodeName if mirror pod annotation is set");
     }
-    if deletion_cost(pod).is_err() && !latitude.any_deletion_cost {
+    if deletion_cost(pod).is_err() && !latitude.any_deletion_cost && latitude.gates.is_on(Gate::PodDeletionCost) {
         errors.invalid(&path.key(DELETION_COST), &annotations[DELETION_COST], "must be a 32bit integer");
     }
     check_security_annotations(annotations, spec, path, errors);
@@ -103,7 +104,7 @@ const MAY_CHANGE: &str = "`spec.containers[*].image`,`spec.initContainers[*].ima
                           `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
-    let latitude = Latitude::of(Some(old), true);
+    let latitude = Latitude::of(Some(old), true, errors.gates());
     check_pod(pod, &latitude, errors);
     check_annotation_change(pod, old, &latitude, errors);
     let (spec, before) = (&pod["spec"], &old["spec"]);
