@@ -107,10 +107,11 @@ fi
 # What a machine of kubeadm needs besides Debian (tests/kubeadm). The packages are unpacked, because containerd's starts a
 # service.
 if [ -n "${DEBIAN_ROOT:-}" ] && command -v kubeadm >/dev/null && command -v kubelet >/dev/null; then
-  export NODE_ROOT="$tools/node"
+  export NODE_ROOT="$tools/kubeadm-node"
   if [ ! -e "$NODE_ROOT" ]; then
     mkdir -p "$NODE_ROOT.$$"
-    (cd "$NODE_ROOT.$$" && apt-get download -qq busybox-static containerd containernetworking-plugins runc &&
+    (cd "$NODE_ROOT.$$" && apt-get download -qq busybox-static containerd containernetworking-plugins runc \
+      nftables libnftables1 libedit2 libjansson4 &&
       for package in *.deb; do dpkg-deb -x "$package" . && rm "$package" || exit; done) ||
       die "containerd could not be downloaded"
     mv -T "$NODE_ROOT.$$" "$NODE_ROOT" || rm -r "${NODE_ROOT:?}.$$"

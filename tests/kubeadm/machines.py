@@ -10,6 +10,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import tarfile
 import time
@@ -86,19 +87,24 @@ def program(name: str) -> Path:
     return Path(found).resolve()
 
 
-def write_image(archive: Path, names: list[str], binary: Path, entrypoint: list[str] | None = None) -> None:
-    """Writes an image that has one program with its libraries, in the format of `docker save`."""
-    libraries = subprocess.run(["ldd", binary], capture_output=True, text=True, check=False).stdout
+def write_image(archive: Path, names: list[str], programs: list[Path], entrypoint: list[str] | None = None) -> None:
+    """Writes an image that has these programs with their libraries, in the format of `docker save`."""
+    roots = [Path(os.environ[root]) for root in ("NODE_ROOT", "DEBIAN_ROOT")]
+    search = {"LD_LIBRARY_PATH": ":".join(str(path) for root in roots for path in root.glob("usr/lib/*-linux-gnu"))}
+    needed = subprocess.run([program("ldd"), *programs], env=search, capture_output=True, text=True, check=False).stdout
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w", dereference=True) as files:
-        files.add(binary, f"usr/bin/{binary.name}")
-        # A static position-independent program may still name the loader.
-        for library in {*re.findall(r"/\S+", libraries), *map(str, Path("/lib64").glob("ld-linux*"))}:
-            files.add(library)
+        for path in programs:
+            files.add(path, f"usr/local/bin/{path.name}")
+        for name, path in set(re.findall(r"(\S+) => (/\S+)", needed)):
+            files.add(path, f"usr/lib/{Path(name).name}")
+        # A static position-independent program may name the loader, too.
+        for path in Path("/").glob("lib*/ld-linux*"):
+            files.add(path)
     config = {
         "architecture": call("dpkg", "--print-architecture").strip(),
         "os": "linux",
-        "config": {"Env": ["PATH=/usr/bin"], "Entrypoint": entrypoint},
+        "config": {"Env": ["PATH=/usr/local/bin"], "Entrypoint": entrypoint},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getbuffer()).hexdigest()}"]},
     }
     manifest = [{"Config": "config.json", "RepoTags": names, "Layers": ["layer.tar"]}]
@@ -113,7 +119,7 @@ def write_image(archive: Path, names: list[str], binary: Path, entrypoint: list[
 class Network:
     """Also has the files that all machines see. Images in `images` are imported at the first start of a machine."""
 
-    def __init__(self, work: Path, pause: str) -> None:
+    def __init__(self, work: Path, pause: str, dns: str) -> None:
         call("mount", "-t", "tmpfs", "tmpfs", work)
         self.work, self.files = work, work / "files"
         self.images, self.programs, self.home = (self.files / path for path in ("images", "usr/local/bin", "root"))
@@ -126,9 +132,13 @@ class Network:
         (self.files / "etc/containerd/config.toml").write_text(CONTAINERD.format(pause=pause))
         (self.files / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
         busybox = next(Path(os.environ["NODE_ROOT"]).glob("**/bin/busybox"))
-        # As the first process of a pod, a shell must ask for SIGTERM.
-        idle = ["busybox", "sh", "-c", "trap exit TERM; busybox sleep 1000000 & wait"]
-        write_image(self.images / "busybox.tar", [pause, "docker.io/library/busybox:1"], busybox, idle)
+        # kubeadm runs `pause -v` as a Job. Nothing asks for names, so CoreDNS only has to pass its probes.
+        script = """case $0 in
+          -v) exit ;;
+          -conf) cd /dev/shm; echo >health; echo >ready; busybox httpd -p 8080; busybox httpd -p 8181 ;;
+        esac; trap exit TERM; busybox sleep 1000000 & wait"""
+        names = [pause, dns, "docker.io/library/busybox:1"]
+        write_image(self.images / "busybox.tar", names, [busybox], ["busybox", "sh", "-c", script])
         for command in ("link set lo up", "link add lan up type bridge", f"address add {ENDPOINT}/24 dev lan"):
             call("ip", *command.split())
         (work / "haproxy.cfg").write_text(HAPROXY)
@@ -143,7 +153,12 @@ class Machine:
         self.address = f"192.168.10.{host}"
         self.switch_on()
         ranges = [[{"subnet": f"10.244.{host}.0/24"}]]
-        bridge = {"type": "bridge", "isDefaultGateway": True, "ipam": {"type": "host-local", "ranges": ranges}}
+        bridge = {
+            "type": "bridge",
+            "isDefaultGateway": True,
+            "hairpinMode": True,
+            "ipam": {"type": "host-local", "ranges": ranges},
+        }
         self.write(
             "/etc/cni/net.d/pods.conflist", json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]})
         )
@@ -167,7 +182,7 @@ class Machine:
     def switch_off(self) -> None:
         """Without notice: the cable goes first."""
         call("ip", "link", "delete", self.name)
-        os.kill(int(self.init), 9)
+        os.kill(int(self.init), signal.SIGKILL)
         self.process.wait()
 
     def run(self, script: str) -> str:

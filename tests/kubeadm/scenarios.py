@@ -21,9 +21,12 @@ REPOSITORY = HERE.parent.parent
 INSTALLED, UPGRADED = "v1.36.2", "v1.36.3"
 ADMIN = "--kubeconfig /var/lib/kontiki/admin.kubeconfig"
 KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf --request-timeout 20s"
-# The machines have no images of these addons, and may have version 1 of control groups.
-FOR_THESE_MACHINES = """dns: {disabled: true}
-proxy: {disabled: true}
+# The limits of connection tracking are those of the host, whose control groups may have version 1.
+FOR_THESE_MACHINES = """---
+apiVersion: kubeproxy.config.k8s.io/v1alpha1
+kind: KubeProxyConfiguration
+mode: nftables
+conntrack: {maxPerCore: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}
 ---
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -72,10 +75,12 @@ class Cluster:
         self.words[INSTALLED], self.words[UPGRADED] = f"{minor}.0", f"{minor}.1-rc.0"
         self.words["--yes"] = "--yes --force"
         images = call("kubeadm", "config", "images", "list", "--kubernetes-version", kubeadm)
-        self.network = Network(work, next(image for image in images.split() if "/pause:" in image))
-        for name in ("kube-controller-manager", "kube-scheduler"):
+        pause, dns = (next(image for image in images.split() if name in image) for name in ("/pause:", "/coredns:"))
+        self.network = Network(work, pause, dns)
+        nft = Path(os.environ["NODE_ROOT"], "usr/sbin/nft")
+        for name, helpers in (("kube-controller-manager", []), ("kube-scheduler", []), ("kube-proxy", [nft])):
             names = [f"registry.k8s.io/{name}:{self.words[version]}" for version in (INSTALLED, UPGRADED)]
-            write_image(self.network.images / f"{name}.tar", names, program(name))
+            write_image(self.network.images / f"{name}.tar", names, [program(name), *helpers])
         self.example = self.adapt((REPOSITORY / "deploy/kubeadm/kubeadm.yaml").read_text()) + FOR_THESE_MACHINES
         (self.network.home / "kubeadm.yaml").write_text(self.example)
         self.machines: dict[str, Machine] = {}
@@ -201,8 +206,11 @@ def one(cluster: Cluster) -> None:
     cluster.follow("Create the cluster")
     cluster.deploy(2)
     check("kontiki" in cluster.kubectl("get --raw /version"), "Kontiki serves")
-    name = cluster.kubectl("get pods --output jsonpath={.items[0].metadata.name}")
-    check(name in cluster.kubectl(f"exec {name} -- busybox wget -qO- 127.0.0.1"), "a pod answers")
+    cluster.kubectl("expose deployment web --port 80")
+    address = cluster.kubectl("get service web --output jsonpath={.spec.clusterIP}")
+    ask = f"exec deployment/web -- busybox timeout 3 busybox wget -qO- {address}"
+    wait_for("a pod to reach the service", lambda: cluster.kubectl(ask).startswith("web-"))
+    cluster.kubectl("rollout status --namespace kube-system deployment/coredns --timeout 200s --request-timeout 0")
     lose_data(cluster, n1)
     cluster.wait_for_refusal("n1", "does not found an empty cluster")
     check(not n1.run("ss --no-header --listening --tcp sport = :6443"), "nothing is served")
@@ -261,9 +269,9 @@ def three(cluster: Cluster) -> None:
 def move(cluster: Cluster) -> None:
     """A cluster with kube-apiserver and etcd moves to Kontiki, and its pods continue. Then it loses its quorum."""
     version, images = cluster.words[INSTALLED], cluster.network.images
-    write_image(images / "api.tar", [f"registry.k8s.io/kube-apiserver:{version}"], program("kube-apiserver"))
+    write_image(images / "api.tar", [f"registry.k8s.io/kube-apiserver:{version}"], [program("kube-apiserver")])
     etcd = call(os.environ["ETCD"], "--version").split()[2]
-    write_image(images / "etcd.tar", [f"registry.k8s.io/etcd:{etcd}"], Path(os.environ["ETCD"]))
+    write_image(images / "etcd.tar", [f"registry.k8s.io/etcd:{etcd}"], [Path(os.environ["ETCD"])])
     n1, n2, n3 = cluster.start(3, [INSTALLED])
     header = "apiVersion: kubeadm.k8s.io/v1beta4\nkind:"
     with_etcd = f"{header} InitConfiguration\npatches: {{directory: /patches}}\n---\n{header} ClusterConfiguration\n"
