@@ -71,7 +71,12 @@ impl Kind for ResourcePoolStatusRequest {
         check_number(status, "poolCount", 0..=i64::MAX, &path, errors);
         bounded(status.list_at(&["pools"]), MAX_POOLS, &path.child("pools"), errors, check_pool);
         if conditions.len() > MAX_CONDITIONS {
-            errors.too_many(&list, conditions.len(), MAX_CONDITIONS);
+            return errors.too_many(&list, conditions.len(), MAX_CONDITIONS);
+        }
+        for (i, condition) in conditions.iter().enumerate() {
+            if conditions[..i].iter().any(|earlier| earlier["type"] == condition["type"]) {
+                errors.duplicate(&list.index(i), go_struct::by_value(Some(condition), "meta/v1.Condition"));
+            }
         }
     }
 }

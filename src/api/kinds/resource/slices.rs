@@ -207,8 +207,7 @@ fn check_counters(set: &Value, name_field: &str, path: &Path<'_>, errors: &mut E
         Some(counters) if counters.len() > MAX_COUNTERS => errors.too_many(&at, counters.len(), MAX_COUNTERS),
         Some(counters) => {
             for name in counters.keys() {
-                let shown = shortened(name, 63);
-                names::invalid_each(errors, &at.key(&shown), name.as_str(), names::dns_label(name));
+                names::invalid_each(errors, &at, name.as_str(), names::dns_label(name));
             }
         }
     }
@@ -290,7 +289,7 @@ fn check_contents(device: &Value, path: &Path<'_>, errors: &mut Errors) {
     let at = path.child("attributes");
     for (name, attribute) in attributes {
         let key = shortened(name, MAX_KEY_BYTES);
-        check_qualified_name(name, &at.key(&key), errors);
+        check_qualified_name(name, &at, errors);
         check_attribute(attribute, &at.key(&key), errors);
     }
     let shared = device.bool_at(&["allowMultipleAllocations"]) == Some(true);
@@ -298,7 +297,7 @@ fn check_contents(device: &Value, path: &Path<'_>, errors: &mut Errors) {
     for (name, amount) in capacity {
         let key = shortened(name, MAX_KEY_BYTES);
         let path = at.key(&key);
-        check_qualified_name(name, &path, errors);
+        check_qualified_name(name, &at, errors);
         let Some(policy) = amount.at(&["requestPolicy"]) else { continue };
         let path = path.child("requestPolicy");
         if shared {
