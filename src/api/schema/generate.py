@@ -188,6 +188,9 @@ class Table:
             return letter if kind not in ("int", "uint8", "uint32", "uint64") else "{" + kind + "}" + letter
         if kind in SPECIAL:
             return SPECIAL[kind]
+        # A type that is defined as the struct of another version has a name of its own in OpenAPI.
+        if self.go.named.get(kind) in self.go.structs and self.definition(kind):
+            self.go.structs[kind] = self.go.structs[self.go.named[kind]]
         if kind in self.go.named and kind not in self.go.structs:
             inner = self.expression(self.go.named[kind])
             inner = re.sub(r"^\{[^}]*\}", "", inner)
