@@ -2,6 +2,7 @@
 
 pub mod fields;
 pub mod file;
+pub mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,6 +14,7 @@ use clap::ValueEnum;
 use ipnet::IpNet;
 use kontiki_api::discovery::RuntimeConfig;
 use kontiki_api::features::Gates;
+use kontiki_api::kinds::core::pods::admission::TOLERATION_SECONDS;
 
 use crate::backup::Location;
 use crate::backup::cipher::Key;
@@ -47,6 +49,12 @@ pub struct Config {
     pub serving_files: Option<(PathBuf, PathBuf)>,
     /// Files with the certificate and the private key that identify this server to aggregated API servers.
     pub front_proxy_files: Option<(PathBuf, PathBuf)>,
+    /// Further serving certificates, for clients that ask for their names.
+    pub sni_certificates: Vec<serving::SniCertificate>,
+    /// The origins whose scripts may call the API from a browser.
+    pub cors_origins: Vec<kontiki_api::kinds::go_regex::Pattern>,
+    /// The parts of the header `Strict-Transport-Security`. Empty: there is no such header.
+    pub hsts_directives: Vec<String>,
     pub tls_min_version: TlsVersion,
     /// Enabled cipher suites of TLS 1.2. Empty: all.
     pub tls_cipher_suites: Vec<String>,
@@ -356,6 +364,11 @@ pub struct Settings {
     pub node_ports: RangeInclusive<u16>,
     /// `--event-ttl`. Less than a second: events don't expire.
     pub event_ttl: Duration,
+    /// `--default-not-ready-toleration-seconds`.
+    pub not_ready_toleration_seconds: i64,
+    /// `--default-unreachable-toleration-seconds`.
+    pub unreachable_toleration_seconds: i64,
+    pub endpoint_reconciler: EndpointReconciler,
     /// `--min-request-timeout`: a watch without `timeoutSeconds` gets a random timeout between this value and twice
     /// this value.
     pub min_request_timeout: Duration,
@@ -375,6 +388,9 @@ impl Default for Settings {
             service_ranges: Vec::new(),
             node_ports: 30000..=32767,
             event_ttl: Duration::from_secs(3600),
+            not_ready_toleration_seconds: TOLERATION_SECONDS,
+            unreachable_toleration_seconds: TOLERATION_SECONDS,
+            endpoint_reconciler: EndpointReconciler::Lease,
             min_request_timeout: Duration::from_secs(1800),
             request_timeout: Duration::from_secs(60),
             max_body: 3 << 20,
@@ -396,6 +412,15 @@ pub enum AuthorizationMode {
     Rbac,
     #[value(name = "Webhook")]
     Webhook,
+}
+
+/// Who maintains the endpoints of the `kubernetes` service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum EndpointReconciler {
+    /// The endpoints are the replicas that renew their leases
+    Lease,
+    /// Replicas neither create nor change the endpoints
+    None,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -59,14 +59,11 @@ const IGNORED_VALUES: &[IgnoredValues] = &[
     ("admission-control", Value, &[""], "the value is empty", PLUGIN_LIST),
     ("aggregator-reject-forwarding-redirect", Switch, ON, "redirects of API servers are always refused", REDIRECTS),
     ("cloud-provider", Value, &["external"], "cloud providers are always external", "built-in cloud providers"),
-    ("default-not-ready-toleration-seconds", Value, &["300"], "this is the default", OTHER_TOLERATIONS),
-    ("default-unreachable-toleration-seconds", Value, &["300"], "this is the default", OTHER_TOLERATIONS),
     ("disable-http2-serving", Switch, OFF, "HTTP/2 is always served", "option to disable HTTP/2"),
     ("emulated-version", Value, SERVED, "this is the served version", EMULATION),
     ("emulation-forward-compatible", Switch, OFF, "versions are not emulated", EMULATION),
     ("enable-garbage-collector", Switch, ON, "the garbage collector always deletes dependents", NO_COLLECTOR),
     ("enable-logs-handler", Switch, OFF, "logs are not served", "endpoint for logs"),
-    ("endpoint-reconciler-type", Value, &["lease"], "endpoints always follow leases", RECONCILER),
     ("insecure-port", Value, &["0"], "there is no insecure port", "insecure port"),
     ("kubernetes-service-node-port", Value, &["0"], "it has no node port", "node port for the kubernetes service"),
     ("log-json-info-buffer-size", Value, &["0"], "logs are not buffered", "log buffers"),
@@ -83,7 +80,10 @@ const IGNORED_VALUES: &[IgnoredValues] = &[
     ("service-account-lookup", Switch, ON, "service accounts are always looked up", "option to skip the lookup"),
     ("shutdown-watch-termination-grace-period", Value, &["0s", "0"], "watches end at shutdown", WATCH_GRACE),
     ("storage-backend", Value, &["etcd3"], "Kontiki's replicas are their own store", "other storage backend"),
-    // Kontiki has this flag itself, with these versions excluded.
+    // Kontiki has these flags itself, with these values excluded.
+    ("default-not-ready-toleration-seconds", Value, &[""], "the value is empty", ""),
+    ("default-unreachable-toleration-seconds", Value, &[""], "the value is empty", ""),
+    ("tls-sni-cert-key", Value, &[""], "the value is empty", ""),
     ("tls-min-version", Value, &["VersionTLS10", "VersionTLS11"], "TLS 1.2 is the minimum", ""),
 ];
 
@@ -91,10 +91,8 @@ const ON: &[&str] = &["true", "True", "TRUE", "t", "T", "1"];
 const OFF: &[&str] = &["false", "False", "FALSE", "f", "F", "0"];
 const SERVED: &[&str] = &["1.36", "kube=1.36"];
 const PLUGIN_LIST: &str = "complete list of plugins, but --enable-admission-plugins and --disable-admission-plugins";
-const OTHER_TOLERATIONS: &str = "default tolerations other than 300 seconds";
 const EMULATION: &str = "emulation of other versions";
 const NO_COLLECTOR: &str = "option to disable garbage collection";
-const RECONCILER: &str = "endpoint reconciler other than the lease reconciler";
 const REDIRECTS: &str = "option to pass on redirects of aggregated API servers";
 const REFUSAL: &str = "option to refuse requests before it is ready";
 const WATCH_GRACE: &str = "grace period for watches";
@@ -106,7 +104,6 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("authorization-policy-file", "authorization by policy file"),
     ("basic-auth-file", "passwords"),
     ("cloud-config", "built-in cloud providers"),
-    ("cors-allowed-origins", "CORS"),
     ("debug-socket-path", "socket for profiling"),
     ("disabled-metrics", "option to disable metrics"),
     ("insecure-bind-address", "insecure port"),
@@ -115,24 +112,19 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("peer-advertise-", "proxy between server versions"),
     ("peer-ca-file", "proxy between server versions"),
     ("show-hidden-metrics-for-version", "hidden metrics"),
-    ("strict-transport-security-directives", "HSTS"),
     ("tls-curve-preferences", "choice of TLS curves"),
-    ("tls-sni-cert-key", "additional serving certificates (SNI)"),
 ];
 
 /// Flags whose values are added to earlier ones.
 const LISTS: &[&str] = &[
     "admission-control",
     "allow-metric-labels",
-    "cors-allowed-origins",
     "disabled-metrics",
     "emulated-version",
     "etcd-servers",
     "etcd-servers-overrides",
     "min-compatibility-version",
-    "strict-transport-security-directives",
     "tls-curve-preferences",
-    "tls-sni-cert-key",
     "vmodule",
     "watch-cache-sizes",
 ];
@@ -263,7 +255,7 @@ mod tests {
             "enable-garbage-collector",
             "enable-garbage-collector=true",
             "cloud-config=",
-            "endpoint-reconciler-type lease",
+            "cloud-provider external",
             "etcd-servers=",
             "insecure-port 0",
             "storage-backend=etcd3",

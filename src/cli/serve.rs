@@ -18,7 +18,7 @@ use super::config_file::ConfigFile;
 use super::logging::Logging;
 use super::pflag::Notes;
 use super::{configure, duration};
-use crate::config::{AuthorizationMode, Config, TlsVersion};
+use crate::config::{AuthorizationMode, Config, TlsVersion, serving};
 use crate::credentials::join_token::Token;
 use crate::replica;
 use crate::replica::threads::Runtimes;
@@ -101,6 +101,10 @@ pub struct ServeFlags {
     /// Additional DNS names and IP addresses for the created certificate, for example those of a load balancer
     #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = SECURE)]
     pub tls_san: Vec<String>,
+    /// A further certificate for clients that ask for one of its names: cert,key or cert,key:name,name. Names may be
+    /// wildcards such as *.example.com, or IP addresses of this machine. Can be repeated
+    #[arg(long, value_name = "namedCertKey", help_heading = SECURE)]
+    pub tls_sni_cert_key: Vec<serving::SniCertificate>,
     /// Minimum TLS version
     #[arg(long, value_name = "string", default_value = "VersionTLS12", help_heading = SECURE)]
     pub tls_min_version: TlsVersion,
@@ -158,6 +162,15 @@ pub struct ServeFlags {
     /// all beta gates. Gates of other components are accepted
     #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = GENERIC)]
     pub feature_gates: Vec<String>,
+    /// Regular expressions for the origins whose scripts may call the API from a browser (CORS). Each must match the
+    /// start and the end of the host, for example //example\.com(:|$)
+    #[arg(long, value_name = "strings", value_delimiter = ',', value_parser = serving::cors_origin,
+          help_heading = GENERIC)]
+    pub cors_allowed_origins: Vec<kontiki_api::kinds::go_regex::Pattern>,
+    /// Directives for the header Strict-Transport-Security, for example max-age=31536000,includeSubDomains,preload
+    #[arg(long, value_name = "strings", value_delimiter = ',', value_parser = serving::hsts_directive,
+          help_heading = GENERIC)]
+    pub strict_transport_security_directives: Vec<String>,
 
     #[command(flatten)]
     pub authentication: AuthenticationFlags,
@@ -192,6 +205,12 @@ pub struct ServeFlags {
     /// PodTolerationRestriction
     #[arg(long, value_name = "file", help_heading = ADMISSION)]
     pub admission_control_config_file: Option<PathBuf>,
+    /// Time for which a pod stays on a node that is not ready, unless the pod has a toleration for that
+    #[arg(long, value_name = "int", default_value = "300", help_heading = ADMISSION)]
+    pub default_not_ready_toleration_seconds: i64,
+    /// Time for which a pod stays on a node that is unreachable, unless the pod has a toleration for that
+    #[arg(long, value_name = "int", default_value = "300", help_heading = ADMISSION)]
+    pub default_unreachable_toleration_seconds: i64,
 
     #[command(flatten)]
     pub audit: AuditFlags,
@@ -251,6 +270,9 @@ pub struct ServeFlags {
     /// Time to retain events. 0 means forever
     #[arg(long, value_name = "duration", default_value = "1h0m0s", value_parser = duration, help_heading = MISC)]
     pub event_ttl: Duration,
+    /// How the endpoints of the kubernetes service are maintained
+    #[arg(long, value_name = "string", default_value = "lease", help_heading = MISC)]
+    pub endpoint_reconciler_type: crate::config::EndpointReconciler,
 
     /// File with an EgressSelectorConfiguration: proxies for connections to the cluster's nodes, pods and services, and to
     /// webhooks, for example Konnectivity

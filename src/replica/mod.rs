@@ -51,6 +51,7 @@ use crate::resources::feeds::Feeds;
 use crate::resources::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
 use crate::resources::registry::Types;
 use crate::server::aggregator::Aggregator;
+use crate::server::browsers::BrowserHeaders;
 use crate::server::descriptors::{Descriptors, raise_limit};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
@@ -166,6 +167,8 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
             false => Fairness::read_and_write_limits(config.max_reading, config.max_writing),
         },
         goaway_chance: config.goaway_chance,
+        browser_headers: BrowserHeaders::new(&config.cors_origins, &config.hsts_directives)?,
+        certificate: certificate.clone(),
         stopping: stopping.clone(),
     });
     tokio::spawn(stop_serving_on_divergence(server.clone()));
@@ -391,6 +394,7 @@ fn reload_files(
     certificate: &Arc<tls::Certificate>,
     tls: &ArcSwap<ServerConfig>,
 ) -> anyhow::Result<bool> {
+    certificate.reload_sni();
     let pki = Pki::open(config)?;
     if certificate.replace(serving_certificate(config, &pki)?) {
         tracing::info!("reloaded the serving certificate");

@@ -12,7 +12,7 @@ use crate::auth::Authenticator;
 use crate::auth::authorization_config::{self, Member};
 use crate::config::{Authorization, AuthorizationMode, Config, ConfigError};
 use crate::resources::admission::Plugins;
-use crate::server::settings::{Values, shown};
+use crate::server::settings::{Values, shown, value_of};
 
 /// The audiences, as long as they follow the issuers.
 const THE_ISSUERS: &str = "the issuers";
@@ -63,6 +63,36 @@ const SETTINGS: &[Setting] = &[
         value: |own| own.config.settings.runtime_config.items(),
         inherit: |config, value| {
             config.settings.runtime_config = RuntimeConfig::parse(value.iter().map(String::as_str)).ok()?.0;
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["default-not-ready-toleration-seconds"],
+        what: "default toleration for nodes that are not ready",
+        value: |own| vec![own.config.settings.not_ready_toleration_seconds.to_string()],
+        inherit: |config, value| {
+            config.settings.not_ready_toleration_seconds = value.first()?.parse().ok()?;
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["default-unreachable-toleration-seconds"],
+        what: "default toleration for nodes that are unreachable",
+        value: |own| vec![own.config.settings.unreachable_toleration_seconds.to_string()],
+        inherit: |config, value| {
+            config.settings.unreachable_toleration_seconds = value.first()?.parse().ok()?;
+            Some(())
+        },
+    },
+    Setting {
+        flags: &["endpoint-reconciler-type"],
+        what: "maintenance of the endpoints of the kubernetes service",
+        value: |own| {
+            let name = own.config.settings.endpoint_reconciler.to_possible_value();
+            name.iter().map(|name| name.get_name().to_owned()).collect()
+        },
+        inherit: |config, value| {
+            config.settings.endpoint_reconciler = ValueEnum::from_str(value.first()?, false).ok()?;
             Some(())
         },
     },
@@ -206,9 +236,9 @@ impl InForce {
     pub fn check(&self, cluster: &Values) -> anyhow::Result<()> {
         let difference = |setting: &Setting| {
             let own = (setting.value)(self);
-            let theirs = cluster.get(setting.flags[0]).filter(|theirs| **theirs != own)?;
+            let theirs = value_of(cluster, setting.flags[0]).filter(|theirs| *theirs != own)?;
             let (flags, what) = (setting.flags.join(" or --"), setting.what);
-            Some(format!("--{flags} ({what}): the cluster has {}, this replica has {}", shown(theirs), shown(&own)))
+            Some(format!("--{flags} ({what}): the cluster has {}, this replica has {}", shown(&theirs), shown(&own)))
         };
         let differences: Vec<String> = SETTINGS.iter().filter_map(difference).collect();
         if !differences.is_empty() {

@@ -32,6 +32,7 @@ use crate::encryption::{DataKeys, Providers};
 use crate::remote::egress;
 use crate::resources::admission::Plugins;
 use crate::server::settings::Published;
+use crate::server::sni::Sni;
 use crate::server::{listen, tls};
 
 pub struct Started {
@@ -75,7 +76,8 @@ impl Prepared {
             Authenticator::new(&config.authentication, &authentication, pki.authorities(), own_key, used_secrets)
                 .await?
                 .with_gates(config.settings.gates)?;
-        let certificate = tls::Certificate::new(serving_certificate(config, &pki)?);
+        let sni = Sni::read(&config.sni_certificates)?;
+        let certificate = tls::Certificate::with_sni(serving_certificate(config, &pki)?, sni);
         let clients = authenticator.handshake();
         let tls = tls::server_config(config.tls_min_version, &config.tls_cipher_suites, certificate.clone(), clients)?;
         let authorization_file = config.authorization.file.as_deref().map(authorization_config::file);

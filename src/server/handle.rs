@@ -75,6 +75,7 @@ pub async fn handle(
     let info = Arc::new(RequestInfo::read(&head.method, head.uri.path(), &query));
     let audit_id = audit_id(&head.headers);
     let verb = metrics::verb(&info, &head.headers);
+    let origin = server.browser_headers.allowed_origin(&head.headers);
     let connection = connection.clone();
     let mut exchange = Exchange {
         server,
@@ -94,7 +95,10 @@ pub async fn handle(
         span: Span::default(),
     };
     let mut body = Some(body);
-    let answered = AssertUnwindSafe(exchange.answer(&peer, &mut body)).catch_unwind().await;
+    let answered = match origin.is_some() && exchange.head.method == Method::OPTIONS {
+        true => Ok(Ok(exchange.preflight())),
+        false => AssertUnwindSafe(exchange.answer(&peer, &mut body)).catch_unwind().await,
+    };
     let trail = match exchange.trail.take() {
         Some(trail) => trail,
         // The request was refused before it had a user.
@@ -116,6 +120,7 @@ pub async fn handle(
     let headers = response.headers_mut();
     headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
     headers.insert(AUDIT_ID, audit_id);
+    exchange.server.browser_headers.add(origin, headers);
     health::name_cluster(&exchange.info.path, exchange.server.context.replica.cluster(), headers);
     if let Some(schema) = &exchange.schema {
         schema.add_headers(headers);
@@ -184,6 +189,14 @@ impl Drop for Exchange {
 }
 
 impl Exchange {
+    /// Answers a CORS preflight request. Browsers send it without credentials, so it is neither authenticated nor audited.
+    fn preflight(&mut self) -> Response<Body> {
+        self.trail = Some(Trail::default());
+        let mut response = Response::new(Body::full(Bytes::new()));
+        *response.status_mut() = StatusCode::NO_CONTENT;
+        response
+    }
+
     /// Leaves the body there if it is not needed, or not read to the end.
     async fn answer(&mut self, peer: &Peer, body: &mut Option<Incoming>) -> Result<Response<Body>> {
         #[cfg(test)]

@@ -100,10 +100,11 @@ pub async fn serve(
 ) {
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(connections.clone().end_unread()));
     let take = |stream: TcpStream, address: SocketAddr, socket| {
-        let is_local = stream.local_addr().is_ok_and(|own| own.ip() == address.ip());
+        let local = stream.local_addr().ok().map(|own| own.ip());
+        let is_local = local == Some(address.ip());
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let place = connections.enter(socket, address.ip(), is_local);
-        let (server, tls) = (server.clone(), TlsAcceptor::from(tls.load_full()));
+        let (server, tls) = (server.clone(), TlsAcceptor::from(server.certificate.config_at(local, tls.load_full())));
         place.connection.clone().spawn(connection(server, tls, stream, address, streams, place));
     };
     loop {

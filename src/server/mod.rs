@@ -1,6 +1,7 @@
 //! The HTTP server: the listener, the life of a request (`handle`), and endpoints that are not resources.
 
 pub mod aggregator;
+pub mod browsers;
 pub mod descriptors;
 pub mod discovery;
 pub mod fairness;
@@ -17,6 +18,7 @@ pub mod paths;
 pub mod request_body;
 pub mod service;
 pub mod settings;
+pub mod sni;
 pub mod socket;
 pub mod state_metrics;
 pub mod target;
@@ -65,6 +67,8 @@ pub struct Server {
     pub fairness: Arc<Fairness>,
     /// The share of HTTP/2 requests after which their connection is closed gracefully.
     pub goaway_chance: f64,
+    pub browser_headers: browsers::BrowserHeaders,
+    pub certificate: Arc<tls::Certificate>,
     /// Cancelled when the server stops: watches end, and connections accept no more requests.
     pub stopping: CancellationToken,
 }

@@ -17,6 +17,21 @@ const KEY: &str = "_settings/cluster";
 /// Values by the name of their flag.
 pub type Values = BTreeMap<String, Vec<String>>;
 
+/// Settings that earlier releases don't publish, with the only value that they support.
+const FIXED_IN_EARLIER_RELEASES: &[(&str, &[&str])] = &[
+    ("default-not-ready-toleration-seconds", &["300"]),
+    ("default-unreachable-toleration-seconds", &["300"]),
+    ("endpoint-reconciler-type", &["lease"]),
+];
+
+/// The value of a setting for whoever has published `values`, also if its release lacks the setting.
+pub fn value_of(values: &Values, setting: &str) -> Option<Vec<String>> {
+    values.get(setting).cloned().or_else(|| {
+        let (_, fixed) = FIXED_IN_EARLIER_RELEASES.iter().find(|(name, _)| *name == setting && !values.is_empty())?;
+        Some(fixed.iter().map(|item| (*item).to_owned()).collect())
+    })
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Published {
@@ -57,10 +72,9 @@ impl Published {
         next.members.insert(own, values.clone());
         for (setting, value) in values {
             let all_agree =
-                next.members.values().filter_map(|theirs| theirs.get(&setting)).all(|other| *other == value);
-            if all_agree || !next.agreed.contains_key(&setting) {
-                next.agreed.insert(setting, value);
-            }
+                next.members.values().filter_map(|theirs| value_of(theirs, &setting)).all(|other| other == value);
+            let kept = value_of(&self.agreed, &setting).filter(|_| !all_agree);
+            next.agreed.insert(setting, kept.unwrap_or(value));
         }
         next
     }
@@ -79,8 +93,8 @@ impl Published {
     pub fn differences(&self, members: &[MemberInfo]) -> Vec<Difference> {
         let difference = |(setting, agreed): (&String, &Vec<String>)| {
             let other = |info: &MemberInfo| {
-                let value = self.members.get(&info.id)?.get(setting).filter(|value| *value != agreed)?;
-                Some((info.member.name.clone(), value.clone()))
+                let value = value_of(self.members.get(&info.id)?, setting).filter(|value| value != agreed)?;
+                Some((info.member.name.clone(), value))
             };
             let members: BTreeMap<_, _> = members.iter().filter_map(other).collect();
             (!members.is_empty()).then(|| Difference { setting: setting.clone(), cluster: agreed.clone(), members })
@@ -152,6 +166,20 @@ mod tests {
         assert_eq!(during.differences(&all)[0].to_string(), "--range: the cluster has a; n2 has b");
         let after = during.with(7, 1, range("b"), &all);
         assert_eq!((after.differences(&all), after.agreed), (Vec::new(), range("b")));
+    }
+
+    #[test]
+    fn member_whose_release_lacks_a_setting_has_its_fixed_value() {
+        let (all, setting) = (members(2), "endpoint-reconciler-type");
+        let newer = |value: &str| range("a").into_iter().chain([(setting.into(), vec![value.into()])]).collect();
+        let before = Published::default().with(7, 1, range("a"), &all).with(7, 2, range("a"), &all);
+        assert_eq!(before.with(7, 1, newer("lease"), &all).differences(&all), []);
+        let during = before.with(7, 1, newer("none"), &all);
+        assert_eq!(during.differences(&all)[0].to_string(), format!("--{setting}: the cluster has lease; n1 has none"));
+        assert_eq!(during.with(7, 2, range("a"), &all), during, "the older member has nothing to write");
+        let after = during.with(7, 2, newer("none"), &all);
+        assert_eq!(after.differences(&all), []);
+        assert_eq!(after.with(7, 2, range("a"), &all).differences(&all)[0].members["n2"], ["lease"]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! TLS configuration of the API's listener.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,34 +11,72 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, SupportedCipherSuite, version};
 
+use super::sni::Sni;
 use crate::config::ConfigError;
 use crate::config::TlsVersion;
 use crate::credentials::pki::Pair;
 use crate::credentials::text;
 pub use crate::credentials::tls::certified_key;
 
-/// The serving certificate, which can be replaced while the server runs.
+/// The serving certificates, which can be replaced while the server runs.
 #[derive(Debug)]
-pub struct Certificate(ArcSwap<CertifiedKey>);
+pub struct Certificate {
+    default: ArcSwap<CertifiedKey>,
+    sni: ArcSwap<Sni>,
+}
 
 impl Certificate {
     pub fn new(key: CertifiedKey) -> Arc<Certificate> {
-        Arc::new(Certificate(ArcSwap::from_pointee(key)))
+        Certificate::with_sni(key, Sni::default())
     }
 
-    /// Returns whether the certificate has changed.
+    pub fn with_sni(default: CertifiedKey, sni: Sni) -> Arc<Certificate> {
+        Arc::new(Certificate { default: ArcSwap::from_pointee(default), sni: ArcSwap::from_pointee(sni) })
+    }
+
+    /// Replaces the default certificate. Returns whether it has changed.
     pub fn replace(&self, key: CertifiedKey) -> bool {
-        let other = self.0.load().cert != key.cert;
+        let other = self.default.load().cert != key.cert;
         if other {
-            self.0.store(Arc::new(key));
+            self.default.store(Arc::new(key));
         }
         other
+    }
+
+    pub fn reload_sni(&self) {
+        self.sni.store(Arc::new(self.sni.load().reloaded()));
+    }
+
+    /// The configuration for a connection to the `local` address. It differs if that address has a certificate.
+    pub fn config_at(self: &Arc<Self>, local: Option<IpAddr>, config: Arc<ServerConfig>) -> Arc<ServerConfig> {
+        let sni = self.sni.load();
+        let Some(unnamed) = local.filter(|_| !sni.is_empty()).and_then(|local| sni.for_address(local)) else {
+            return config;
+        };
+        let mut config = ServerConfig::clone(&config);
+        config.cert_resolver = Arc::new(AtAddress { unnamed, named: self.clone() });
+        Arc::new(config)
     }
 }
 
 impl ResolvesServerCert for Certificate {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.load_full())
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let (default, sni) = (self.default.load_full(), self.sni.load());
+        let name = hello.server_name().filter(|_| !sni.is_empty());
+        name.and_then(|name| sni.for_name(name, &default)).or(Some(default))
+    }
+}
+
+/// The certificates at an IP address that has one of its own. Clients that ask for an address send no server name.
+#[derive(Debug)]
+struct AtAddress {
+    unnamed: Arc<CertifiedKey>,
+    named: Arc<Certificate>,
+}
+
+impl ResolvesServerCert for AtAddress {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if hello.server_name().is_some() { self.named.resolve(hello) } else { Some(self.unnamed.clone()) }
     }
 }
 

@@ -10,7 +10,9 @@ use crate::machine::{Machine, assert_has, initial_cluster, machines, run, wait};
 
 const TOLD: &str = "--service-cluster-ip-range 10.96.0.0/16 --service-node-port-range 20000-20009 \
     --service-account-issuer https://issuer.example --api-audiences a,b --authorization-mode RBAC \
-    --enable-admission-plugins AlwaysPullImages --disable-admission-plugins ServiceAccount";
+    --enable-admission-plugins AlwaysPullImages --disable-admission-plugins ServiceAccount \
+    --default-not-ready-toleration-seconds 20 --default-unreachable-toleration-seconds 0 \
+    --endpoint-reconciler-type none";
 
 fn differences(machine: &Machine) -> Value {
     machine.status()["settingDifferences"].take()
@@ -26,6 +28,11 @@ fn assert_behaves_as_told(machine: &Machine, name: &str) {
     let spec = json!({"containers": [{"name": "c", "image": "i:1"}]});
     let pod = create("pods", json!({"metadata": {"name": name}, "spec": spec}));
     assert_eq!(pod["spec"]["containers"][0]["imagePullPolicy"], "Always");
+    assert_eq!(
+        [0, 1].map(|index| pod["spec"]["tolerations"][index]["tolerationSeconds"].as_i64()),
+        [Some(20), Some(0)]
+    );
+    assert!(!machine.get("/api/v1/namespaces/default/endpoints").unwrap().contains("subsets"));
     create("serviceaccounts", json!({"metadata": {"name": name}}));
     let token = create(&format!("serviceaccounts/{name}/token"), json!({"spec": {}}));
     assert_eq!(token["spec"]["audiences"], json!(["a", "b"]));

@@ -13,6 +13,7 @@ use tokio::time::{Duration, Instant};
 
 use super::WRITE_TIMEOUT;
 use super::identity::{ADDRESS, Identity, LABEL};
+use crate::config::EndpointReconciler;
 use crate::resources::internal;
 use crate::server::Server;
 use crate::store;
@@ -40,8 +41,10 @@ impl Reconciler {
         let live = self.live(&view, &mut transactions)?;
         if !live.is_empty() {
             service(server, &registry, &view, identity.address.port(), &mut transactions)?;
-            endpoints(&registry, &view, &live, &mut transactions)?;
-            slices(&registry, &view, &live, &mut transactions)?;
+            if are_maintained(server) {
+                endpoints(&registry, &view, &live, &mut transactions)?;
+                slices(&registry, &view, &live, &mut transactions)?;
+            }
         }
         for transaction in transactions {
             // After a conflict, the next round continues with the new state.
@@ -75,6 +78,11 @@ impl Reconciler {
         self.leases = seen;
         Ok(live)
     }
+}
+
+/// False with `--endpoint-reconciler-type=none`, which leaves the endpoints to somebody else.
+pub fn are_maintained(server: &Server) -> bool {
+    server.context.settings.endpoint_reconciler == EndpointReconciler::Lease
 }
 
 /// The changes that remove an address from the endpoints. The last one stays: clients have no better one to try.

@@ -97,9 +97,11 @@ impl Identity {
         while let Some(lease) = internal::find(&registry, &view, &self.lease())? {
             // One transaction, so that the leader never sees the lease without the endpoint and adds it again.
             let mut transaction = internal::delete(lease);
-            for change in endpoints::without(&registry, &view, self.address)? {
-                transaction.conditions.extend(change.conditions);
-                transaction.writes.extend(change.writes);
+            if endpoints::are_maintained(server) {
+                for change in endpoints::without(&registry, &view, self.address)? {
+                    transaction.conditions.extend(change.conditions);
+                    transaction.writes.extend(change.writes);
+                }
             }
             if let Outcome::Committed { .. } = store::propose(replica, transaction, deadline).await? {
                 break;

@@ -114,8 +114,9 @@ pub(super) const ALWAYS_PULL: Plugin = Plugin {
 
 pub(super) const TOLERATIONS: Plugin = Plugin {
     handles: |admission| admission.operation != Operation::Delete && admission.is_whole("pods"),
-    mutate: |_, pod| {
-        rules::add_tolerations(pod);
+    mutate: |admission, pod| {
+        let settings = &admission.request.context.settings;
+        rules::add_tolerations_of(pod, settings.not_ready_toleration_seconds, settings.unreachable_toleration_seconds);
         Ok(())
     },
     validate: admitted,

@@ -16,25 +16,31 @@ use crate::object::Fields;
 
 pub type Verdict = Result<(), String>;
 
-/// How long a pod stays bound to a node that is not ready or unreachable, in seconds.
-const TOLERATION_SECONDS: i64 = 300;
+/// How long a pod stays bound to a node that is not ready or unreachable by default, in seconds.
+pub const TOLERATION_SECONDS: i64 = 300;
 const TAINTS: &[&str] = &["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
 /// Applies DefaultTolerationSeconds when a pod is created or updated.
 pub fn add_tolerations(pod: &mut Value) {
+    add_tolerations_of(pod, TOLERATION_SECONDS, TOLERATION_SECONDS);
+}
+
+/// Like [`add_tolerations`], with other times than the default.
+pub fn add_tolerations_of(pod: &mut Value, not_ready_seconds: i64, unreachable_seconds: i64) {
     let tolerated = |key: &str, toleration: &Value| {
         let (own, effect) = (toleration.text_at(&["key"]), toleration.text_at(&["effect"]));
         (own == key || own.is_empty()) && matches!(effect, "" | "NoExecute")
     };
     let mut tolerations = pod.list_at(&["spec", "tolerations"]).to_vec();
-    let missing = TAINTS.iter().filter(|key| !tolerations.iter().any(|toleration| tolerated(key, toleration)));
+    let defaults = TAINTS.iter().zip([not_ready_seconds, unreachable_seconds]);
+    let missing = defaults.filter(|(key, _)| !tolerations.iter().any(|toleration| tolerated(key, toleration)));
     let missing: Vec<Value> = missing
-        .map(|key| {
+        .map(|(key, seconds)| {
             json!({
                 "key": key,
                 "operator": "Exists",
                 "effect": "NoExecute",
-                "tolerationSeconds": TOLERATION_SECONDS,
+                "tolerationSeconds": seconds,
             })
         })
         .collect();
