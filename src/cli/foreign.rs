@@ -7,6 +7,7 @@ use Syntax::{Switch, Value};
 use kontiki_api::features;
 
 use super::pflag::Flag;
+use crate::resources::admission::Plugins;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Syntax {
@@ -185,6 +186,25 @@ pub fn is_switch(name: &str) -> bool {
 /// Whether all values of a repeated flag count.
 pub fn collects(name: &str) -> bool {
     LISTS.contains(&name)
+}
+
+/// Replaces `--admission-control`, the complete list of plugins, by the two flags that have succeeded it. kwokctl
+/// disables admission with an empty list.
+pub fn replace_admission_control(flags: &mut Vec<Flag>) -> Result<(), String> {
+    const SUCCESSORS: [&str; 2] = ["enable-admission-plugins", "disable-admission-plugins"];
+    let lists = flags.extract_if(.., |flag| flag.name == "admission-control");
+    let lists: Vec<String> = lists.map(|flag| flag.value.to_string_lossy().into_owned()).collect();
+    if lists.is_empty() {
+        return Ok(());
+    }
+    if let Some(other) = flags.iter().find(|flag| SUCCESSORS.contains(&flag.name.as_str())) {
+        return Err(format!("--admission-control and --{} exclude each other: remove one of them", other.name));
+    }
+    let enabled: Vec<&str> = lists.iter().flat_map(|list| list.split(',')).filter(|name| !name.is_empty()).collect();
+    let disabled: Vec<&str> = Plugins::defaults().filter(|name| !enabled.contains(name)).collect();
+    let successors = SUCCESSORS.into_iter().zip([enabled, disabled]);
+    flags.extend(successors.map(|(name, plugins)| Flag { name: name.into(), value: plugins.join(",").into() }));
+    Ok(())
 }
 
 /// Removes the ignored flags from those of `kontiki serve`, and adds a warning for each. The error lists all refused

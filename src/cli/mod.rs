@@ -9,6 +9,8 @@ mod config_file;
 mod configure;
 mod container;
 mod encryption;
+mod envtest;
+mod envtest_etcd;
 mod export;
 mod foreign;
 mod import;
@@ -99,6 +101,8 @@ enum Command {
     Verify(verify::VerifyFlags),
     /// Restart a cluster from one replica after a permanent loss of quorum
     Recover(recover::RecoverFlags),
+    /// Make a directory in which envtest and kwokctl find Kontiki as kube-apiserver and etcd
+    Envtest(envtest::EnvtestFlags),
     /// Explain authorization decisions
     Auth(auth::AuthCommand),
     /// Print the script with which a shell completes commands and flags
@@ -116,6 +120,9 @@ enum Command {
 /// Runs the command. Errors are printed to stderr.
 pub fn run() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
+    if envtest_etcd::is_called(&arguments) {
+        return finish(envtest_etcd::run(arguments));
+    }
     if kube_apiserver::is_called(&arguments) {
         return kube_apiserver::read(arguments).map_or_else(usage, |call| finish(kube_apiserver::run(call)));
     }
@@ -143,6 +150,7 @@ pub fn run() -> ExitCode {
         Command::Export(flags) => export::run(flags),
         Command::Verify(flags) => verify::run(flags),
         Command::Recover(flags) => recover::run(flags),
+        Command::Envtest(flags) => envtest::run(flags),
         Command::Auth(command) => auth::run(command),
         Command::Completion(flags) => manual::completion("kontiki", &Cli::command(), &flags),
         Command::Manual(flags) => manual::manual(Cli::command(), &flags),

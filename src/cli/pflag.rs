@@ -61,6 +61,10 @@ pub fn read(mut cli: Command, mut arguments: Vec<OsString>) -> Result<Line, Erro
     flags.extend(given);
     let mut notes = Notes::default();
     let mut flags = last_values(command, flags, &mut notes);
+    if cli.get_name() == "kube-apiserver" {
+        foreign::replace_admission_control(&mut flags)
+            .map_err(|conflict| command.error(ErrorKind::ArgumentConflict, conflict))?;
+    }
     if name == "serve" {
         let heading = |flag: &Flag| own(command, &flag.name).and_then(Arg::get_help_heading);
         let served: Vec<Flag> = flags.extract_if(.., |flag| heading(flag) == Some(kube_apiserver::HEADING)).collect();

@@ -71,7 +71,7 @@ mod tests {
             let colon = if names.is_empty() { "" } else { ":" };
             let text = format!("{space}{certificate},{space}{key}{space}{colon}{}", names.join(&format!(",{space}")));
             let expected = SniCertificate { certificate: certificate.into(), key: key.into(), names };
-            prop_assert_eq!(text.parse(), Ok(expected));
+            prop_assert_eq!(text.parse::<SniCertificate>(), Ok(expected));
         }
 
         #[test]

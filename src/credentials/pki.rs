@@ -73,6 +73,23 @@ struct Leaf<'a> {
     uses: &'a [ExtendedKeyUsagePurpose],
 }
 
+/// The type of the keys that other programs get to see: those of the administrator and of service account tokens.
+#[derive(Debug, Clone, Copy)]
+pub enum KeyType {
+    /// What all clients accept. The search for its primes takes a long and random time.
+    Rsa,
+    Ecdsa,
+}
+
+impl KeyType {
+    fn generate(self, path: &Path) -> Result<KeyPair, Error> {
+        match self {
+            KeyType::Rsa => generate_rsa(path),
+            KeyType::Ecdsa => KeyPair::generate().map_err(|e| fail(path, e)),
+        }
+    }
+}
+
 /// The certificates and keys that all replicas of a cluster share.
 pub struct ClusterPki {
     pub dir: PathBuf,
@@ -98,13 +115,18 @@ pub struct ReplicaPki {
 impl ClusterPki {
     /// Creates missing files in `dir`. No key is replaced: a CA that has only its key gets a new certificate for it.
     pub fn create(dir: &Path) -> Result<ClusterPki, Error> {
+        ClusterPki::create_with(dir, KeyType::Rsa)
+    }
+
+    /// Like [`ClusterPki::create`], with this type for a new `sa.key`.
+    pub fn create_with(dir: &Path, keys: KeyType) -> Result<ClusterPki, Error> {
         create_private_dir(dir).map_err(|e| fail(dir, e))?;
         for (file, name) in AUTHORITIES {
             if is_absent(&dir.join(format!("{file}.crt"))) {
                 Authority::create(dir, file, name)?;
             }
         }
-        create_service_account_key(dir)?;
+        create_service_account_key(dir, keys)?;
         ClusterPki::open(dir)
     }
 
@@ -124,6 +146,12 @@ impl ClusterPki {
     /// Writes the admin kubeconfig, unless the existing one is valid for this server. `None` keeps the server of the
     /// existing file.
     pub fn ensure_admin(&self, path: &Path, server: Option<&str>) -> Result<(), Error> {
+        // Java clients such as that of Strimzi and Spark can't read elliptic curve keys by default.
+        self.ensure_admin_with(path, server, KeyType::Rsa)
+    }
+
+    /// Like [`ClusterPki::ensure_admin`], with this type for a new key.
+    pub fn ensure_admin_with(&self, path: &Path, server: Option<&str>, keys: KeyType) -> Result<(), Error> {
         let leaf = Leaf {
             name: "kubernetes-admin",
             organization: Some("system:masters"),
@@ -143,8 +171,7 @@ impl ClusterPki {
         {
             return Ok(());
         }
-        // Java clients such as that of Strimzi and Spark can't read elliptic curve keys by default.
-        let Pair { certificate, key } = self.authority.certify(|| generate_rsa(path), &leaf, LEAF_LIFETIME)?;
+        let Pair { certificate, key } = self.authority.certify(|| keys.generate(path), &leaf, LEAF_LIFETIME)?;
         let config = Kubeconfig {
             server,
             certificate_authority: authority,
@@ -196,7 +223,7 @@ fn is_absent(path: &Path) -> bool {
 }
 
 /// The private key is written first, so a public key without it is not the result of a crash.
-fn create_service_account_key(dir: &Path) -> Result<(), Error> {
+fn create_service_account_key(dir: &Path, keys: KeyType) -> Result<(), Error> {
     let (private, public) = (dir.join("sa.key"), dir.join("sa.pub"));
     if is_absent(&private) {
         if !is_absent(&public) {
@@ -204,7 +231,7 @@ fn create_service_account_key(dir: &Path) -> Result<(), Error> {
                            which invalidates all service account tokens, move sa.pub aside";
             return Err(fail(&private, problem));
         }
-        write(&private, &generate_rsa(&private)?.serialize_pem(), 0o600)?;
+        write(&private, &keys.generate(&private)?.serialize_pem(), 0o600)?;
     }
     // Whether a key of another origin is usable is decided where tokens are signed.
     if is_absent(&public)

@@ -71,7 +71,7 @@ impl Pki {
     /// Creates missing shared files, unless they belong in `--pki-dir`.
     pub fn create(config: &Config) -> anyhow::Result<()> {
         match &config.pki_dir {
-            None => drop(ClusterPki::create(&config.own_pki())?),
+            None => drop(ClusterPki::create_with(&config.own_pki(), key_type(config))?),
             Some(dir) if !dir.join("ca.crt").exists() => {
                 let (problem, dir) = (format!("{} contains no CA", dir.display()), dir.display());
                 let fix = format!("run `kontiki pki init --pki-dir {dir}` once");
@@ -95,7 +95,7 @@ impl Pki {
             None => (config.data_dir.join("admin.kubeconfig"), Some(url)),
             Some(_) => (cluster.admin_kubeconfig(), None),
         };
-        let made = cluster.ensure_admin(&admin, server.as_deref());
+        let made = cluster.ensure_admin_with(&admin, server.as_deref(), key_type(config));
         let replica = ReplicaPki::ensure(&config.own_pki(), &cluster, &config.name, &config.serving_hosts())?;
         let kubelet_client =
             replica.kubelet_client.as_ref().map(|pair| ("apiserver-kubelet-client", &pair.certificate));
@@ -112,6 +112,16 @@ impl Pki {
         let admin = made.map(|()| std::path::absolute(&admin).unwrap_or(admin));
         Ok(Pki { cluster, replica, admin })
     }
+}
+
+/// A single replica that is given a serving certificate, a signing key and a CA for clients, as in test rigs, only keeps
+/// its own in reserve. Its start doesn't wait for RSA keys.
+fn key_type(config: &Config) -> pki::KeyType {
+    let is_single = config.pki_dir.is_none() && config.cluster.peer_address.is_none() && config.kubeadm.is_none();
+    let is_given = (config.serving_files.is_some() || config.cert_dir.is_some())
+        && config.authentication.client_ca_file.is_some()
+        && config.authentication.service_accounts.signing_key_file.is_some();
+    if is_single && is_given { pki::KeyType::Ecdsa } else { pki::KeyType::Rsa }
 }
 
 /// Creates the missing shared files in `dir`. Once a cluster has used it, a CA can get a new certificate, but no new key.

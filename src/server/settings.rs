@@ -22,6 +22,8 @@ const FIXED_IN_EARLIER_RELEASES: &[(&str, &[&str])] = &[
     ("default-not-ready-toleration-seconds", &["300"]),
     ("default-unreachable-toleration-seconds", &["300"]),
     ("endpoint-reconciler-type", &["lease"]),
+    ("feature-gates", &[]),
+    ("runtime-config", &[]),
 ];
 
 /// The value of a setting for whoever has published `values`, also if its release lacks the setting.
@@ -171,7 +173,9 @@ mod tests {
     #[test]
     fn member_whose_release_lacks_a_setting_has_its_fixed_value() {
         let (all, setting) = (members(2), "endpoint-reconciler-type");
-        let newer = |value: &str| range("a").into_iter().chain([(setting.into(), vec![value.into()])]).collect();
+        let newer = |value: &str| -> Values {
+            range("a").into_iter().chain([(setting.to_owned(), vec![value.to_owned()])]).collect()
+        };
         let before = Published::default().with(7, 1, range("a"), &all).with(7, 2, range("a"), &all);
         assert_eq!(before.with(7, 1, newer("lease"), &all).differences(&all), []);
         let during = before.with(7, 1, newer("none"), &all);

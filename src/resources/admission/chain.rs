@@ -155,6 +155,11 @@ impl Plugins {
         CHAIN.iter().any(|(known, when, _)| *known == name && *when == ByDefault)
     }
 
+    /// The names of the plugins that run unless they are disabled.
+    pub fn defaults() -> impl Iterator<Item = &'static str> {
+        CHAIN.iter().filter(|(_, when, _)| *when == ByDefault).map(|(name, ..)| *name)
+    }
+
     /// The enabled plugins, in the order in which they run.
     pub(super) fn enabled(&self) -> &[(Timer, &'static dyn Step)] {
         &self.enabled
