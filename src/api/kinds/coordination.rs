@@ -33,14 +33,6 @@ impl Kind for Lease {
         }
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        self.prepare_create_with(object, Gates::DEFAULT);
-    }
-
-    fn prepare_create_with(&self, object: &mut Value, gates: Gates) {
-        self.prepare_update_with(object, &Value::Null, gates);
-    }
-
     fn prepare_update(&self, object: &mut Value, old: &Value) {
         self.prepare_update_with(object, old, Gates::DEFAULT);
     }
@@ -155,7 +147,7 @@ mod tests {
         let old = json!({"spec": {"strategy": "OldestEmulationVersion"}});
         let sent = json!({"spec": {"strategy": "OldestEmulationVersion", "preferredHolder": "b"}});
         let (mut created, mut updated) = (sent.clone(), sent);
-        Lease.prepare_create(&mut created);
+        crate::kinds::drop_disabled(&Lease, Gates::DEFAULT, &mut created, None);
         assert_eq!(created, json!({"spec": {}}));
         Lease.prepare_update(&mut updated, &old);
         assert_eq!(updated, old);
