@@ -2,7 +2,7 @@
 //!
 //! For each list and map in the schemas of the built-in kinds, the test builds an object in which that field is long
 //! and contains well-formed, repeated and empty elements. It measures decoding, defaulting, managed fields, validation
-//! and the response. [`excess`] limits how many times longer [`LARGE`] elements may take than [`SMALL`] ones.
+//! and the response. [`excess`] limits how many times more [`LARGE`] elements may cost than [`SMALL`] ones.
 
 use std::collections::HashSet;
 
@@ -255,7 +255,7 @@ fn check_lists(wide: bool) {
         }
     }
     eprintln!("{tried} lists and maps");
-    assert!(wrong.is_empty(), "{LARGE} elements take longer than {SMALL} by:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "{LARGE} elements cost more than {SMALL} by:\n{}", wrong.join("\n"));
 }
 
 /// Products that need particular values, which the schema doesn't have.
