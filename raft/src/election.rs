@@ -245,8 +245,12 @@ impl Elections {
                 // openraft sends a heartbeat only after the answer to the last one. That takes long on a slow link, and
                 // waits for the follower's disk and for both cores. Probes show meanwhile that both sides are alive.
                 for &id in &late {
-                    let peers = peers.clone();
-                    tasks.spawn(async move { peers.probe(id, Some(vote)).await });
+                    let (peers, in_flight) = (peers.clone(), self.route.metrics.probes_in_flight.clone());
+                    tasks.spawn(async move {
+                        in_flight.inc();
+                        peers.probe(id, Some(vote)).await;
+                        in_flight.dec();
+                    });
                 }
                 drop(raft.trigger().heartbeat().await);
             }

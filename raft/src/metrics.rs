@@ -67,6 +67,8 @@ metrics! {
     peer_connected: IntGaugeVec = gauges("peer_connected", "1 if this replica is connected to the peer.", &["peer"]);
     peer_seconds: Histogram = histogram("peer_round_trip_seconds", "The round-trip time of small requests to peers.", 5e-5, 18);
     peer_connections_dropped: IntCounter = counter("peer_connections_dropped_total", "Connections to the peer port that were closed because all slots were taken.");
+    peer_rations_exhausted: IntCounter = counter("peer_rations_exhausted_total", "Pauses of callers on the peer port that have sent too much before they were accepted as members.");
+    probes_in_flight: IntGauge = gauge("probes_in_flight", "On the leader, the probes of late peers that are waiting for an answer.");
     peers_refused: IntCounterVec = counters("peers_refused_total", "Replicas with a valid certificate that were refused: other_cluster, wiped, duplicate or fork.", &["reason"]);
     peer_requests_rejected: IntCounter = counter("peer_requests_rejected_total", "Peer requests that exceeded the limit on concurrent requests.");
     state_comparisons: IntCounter = counter("state_comparisons_total", "Comparisons of the state hash with other replicas.");

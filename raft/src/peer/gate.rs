@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prometheus::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
@@ -50,13 +51,19 @@ struct Ration {
     caller: Named,
     read: usize,
     until: Instant,
+    exhausted: IntCounter,
 }
 
 impl<S> Gate<S> {
-    /// `caller` is None for a connection that this replica has opened.
-    pub(super) fn new(stream: S, isolation: Isolation, caller: Option<Named>) -> Gate<S> {
-        let ration = caller.map(|caller| Ration { caller, read: 0, until: Instant::now() + RATION_INTERVAL });
-        Gate { stream, isolation, ration, reader: None, writer: None }
+    /// For a connection that this replica has opened.
+    pub(super) fn new(stream: S, isolation: Isolation) -> Gate<S> {
+        Gate { stream, isolation, ration: None, reader: None, writer: None }
+    }
+
+    /// For a connection that `caller` has opened.
+    pub(super) fn rationed(stream: S, isolation: Isolation, caller: Named, exhausted: IntCounter) -> Gate<S> {
+        let ration = Ration { caller, read: 0, until: Instant::now() + RATION_INTERVAL, exhausted };
+        Gate { ration: Some(ration), ..Gate::new(stream, isolation) }
     }
 
     /// When the caller gets its next ration, if it has used up this one.
@@ -82,6 +89,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gate<S> {
         ready!(Pin::new(&mut self.stream).poll_read(context, bytes))?;
         if let Some(ration) = &mut self.ration {
             ration.read += bytes.filled().len() - before;
+            ration.exhausted.inc_by(u64::from(ration.read >= RATION_BYTES));
         }
         Poll::Ready(Ok(()))
     }
@@ -133,21 +141,23 @@ mod tests {
     async fn caller_is_rationed_until_it_is_accepted() {
         let (named, caller) = (Named::default(), Arc::new(Caller::new("n1".into())));
         assert!(named.set(caller.clone()).is_ok());
-        let mut gate = Gate::new(repeat(0), Isolation::default(), Some(named));
+        let exhausted = IntCounter::new("exhausted", "Rations.").unwrap();
+        let mut gate = Gate::rationed(repeat(0), Isolation::default(), named, exhausted.clone());
         assert_eq!(time_to_read(&mut gate, RATION_BYTES).await, Duration::ZERO);
         assert_eq!(time_to_read(&mut gate, 3 * RATION_BYTES).await, 3 * RATION_INTERVAL);
         caller.greeted.set(1).unwrap();
         assert_eq!(time_to_read(&mut gate, 100 * RATION_BYTES).await, Duration::ZERO);
+        assert_eq!(exhausted.get(), 4);
     }
 
     #[tokio::test(start_paused = true)]
     async fn isolation_holds_both_directions_and_ends() {
         let (isolation, length) = (Isolation::default(), Duration::from_secs(5));
         isolation.extend(Instant::now() + length);
-        assert_eq!(time_to_read(&mut Gate::new(repeat(0), isolation.clone(), None), 1 << 20).await, length);
+        assert_eq!(time_to_read(&mut Gate::new(repeat(0), isolation.clone()), 1 << 20).await, length);
         let began = Instant::now();
         isolation.extend(began + length);
-        Gate::new(sink(), isolation, None).write_all(b"x").await.unwrap();
+        Gate::new(sink(), isolation).write_all(b"x").await.unwrap();
         assert_eq!(began.elapsed(), length);
     }
 }

@@ -86,7 +86,7 @@ impl Http {
         let socket = timeout(TCP_TIMEOUT, TcpStream::connect(address)).await;
         let socket = socket.map_err(|_| format!("no connection to {address} in time"))?.map_err(at)?;
         set_options(&socket).map_err(at)?;
-        let socket = Gate::new(socket, self.isolation.clone(), None);
+        let socket = Gate::new(socket, self.isolation.clone());
         let name = tls::server_name().map_err(|error| error.to_string())?;
         let client = ends.lock().ends.client.clone();
         let stream = TlsConnector::from(client).connect(name, socket).await.map_err(at)?;
@@ -137,9 +137,10 @@ impl Transport for Http {
     }
 
     fn serve(&self, handler: Arc<dyn Handler>, metrics: &Metrics) -> BoxFuture<'static, ()> {
-        let slots = Slots::new(metrics.peer_connections_dropped.clone());
         match (self.listener.lock().take(), self.ends.clone()) {
-            (Some(listener), Some(ends)) => accept(listener, ends, handler, slots, self.isolation.clone()).boxed(),
+            (Some(listener), Some(ends)) => {
+                accept(listener, ends, handler, metrics.clone(), self.isolation.clone()).boxed()
+            }
             _ => std::future::pending().boxed(),
         }
     }
@@ -189,9 +190,10 @@ async fn accept(
     listener: TcpListener,
     ends: Arc<Mutex<Ends>>,
     handler: Arc<dyn Handler>,
-    slots: Slots,
+    metrics: Metrics,
     isolation: Isolation,
 ) {
+    let slots = Slots::new(metrics.peer_connections_dropped);
     let (mut connections, turns) = (JoinSet::new(), Arc::new(Turns::default()));
     loop {
         match listener.accept().await {
@@ -199,8 +201,9 @@ async fn accept(
                 let (tls, handler) = (TlsAcceptor::from(ends.lock().ends.server.clone()), handler.clone());
                 let slot = slots.enter(from.ip());
                 let (id, turns, isolation) = (slot.id(), turns.clone(), isolation.clone());
+                let exhausted = metrics.peer_rations_exhausted.clone();
                 let task = connections.spawn(async move {
-                    if let Err(error) = serve_one(socket, isolation, tls, &turns, handler, &slot).await {
+                    if let Err(error) = serve_one(socket, isolation, exhausted, tls, &turns, handler, &slot).await {
                         tracing::debug!(%from, error, "a peer connection has ended");
                     }
                 });
@@ -238,6 +241,7 @@ impl Turns {
 async fn serve_one(
     socket: TcpStream,
     isolation: Isolation,
+    exhausted: prometheus::IntCounter,
     tls: TlsAcceptor,
     turns: &Turns,
     handler: Arc<dyn Handler>,
@@ -245,7 +249,7 @@ async fn serve_one(
 ) -> Result<(), String> {
     set_options(&socket).map_err(|error| error.to_string())?;
     let named = Named::default();
-    let socket = Gate::new(socket, isolation, Some(named.clone()));
+    let socket = Gate::rationed(socket, isolation, named.clone(), exhausted);
     let stream = timeout(HANDSHAKE_TIMEOUT, turns.run(tls.accept(socket))).await;
     let stream = stream.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
