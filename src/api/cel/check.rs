@@ -508,7 +508,7 @@ fn validate(checked: &Checked<'_>) -> Failures {
                 let valid = match (tree.node(*argument), *name) {
                     (Node::Text(text), "duration") => time::parse_duration(text).is_ok(),
                     (Node::Text(text), "timestamp") => Moment::parse(text).and_then(Moment::in_range).is_some(),
-                    (Node::Text(text), _) => go_regex::check(text).is_ok(),
+                    (Node::Text(text), _) => go_regex::check_syntax(text).is_ok(),
                     (Node::Int(seconds), "timestamp") => Moment::from_unix(*seconds).in_range().is_some(),
                     _ => true,
                 };

@@ -549,7 +549,8 @@ impl<'e> Emitter<'_, 'e> {
     /// the run, which then fails.
     fn pattern(&mut self, id: Id) -> Result<bool, RunError> {
         let Value::Text(text) = self.evaluate(id)? else { return Ok(false) };
-        go_regex::check(&text).map_err(RunError::new)?;
+        let check = if self.scope.runs_elsewhere { go_regex::check_syntax } else { go_regex::check };
+        check(&text).map_err(RunError::new)?;
         self.code.constants.push(Constant::Pattern(Pattern { text: (*text).into(), regex: OnceLock::new() }));
         self.add(Op::Constant(self.code.constants.len() as u32 - 1), 1);
         Ok(true)

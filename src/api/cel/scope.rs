@@ -31,6 +31,8 @@ pub struct Scope {
     pub escapes: bool,
     /// The declared type from which cost estimates take the sizes of variables.
     pub root: Option<Arc<Decl>>,
+    /// Whether the server only checks the expression, and another component runs it.
+    pub(super) runs_elsewhere: bool,
 }
 
 fn object(name: &str, fields: &[(&str, Type)]) -> Type {
@@ -156,7 +158,15 @@ impl Scope {
     fn of(variables: impl IntoIterator<Item = (&'static str, Type)>) -> Scope {
         let variable = |(name, of)| Variable { name, of, decl: None, optional: false };
         let variables = variables.into_iter().map(variable).collect();
-        Scope { variables, composed: None, makes_objects: false, binds: false, escapes: false, root: None }
+        Scope {
+            variables,
+            composed: None,
+            makes_objects: false,
+            binds: false,
+            escapes: false,
+            root: None,
+            runs_elsewhere: false,
+        }
     }
 
     fn admission(params: bool, authorizer: bool) -> Scope {
@@ -221,7 +231,7 @@ impl Scope {
 
     pub fn device_with(gates: Gates) -> Scope {
         let device = if gates.is_on(Gate::DRAConsumableCapacity) { &DEVICE } else { &UNSHARED_DEVICE };
-        Scope { binds: true, ..Scope::of([("device", device.of.clone())]) }
+        Scope { binds: true, runs_elsewhere: true, ..Scope::of([("device", device.of.clone())]) }
     }
 
     /// The scope of a validation rule in the schema of a custom resource, for values of this type. `optional_old`: the

@@ -123,6 +123,14 @@ fn regular_expressions_from_an_object_are_charged() {
 }
 
 #[test]
+fn size_of_a_pattern_is_checked_only_where_it_runs() {
+    let expression = format!("''.matches(r'(?i){}')", r"\pL".repeat(1000));
+    assert!(compile(&expression, &Scope::device(), Output::Any).is_ok());
+    let problem = compile(&expression, &Scope::condition(false), Output::Any).expect_err("too large");
+    assert!(problem.to_string().contains("expression too large"), "{problem}");
+}
+
+#[test]
 fn result_cannot_repeat_a_large_value_without_limit() {
     let text = "a".repeat(100_000);
     let object = json!({"list": vec![0; 1000], "text": text, "texts": [text], "map": {&text: 1}});

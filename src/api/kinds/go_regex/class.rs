@@ -1,8 +1,9 @@
 //! Sets of characters, and the alphabet that the sets of an expression distinguish.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
+use parking_lot::RwLock;
 use regex_syntax::hir::{self, ClassUnicode, ClassUnicodeRange, HirKind};
 
 const LAST: u32 = char::MAX as u32;
@@ -22,6 +23,11 @@ fn table(class: &str) -> Option<ClassUnicode> {
         }
         _ => None,
     }
+}
+
+/// Case, spaces, dashes and underscores in the name of a class don't matter.
+fn plain(name: &str) -> String {
+    name.replace([' ', '-', '_'], "").to_ascii_lowercase()
 }
 
 /// The characters of the version of Unicode that Go 1.26 has.
@@ -86,10 +92,23 @@ impl Class {
         }
     }
 
-    /// A general category or a script, by its name. Case, spaces, dashes and underscores don't matter.
+    /// Whether [`Class::unicode`] knows this name. It builds each class at most once.
+    pub fn is_unicode(name: &str) -> bool {
+        // Bounded by the few hundred names that exist.
+        static KNOWN: LazyLock<RwLock<HashSet<String>>> = LazyLock::new(RwLock::default);
+        let name = plain(name);
+        if KNOWN.read().contains(&name) {
+            return true;
+        }
+        let exists = Class::unicode(&name).is_some();
+        KNOWN.write().extend(exists.then_some(name));
+        exists
+    }
+
+    /// A general category or a script, by its name.
     pub fn unicode(name: &str) -> Option<Class> {
         const SHORT_SCRIPTS: &[&str] = &["ahom", "cham", "kawi", "lisu", "miao", "modi", "newa", "thai", "toto"];
-        let name = name.replace([' ', '-', '_'], "").to_ascii_lowercase();
+        let name = plain(name);
         // `regex_syntax` also knows the prefix `Is` and the codes of scripts, which have four letters.
         if name.starts_with("is") || !name.bytes().all(|byte| byte.is_ascii_alphabetic()) {
             return None;

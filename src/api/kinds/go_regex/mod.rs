@@ -41,6 +41,11 @@ pub fn check(pattern: &str) -> Result<(), String> {
     Plan::new(pattern, &mut 0).map(drop)
 }
 
+/// As [`check`], but with little work for each byte of the pattern. What it accepts can still be too large.
+pub fn check_syntax(pattern: &str) -> Result<(), String> {
+    syntax::check(pattern, &mut 0)
+}
+
 /// An estimate of the work for an expression, in steps of a few nanoseconds.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Effort {
@@ -237,7 +242,15 @@ mod tests {
             (r"a\", "trailing backslash at end of expression: ``"),
         ] {
             assert_eq!(check(pattern), Err(format!("error parsing regexp: {problem}")), "{pattern}");
+            assert_eq!(check_syntax(pattern), check(pattern));
         }
+    }
+
+    #[test]
+    fn check_of_the_syntax_builds_no_classes() {
+        let (pattern, mut steps) = (format!("(?i){}", r"\pL[\x00-\x{10ffff}]".repeat(1000)), 0);
+        assert_eq!(syntax::check(&pattern, &mut steps), Ok(()));
+        assert!(steps < 32 * pattern.len() && check(&pattern).is_err(), "{steps}");
     }
 
     #[test]

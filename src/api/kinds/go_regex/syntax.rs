@@ -89,11 +89,22 @@ struct Parser<'p> {
     outer: Vec<Group>,
     pieces: Vec<Piece>,
     classes: HashMap<Class, usize>,
+    /// If false, only the syntax is checked, and the classes are wrong.
+    builds_classes: bool,
     steps: &'p mut usize,
 }
 
 /// Counts its work in `steps`.
 pub fn parse(pattern: &str, steps: &mut usize) -> Result<Parsed, String> {
+    read(pattern, true, steps)
+}
+
+/// Finds syntax errors without the work of building classes.
+pub fn check(pattern: &str, steps: &mut usize) -> Result<(), String> {
+    read(pattern, false, steps).map(drop)
+}
+
+fn read(pattern: &str, builds_classes: bool, steps: &mut usize) -> Result<Parsed, String> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return Err(too_large(pattern));
     }
@@ -105,6 +116,7 @@ pub fn parse(pattern: &str, steps: &mut usize) -> Result<Parsed, String> {
         outer: Vec::new(),
         pieces: Vec::new(),
         classes: HashMap::new(),
+        builds_classes,
         steps,
     };
     let mut last_repetition = None;
@@ -196,6 +208,9 @@ impl<'p> Parser<'p> {
 
     /// Applies the flag `i`, and then a negation.
     fn cased(&mut self, class: Class, is_negated: bool) -> Result<Class, String> {
+        if !self.builds_classes {
+            return Ok(class);
+        }
         let mut ranges = class.ranges().len();
         let class = if self.flags.ignores_case { class.folded(&mut ranges) } else { class };
         self.spend(ranges * RANGE_STEPS)?;
@@ -407,6 +422,9 @@ impl<'p> Parser<'p> {
         } else {
             &start[2..start.len() - self.rest.len()]
         };
+        if !self.builds_classes && Class::is_unicode(name.strip_prefix('^').unwrap_or(name)) {
+            return Ok(Some(Class::default()));
+        }
         self.spend(UNICODE_CLASS_STEPS)?;
         match Class::unicode(name.strip_prefix('^').unwrap_or(name)) {
             Some(class) => self.cased(class, is_negated != name.starts_with('^')).map(Some),
