@@ -5,7 +5,7 @@
 //! steps of a loop.
 
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use super::check::{Checked, Meaning};
 use super::costs::{self, Price};
@@ -551,7 +551,7 @@ impl<'e> Emitter<'_, 'e> {
         let Value::Text(text) = self.evaluate(id)? else { return Ok(false) };
         let check = if self.scope.runs_elsewhere { go_regex::check_syntax } else { go_regex::check };
         check(&text).map_err(RunError::new)?;
-        self.code.constants.push(Constant::Pattern(Pattern { text: (*text).into(), regex: OnceLock::new() }));
+        self.code.constants.push(Constant::Pattern(Pattern { text: (*text).into() }));
         self.add(Op::Constant(self.code.constants.len() as u32 - 1), 1);
         Ok(true)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::Deref;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -22,7 +22,6 @@ use super::types::{self, Type};
 use crate::custom::formats;
 use crate::go::number;
 use crate::go::url::Url;
-use crate::kinds::go_regex;
 use crate::quantity::Quantity;
 
 type Object = serde_json::Map<String, Json>;
@@ -96,8 +95,6 @@ pub enum Text<'d> {
 #[derive(Debug)]
 pub struct Pattern {
     pub text: Box<str>,
-    /// The expression is compiled on first use.
-    pub regex: OnceLock<Result<go_regex::Pattern, String>>,
 }
 
 #[derive(Debug, Clone)]

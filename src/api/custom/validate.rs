@@ -1,10 +1,8 @@
 //! Validation against the OpenAPI constraints of a schema, with the error messages of kube-openapi and
 //! apiextensions-apiserver.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::LazyLock;
+use std::collections::HashSet;
 
-use parking_lot::RwLock;
 use serde_json::{Map, Number, Value};
 
 use super::formats::Format;
@@ -12,7 +10,7 @@ use super::shape::{Check, Others, Shape, Type};
 use super::unique::{Keyed, is_unchanged};
 use crate::codec::go;
 use crate::field::{ErrorKind, Errors, Lazy, Path, Raw, Shown, counted, go_quote};
-use crate::kinds::go_regex::Pattern;
+use crate::kinds::go_regex;
 
 /// The path of errors that name no field.
 pub const NOWHERE: Path<'static> = Path::new("<nil>");
@@ -248,7 +246,7 @@ impl Run<'_> {
                     self.wrong(name, text, &format!("be at least {min} chars long"));
                     break;
                 }
-                Check::Pattern(pattern) => match matches(pattern, text) {
+                Check::Pattern(pattern) => match go_regex::cached(pattern).map(|compiled| compiled.is_match(text)) {
                     Ok(true) => {}
                     Ok(false) => {
                         self.wrong(name, text, &format!("match '{pattern}'"));
@@ -446,43 +444,6 @@ fn is_whole(number: f64) -> bool {
     }
     let whole = number.trunc();
     number == whole || (whole != 0.0 && (number - whole).abs() / (number.abs() + whole.abs()) < PRECISION)
-}
-
-/// The maximum number of cached regular expressions. When the cache is full, it is cleared.
-const MAX_PATTERNS: usize = 1000;
-/// An expression counts once more for each multiple of this size.
-const PATTERN_BYTES: usize = 128 << 10;
-
-/// Compiled patterns. Errors are cached, too, because each item of a list can have the same pattern.
-#[derive(Default)]
-struct Patterns {
-    compiled: HashMap<Box<str>, Result<Pattern, String>>,
-    /// The number of expressions, in which a large one counts as several.
-    size: usize,
-}
-
-/// Whether a text matches a pattern of a schema. Returns an error if the pattern doesn't compile.
-fn matches(pattern: &str, text: &str) -> Result<bool, String> {
-    static PATTERNS: LazyLock<RwLock<Patterns>> = LazyLock::new(RwLock::default);
-    let matched = |regex: &Result<Pattern, String>| match regex {
-        Ok(regex) => Ok(regex.is_match(text)),
-        Err(why) => Err(why.clone()),
-    };
-    if let Some(regex) = PATTERNS.read().compiled.get(pattern) {
-        return matched(regex);
-    }
-    let regex = Pattern::new(pattern);
-    let size = 1 + regex.as_ref().map_or(0, Pattern::bytes) / PATTERN_BYTES;
-    let found = matched(&regex);
-    let mut patterns = PATTERNS.write();
-    if patterns.size + size > MAX_PATTERNS {
-        *patterns = Patterns::default();
-    }
-    // Another request may have compiled it meanwhile.
-    if patterns.compiled.insert(pattern.into(), regex).is_none() {
-        patterns.size += size;
-    }
-    found
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! String functions. Indexes and lengths are in characters.
 
-use std::borrow::Cow;
+use std::sync::Arc;
 
 use super::{failed, int_of, list_of, lists, no_overload, text_of};
 use crate::cel::functions::{Outcome, Work};
 use crate::cel::value::{RunError, Value};
-use crate::kinds::go_regex::{Pattern, Plan};
+use crate::kinds::go_regex::{self, Pattern, Plan};
 
 pub fn contains<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     Ok(Value::Bool(text_of(&given[0])?.contains(text_of(&given[1])?)))
@@ -19,12 +19,11 @@ pub fn ends_with<'d>(_: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
     Ok(Value::Bool(text_of(&given[0])?.ends_with(text_of(&given[1])?)))
 }
 
-/// Returns the regular expression of a value, to search `subject` with. Literals are compiled only once. Other patterns
+/// Returns the regular expression of a value, to search `subject` with. Literals are cached. Other patterns
 /// can come from the same client as the subject, so the worst case of the search is counted.
-fn regex<'a>(work: &mut Work, pattern: &'a Value<'_>, subject: &str) -> Result<Cow<'a, Pattern>, RunError> {
+fn regex(work: &mut Work, pattern: &Value<'_>, subject: &str) -> Result<Arc<Pattern>, RunError> {
     if let Value::Pattern(pattern) = pattern {
-        let compiled = pattern.regex.get_or_init(|| Pattern::new(&pattern.text));
-        return compiled.as_ref().map(Cow::Borrowed).map_err(|why| RunError::new(why.as_str()));
+        return go_regex::cached(&pattern.text).map_err(RunError::new);
     }
     let text = text_of(pattern)?;
     work.copy(text.len())?;
@@ -34,7 +33,7 @@ fn regex<'a>(work: &mut Work, pattern: &'a Value<'_>, subject: &str) -> Result<C
     work.visit(steps)?;
     let plan = plan.map_err(RunError::new)?;
     work.visit(plan.effort.compilation.saturating_add(plan.effort.states.saturating_mul(subject.len())))?;
-    plan.compile().map(Cow::Owned).map_err(RunError::new)
+    plan.compile().map(Arc::new).map_err(RunError::new)
 }
 
 pub fn matches<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {

@@ -3,6 +3,7 @@
 //! [`syntax`] parses an expression. It is then printed for the `regex` crate with explicit classes and without flags,
 //! so that the syntax of that crate never applies to what a client has written. Whatever [`check`] accepts, compiles.
 
+mod cache;
 mod class;
 mod syntax;
 
@@ -11,6 +12,7 @@ use std::fmt::Write;
 
 use regex::{Regex, RegexBuilder};
 
+pub use self::cache::cached;
 use self::class::{Alphabet, Class};
 use self::syntax::{Count, Piece};
 
