@@ -23,6 +23,11 @@ fn decoded_len(value: &Value) -> usize {
     value.as_str().and_then(|text| STANDARD.decode(text).ok()).map_or(0, |bytes| bytes.len())
 }
 
+/// The first release has stored null where a client had sent null for bytes. It means no bytes.
+fn entries<'v>(object: &'v Value, field: &str) -> impl Iterator<Item = (&'v String, &'v str)> {
+    object[field].as_object().into_iter().flatten().map(|(key, value)| (key, value.as_str().unwrap_or_default()))
+}
+
 /// If `immutable` is set on the old object, neither `immutable` nor these fields may change.
 fn check_immutable(object: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
     if old.bool_at(&["immutable"]) != Some(true) {
@@ -32,7 +37,7 @@ fn check_immutable(object: &Value, old: &Value, fields: &[&str], errors: &mut Er
         errors.forbidden(&Path::new("immutable"), IMMUTABLE);
     }
     for field in fields {
-        if object.at(&[field]) != old.at(&[field]) {
+        if !entries(object, field).eq(entries(old, field)) {
             errors.forbidden(&Path::new(field), IMMUTABLE);
         }
     }
@@ -358,6 +363,16 @@ mod tests {
         ConfigMap.validate_update(&json!({"data": {"a": "c"}}), &old, &mut errors);
         let fields: Vec<&str> = errors.kept().iter().map(|e| e.field.as_str()).collect();
         assert_eq!(fields, ["immutable", "data"]);
+    }
+
+    #[test]
+    fn stored_null_is_no_change_of_immutable_bytes() {
+        for (value, count) in [("", 0), ("YQ==", 1)] {
+            let map = |value: Value| json!({"immutable": true, "binaryData": {"a": value}});
+            let mut errors = Errors::default();
+            ConfigMap.validate_update(&map(value.into()), &map(Value::Null), &mut errors);
+            assert_eq!(errors.count(), count);
+        }
     }
 
     #[test]
