@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::kinds::autoscaling::scale;
 use kontiki_api::object::Fields;
 use kontiki_storage::View;
 use serde_json::{Map, Value, json};
@@ -119,7 +120,10 @@ impl<'a> Subject<'a> {
     pub fn show<'o>(&self, object: &'o Value, form: &Form) -> Decided<Cow<'o, Value>> {
         let resource = &form.resource;
         match Face::of(self.request) {
-            Ok(Face::Scale) => Ok(Face::Scale.show(&self.request.resource, object)),
+            Ok(Face::Scale) => Ok(match self.request.resource.scale_paths() {
+                Some(paths) => Cow::Owned(scale::for_admission(&paths, object)),
+                None => Cow::Borrowed(object),
+            }),
             Ok(_) if self.operation != Operation::Connect && object["apiVersion"] != resource.api_version() => {
                 convert::to_version(self.request, resource, object.clone()).map(Cow::Owned)
             }

@@ -85,6 +85,15 @@ pub fn read(paths: &Paths<'_>, object: &Value) -> Result<Value> {
     Ok(to_scale(paths, object))
 }
 
+/// Returns the scale of a stored object as admission sees it: missing replicas are missing.
+pub fn for_admission(paths: &Paths<'_>, object: &Value) -> Value {
+    let mut scale = to_scale(paths, object);
+    if scale.int_at(&REPLICAS) == Some(UNSET) {
+        scale.take_at(&REPLICAS);
+    }
+    scale
+}
+
 /// Returns the scale of a stored object.
 pub fn to_scale(paths: &Paths<'_>, object: &Value) -> Value {
     let mut scale = json!({ "kind": "Scale", "apiVersion": "autoscaling/v1", "spec": {}, "status": { "replicas": 0 } });
@@ -175,6 +184,7 @@ mod tests {
         let error = read(&paths, &json!({"spec": {}})).expect_err("no replicas");
         let message = "the spec replicas field \".spec.replicas\" does not exist";
         assert_eq!((error.code, &*error.message), (400, message));
+        assert_eq!(for_admission(&paths, &json!({"spec": {}}))["spec"], json!({}));
     }
 
     #[test]
