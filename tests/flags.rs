@@ -147,6 +147,9 @@ fn wrong_flags_are_refused() {
         (&["--learner=maybe"], "--learner"),
         (&["--secure-port=1__0"], "--secure-port"),
         (&["--api-audiences=a\"b"], "does not enclose a whole item"),
+        // A name that is empty must not mean any name.
+        (&["--requestheader-client-ca-file=a", "--requestheader-allowed-names=\"\""], "one of the values is empty"),
+        (&["--pki-dir", "--anonymous-auth", "false"], "a value is required"),
         (&["--service-account-issuer="], "one of the issuers is empty"),
         (&["--etcd-servers=a", "--etcd-servers="], "does not use etcd"),
         (&["--feature-gates=KMSv1=false", "--feature-gates=KMSv1=true"], "does not implement KMSv1=true"),

@@ -254,8 +254,6 @@ fn front_proxy(flags: &AuthenticationFlags) -> Result<FrontProxy, ConfigError> {
         });
     };
     let names = |flag: &'static str, names: &[String]| match names {
-        // The flag was given without a value.
-        [name] if name.is_empty() => Ok(Vec::new()),
         names if names.iter().any(|name| name.trim().is_empty()) => {
             Err(error(flag, "one of the values is empty", "remove it"))
         }

@@ -347,8 +347,7 @@ mod tests {
             (vec!["front-proxy-client".into()], vec![REMOTE_USER.into()])
         );
         let ca = "--requestheader-client-ca-file ca.crt";
-        let given =
-            proxy(&format!("{ca} --requestheader-allowed-names= --requestheader-username-headers=X-A,X-B")).unwrap();
+        let given = proxy(&format!("{ca} --requestheader-username-headers=X-A,X-B")).unwrap();
         assert_eq!((given.allowed_names.len(), given.username_headers.len(), given.group_headers.len()), (0, 2, 0));
         assert!(proxy(&format!("{ca} --requestheader-group-headers=a,,b")).unwrap_err().contains("is empty"));
         assert!(proxy(&format!("{ca} --requestheader-group-headers=a:b")).unwrap_err().contains("X-Remote-Group"));

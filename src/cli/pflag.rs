@@ -165,7 +165,8 @@ fn split(command: &Command, arguments: Vec<OsString>) -> (Vec<Flag>, Vec<OsStrin
             _ => (&b""[..], None),
         };
         let name = String::from_utf8_lossy(name).replace('_', "-");
-        let value = match (is_switch(command, &name), value) {
+        let is_switch = is_switch(command, &name);
+        let value = match (is_switch, value) {
             (None, _) => None,
             (Some(_), Some(value)) => Some(OsStr::from_bytes(value).to_owned()),
             (Some(true), None) => Some("true".into()),
@@ -175,6 +176,11 @@ fn split(command: &Command, arguments: Vec<OsString>) -> (Vec<Flag>, Vec<OsStrin
         let name = own(command, &name).and_then(Arg::get_long).map_or(name, str::to_owned);
         match value {
             Some(value) => flags.push(Flag { name, value }),
+            // clap would take a later stray word as the value.
+            None if is_switch.is_some() => {
+                others.push(argument);
+                break;
+            }
             None => others.push(argument),
         }
     }
