@@ -21,7 +21,8 @@ pub struct Session {
 
 struct State {
     kubeconfig: Kubeconfig,
-    read_at: Instant,
+    /// `None` before the first call. The kubeconfig may have been read long before this session began.
+    read_at: Option<Instant>,
     /// Why the files were not taken over the last time. It is logged once.
     problem: Option<String>,
     /// What `client` was created with.
@@ -35,10 +36,7 @@ impl Session {
         let credentials = kubeconfig.stored_credentials()?;
         let tls = (kubeconfig.trust(), credentials.client);
         let client = Client::new(route.clone(), &tls.0, tls.1.as_ref())?;
-        Ok(Session {
-            route,
-            state: Mutex::new(State { kubeconfig, read_at: Instant::now(), problem: None, tls, client }),
-        })
+        Ok(Session { route, state: Mutex::new(State { kubeconfig, read_at: None, problem: None, tls, client }) })
     }
 
     /// The client and the headers for a call. With other certificates, the call gets a new connection.
@@ -60,7 +58,7 @@ impl Session {
 
     fn reread(&self) -> Kubeconfig {
         let mut state = self.state.lock();
-        if state.read_at.elapsed() >= REREAD_INTERVAL {
+        if state.read_at.is_none_or(|at| at.elapsed() >= REREAD_INTERVAL) {
             // While a certificate and its key are being replaced, they don't match.
             let problem = state.reread(&self.route).err();
             if let Some(error) = problem.as_ref().filter(|_| problem != state.problem) {
@@ -71,7 +69,7 @@ impl Session {
                     "failed to reload the credentials for a webhook: the previous ones stay in use"
                 );
             }
-            (state.read_at, state.problem) = (Instant::now(), problem);
+            (state.read_at, state.problem) = (Some(Instant::now()), problem);
         }
         state.kubeconfig.clone()
     }
@@ -79,6 +77,8 @@ impl Session {
 
 impl State {
     fn reread(&mut self, route: &Route) -> Result<(), String> {
+        // The token must not expire because a certificate is wrong.
+        self.kubeconfig.reread_token();
         let kubeconfig = self.kubeconfig.reread()?;
         let identity =
             if kubeconfig.has_plugin() { self.tls.1.clone() } else { kubeconfig.stored_credentials()?.client };

@@ -70,6 +70,7 @@ fn credentials_are_reloaded_and_pass_the_proxy_of_the_environment() {
     put("crt", &new.certificate);
     wait_until("the mismatch is logged", || is_shown("certificate: old") && process.log().contains("does not match"));
     put("token", "new\n");
+    wait_until("the new token is used", || is_shown("Bearer new"));
     put("key", &new.key);
     wait_until("the new certificate is used", || is_shown("certificate: new"));
     server.assert_last(&["Bearer new"]);
@@ -79,10 +80,16 @@ fn credentials_are_reloaded_and_pass_the_proxy_of_the_environment() {
 fn admission_webhooks_get_the_credentials_for_their_name() {
     let temporary = tempfile::tempdir().unwrap();
     let (dir, own) = (temporary.path(), pair("server"));
-    let [known, other] = [(); 2].map(|()| Mock::https(&own));
+    let [known, rotated, other] = [(); 3].map(|()| Mock::https(&own));
     issue(dir, json!({"token": "from-plugin"}));
     let user = plugin(dir, r#"cat "$DIR/output""#);
-    fs::write(dir.join("users"), format!("users: [{{name: 'localhost:{}', user: {{{user}}}}}]", known.port)).unwrap();
+    let users = [
+        format!("{{name: 'localhost:{}', user: {{{user}}}}}", known.port),
+        format!("{{name: 'localhost:{}', user: {{tokenFile: token}}}}", rotated.port),
+        "{name: misplaced, token: abc}".to_owned(),
+    ];
+    fs::write(dir.join("users"), format!("users: [{}]", users.join(","))).unwrap();
+    fs::write(dir.join("token"), "old").unwrap();
     let version = "apiserver.config.k8s.io/v1";
     let inner =
         json!({"apiVersion": version, "kind": "WebhookAdmissionConfiguration", "kubeConfigFile": dir.join("users")});
@@ -90,12 +97,16 @@ fn admission_webhooks_get_the_credentials_for_their_name() {
     let configuration = json!({"apiVersion": version, "kind": "AdmissionConfiguration", "plugins": plugins});
     fs::write(dir.join("admission"), configuration.to_string()).unwrap();
     let replica = Replica::new(dir, "a");
-    let _process = replica.start(&["--admission-control-config-file", dir.join("admission").to_str().unwrap()]);
+    let process = replica.start(&["--admission-control-config-file", dir.join("admission").to_str().unwrap()]);
+    assert!(process.log().contains("unknown field"), "{}", process.log());
 
     let certificate = own.certificate.as_bytes();
     let bundle = [b"# F\xf5tan\xfas\n", &certificate[..200], b"\n", certificate].concat();
     admit(&replica, "known", &format!("https://localhost:{}/", known.port), &bundle).unwrap();
     known.assert_last(&["Bearer from-plugin"]);
+    fs::write(dir.join("token"), "new").unwrap();
+    admit(&replica, "rotated", &format!("https://localhost:{}/", rotated.port), &bundle).unwrap();
+    rotated.assert_last(&["Bearer new"]);
     admit(&replica, "other", &format!("https://localhost:{}/", other.port), &bundle).unwrap();
     assert!(other.last().starts_with("POST") && !other.last().contains("authorization"));
 }

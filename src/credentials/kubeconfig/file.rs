@@ -22,7 +22,7 @@ pub(super) struct Merged {
     clusters: BTreeMap<String, Section>,
     contexts: BTreeMap<String, Section>,
     users: BTreeMap<String, Section>,
-    warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// A mapping in a file. Fields are removed as they are read, so that none is overlooked.

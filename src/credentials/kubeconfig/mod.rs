@@ -97,6 +97,7 @@ impl Users {
     pub fn read(path: &Path) -> Result<Users, Error> {
         let mut merged = Merged::default();
         merged.add(path)?;
+        merged.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let named = merged.users();
         for user in named.values() {
             match user {
@@ -145,11 +146,15 @@ impl Kubeconfig {
                 *text = read_file(path)?;
             }
         }
-        // As in client-go, the last token stays in use while its file is missing.
-        if let Some(Ok(token)) = files.token.as_deref().map(read_token) {
-            new.token = Some(token);
-        }
+        new.reread_token();
         Ok(new)
+    }
+
+    /// As in client-go, the last token stays in use while its file is missing.
+    pub fn reread_token(&mut self) {
+        if let Some(Ok(token)) = self.options.files.token.as_deref().map(read_token) {
+            self.token = Some(token);
+        }
     }
 
     fn warn(&mut self, warning: Error) {
