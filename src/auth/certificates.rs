@@ -255,6 +255,15 @@ mod tests {
     }
 
     #[test]
+    fn malformed_type_of_an_attribute_names_no_group() {
+        let mut certificate = old_certificate(&authority(), &KeyPair::generate().unwrap(), b"2999").to_vec();
+        assert!(name(&certificate.clone().into()).is_ok());
+        let organization = certificate.windows(5).position(|bytes| bytes == [6, 3, 0x55, 4, 10]).unwrap();
+        certificate[organization + 4] |= 0x80;
+        assert!(name(&certificate.into()).is_err());
+    }
+
+    #[test]
     fn trusted_client_certificate_signs_no_others() {
         let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         let certificate = CertificateParams::default().self_signed(&key).unwrap().der().clone();

@@ -6,6 +6,7 @@ pub const BIT_STRING: u8 = 3;
 pub const OCTET_STRING: u8 = 4;
 pub const OID: u8 = 6;
 pub const SEQUENCE: u8 = 0x30;
+pub const SET: u8 = 0x31;
 /// The tag `[0]` of a primitive and of a constructed element. `[n]` is the sum with n.
 pub const IMPLICIT: u8 = 0x80;
 pub const EXPLICIT: u8 = 0xa0;

@@ -17,7 +17,7 @@ use jiff::civil::DateTime;
 use kontiki_api::kinds::certificates::subject::{self, Subject};
 use x509_parser::prelude::{FromDer, X509Name};
 
-use self::der::{BIT_STRING, EXPLICIT, IMPLICIT, INTEGER, OCTET_STRING, Reader, SEQUENCE};
+use self::der::{BIT_STRING, EXPLICIT, IMPLICIT, INTEGER, OCTET_STRING, Reader, SEQUENCE, SET};
 use self::names::{Constraints, Name};
 use self::policies::Policies;
 pub use self::short_rsa::verifies as short_rsa_verifies;
@@ -190,6 +190,8 @@ impl Extensions {
 
 fn name(fields: &mut Reader<'_>) -> Option<(Vec<u8>, Subject)> {
     let encoded = fields.whole(SEQUENCE)?;
+    // x509-parser would take some malformed types of attributes for that of a user or group.
+    Reader(encoded).nested(SEQUENCE)?.each(|names| names.nested(SET)?.each(|set| set.nested(SEQUENCE)?.oid()))?;
     Some((encoded.to_vec(), subject::read(&X509Name::from_der(encoded).ok()?.1).ok()?))
 }
 

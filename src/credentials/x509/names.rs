@@ -64,7 +64,10 @@ impl Name {
         let domain = match self {
             Name::Ip(_) => "",
             Name::Dns(name) => name,
-            Name::Email(address) => address.split_once('@').filter(|(user, _)| !user.is_empty())?.1,
+            // A quoted `@` would move the start of the domain.
+            Name::Email(address) => {
+                address.split_once('@').filter(|(user, domain)| !user.is_empty() && !domain.contains('@'))?.1
+            }
             Name::Uri(uri) => {
                 let authority = uri.split_once("://")?.1.split(['/', '?', '#']).next()?;
                 let host = authority.rsplit('@').next()?.split(':').next()?;
