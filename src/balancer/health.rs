@@ -225,7 +225,8 @@ impl Session {
         SockRef::from(&stream).set_tcp_user_timeout(Some(replica.allow(ACKNOWLEDGEMENT_TIMEOUT)))?;
         // All replicas have this name in their certificates, whatever their addresses are.
         let name = ServerName::try_from(kubeconfig.options.server_name.clone().unwrap_or(API_SERVER_DNS_NAME.into()))?;
-        let stream = client::handshake(tls, name, stream).await.map_err(|error| client::explain(&kubeconfig, error))?;
+        let stream = client::connect_to_api_server(tls, name, Box::new(stream)).await;
+        let stream = stream.map_err(|error| client::explain(&kubeconfig, error))?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         let connection = tokio::spawn(connection);
         let (address, response_timeout) = (replica.address.clone(), replica.allow(RESPONSE_TIMEOUT));

@@ -176,7 +176,12 @@ pub async fn exchange(
     round_trip(stream, request.body(Full::new(body.into()))?).await
 }
 
-async fn connect_to_api_server(tls: ClientConfig, name: ServerName<'static>, stream: Stream) -> anyhow::Result<Stream> {
+/// A TLS handshake that no node passes.
+pub async fn connect_to_api_server(
+    tls: ClientConfig,
+    name: ServerName<'static>,
+    stream: Stream,
+) -> anyhow::Result<Stream> {
     let stream = handshake(tls, name, stream).await?;
     if stream.get_ref().1.peer_certificates().and_then(<[_]>::first).is_some_and(is_of_node) {
         bail!("the server's certificate belongs to a node, not to an API server");
