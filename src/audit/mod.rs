@@ -51,7 +51,9 @@ pub struct Audit {
     policy: Option<Arc<ArcSwap<Policy>>>,
     sinks: Arc<Vec<Sink>>,
     stopping: CancellationToken,
-    workers: Mutex<Vec<JoinHandle<()>>>,
+    log: Mutex<Option<JoinHandle<()>>>,
+    /// Its token is a child of `stopping`.
+    webhook: Mutex<Option<(CancellationToken, JoinHandle<()>)>>,
 }
 
 /// A receiver of events.
@@ -80,7 +82,8 @@ impl Audit {
             policy: None,
             sinks: Arc::default(),
             stopping: CancellationToken::new(),
-            workers: Mutex::default(),
+            log: Mutex::default(),
+            webhook: Mutex::default(),
         };
         let Some(path) = &config.policy_file else { return Ok(audit) };
         audit.policy = Some(follow_policy(path, &audit.stopping)?);
@@ -100,15 +103,16 @@ impl Audit {
             let work = deliver(entries, log.delivery.clone(), Target::Log(file.into()), audit.stopping.clone());
             // Writing to a file can block a thread for as long as the disk is busy.
             let runtime = Handle::current();
-            audit.workers.lock().push(tokio::task::spawn_blocking(move || runtime.block_on(work)));
+            *audit.log.lock() = Some(tokio::task::spawn_blocking(move || runtime.block_on(work)));
         }
         if let Some(webhook) = &config.webhook {
             let receiver = webhook::Receiver::new(webhook)?;
             let (sink, entries) = sink("webhook", &webhook.delivery, AuditFormat::Json);
             sinks.push(sink);
+            let stopping = audit.stopping.child_token();
             let work =
-                deliver(entries, webhook.delivery.clone(), Target::Webhook(Box::new(receiver)), audit.stopping.clone());
-            audit.workers.lock().push(tokio::spawn(work));
+                deliver(entries, webhook.delivery.clone(), Target::Webhook(Box::new(receiver)), stopping.clone());
+            *audit.webhook.lock() = Some((stopping, tokio::spawn(work)));
         }
         Ok(Audit { sinks: Arc::new(sinks), ..audit })
     }
@@ -136,12 +140,20 @@ impl Audit {
         Ok(trail)
     }
 
+    /// Sends the last events to the webhook. The log stays open.
+    pub async fn stop_webhook(&self) {
+        let Some((stopping, worker)) = self.webhook.lock().take() else { return };
+        stopping.cancel();
+        let _ = worker.await;
+    }
+
     /// Writes the last events.
     pub async fn stop(&self) {
         self.stopping.cancel();
-        let workers = std::mem::take(&mut *self.workers.lock());
+        let log = self.log.lock().take();
         let all = async {
-            for worker in workers {
+            self.stop_webhook().await;
+            if let Some(worker) = log {
                 let _ = worker.await;
             }
         };

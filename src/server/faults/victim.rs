@@ -87,6 +87,8 @@ async fn carry_out(server: &Server, requested: &Stored) -> (State, Option<String
 
 async fn crash(server: &Server) -> ! {
     // This replica may have the only record of who asked for the crash.
+    // Requests are still served, so the log must not be closed while a slow webhook is waited for.
+    let _ = timeout(AUDIT_TIMEOUT, server.audit.stop_webhook()).await;
     let _ = timeout(AUDIT_TIMEOUT, server.audit.stop()).await;
     let _ = kill_process(getpid(), Signal::KILL);
     // Process 1 can't kill itself.
