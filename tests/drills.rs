@@ -328,6 +328,41 @@ fn external_fault_is_watched_until_an_interrupt() {
 }
 
 #[test]
+fn drill_that_ends_early_fails_and_cleans_up() {
+    let cluster = Cluster::start(1, &[]);
+    for (ending, closes_output) in [(Signal::TERM, false), (Signal::HUP, true)] {
+        let mut command = drill(&cluster.kubeconfig, "external none --hold 600000 --calm 100");
+        let mut running = Killed(command.stderr(Stdio::piped()).spawn().unwrap());
+        let mut messages = BufReader::new(running.0.stderr.take().unwrap()).lines();
+        assert!(messages.any(|line| line.unwrap().contains("Cause the fault now")));
+        let _open = (!closes_output).then_some(messages);
+        signal(running.0.id(), ending);
+        assert!(!running.0.wait().unwrap().success());
+        assert!(!has_drill_namespace(&cluster));
+    }
+
+    let admin = std::fs::read(&cluster.kubeconfig).unwrap();
+    let mut config = kontiki_api::codec::from_yaml(&admin).unwrap().value;
+    let kubeconfig = cluster.kubeconfig.with_file_name("other.kubeconfig");
+    config["users"][0]["user"]["as"] = "viewer".into();
+    std::fs::write(&kubeconfig, config.to_string()).unwrap();
+    refused(&kubeconfig, "external --dry-run", "`as` is not supported");
+
+    cluster.kubectl(&["create", "serviceaccount", "maker"]);
+    cluster.kubectl(&["create", "clusterrole", "maker", "--verb=create", "--resource=namespaces"]);
+    cluster.kubectl(&[
+        "create",
+        "clusterrolebinding",
+        "maker",
+        "--clusterrole=maker",
+        "--serviceaccount=default:maker",
+    ]);
+    config["users"][0]["user"] = serde_json::json!({ "token": cluster.kubectl(&["create", "token", "maker"]).trim() });
+    std::fs::write(&kubeconfig, config.to_string()).unwrap();
+    refused(&kubeconfig, "external --dry-run", "deleting a namespace");
+}
+
+#[test]
 fn external_fault_is_watched_on_kube_apiserver() {
     if !has_kube_apiserver() {
         return;

@@ -63,6 +63,8 @@ struct ClusterEntry {
     server: String,
     certificate_authority_data: Option<String>,
     certificate_authority: Option<String>,
+    proxy_url: Option<String>,
+    tls_server_name: Option<String>,
 }
 
 #[derive(Deserialize, Clone)]
@@ -75,6 +77,8 @@ struct UserEntry {
     token: Option<String>,
     #[serde(rename = "tokenFile")]
     token_file: Option<String>,
+    #[serde(rename = "as")]
+    impersonates: Option<String>,
     #[serde(alias = "auth-provider")]
     exec: Option<serde::de::IgnoredAny>,
 }
@@ -104,6 +108,13 @@ impl Access {
         let context = named(&config.contexts, &config.current)?;
         let cluster = named(&config.clusters, &context.cluster)?;
         let user = named(&config.users, &context.user)?;
+        for (field, value) in [
+            ("as", &user.impersonates),
+            ("proxy-url", &cluster.proxy_url),
+            ("tls-server-name", &cluster.tls_server_name),
+        ] {
+            anyhow::ensure!(value.as_deref().is_none_or(str::is_empty), "`{field}` is not supported");
+        }
         let mut roots = rustls::RootCertStore::empty();
         let ca = content(dir, cluster.certificate_authority_data.as_deref(), cluster.certificate_authority.as_deref())?;
         for certificate in CertificateDer::pem_slice_iter(&ca.context("the kubeconfig has no CA")?) {

@@ -71,6 +71,8 @@ pub struct Verdict {
     pub watch: Vec<String>,
     pub unordered: Vec<String>,
     pub mixed_up: Vec<String>,
+    /// No watch has lasted to the end, so lost writes may have gone unnoticed.
+    pub is_unwatched: bool,
 }
 
 impl Verdict {
@@ -97,6 +99,7 @@ pub fn judge(history: &History) -> Verdict {
     let mut verdict = Verdict { acknowledged: acknowledged(history).count(), ..Verdict::default() };
     let all: BTreeMap<u64, &Event> =
         history.watchers.iter().flat_map(|watched| &watched.events).map(|event| (event.revision, event)).collect();
+    verdict.is_unwatched = !history.is_watched();
     if history.is_watched() {
         for (key, value, revision) in acknowledged(history).filter_map(|(key, value, revision)| {
             // The response to a deletion has no revision.
@@ -292,6 +295,7 @@ mod tests {
             watched.expired = Some(1);
         }
         assert_eq!(judge(&history).violations().count(), 0);
+        assert!(judge(&history).is_unwatched && !judge(&good()).is_unwatched);
         history.watchers[0].events.clear();
         assert_eq!(judge(&history).watch, ["watcher 0 missed revision 1"]);
     }

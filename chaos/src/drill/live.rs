@@ -1,10 +1,12 @@
 //! A drill on a running cluster, which is known only by a kubeconfig. The load runs at a gentle rate in a namespace of
 //! its own, and the replicas carry out the faults on request.
 
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use futures_util::FutureExt;
 use http::{Method, StatusCode};
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -82,6 +84,11 @@ impl Live {
         let namespace = clients::namespace(&live.profile);
         let created = live.profile.insist(|| live.admin.post("/api/v1/namespaces?dryRun=All", &namespace)).await?;
         created.ok().context("creating a namespace")?;
+        let path = format!("/api/v1/namespaces/{}?dryRun=All", live.profile.namespace);
+        let deleted = live.profile.insist(|| live.admin.delete(&path)).await?;
+        if deleted.status != StatusCode::NOT_FOUND {
+            deleted.ok().context("deleting a namespace")?;
+        }
         Ok(live)
     }
 
@@ -135,7 +142,9 @@ impl Live {
     pub async fn drill(&self, args: &Args, records: &mut Records, report: &mut Report) -> anyhow::Result<()> {
         (report.cluster, report.compares_replicas) = (self.describe(), false);
         eprintln!("{}, namespace {}; seed {}", self.describe(), self.profile.namespace, report.seed);
-        let result = self.rounds(args, records, report).await;
+        // Printing panics if the output is a pipe whose reader Ctrl-C has ended, too.
+        let result = AssertUnwindSafe(self.rounds(args, records, report)).catch_unwind().await;
+        let result = result.unwrap_or_else(|_| Err(anyhow::anyhow!("the drill has panicked")));
         let removed = tokio::select! {
             removed = self.remove_namespace() => removed,
             _ = interrupted() => Err(anyhow::anyhow!("interrupted")),
@@ -160,9 +169,10 @@ impl Live {
             term = latest;
             report.add(args.limit(round));
             // Don't go on hurting a cluster that has a problem.
-            if report.failed() || interrupts.happened {
+            if report.failed() {
                 break;
             }
+            ensure!(!interrupts.happened || number == args.repeat(), "interrupted");
         }
         Ok(())
     }
@@ -284,9 +294,9 @@ impl Live {
     }
 }
 
-/// SIGINT and SIGTERM. They end a wait for an external fault, and abort everything else.
+/// SIGINT, SIGTERM and SIGHUP. They end a wait for an external fault, and abort everything else.
 struct Interrupts {
-    signals: [tokio::signal::unix::Signal; 2],
+    signals: [tokio::signal::unix::Signal; 3],
     happened: bool,
 }
 
@@ -294,16 +304,21 @@ impl Interrupts {
     fn listen() -> std::io::Result<Interrupts> {
         use tokio::signal::unix::{SignalKind, signal};
         Ok(Interrupts {
-            signals: [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?],
+            signals: [
+                signal(SignalKind::interrupt())?,
+                signal(SignalKind::terminate())?,
+                signal(SignalKind::hangup())?,
+            ],
             happened: false,
         })
     }
 
     async fn next(&mut self) {
-        let [interrupt, terminate] = &mut self.signals;
+        let [interrupt, terminate, hangup] = &mut self.signals;
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
         }
         self.happened = true;
     }

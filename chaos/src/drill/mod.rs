@@ -276,15 +276,17 @@ fn conclude(
 ) -> anyhow::Result<ExitCode> {
     report.error = result.as_ref().err().map(|error| format!("{error:#}"));
     records.close(&report);
+    // First, because the output may be closed.
+    let written = args.report.iter().try_for_each(|path| {
+        let page = page::render(&report, &described(args, &report, began))?;
+        std::fs::write(path, page).with_context(|| path.display().to_string())
+    });
     match args.output {
         Some(Output::Json) => println!("{:#}", report.json()),
         None if report.rounds.is_empty() => {}
         None => report.print(),
     }
-    if let Some(path) = &args.report {
-        let page = page::render(&report, &described(args, &report, began))?;
-        std::fs::write(path, page).with_context(|| path.display().to_string())?;
-    }
+    written?;
     result.map(|()| if report.failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 

@@ -234,6 +234,9 @@ impl Report {
             Some(error) if failed > 0 => format!("{violated} The drill ended early: {error}"),
             Some(error) => format!("The drill ended after {rounds}: {error}"),
             None if failed > 0 => violated,
+            None if self.rounds.iter().any(|round| round.verdict.is_unwatched) => "All reads and writes of an object \
+                have a linearizable order. In some rounds no watch lasted, so lost writes and events were not fully checked."
+                .into(),
             None => format!(
                 "No acknowledged write was lost or applied twice. All reads and writes of an object have a linearizable \
                  order. {}.",
