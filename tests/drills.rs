@@ -344,6 +344,10 @@ fn drill_that_ends_early_fails_and_cleans_up() {
     let admin = std::fs::read(&cluster.kubeconfig).unwrap();
     let mut config = kontiki_api::codec::from_yaml(&admin).unwrap().value;
     let kubeconfig = cluster.kubeconfig.with_file_name("other.kubeconfig");
+    config["clusters"][0]["cluster"]["tls-server-name"] = "other.example".into();
+    std::fs::write(&kubeconfig, config.to_string()).unwrap();
+    refused(&kubeconfig, "external --dry-run", "other.example");
+    config["clusters"][0]["cluster"]["tls-server-name"] = "kubernetes.default.svc".into();
     config["users"][0]["user"]["as"] = "viewer".into();
     std::fs::write(&kubeconfig, config.to_string()).unwrap();
     refused(&kubeconfig, "external --dry-run", "`as` is not supported");

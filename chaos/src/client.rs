@@ -13,12 +13,12 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::{Connect, HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -32,6 +32,8 @@ pub static RETRIED: AtomicU64 = AtomicU64::new(0);
 pub struct Access {
     pub server: String,
     tls: rustls::ClientConfig,
+    /// The name that the server's certificate must have, if it is not the host.
+    server_name: Option<ServerName<'static>>,
     token: Option<String>,
 }
 
@@ -108,11 +110,7 @@ impl Access {
         let context = named(&config.contexts, &config.current)?;
         let cluster = named(&config.clusters, &context.cluster)?;
         let user = named(&config.users, &context.user)?;
-        for (field, value) in [
-            ("as", &user.impersonates),
-            ("proxy-url", &cluster.proxy_url),
-            ("tls-server-name", &cluster.tls_server_name),
-        ] {
+        for (field, value) in [("as", &user.impersonates), ("proxy-url", &cluster.proxy_url)] {
             anyhow::ensure!(value.as_deref().is_none_or(str::is_empty), "`{field}` is not supported");
         }
         let mut roots = rustls::RootCertStore::empty();
@@ -135,7 +133,9 @@ impl Access {
             }
             _ => tls.with_no_client_auth(),
         };
-        Ok(Access { server: cluster.server.trim_end_matches('/').to_owned(), tls, token })
+        let server_name = cluster.tls_server_name.filter(|name| !name.is_empty()).map(ServerName::try_from);
+        let server_name = server_name.transpose().context("tls-server-name")?;
+        Ok(Access { server: cluster.server.trim_end_matches('/').to_owned(), tls, server_name, token })
     }
 
     /// The same credentials for another server.
@@ -145,8 +145,10 @@ impl Access {
 
     /// A client with its own connections.
     pub fn client(&self) -> Client {
-        let connector =
-            HttpsConnectorBuilder::new().with_tls_config(self.tls.clone()).https_only().enable_all_versions();
+        let mut connector = HttpsConnectorBuilder::new().with_tls_config(self.tls.clone()).https_only();
+        if let Some(name) = &self.server_name {
+            connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name.clone()));
+        }
         let mut http = HttpConnector::new();
         http.set_nodelay(true);
         http.enforce_http(false);
@@ -156,7 +158,7 @@ impl Access {
             .http2_keep_alive_timeout(Duration::from_secs(2))
             .timer(hyper_util::rt::TokioTimer::new())
             .pool_timer(hyper_util::rt::TokioTimer::new())
-            .build(connector.wrap_connector(http));
+            .build(connector.enable_all_versions().wrap_connector(http));
         Client { server: Arc::from(self.server.as_str()), token: self.token.clone(), client }
     }
 }
