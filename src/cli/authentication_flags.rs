@@ -257,7 +257,7 @@ fn front_proxy(flags: &AuthenticationFlags) -> Result<FrontProxy, ConfigError> {
         names if names.iter().any(|name| name.trim().is_empty()) => {
             Err(error(flag, "one of the values is empty", "remove it"))
         }
-        names => Ok(names.iter().map(|name| name.trim().to_owned()).collect()),
+        names => Ok(names.iter().map(|name| name.trim().to_owned()).collect::<Vec<_>>()),
     };
     let headers = |flag: &'static str, given: &[String], usual: &str| {
         let given = names(flag, given)?;
