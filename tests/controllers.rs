@@ -82,9 +82,9 @@ fn elected_scheduler_is_replaced_after_it_and_the_leader_have_died() {
     let cluster = Cluster::start(3, &[gate, "--runtime-config=coordination.k8s.io/v1beta1=true"]);
     let kubeconfig = format!("--kubeconfig={}", cluster.kubeconfig.display());
     let times =
-        ["--leader-elect-lease-duration=5s", "--leader-elect-renew-deadline=4s", "--leader-elect-retry-period=1s"];
+        ["--leader-elect-lease-duration=6s", "--leader-elect-renew-deadline=4s", "--leader-elect-retry-period=1s"];
     let scheduler = || start(SCHEDULER, &[&[&kubeconfig, gate, "--secure-port=0"][..], &times].concat());
-    // With the gate, a scheduler waits until it is named as the holder. Then it sets the time of acquisition.
+    // With the gate, a scheduler waits until it is named as the holder. Then it sets its own duration.
     let holder_other_than = |former: &str| {
         let deadline = Instant::now() + Duration::from_secs(120);
         loop {
@@ -92,7 +92,7 @@ fn elected_scheduler_is_replaced_after_it_and_the_leader_have_died() {
             let output = cluster.kubectl_command().args(get).output().expect("kubectl");
             let lease: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let holder = lease["spec"]["holderIdentity"].as_str().filter(|holder| !["", former].contains(holder));
-            if let (Some(holder), true) = (holder, lease["spec"]["acquireTime"].is_string()) {
+            if let (Some(holder), true) = (holder, lease["spec"]["leaseDurationSeconds"] == 6) {
                 assert_eq!(lease["spec"]["strategy"], "OldestEmulationVersion");
                 return holder.to_owned();
             }
