@@ -6,7 +6,7 @@ use std::process::Command;
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::machine::{Machine, assert_has, command, machines, wait};
+use crate::machine::{Machine, assert_has, command, machines, run, wait};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const AUTOSCALERS: &str = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers";
@@ -143,7 +143,9 @@ fn refused_gates_and_flags_that_need_a_gate_are_named() {
     assert_eq!(output.status.code(), Some(2));
     assert_has(&String::from_utf8_lossy(&output.stderr), &["unrecognized feature gate: NoSuchGate"]);
     let [mut n1] = machines(dir.path());
-    let error = n1.refused("--feature-gates RemoteRequestHeaderUID=false --requestheader-uid-headers X-Remote-Uid");
+    run(dir.path(), "pki init --pki-dir keys");
+    let proxy = "--requestheader-client-ca-file keys/ca.crt --requestheader-uid-headers X-Remote-Uid";
+    let error = n1.refused(&format!("--feature-gates RemoteRequestHeaderUID=false {proxy}"));
     assert_has(&error, &["--requestheader-uid-headers", "RemoteRequestHeaderUID"]);
     let configuration = "{apiVersion: apiserver.config.k8s.io/v1, kind: AuthenticationConfiguration, jwt: [{issuer: \
         {url: 'https://127.0.0.1:1', audiences: [a], egressSelectorType: cluster}, \
