@@ -5,6 +5,7 @@ use std::sync::Arc;
 use kontiki_api::codec::{canonicalize, encode_for_store};
 use kontiki_api::discovery::{Registry, Resource};
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gates;
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
@@ -34,7 +35,8 @@ pub fn create(registry: &Registry, mut object: Value, manager: &str) -> Result<T
     }
     manage(registry, &resource, "", manager, None, &mut object);
     if !is_complete {
-        rules.prepare_create(&mut object);
+        // The server writes only the fields of gates that are on, so nothing is dropped.
+        rules.prepare_create_with(&mut object, Gates::DEFAULT);
     }
     Ok(Transaction { conditions: vec![Condition::Absent(key.clone())], writes: vec![put(&resource, key, object)?] })
 }

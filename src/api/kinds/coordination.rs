@@ -13,6 +13,7 @@ use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path};
 use crate::kinds::core::node;
 use crate::kinds::core::pod_parts;
+use crate::kinds::default_gates::prepare_with_default_gates;
 use crate::object::Fields;
 
 pub static KINDS: &[&dyn Kind] = &[&Lease, &RuntimeClass];
@@ -33,9 +34,9 @@ impl Kind for Lease {
         }
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
-        self.prepare_update_with(object, old, Gates::DEFAULT);
-    }
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, _: &mut Value, _: Gates) {}
 
     fn prepare_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
         if !gates.is_on(Gate::CoordinatedLeaderElection) {
@@ -147,7 +148,7 @@ mod tests {
         let old = json!({"spec": {"strategy": "OldestEmulationVersion"}});
         let sent = json!({"spec": {"strategy": "OldestEmulationVersion", "preferredHolder": "b"}});
         let (mut created, mut updated) = (sent.clone(), sent);
-        crate::kinds::drop_disabled(&Lease, Gates::DEFAULT, &mut created, None);
+        Lease.prepare_create(&mut created);
         assert_eq!(created, json!({"spec": {}}));
         Lease.prepare_update(&mut updated, &old);
         assert_eq!(updated, old);

@@ -26,6 +26,7 @@ pub mod certificates;
 mod conversion;
 pub mod coordination;
 pub mod core;
+mod default_gates;
 pub mod diff;
 pub mod flowcontrol;
 pub mod go_regex;

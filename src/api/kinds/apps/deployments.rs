@@ -5,10 +5,12 @@ use serde_json::{Value, json};
 use super::{
     SelectorWords, amount, at_most_all, check_collisions, check_endless, check_labels, check_replicas, check_selector,
     check_template, default_template, int_or_percent, keep_annotation, name_warning, nonnegative, nonnegative_fields,
-    prepare_create, prepare_update, template_warnings,
+    prepare_workload_create, prepare_workload_update, template_warnings,
 };
+use crate::features::Gates;
 use crate::field::{Errors, Path};
 use crate::kinds::core::pods;
+use crate::kinds::default_gates::prepare_with_default_gates;
 use crate::kinds::go_struct;
 use crate::kinds::{Facts, Kind, NameForm, Selectable, copy_field, meta, selector};
 use crate::object::Fields;
@@ -109,12 +111,14 @@ impl Kind for Deployment {
         default_template(object);
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        prepare_create(object);
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, object: &mut Value, _: Gates) {
+        prepare_workload_create(object);
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
-        prepare_update(object, old);
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
+        prepare_workload_update(object, old);
     }
 
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {
@@ -203,12 +207,14 @@ impl Kind for ReplicaSet {
         default_template(object);
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        prepare_create(object);
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, object: &mut Value, _: Gates) {
+        prepare_workload_create(object);
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
-        prepare_update(object, old);
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
+        prepare_workload_update(object, old);
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -284,12 +290,14 @@ impl Kind for ReplicationController {
         }
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        prepare_create(object);
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, object: &mut Value, _: Gates) {
+        prepare_workload_create(object);
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
-        prepare_update(object, old);
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
+        prepare_workload_update(object, old);
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

@@ -5,6 +5,7 @@ pub mod sets;
 
 use serde_json::Value;
 
+pub use super::default_gates::{prepare_create, prepare_update};
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::core::pods;
 use crate::kinds::{copy_field, meta, names, reset_status, selector};
@@ -110,22 +111,22 @@ pub fn default_template(object: &mut Value) {
     }
 }
 
-/// Resets the status, and drops template fields of disabled features.
-pub fn prepare_create(object: &mut Value) {
+/// Resets the status, and drops the stop signals of the template.
+pub(super) fn prepare_workload_create(object: &mut Value) {
     reset_status(object);
-    drop_disabled_fields(object, None);
+    drop_stop_signals(object, None);
 }
 
-/// Keeps the old status, and drops template fields of disabled features.
-pub fn prepare_update(object: &mut Value, old: &Value) {
+/// Keeps the old status, and drops the stop signals of the template.
+pub(super) fn prepare_workload_update(object: &mut Value, old: &Value) {
     copy_field(object, old, "status");
-    drop_disabled_fields(object, Some(old));
+    drop_stop_signals(object, Some(old));
 }
 
-fn drop_disabled_fields(object: &mut Value, old: Option<&Value>) {
+fn drop_stop_signals(object: &mut Value, old: Option<&Value>) {
     let path = ["spec", "template"];
     if let Some(template) = object.at_mut(&path) {
-        pods::drop_disabled_fields(template, old.and_then(|old| old.at(&path)));
+        pods::drop_stop_signals(template, old.and_then(|old| old.at(&path)));
     }
 }
 

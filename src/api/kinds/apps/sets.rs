@@ -8,13 +8,14 @@ use serde_json::{Value, json};
 use super::deployments::immutable_selector;
 use super::{
     SelectorWords, amount, at_most_all, check_collisions, check_endless, check_labels, check_replicas, check_selector,
-    default_template, int_or_percent, keep_annotation, nonnegative, nonnegative_fields, prepare_create, prepare_update,
-    template_warnings,
+    default_template, int_or_percent, keep_annotation, nonnegative, nonnegative_fields, prepare_workload_create,
+    prepare_workload_update, template_warnings,
 };
 use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path, go_quote};
 use crate::kinds::core::persistent::{check_claim_spec, claim_spec_warnings, default_claim_spec};
 use crate::kinds::core::pods;
+use crate::kinds::default_gates::prepare_with_default_gates;
 use crate::kinds::go_struct;
 use crate::kinds::{Facts, Kind, NameForm, copy_field, meta, names, selector};
 use crate::object::Fields;
@@ -133,14 +134,16 @@ impl Kind for DaemonSet {
         &[TEMPLATE_GENERATION]
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        prepare_create(object);
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, object: &mut Value, _: Gates) {
+        prepare_workload_create(object);
         let generation = template_generation(object).max(1);
         set_template_generation(object, generation);
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
-        prepare_update(object, old);
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
+        prepare_workload_update(object, old);
         let template = ["spec", "template"];
         let moved = object.at(&template) != old.at(&template);
         set_template_generation(object, template_generation(old) + i64::from(moved));
@@ -368,12 +371,14 @@ impl Kind for StatefulSet {
         }
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        prepare_create(object);
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, object: &mut Value, _: Gates) {
+        prepare_workload_create(object);
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
-        prepare_update(object, old);
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
+        prepare_workload_update(object, old);
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

@@ -8,10 +8,11 @@ use std::collections::{BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 
-use crate::features::Gate;
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::apps::{check_labels, name_warning, nonnegative_fields};
 use crate::kinds::core::pods;
+use crate::kinds::default_gates::prepare_with_default_gates;
 use crate::kinds::go_struct;
 use crate::kinds::{Facts, Kind, Selectable, copy_field, meta, names, reset_status, selector, texts_of};
 use crate::object::Fields;
@@ -534,8 +535,10 @@ impl Kind for Job {
         }
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        crate::kinds::apps::prepare_create(object);
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, object: &mut Value, _: Gates) {
+        crate::kinds::apps::prepare_workload_create(object);
         let labels = object.map_at(&["spec", "template", "metadata", "labels"]);
         let given: Vec<String> = labels.into_iter().flat_map(|labels| labels.keys().cloned()).collect();
         Self::generate_selector(object);
@@ -544,8 +547,8 @@ impl Kind for Job {
         }
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
-        crate::kinds::apps::prepare_update(object, old);
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
+        crate::kinds::apps::prepare_workload_update(object, old);
         Self::take_labels(object);
     }
 
@@ -660,10 +663,10 @@ impl CronJob {
     }
 }
 
-fn drop_disabled_fields(object: &mut Value, old: Option<&Value>) {
+fn drop_stop_signals(object: &mut Value, old: Option<&Value>) {
     let path = ["spec", "jobTemplate", "spec", "template"];
     if let Some(template) = object.at_mut(&path) {
-        pods::drop_disabled_fields(template, old.and_then(|old| old.at(&path)));
+        pods::drop_stop_signals(template, old.and_then(|old| old.at(&path)));
     }
 }
 
@@ -692,14 +695,16 @@ impl Kind for CronJob {
         }
     }
 
-    fn prepare_create(&self, object: &mut Value) {
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, object: &mut Value, _: Gates) {
         reset_status(object);
-        drop_disabled_fields(object, None);
+        drop_stop_signals(object, None);
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
         copy_field(object, old, "status");
-        drop_disabled_fields(object, Some(old));
+        drop_stop_signals(object, Some(old));
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

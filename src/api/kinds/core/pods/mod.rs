@@ -35,6 +35,7 @@ mod tests;
 pub use defaults::{default_pod_spec, default_template};
 pub use pod::KINDS;
 pub use security::forbid_privileged;
+pub(crate) use template::drop_stop_signals;
 pub use template::{drop_disabled_fields, validate_template, validate_template_metadata};
 pub use warnings::warnings;
 

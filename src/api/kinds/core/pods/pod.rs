@@ -7,12 +7,13 @@ use super::resources::{default_resources, qos_class};
 use super::scheduling::{check_label_key_count, merge_label_keys};
 use super::security::{APP_ARMOR, app_armor_field, check_profile_annotations};
 use super::subresources::{self, grace_period};
-use super::template::{PodTemplate, drop_disabled_fields};
+use super::template::{PodTemplate, drop_stop_signals};
 use super::update::{check_pod, check_update};
 use super::warnings::{app_armor_warning, warnings};
 use super::{Latitude, status};
 use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path};
+use crate::kinds::default_gates::prepare_with_default_gates;
 use crate::kinds::{Facts, Kind, PartialUpdate, Selectable, copy_field, names};
 use crate::managed::reset;
 use crate::object::Fields;
@@ -64,14 +65,12 @@ impl Kind for Pod {
         }
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        self.prepare_create_with(object, Gates::default());
-    }
+    prepare_with_default_gates!();
 
     fn prepare_create_with(&self, object: &mut Value, gates: Gates) {
         let class = object.at(&["spec"]).map_or("BestEffort", qos_class);
         object.set(&["status"], json!({ "phase": "Pending", "qosClass": class }));
-        drop_disabled_fields(object, None);
+        drop_stop_signals(object, None);
         if !object.list_at(&["spec", "schedulingGates"]).is_empty() {
             let condition = json!({
                 "type": "PodScheduled",
@@ -86,9 +85,9 @@ impl Kind for Pod {
         adopt_app_armor_annotations(object);
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
         copy_field(object, old, "status");
-        drop_disabled_fields(object, Some(old));
+        drop_stop_signals(object, Some(old));
     }
 
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {

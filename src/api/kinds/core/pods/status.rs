@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::security::check_id;
 use super::update::check_annotation_change;
-use super::{Latitude, drop_disabled_fields};
+use super::{Latitude, drop_stop_signals};
 use crate::features::Gate;
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::{copy_field, meta, names, texts_of};
@@ -28,7 +28,7 @@ pub fn prepare(pod: &mut Value, old: &Value) {
         }
         keep_observed_generations(status, before);
     }
-    drop_disabled_fields(pod, Some(old));
+    drop_stop_signals(pod, Some(old));
 }
 
 /// Keeps the old `observedGeneration` if the new one is unset. Clients that don't know the field must not clear it.

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::admission::is_mirror;
 use super::resources::{Amounts, amounts, is_sidecar, qos_class, restarting_policies};
 use super::update::{check_annotation_change, check_pod};
-use super::{Latitude, drop_disabled_fields};
+use super::{Latitude, drop_stop_signals};
 use crate::error::ApiError;
 use crate::features::fields::has;
 use crate::features::{Gate, Gates};
@@ -39,7 +39,7 @@ pub fn prepare_ephemeral_update(pod: &mut Value, old: &Value) {
     copy_field(pod, old, "spec");
     keep_all_but(pod, old);
     pod.put(&["spec", "ephemeralContainers"], containers);
-    drop_disabled_fields(pod, Some(old));
+    drop_stop_signals(pod, Some(old));
 }
 
 pub fn validate_ephemeral_update(pod: &Value, old: &Value, errors: &mut Errors) {
@@ -96,7 +96,7 @@ pub fn prepare_resize(pod: &mut Value, old: &Value) {
             copy_field(container, sent, "resizePolicy");
         }
     }
-    drop_disabled_fields(pod, Some(old));
+    drop_stop_signals(pod, Some(old));
 }
 
 const ONLY_USUAL: &str = "only cpu and memory resources are mutable";

@@ -7,7 +7,10 @@ use super::security::check_profile_annotations;
 use super::spec::check_spec;
 use super::update::check_pod_annotations;
 use super::warnings::warnings;
+use crate::features::Gates;
 use crate::field::{Errors, Path};
+pub use crate::kinds::default_gates::drop_disabled_fields;
+use crate::kinds::default_gates::prepare_with_default_gates;
 use crate::kinds::{Facts, Kind, meta};
 use crate::object::Fields;
 
@@ -44,7 +47,7 @@ fn check_metadata(template: &Value, latitude: &Latitude, path: &Path<'_>, errors
 /// Removes stop signals, whose gate can't be enabled, from a pod or template before it is written, unless `old` has one: it
 /// may come from a cluster with that gate, and most fields of a pod can't change. [`crate::features::fields`] has the
 /// fields of other gates.
-pub fn drop_disabled_fields(owner: &mut Value, old: Option<&Value>) {
+pub(crate) fn drop_stop_signals(owner: &mut Value, old: Option<&Value>) {
     const LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
     let Some(spec) = owner.at_mut(&["spec"]) else { return };
     let old = old.and_then(|old| old.at(&["spec"])).unwrap_or(&Value::Null);
@@ -81,15 +84,17 @@ impl Kind for PodTemplate {
         }
     }
 
-    fn prepare_create(&self, object: &mut Value) {
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, object: &mut Value, _: Gates) {
         if let Some(template) = object.at_mut(&["template"]) {
-            drop_disabled_fields(template, None);
+            drop_stop_signals(template, None);
         }
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
         if let Some(template) = object.at_mut(&["template"]) {
-            drop_disabled_fields(template, old.at(&["template"]));
+            drop_stop_signals(template, old.at(&["template"]));
         }
     }
 
