@@ -392,7 +392,7 @@ pub fn requested_subject(object: &Value) -> Result<subject::Subject, String> {
 fn check_request(base64: &str) -> Result<(), String> {
     let der = request_der(base64)?;
     let request = parse_request(&der)?;
-    request.verify_signature().map_err(|_| {
+    keys::is_self_signed(&request).then_some(()).ok_or_else(|| {
         let algorithm = request.certification_request_info.subject_pki.algorithm.algorithm.to_id_string();
         let words = match algorithm.as_str() {
             "1.2.840.113549.1.1.1" => "crypto/rsa: verification error",
@@ -450,6 +450,9 @@ mod tests {
     #[test]
     fn request_signature_is_verified() {
         assert_eq!(check_request(&request()), Ok(()));
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P521_SHA512).unwrap();
+        let p521 = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
+        assert_eq!(check_request(&STANDARD.encode(p521)), Ok(()));
         let mut bytes = STANDARD.decode(request()).unwrap();
         let at = bytes.len() - 60;
         bytes[at] = if bytes[at] == b'A' { b'B' } else { b'A' };
