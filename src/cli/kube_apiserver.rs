@@ -185,7 +185,8 @@ async fn choose_data_dir(flags: &Flags, config: &mut Config) -> anyhow::Result<b
             format!("stop all kube-apiservers and run `kontiki import --data-dir {dir} --etcd-endpoints {etcd}`");
         match found {
             Ok(Finding::Placeholder { data_dir }) => {
-                let own = flags.cert_dir.as_ref().map(|dir| dir.join(DATA_IN_CERT_DIR)).or(data_dir);
+                // Rigs expect objects to last as long as the directory of etcd. envtest empties --cert-dir at each stop.
+                let own = data_dir.or_else(|| flags.cert_dir.as_ref().map(|dir| dir.join(DATA_IN_CERT_DIR)));
                 if let Some(own) = own.filter(|_| !is_told) {
                     config.data_dir = own;
                 }

@@ -142,7 +142,7 @@ fn placeholder_names_the_data_directory() {
             write!(stream, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
         }
     });
-    for (flags, data) in [("", "named"), ("--cert-dir=certs", "certs/kontiki"), ("--data-dir=told", "told")] {
+    for (flags, data) in [("", "named"), ("--cert-dir=certs", "named"), ("--data-dir=told", "told")] {
         let _server = start(kube_apiserver(dir.path(), &format!("{flag} {flags}")));
         assert_eq!(get(&admin(&dir.path().join(data)), "/readyz"), "ok");
     }
