@@ -149,6 +149,7 @@ pub fn run(call: Call) -> anyhow::Result<()> {
     }
     let is_temporary = block_on(choose_data_dir(&flags, &mut config))?;
     if !is_temporary {
+        check_other_default(&flags, &config)?;
         check_mount(&config.data_dir)?;
         follow_kubeadm(&flags, &mut config)?;
     }
@@ -178,6 +179,7 @@ async fn choose_data_dir(flags: &Flags, config: &mut Config) -> anyhow::Result<b
         return Ok(false);
     }
     let prefix = format!("/{}/", flags.etcd_prefix.trim_matches('/')).replace("//", "/");
+    let is_alone = !config.told.contains("initial-cluster") && flags.control_plane_endpoint.is_none();
     for endpoints in flags.etcds()? {
         let found = async { probe::examine(&flags.access(&endpoints)?, &prefix).await }.await;
         let (etcd, dir) = (endpoints.join(","), config.data_dir.display().to_string());
@@ -193,6 +195,10 @@ async fn choose_data_dir(flags: &Flags, config: &mut Config) -> anyhow::Result<b
                 return Ok(true);
             }
             _ if has_data => break,
+            Ok(Finding::Empty) if endpoints.len() > 1 && is_alone => bail!(
+                "--etcd-servers: this is Kontiki, which shares nothing through {etcd}, so each machine would found a \
+                 cluster of its own. Use --initial-cluster or --join. For a single server, give the flag an empty value"
+            ),
             Ok(Finding::Empty) => {}
             Ok(Finding::Objects) => bail!(
                 "--etcd-servers: {etcd} has a cluster below {prefix}, and {dir} has no data. This is Kontiki, which does \
@@ -236,6 +242,19 @@ impl Flags {
     }
 }
 
+/// The default data directory depends on other flags, whose change must not leave the cluster behind.
+fn check_other_default(flags: &Flags, config: &Config) -> anyhow::Result<()> {
+    let has_data = |dir: &Path| matches!(kontiki_raft::resident(dir), Ok(Some(_)));
+    let mut defaults = flags.cert_dir.iter().map(|dir| dir.join(DATA_IN_CERT_DIR)).chain([PathBuf::from(DATA_DIR)]);
+    if !config.told.contains("data-dir")
+        && !has_data(&config.data_dir)
+        && let Some(other) = defaults.find(|dir| has_data(dir))
+    {
+        bail!("{} has no data, but {} has a cluster: set --data-dir", config.data_dir.display(), other.display());
+    }
+    Ok(())
+}
+
 /// Refuses a data directory that disappears with its container. Tests often run in containers and choose a temporary
 /// directory, but then this is not the container's first process.
 fn check_mount(dir: &Path) -> anyhow::Result<()> {
@@ -265,8 +284,8 @@ fn follow_kubeadm(flags: &Flags, config: &mut Config) -> anyhow::Result<()> {
         }
         return Ok(());
     };
-    let is_set_up = ["data-dir", "pki-dir", "join", "initial-cluster"].iter().any(|flag| config.told.contains(*flag));
-    if endpoint.is_none() && (is_set_up || config.data_dir != Path::new(DATA_DIR)) {
+    let is_set_up = ["pki-dir", "join", "initial-cluster"].iter().any(|flag| config.told.contains(*flag));
+    if endpoint.is_none() && is_set_up {
         return Ok(());
     }
     if !config.told.contains("name") {

@@ -82,7 +82,8 @@ pub fn read(mut cli: Command, mut arguments: Vec<OsString>) -> Result<Line, Erro
         let is_unset = value.is_empty() && name == "serve" && serve::may_be_empty(argument);
         match (type_of(argument), value.to_str()) {
             ("strings", _) if is_unset => notes.empty_lists.push(flag),
-            ("string" | "file" | "path" | "ip" | "portRange", _) if is_unset => {}
+            // Without a prefix, kube-apiserver has its objects at the root of etcd.
+            ("string" | "file" | "path" | "ip" | "portRange", _) if is_unset && flag != "etcd-prefix" => {}
             ("strings", Some(text)) => {
                 let Some(items) = csv(text) else {
                     let problem = format!("--{flag}: a quote in {text:?} does not enclose a whole item");

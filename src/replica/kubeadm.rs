@@ -26,7 +26,10 @@ use crate::server::members::TOKENS;
 const FIRST: &str = "first";
 /// The time to wait for the cluster. The kubelet starts the replica again after it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than a server waits for a leader, so that a cluster in an election doesn't count as absent.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the endpoint must have failed before the first machine founds a cluster. One request may be unlucky.
+const FOUNDING_DELAY: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const TOKEN_LIFETIME: &str = "10m";
 
@@ -49,6 +52,17 @@ pub async fn resolve(told: &Config, has_data: bool) -> anyhow::Result<Config> {
         // The cluster may need this replica for a quorum, so the join continues without a token, too.
         let asked = ask(kubeadm, endpoint, &administrator(told, kubeadm)?).await;
         config.join = asked.inspect_err(|error| tracing::warn!("got no join token from {endpoint}: {error:#}")).ok();
+    } else if let Some(endpoint) = &kubeadm.endpoint
+        // A replica that has run before has this file.
+        && !told.own_pki().join("peer.crt").exists()
+        && let Ok(identity) = administrator(told, kubeadm)
+        && ask(kubeadm, endpoint, &identity).await.is_ok()
+    {
+        bail!(
+            "{} has restored or imported data, but a cluster answers at {endpoint}. Stop that cluster, or move the \
+             directory aside to join it",
+            told.data_dir.display()
+        );
     }
     if has_data || config.join.is_none() {
         adopt_authorities(told, kubeadm)?;
@@ -84,7 +98,7 @@ async fn find_cluster(config: &Config, kubeadm: &Kubeadm) -> anyhow::Result<Opti
         bail!("{dir} has no data, and there is no --control-plane-endpoint at which to join a cluster. {cures}");
     };
     let identity = administrator(config, kubeadm)?;
-    let (end, mut reminder) = (Instant::now() + JOIN_TIMEOUT, Reminder::default());
+    let (began, mut reminder) = (Instant::now(), Reminder::default());
     let mut has_answered = false;
     loop {
         let error = match ask(kubeadm, endpoint, &identity).await {
@@ -99,14 +113,15 @@ async fn find_cluster(config: &Config, kubeadm: &Kubeadm) -> anyhow::Result<Opti
                  kube-apiservers and run `kontiki import`"
             );
         }
-        if !has_answered && first.exists() {
+        let may_found = !has_answered && first.exists();
+        if may_found && began.elapsed() >= FOUNDING_DELAY {
             return Ok(None);
         }
         let problem = format!("{dir} has no data, and {endpoint} lets nobody join ({error:#}). {cures}");
-        if Instant::now() >= end {
+        if began.elapsed() >= JOIN_TIMEOUT {
             bail!(problem);
         }
-        if reminder.is_due(Instant::now()) {
+        if !may_found && reminder.is_due(Instant::now()) {
             tracing::warn!("{problem}");
         }
         sleep(RETRY_INTERVAL).await;

@@ -87,6 +87,8 @@ fn cert_dir_has_the_certificate_and_the_data() {
     drop(server);
     let _server = start(kube_apiserver(dir.path(), "--cert-dir=created"));
     assert_eq!(verifies("created"), before);
+    let pair = "--tls-cert-file=created/apiserver.crt --tls-private-key-file=created/apiserver.key";
+    refuses(kube_apiserver(dir.path(), &format!("--cert-dir=created {pair}")), "created/kontiki has a cluster");
 
     // A certificate that is there already is served and kept.
     let given = dir.path().join("given");
@@ -122,6 +124,8 @@ fn empty_replica_does_not_hide_the_cluster_in_etcd() {
     refuses(server("--cert-dir=second"), "kontiki import --data-dir second/kontiki");
     let overrides = format!("--data-dir=second --etcd-servers= --etcd-servers-overrides=/events#{url}");
     refuses(kube_apiserver(dir.path(), &overrides), "has a cluster");
+    refuses(server("--data-dir=second --etcd-prefix="), "has a cluster below /,");
+    refuses(server(&format!("--data-dir=second --etcd-prefix=/other --etcd-servers={url}")), "a cluster of its own");
     assert!(!dir.path().join("second").exists());
     drop(start(server("--data-dir=other --etcd-prefix=/other")));
 
@@ -238,9 +242,21 @@ fn only_the_first_machine_founds_a_cluster_and_only_once() {
         std::thread::sleep(Duration::from_millis(100));
     }
 
-    drop((n1, others));
+    for line in
+        ["snapshot save backup --kubeconfig n1/admin.kubeconfig", "snapshot restore backup --data-dir n4 --name n4"]
+    {
+        assert!(Command::new(KONTIKI).current_dir(plane.dir.path()).args(line.split(' ')).status().unwrap().success());
+    }
+    refuses(plane.machine("n4"), "has restored or imported data, but a cluster answers");
+    let [n2, n3] = others;
+    drop(n2);
+    let n2 = start(plane.machine("n2"));
+
+    drop((n1, n2, n3));
     fs::remove_dir_all(plane.data("n1")).unwrap();
     refuses(plane.machine("n1"), "does not found an empty cluster");
+    let lone = "--data-dir=n1 --client-ca-file=pki/ca.crt";
+    refuses(kube_apiserver(plane.dir.path(), lone), "does not found an empty cluster");
 
     // After `kubeadm reset` and another `kubeadm init`.
     fs::remove_dir_all(plane.data("pki")).unwrap();
