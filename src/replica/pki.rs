@@ -47,19 +47,21 @@ impl Pki {
     /// The serving certificate without `--tls-cert-file`. One that somebody has put into `--cert-dir` takes precedence.
     /// Otherwise that directory gets the replica's own, followed by the CA, because clients use the file to verify it.
     pub fn serving(&self, config: &Config) -> anyhow::Result<Pair> {
+        // Somebody's own certificate may be followed by the same CA.
+        const MARK: &str = "# Written by Kontiki, which replaces this file\n";
         let (own, authority) = (&self.replica.serving, &self.cluster.authority.certificate);
         let Some(dir) = &config.cert_dir else { return Ok(own.clone()) };
         let (chain_file, key_file) = (dir.join("apiserver.crt"), dir.join("apiserver.key"));
         let [chain, key] = [&chain_file, &key_file].map(|path| path.exists().then(|| pki::read(path)).transpose());
         let (chain, key) = (chain?, key?);
         let is_own = match &chain {
-            Some(chain) => share_a_certificate(chain.as_bytes(), authority.as_bytes()),
+            Some(chain) => chain.starts_with(MARK),
             None => key.as_ref().is_none_or(|key| *key == own.key),
         };
         if !is_own {
             return Ok(read_pair(("--cert-dir", &chain_file), ("--cert-dir", &key_file))?);
         }
-        let published = format!("{}{authority}", own.certificate);
+        let published = format!("{MARK}{}{authority}", own.certificate);
         if (chain.as_ref(), key.as_ref()) != (Some(&published), Some(&own.key)) {
             std::fs::create_dir_all(dir).with_context(|| format!("--cert-dir: {}", dir.display()))?;
             pki::write(&key_file, &own.key, 0o600)?;

@@ -99,6 +99,14 @@ fn cert_dir_has_the_certificate_and_the_data() {
     client.certificate_authority = Some(cluster.authority.certificate);
     assert_eq!(get(&client, "/readyz"), "ok");
     assert_eq!(fs::read_to_string(given.join("apiserver.crt")).unwrap(), own.serving.certificate);
+
+    // Also if the replica has the same CA.
+    let chain = own.serving.certificate + client.certificate_authority.as_deref().unwrap();
+    fs::create_dir(dir.path().join("chain")).unwrap();
+    fs::write(dir.path().join("chain/apiserver.crt"), &chain).unwrap();
+    fs::write(dir.path().join("chain/apiserver.key"), &own.serving.key).unwrap();
+    let _server = start(kube_apiserver(dir.path(), "--cert-dir=chain --pki-dir=given --name=other"));
+    assert_eq!(fs::read_to_string(dir.path().join("chain/apiserver.crt")).unwrap(), chain);
 }
 
 #[test]
