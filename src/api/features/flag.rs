@@ -30,6 +30,9 @@ pub fn parse<'a>(items: impl IntoIterator<Item = &'a str>) -> Result<Parsed, Ref
         if let Some(on) = given.remove(name) {
             let all = Gate::all().filter(|gate| gate.spec().stage == stage && !gate.spec().locked);
             gates = all.fold(gates, |gates, gate| gates.with(gate, on));
+            if stage == Stage::Beta && !on {
+                warnings.push("AllBeta=false also switches off checks of permissions, such as that for exec".into());
+            }
         }
     }
     for (name, on) in given {
