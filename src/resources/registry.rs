@@ -1,6 +1,6 @@
 //! Registry of the served types, built from the settings and the CustomResourceDefinitions in this replica's state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -165,8 +165,12 @@ impl Types {
         if current.generation == generation {
             return current.registry.clone();
         }
-        let registry =
-            Arc::new(self.builtin.and_custom(definitions.by_key.values().flat_map(|entry| &entry.resources)));
+        // Also a definition that serves no version owns its table, and empties it when it is deleted.
+        let names: HashSet<&str> =
+            definitions.by_key.keys().filter_map(|key| key.as_str().rsplit('/').next()).collect();
+        let is_taken = |table: &str| names.contains(table) && table_of(table) == table;
+        let builtin = self.builtin.only(|resource| !is_taken(&resource.table));
+        let registry = Arc::new(builtin.and_custom(definitions.by_key.values().flat_map(|entry| &entry.resources)));
         for resource in self.builtin.resources() {
             let has = |registry: &Registry| {
                 let found = registry.find(&resource.group, &resource.version, &resource.plural);

@@ -22,7 +22,8 @@ pub fn is_allowed(request: &Request, verb: &str, signer: &str) -> bool {
 /// Checks that only its signer changes the status of a pod's certificate request. This is no admission plugin, so it
 /// can't be disabled.
 pub fn check_status(request: &Request, object: &Value, old: &Value, errors: &mut Errors) {
-    if &*request.resource.table != "podcertificaterequests.certificates.k8s.io" || !errors.is_empty() {
+    let is_request = &*request.resource.table == "podcertificaterequests.certificates.k8s.io";
+    if !is_request || request.resource.custom().is_some() || !errors.is_empty() {
         return;
     }
     let signer = old.text_at(&["spec", "signerName"]);

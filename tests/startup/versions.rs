@@ -81,6 +81,24 @@ fn definition_keeps_its_objects_when_a_builtin_resource_of_its_name_is_switched_
 }
 
 #[test]
+fn definitions_with_the_names_of_gated_kinds_are_left_alone() {
+    const GROUPS: &str = "/apis/scheduling.k8s.io/v9/namespaces/default/podgroups";
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1] = machines(dir.path());
+    n1.start("");
+    let mut unserved = definition();
+    unserved["spec"]["versions"][0]["served"] = false.into();
+    n1.post(DEFINITIONS, &unserved);
+    let groups = definition().to_string().replace("leasecandidates", "podgroups").replace("coordination", "scheduling");
+    n1.post(DEFINITIONS, &serde_json::from_str(&groups).unwrap());
+    wait("the definitions", || n1.get(GROUPS).is_ok());
+    let group = json!({"apiVersion": "scheduling.k8s.io/v9", "kind": "Candidate", "metadata": {"name": "a"}});
+    assert_eq!(n1.post(GROUPS, &group)["metadata"]["finalizers"], Value::Null);
+    restart(&mut n1, ON);
+    n1.get(CANDIDATES).unwrap_err();
+}
+
+#[test]
 fn needed_and_unknown_versions_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let [mut n1] = machines(dir.path());

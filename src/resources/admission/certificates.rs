@@ -31,7 +31,9 @@ pub(super) const SUBJECT: Plugin = Plugin {
 
 pub(super) const ATTEST: Plugin = Plugin {
     handles: |admission| {
-        admission.operation != Operation::Delete && admission.table() == "clustertrustbundles.certificates.k8s.io"
+        admission.operation != Operation::Delete
+            && admission.table() == "clustertrustbundles.certificates.k8s.io"
+            && admission.request.resource.custom().is_none()
     },
     mutate: unchanged,
     validate: check_attestation,

@@ -37,7 +37,9 @@ pub(super) const JOBS: Plugin = Plugin {
 };
 
 fn is_new_group(admission: &Admission<'_>) -> bool {
-    admission.operation == Operation::Create && admission.is_whole(GROUPS)
+    admission.operation == Operation::Create
+        && admission.is_whole(GROUPS)
+        && admission.request.resource.custom().is_none()
 }
 
 /// Checks that the template to which a group refers exists.
