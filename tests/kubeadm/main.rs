@@ -37,7 +37,7 @@ fn kube_apiserver(dir: &Path, flags: &str) -> Command {
 fn start(mut command: Command) -> Running {
     let mut process = Running(command.stdout(Stdio::piped()).spawn().unwrap());
     let output = BufReader::new(process.0.stdout.take().unwrap());
-    assert_eq!(output.lines().take(3).count(), 3, "it doesn't start");
+    assert!(output.lines().next().is_some_and(|line| line.unwrap().contains("is ready")), "it doesn't start");
     process
 }
 
