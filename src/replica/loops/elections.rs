@@ -76,10 +76,13 @@ pub async fn keep(server: Arc<Server>) {
     }
 }
 
+/// The candidates for one lease, as stored and decoded.
+type Candidates<'v> = (Vec<&'v Record>, Vec<Value>);
+
 async fn round(server: &Server) -> Result<()> {
     let (registry, view, now) = (server.context.registry(), server.context.replica.store().view(), Time::now());
     let mut writes = Vec::new();
-    let mut elections: BTreeMap<(String, String), (Vec<&Record>, Vec<Value>)> = BTreeMap::new();
+    let mut elections: BTreeMap<(String, String), Candidates<'_>> = BTreeMap::new();
     for record in view.prefix(&format!("{CANDIDATES}/")) {
         consume_budget().await;
         let candidate = decode_stored(record)?;
