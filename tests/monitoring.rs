@@ -100,7 +100,7 @@ fn configure(cluster: &Cluster, targets: &[String]) -> PathBuf {
     let rules: Vec<&str> = rules.lines().filter(|line| !line.trim_start().starts_with("for: ")).collect();
     cluster.file("rules.yml", &rules.join("\n"));
     std::fs::copy(dir.join("cluster/pki/ca.crt"), dir.join("ca.crt")).expect("the CA");
-    // The commands of deploy/OPERATIONS.md.
+    // The commands of docs/monitoring.md.
     cluster.kubectl(&["create", "serviceaccount", "prometheus", "-n", "kube-system"]);
     let role = ["create", "clusterrolebinding", "prometheus", "--clusterrole", "system:monitoring"];
     cluster.kubectl(&[&role[..], &["--serviceaccount", "kube-system:prometheus"]].concat());
@@ -194,7 +194,19 @@ fn loss_of_the_leader_fires_alerts_that_resolve() {
 
     let known = prometheus.get("label/__name__/values").expect("names");
     let known: BTreeSet<&str> = known.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    for path in ["deploy/monitoring/rules.yml", "deploy/monitoring/dashboard.json", "deploy/OPERATIONS.md"] {
+    for path in [
+        "deploy/monitoring/rules.yml",
+        "deploy/monitoring/dashboard.json",
+        "docs/access.md",
+        "docs/admission.md",
+        "docs/audit.md",
+        "docs/backup.md",
+        "docs/egress.md",
+        "docs/encryption.md",
+        "docs/limits.md",
+        "docs/monitoring.md",
+        "docs/tracing.md",
+    ] {
         for metric in metrics(&read(path)) {
             assert!(known.contains(metric) || is_defined(metric), "{path} names {metric}, which does not exist");
         }

@@ -12,7 +12,7 @@ groups:
           summary: The cluster has no leader
           description: >-
             No replica knows a leader, so writes and linearizable reads fail. Start the replicas that are down. If they
-            are lost for good, see "Loss of a quorum" in OPERATIONS.md.
+            are lost for good, see "Loss of a quorum" in docs/backup.md.
 
       - alert: KontikiReplicaDown
         expr: up{job="kontiki"} == 0
@@ -82,7 +82,7 @@ groups:
         annotations:
           summary: The last good backup is {{ $value | humanizeDuration }} old
           description: >-
-            The log of the replica that tried says why. See "Backup and restore" in OPERATIONS.md.
+            The log of the replica that tried says why. See "Scheduled snapshots" in docs/backup.md.
 
   - name: kontiki-disk
     rules:
@@ -144,7 +144,7 @@ groups:
         annotations:
           summary: The certificate {{ $labels.certificate }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: >-
-            It was not renewed. The private key of its CA may be stored elsewhere. See "Certificates" in OPERATIONS.md.
+            It was not renewed. The private key of its CA may be stored elsewhere. See docs/certificates.md.
 
       - alert: KontikiClientCertificateExpires
         expr: >-
@@ -235,7 +235,7 @@ groups:
           summary: "{{ $labels.instance }} lost {{ $value | humanize }} audit events within an hour"
           description: >-
             Reason: {{ $labels.plugin }} (buffered: the queue was full, truncate: the events were too large, log and
-            webhook: they could not be written). See "Audit logs" in OPERATIONS.md.
+            webhook: they could not be written). See docs/audit.md.
 
       - alert: KontikiWatchesTerminated
         expr: sum by (job, instance) (increase(apiserver_terminated_watchers_total{job="kontiki"}[10m])) > 10
