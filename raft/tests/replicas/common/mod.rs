@@ -90,6 +90,7 @@ impl Node {
     }
 
     pub async fn try_start(&mut self) -> Result<(), StartError> {
+        self.wait_for_end().await;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let started = runtime.spawn(Replica::start(self.config.clone())).await.unwrap();
         self.runtime = Some(runtime);
@@ -135,6 +136,11 @@ impl Node {
     /// The same, and nothing of it is left when this returns.
     pub async fn crash_whole(&mut self) {
         self.crash();
+        self.wait_for_end().await;
+    }
+
+    /// A runtime that is still ending has the databases open, unlike a process that has died.
+    async fn wait_for_end(&mut self) {
         let ending = std::mem::take(&mut self.ending);
         let ended = tokio::task::spawn_blocking(|| ending.into_iter().for_each(|ended| ended.join().unwrap()));
         ended.await.unwrap();
