@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use kontiki_storage::{Encryption, codec, fuzz};
 
-use crate::format::{EntryForm, decode_membership, encode_membership};
 use crate::log::read_entry;
+use crate::model::format::{EntryForm, decode_membership, encode_membership};
+use crate::model::types::Payload;
 pub use crate::peer::fuzz::message;
-use crate::types::Payload;
 
 /// Decodes a row of the log without its checksum. Encoding the result must give the same entry.
 pub fn row(body: &[u8]) {

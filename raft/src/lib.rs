@@ -1,118 +1,78 @@
 //! A replicated store based on Raft. Any replica accepts writes and linearizable reads. [`Replica`] is the whole
 //! interface. This crate knows nothing of Kubernetes.
 //!
+//! # Modules
+//!
+//! A module imports only from those below it, which a test checks.
+//!
+//! | module | job |
+//! |---|---|
+//! | `replica` | starts everything else, and answers callers and peers |
+//! | `offline` | founds, checks, repairs, restores and recovers a data directory while Raft doesn't run |
+//! | `upkeep` | background tasks: purges, disk space, audits, scrubs, new keys, feature levels |
+//! | `consensus` | writes, reads, membership changes and elections, with openraft |
+//! | `peer` | connections and messages between replicas, and the failure detector |
+//! | `fencing` | the evidence on which a replica with an old, copied or diverged data directory stops |
+//! | `log` | the Raft log and the vote on disk |
+//! | `model` | shared types, stored formats, configuration and timeouts |
+//! | `runtime` | tasks, channels, metrics and traces |
+//!
+//! `simulation` tests whole clusters with simulated time, disks and network.
+//!
 //! # A write
 //!
-//! `proposer` collects concurrent proposals into a batch, and `route` sends it to the leader, which may be another
-//! replica (`peer`, `service`). openraft appends it to the `log` of a quorum. Each replica then applies it to its store
-//! (`machine`), and the outcome returns to the caller. If the leader changes meanwhile, the batch is proposed again.
-//! The store remembers outcomes, so a batch is applied once.
+//! `consensus::proposer` collects concurrent proposals into a batch, and `consensus::route` sends it to the leader, which
+//! may be another replica (`peer`, `replica::service`). openraft appends it to the `log` of a quorum. Each replica then
+//! applies it to its store (`consensus::machine`), and the outcome returns to the caller. If the leader changes
+//! meanwhile, the batch is proposed again. The store remembers outcomes, so a batch is applied once.
 //!
 //! # A read
 //!
-//! `barrier` asks the leader for its commit index and waits until the local store has applied it. All waiting readers
-//! share one such round.
+//! `consensus::barrier` asks the leader for its commit index and waits until the local store has applied it. All waiting
+//! readers share one such round.
 //!
 //! # A failover
 //!
-//! `timing` measures round trips, syncs and the gaps between the leader's messages. With these, `detector` suspects a
-//! leader, and `election` campaigns once a quorum shares the suspicion.
+//! `model::timing` measures round trips, syncs and the gaps between the leader's messages. With these, `peer::detector`
+//! suspects a leader, and `consensus::election` campaigns once a quorum shares the suspicion.
 //!
 //! # A meeting
 //!
 //! Raft assumes that a member is one process that never forgets. Copies of disks and backups break that, so replicas
-//! introduce themselves before they exchange anything else (`peer::meeting`). They compare their committed histories
-//! (`history`, `terms`, `former`), note entries that they lack (`horizon`), and weigh another cluster with the same CA (`tenure`). A replica
-//! stops only on such evidence (`exclusion`).
-//!
-//! # Modules
-//!
-//! Modules import only from those below them, which a test checks:
-//!
-//! - `replica` starts everything else. `repair` replaces a damaged state before that. `recover`, `restore` and `verify`
-//!   work on stopped replicas.
-//! - `service` answers peers. The background tasks are `election`, `monitor` (leader and quorum), `contact` (meetings and
-//!   addresses), `upkeep` (flushes and purges), `space` (free disk space), `audit` (comparison of states), `scrub` (the
-//!   search for damage), `reseal` (encryption with new keys) and `raise` (feature levels).
-//! - `membership`, `proposer`, `barrier` and `observer` execute the requests of callers through `route`.
-//! - `peer` has the connections to other replicas, `machine` the store, `log` the Raft log.
-//! - `config`, `identity`, `operation`, `status`, `format`, `trace` and `types` are data. `tasks`, `strand`, `host` and `watch`
-//!   run it all.
-//!
-//! `simulation` tests whole clusters with simulated time, disks and network.
+//! introduce themselves before they exchange anything else (`peer::meeting`). A replica stops only on the evidence of
+//! such a meeting (`fencing`).
 #![forbid(unsafe_code)]
 
-mod audit;
-mod barrier;
-mod config;
-mod contact;
-mod detector;
-mod election;
-mod exclusion;
-mod format;
-mod former;
-mod founders;
+mod consensus;
+mod fencing;
 #[doc(hidden)]
 pub mod fuzz;
-mod history;
-mod horizon;
-mod host;
-mod identity;
-mod level;
-mod lock;
 mod log;
-mod machine;
-mod membership;
-mod metrics;
-mod monitor;
-mod observer;
-mod operation;
-mod pace;
+mod model;
+mod offline;
 mod peer;
-mod proposer;
-mod quorum;
-mod raise;
-mod receive;
-mod recover;
-mod repair;
 mod replica;
-mod reseal;
-mod resident;
-mod restore;
-mod route;
-mod scrub;
-mod service;
+mod runtime;
 #[cfg(test)]
 mod simulation;
-mod space;
-mod standing;
-mod status;
-mod strand;
-mod tasks;
-mod tenure;
-mod terms;
-mod timing;
-mod trace;
-mod types;
 mod upkeep;
-mod verify;
-pub mod watch;
 
-pub use barrier::BarrierError;
-pub use config::{Config, Limits, PeerTls, Reads, StartError, Timing};
-pub use founders::founding_id;
-pub use identity::Invitation;
-pub use lock::lock;
-pub use operation::{ManageError, MemberInfo, Operation, Refusal, TransferError};
+pub use consensus::barrier::BarrierError;
+pub use consensus::proposer::ProposeError;
+pub use fencing::divergence::Divergence;
+pub use model::config::{Config, Limits, PeerTls, Reads, StartError, Timing};
+pub use model::identity::Invitation;
+pub use model::operation::{ManageError, MemberInfo, Operation, Refusal, TransferError};
+pub use model::status::{Announced, Leader, Leadership, ReplicaStatus, Role, Unreachable};
+pub use model::timing::{PeerTiming, Timings};
+pub use model::types::{LEVEL, Member, NodeId};
+pub use offline::founders::founding_id;
+pub use offline::lock::lock;
+pub use offline::recover::Survivor;
+pub use offline::resident::{Resident, resident};
+pub use offline::restore::{Created, FirstReplica, RestoreError, create_from, reserve, restore, unseen_revision};
+pub use offline::verify::{Verified, verify, verify_with_progress};
 pub use peer::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, member_common_name, member_name};
-pub use proposer::ProposeError;
-pub use recover::Survivor;
 pub use replica::Replica;
-pub use resident::{Resident, resident};
-pub use restore::{Created, FirstReplica, RestoreError, create_from, reserve, restore, unseen_revision};
-pub use standing::Divergence;
-pub use status::{Announced, Leader, Leadership, ReplicaStatus, Role, Unreachable};
-pub use timing::{PeerTiming, Timings};
-pub use trace::{Step, Trace, report_steps};
-pub use types::{LEVEL, Member, NodeId};
-pub use verify::{Verified, verify, verify_with_progress};
+pub use runtime::trace::{Step, Trace, report_steps};
+pub use runtime::watch;

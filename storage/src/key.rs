@@ -1,3 +1,5 @@
+//! Keys of records, the tables that they belong to, and revisions.
+
 use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;

@@ -1,3 +1,5 @@
+//! A stored value with its key and revisions.
+
 use std::any::Any;
 use std::fmt;
 use std::ops::Range;

@@ -1,3 +1,5 @@
+//! The store: applies commands, publishes each new state to readers and cursors, and hands the changes to `disk`.
+
 use std::collections::{HashMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;

@@ -1,3 +1,5 @@
+//! An immutable view of the state at one revision: gets, ranges and counts.
+
 use std::collections::HashSet;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};

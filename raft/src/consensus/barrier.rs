@@ -15,10 +15,10 @@ use kontiki_storage::{Revision, Store, View};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::metrics::Metrics;
-use crate::route::Route;
-use crate::types::{NodeId, Vote};
-use crate::watch;
+use super::route::Route;
+use crate::model::types::{NodeId, Vote};
+use crate::runtime::metrics::Metrics;
+use crate::runtime::watch;
 
 /// The maximum number of waiting readers.
 const MAX_WAITING_READERS: usize = 65_536;
@@ -73,7 +73,7 @@ impl Barrier {
     /// A view that contains every write acknowledged before the call, and its log index.
     pub(crate) async fn wait(&self, deadline: Instant) -> Result<(u64, View), BarrierError> {
         if let Some(index) = self.0.route.log.alone().filter(|index| *self.0.applied.borrow() >= Some(*index))
-            && self.0.route.horizon().is_reached()
+            && self.0.route.missing().allow_leading()
         {
             return Ok((index, self.0.store.view()));
         }

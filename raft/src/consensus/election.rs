@@ -22,20 +22,20 @@ use openraft::errors::RaftError;
 use openraft::raft::{VoteRequest, VoteResponse};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::detector::{Ballot, Cause, Detector};
-use crate::route::Route;
+use super::route::Route;
+use crate::fencing::divergence::DivergenceRecord;
+use crate::model::timing::{MAX_TIMEOUT, Measurements};
+use crate::model::types::{LeaderId, Membership, NodeId, TypeConfig, Vote};
+use crate::peer::detector::{Ballot, Cause, Detector};
+use crate::runtime::watch;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::standing::Standing;
-use crate::timing::{MAX_TIMEOUT, Measurements};
-use crate::types::{LeaderId, Membership, NodeId, TypeConfig, Vote};
-use crate::watch;
 
 /// A handle; clones refer to the same replica.
 #[derive(Clone)]
 pub(crate) struct Elections {
     route: Route,
-    standing: Standing,
+    divergence: DivergenceRecord,
     /// The only voter waits until then. It may be an old image or a restored backup, and the living cluster calls it
     /// before.
     listens_until: Instant,
@@ -44,8 +44,8 @@ pub(crate) struct Elections {
 }
 
 impl Elections {
-    pub(crate) fn new(route: Route, standing: Standing, listens_until: Instant) -> Elections {
-        Elections { route, standing, listens_until, invitations: Arc::new(watch::Sender::new(0)) }
+    pub(crate) fn new(route: Route, divergence: DivergenceRecord, listens_until: Instant) -> Elections {
+        Elections { route, divergence, listens_until, invitations: Arc::new(watch::Sender::new(0)) }
     }
 
     fn id(&self) -> NodeId {
@@ -66,7 +66,7 @@ impl Elections {
     }
 
     fn may_lead(&self) -> bool {
-        self.route.horizon().is_reached() && !self.standing.has_diverged()
+        self.route.missing().allow_leading() && !self.divergence.has_diverged()
     }
 
     /// Runs until Raft stops. Errors of Raft below mean just that, and are ignored.
@@ -238,7 +238,7 @@ impl Elections {
             self.detector().leads(self.id());
             let began = Instant::now();
             // A leader that can't serve stays silent, and steps down if nobody replaces it.
-            let serves = self.route.horizon().is_reached()
+            let serves = self.route.missing().allow_leading()
                 && transferred.load(Ordering::Acquire) < vote.leader_id.term
                 && hung.lasted < self.quorum_timeout();
             if serves {

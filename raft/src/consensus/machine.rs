@@ -9,22 +9,22 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use kontiki_storage::codec::CodecError;
-use kontiki_storage::{Export, Fatal, Proposal, Ready, Store};
+use kontiki_storage::{Export, Fatal, Proposal, Store};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
-use crate::format::{decode_membership, encode_membership};
-use crate::former::Former;
-use crate::host;
+use crate::fencing::divergence::DivergenceRecord;
+use crate::fencing::former::Former;
+use crate::fencing::terms::Terms;
 use crate::log::{Log, MEMBERS};
-use crate::metrics::Metrics;
-use crate::standing::Standing;
-use crate::terms::Terms;
-use crate::trace::Trace;
-use crate::types::{
-    Batch, LeaderId, LogId, Member, NodeId, Payload, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
+use crate::model::format::{decode_membership, encode_membership};
+use crate::model::types::{
+    Batch, Image, LogId, Payload, RaftSnapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
 };
-use crate::watch;
+use crate::runtime::host;
+use crate::runtime::metrics::Metrics;
+use crate::runtime::trace::Trace;
+use crate::runtime::watch;
 
 /// Consecutive entries are applied as one batch, up to this uncompressed size.
 const APPLY_BATCH_BYTES: usize = 4 << 20;
@@ -34,20 +34,13 @@ const INLINE_APPLY_BYTES: usize = 256 << 10;
 const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
-pub(crate) type RaftSnapshot = Snapshot<LeaderId, NodeId, Member, Image>;
-
-/// A snapshot that is being sent or was received.
-pub(crate) enum Image {
-    Out(Export),
-    In(Box<Ready>),
-}
 
 pub(crate) struct Machine {
     store: Store,
     log: Log,
     /// The index of the last entry that the store's view contains.
     applied: watch::Sender<Option<u64>>,
-    standing: Standing,
+    divergence: DivergenceRecord,
     terms: Terms,
     former: Former,
     metrics: Metrics,
@@ -66,14 +59,14 @@ impl Machine {
         store: Store,
         log: Log,
         applied: watch::Sender<Option<u64>>,
-        standing: Standing,
+        divergence: DivergenceRecord,
         terms: Terms,
         former: Former,
         metrics: Metrics,
     ) -> Machine {
         // A repair may have replaced the state.
         terms.continue_at(store.applied());
-        Machine { store, log, applied, standing, terms, former, metrics }
+        Machine { store, log, applied, divergence, terms, former, metrics }
     }
 
     /// Call before the state gets this membership.
@@ -197,7 +190,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             self.log.checkpointed(id.index);
             self.shows(id.index);
         }
-        self.standing.set(None).await;
+        self.divergence.set(None).await;
         self.metrics.snapshots_installed.inc();
         Ok(())
     }
@@ -242,7 +235,7 @@ fn decode(batches: &[Option<Batch>]) -> Result<Vec<Cow<'_, [Proposal]>>, CodecEr
 }
 
 /// Runs `apply` on a blocking thread, because it may wait for the disk, while Raft's other tasks share this one's
-/// strand. Retries after a full disk has space again, or a damaged database was replaced.
+/// task group. Retries after a full disk has space again, or a damaged database was replaced.
 async fn with_space<T: Send + 'static>(
     store: &Store,
     apply: impl Fn(&Store) -> Result<T, Fatal> + Send + Sync + 'static,

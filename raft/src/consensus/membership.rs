@@ -12,11 +12,11 @@ use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::identity::joined_id;
-use crate::operation::{ManageError, MemberInfo, Operation, Refusal, Step, TransferError};
+use super::route::{Route, pause};
+use crate::model::identity::joined_id;
+use crate::model::operation::{ManageError, MemberInfo, Operation, Refusal, Step, TransferError};
+use crate::model::types::{Member, Membership, NodeId, Payload, StoredMembership, TypeConfig};
 use crate::peer::Peers;
-use crate::route::{Route, pause};
-use crate::types::{Member, Membership, NodeId, Payload, StoredMembership, TypeConfig};
 
 /// A member is considered reachable if it is connected, and has answered the leader within this time.
 const REACHABLE_WITHIN: Duration = Duration::from_millis(1500);
@@ -110,7 +110,7 @@ impl Manager {
         let raft = &self.0.route.raft;
         let metrics = raft.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader
-            || !self.0.route.horizon().is_reached()
+            || !self.0.route.missing().allow_leading()
             || metrics.membership_config.log_id() != metrics.committed_membership_config.log_id()
         {
             return Step::Again;

@@ -7,14 +7,16 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::machine::Raft;
-use crate::membership::{HANDOVER_RETRY_INTERVAL, Manager};
-use crate::operation::TransferError;
-use crate::route::Route;
-use crate::status::{Leader, Leadership};
-use crate::types::NodeId;
-use crate::watch;
+use super::machine::Raft;
+use super::membership::{HANDOVER_RETRY_INTERVAL, Manager};
+use super::route::Route;
+use crate::model::operation::TransferError;
+use crate::model::status::{Leader, Leadership};
+use crate::model::types::NodeId;
+use crate::runtime::watch;
 
+/// `kontiki-chaos` finds changes of the leader by this target, in the logs of all releases.
+const ROLE_TARGET: &str = "kontiki_raft::monitor";
 /// How long there may be no leader before a warning is logged. An election takes less time.
 const NO_LEADER_WARNING_DELAY: Duration = Duration::from_secs(1);
 /// How often a follower checks that it still hears from its leader.
@@ -60,8 +62,8 @@ pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadershi
                 if leader != logged {
                     let name = leader.as_ref().map(|(name, _)| name);
                     match now.is_leader {
-                        true => tracing::info!(term = now.term, name, "this replica leads"),
-                        false => tracing::info!(term = now.term, leader = name, "following"),
+                        true => tracing::info!(target: ROLE_TARGET, term = now.term, name, "this replica leads"),
+                        false => tracing::info!(target: ROLE_TARGET, term = now.term, leader = name, "following"),
                     }
                     metrics.leader_changes.inc();
                     logged = leader;
@@ -71,7 +73,7 @@ pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadershi
             None if logged.is_some() => {
                 let since: Instant = *without_since.get_or_insert_with(Instant::now);
                 if since.elapsed() >= peers.local().allow(NO_LEADER_WARNING_DELAY) {
-                    tracing::warn!(term = now.term, "no leader: writes and linearizable reads wait for an election");
+                    tracing::warn!(target: ROLE_TARGET, term = now.term, "no leader: writes and linearizable reads wait for an election");
                     logged = None;
                 }
             }
@@ -111,21 +113,21 @@ pub(crate) async fn watch_log(route: Route) {
 
 /// Proves every second that a quorum answers, unless a read has done so. Logs when the quorum is lost or returns.
 pub(crate) async fn watch_quorum(route: Route) {
-    let (quorum, tenure) = (&route.quorum, &route.peers.local().tenure);
+    let (quorum, uptime) = (&route.quorum, &route.peers.local().uptime);
     let mut lost = false;
     loop {
         let until = Instant::now() + QUORUM_CHECK_INTERVAL.max(route.peers.local().measurements.slack());
         let proved = quorum.was_proved() || route.read_index(until).await.is_some();
         quorum.begin_interval();
         if proved {
-            tenure.proved_quorum();
+            uptime.proved_quorum();
         }
         if proved && std::mem::take(&mut lost) {
             tracing::info!("a quorum of the replicas answers again");
         }
         if !proved && quorum.miss() {
             lost = true;
-            tenure.lost_quorum();
+            uptime.lost_quorum();
             tracing::warn!("no quorum of the replicas answers: writes and linearizable reads fail");
         }
         sleep_until(until).await;

@@ -12,13 +12,13 @@ use rand::Rng;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::config::Limits;
-use crate::host;
-use crate::metrics::Metrics;
+use super::route::{Delivery, Route};
+use crate::model::config::Limits;
+use crate::model::types::Batch;
 use crate::peer::message::ProposeAnswer;
-use crate::route::{Delivery, Route};
-use crate::trace::Trace;
-use crate::types::Batch;
+use crate::runtime::host;
+use crate::runtime::metrics::Metrics;
+use crate::runtime::trace::Trace;
 
 /// The number of batches in flight. The second one is encoded and sent during the first one's sync.
 const MAX_BATCHES_IN_FLIGHT: usize = 2;

@@ -9,20 +9,20 @@ use openraft::errors::{ClientWriteError, Fatal, ForwardReason, RaftError};
 use openraft::{LinearizerOption, RaftMetrics, ReadPolicy, ServerState};
 use tokio::time::{Instant, sleep_until};
 
-use crate::format::VoteForm;
-use crate::horizon::Horizon;
+use super::machine::Raft;
+use super::quorum::Quorum;
+use crate::fencing::missing::MissingEntries;
 use crate::log::Log;
-use crate::machine::Raft;
-use crate::metrics::Metrics;
+use crate::model::format::VoteForm;
+use crate::model::status::Leadership;
+use crate::model::timing::MAX_TIMEOUT;
+use crate::model::types::{Batch, NodeId, TypeConfig, Vote};
 use crate::peer::Peers;
 use crate::peer::message::ProposeAnswer;
-use crate::quorum::Quorum;
-use crate::status::Leadership;
-use crate::strand::Strand;
-use crate::tasks::Tasks;
-use crate::timing::MAX_TIMEOUT;
-use crate::types::{Batch, NodeId, TypeConfig, Vote};
-use crate::watch;
+use crate::runtime::metrics::Metrics;
+use crate::runtime::task_group::TaskGroup;
+use crate::runtime::tasks::Tasks;
+use crate::runtime::watch;
 
 /// How long to wait before the same leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -37,7 +37,7 @@ pub(crate) struct Delivery {
 #[derive(Clone)]
 pub(crate) struct Route {
     pub(crate) raft: Raft,
-    pub(crate) strand: Strand,
+    pub(crate) task_group: TaskGroup,
     pub(crate) log: Log,
     pub(crate) peers: Peers,
     pub(crate) leadership: watch::Receiver<Leadership>,
@@ -51,8 +51,8 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    pub(crate) fn horizon(&self) -> &Horizon {
-        &self.peers.local().horizon
+    pub(crate) fn missing(&self) -> &MissingEntries {
+        &self.peers.local().missing
     }
 
     /// Proposes the batch until a leader answers or the time is over.
@@ -82,7 +82,7 @@ impl Route {
     pub(crate) async fn read_index(&self, until: Instant) -> Option<u64> {
         let mut leadership = self.leadership.clone();
         loop {
-            let least = self.horizon().least_read_index();
+            let least = self.missing().least_read_index();
             let index = self.at_leader(&mut leadership, until, || None, |leader| self.confirm(leader)).await;
             if let Some(index) = index.flatten().filter(|index| *index >= least) {
                 self.quorum.prove();
@@ -122,7 +122,7 @@ impl Route {
     /// them.
     async fn propose(&self, leader: Option<NodeId>, batch: &Batch) -> ProposeAnswer {
         match leader {
-            None => self.strand.with(Box::pin(propose_here(&self.raft, &self.peers, batch.clone()))).await,
+            None => self.task_group.with(Box::pin(propose_here(&self.raft, &self.peers, batch.clone()))).await,
             Some(leader) => Box::pin(self.peers.propose(leader, batch)).await,
         }
     }
@@ -140,7 +140,7 @@ impl Route {
     /// so every acknowledged write is committed here. The request serves as the answer to a heartbeat (Raft
     /// dissertation, section 6.4, step 2).
     pub(crate) async fn vouched(&self, voter: NodeId, vote: Vote) -> Option<u64> {
-        if !self.horizon().is_reached() {
+        if !self.missing().allow_leading() {
             return None;
         }
         let index = self.raft.with_raft_state(move |state| {
@@ -155,12 +155,12 @@ impl Route {
             // Entries of earlier terms are committed by the leader's first own entry.
             (quorum && leads && committed.leader_id == own.leader_id).then_some(committed.index)
         });
-        self.strand.with(Box::pin(index)).await.ok()?
+        self.task_group.with(Box::pin(index)).await.ok()?
     }
 
     async fn confirm(&self, leader: Option<NodeId>) -> Option<u64> {
         match leader {
-            None if !self.horizon().is_reached() => None,
+            None if !self.missing().allow_leading() => None,
             None => {
                 if let Some(index) = self.log.alone() {
                     return Some(index);
@@ -220,7 +220,7 @@ pub(crate) async fn pause(leadership: &mut watch::Receiver<Leadership>, until: I
 
 /// Proposes to the local Raft.
 pub(crate) async fn propose_here(raft: &Raft, peers: &Peers, batch: Batch) -> ProposeAnswer {
-    if !peers.local().horizon.is_reached() {
+    if !peers.local().missing.allow_leading() {
         return ProposeAnswer::NotTaken;
     }
     let (start, trace) = (Instant::now(), batch.trace());

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use kontiki_storage::{Revision, codec};
 use serde::{Deserialize, Serialize};
 
-use crate::config::StartError;
 use crate::log::{DIVERGENCE, Log};
-use crate::watch;
+use crate::model::config::StartError;
+use crate::runtime::watch;
 
 /// The difference between this replica's state and the state of most members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,33 +20,33 @@ pub struct Divergence {
 
 /// The recorded divergence. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Standing {
+pub(crate) struct DivergenceRecord {
     log: Log,
-    divergence: Arc<watch::Sender<Option<Divergence>>>,
+    current: Arc<watch::Sender<Option<Divergence>>>,
 }
 
-impl Standing {
-    pub(crate) fn read(log: &Log) -> Result<Standing, StartError> {
+impl DivergenceRecord {
+    pub(crate) fn read(log: &Log) -> Result<DivergenceRecord, StartError> {
         let divergence = log.row(DIVERGENCE, "the recorded divergence")?.flatten();
-        Ok(Standing { log: log.clone(), divergence: Arc::new(watch::Sender::new(divergence)) })
+        Ok(DivergenceRecord { log: log.clone(), current: Arc::new(watch::Sender::new(divergence)) })
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Option<Divergence>> {
-        self.divergence.subscribe()
+        self.current.subscribe()
     }
 
     pub(crate) fn has_diverged(&self) -> bool {
-        self.divergence.borrow().is_some()
+        self.current.borrow().is_some()
     }
 
     /// Publishes and records the divergence. If it can't be written, it is detected again after a restart.
     pub(crate) async fn set(&self, divergence: Option<Divergence>) {
-        if *self.divergence.borrow() == divergence {
+        if *self.current.borrow() == divergence {
             return;
         }
         // Submitted before the change is published, because receivers may stop this replica.
         let writing = codec::seal(DIVERGENCE, &divergence).map(|row| self.log.put(DIVERGENCE, row));
-        self.divergence.set(divergence);
+        self.current.set(divergence);
         let written = match writing {
             Ok(writing) => writing.await,
             Err(error) => Err(std::io::Error::other(error)),

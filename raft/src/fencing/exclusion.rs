@@ -1,7 +1,7 @@
 //! The reasons for which a sound replica must stop taking part in its cluster.
 
-use crate::config::StartError;
 use crate::log::{Log, REMOVED};
+use crate::model::config::StartError;
 
 /// The text of an exclusion other than a removal that a restart must not undo.
 pub(crate) const ROW: &[u8] = b"m/excluded";

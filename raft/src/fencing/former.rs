@@ -7,9 +7,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::config::StartError;
 use crate::log::Log;
-use crate::types::{NodeId, StoredMembership};
+use crate::model::config::StartError;
+use crate::model::types::{NodeId, StoredMembership};
 
 const ROW: &[u8] = b"m/former";
 /// Earlier ones are forgotten. They are still refused, but are not told why.

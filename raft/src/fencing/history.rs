@@ -11,12 +11,12 @@ use kontiki_storage::codec::CodecError;
 use kontiki_storage::{LogPosition, Store};
 use serde::{Deserialize, Serialize};
 
-use crate::format::decode_membership;
-use crate::former::Former;
+use super::former::Former;
+use super::terms::{Opening, Term, Terms};
+use crate::model::format::decode_membership;
+use crate::model::types::{LogId, NodeId, log_id, position};
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::terms::{Opening, Term, Terms};
-use crate::types::{LogId, NodeId, log_id, position};
 
 /// A summary of what a replica has applied. All of it is committed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,11 +13,11 @@ use kontiki_storage::{LogPosition, Store};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::config::StartError;
 use crate::log::Log;
+use crate::model::config::StartError;
+use crate::model::types::log_id;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::types::log_id;
 
 /// The entries that must not be forgotten in a restart.
 pub(crate) const ROW: &[u8] = b"m/horizon";
@@ -36,7 +36,7 @@ pub(crate) type Recorded = BTreeMap<String, Heard>;
 
 /// A handle; clones share the state.
 #[derive(Clone)]
-pub(crate) struct Horizon(Arc<Shared>);
+pub(crate) struct MissingEntries(Arc<Shared>);
 
 struct Shared {
     log: Log,
@@ -47,11 +47,17 @@ struct Shared {
     closed: AtomicBool,
 }
 
-impl Horizon {
-    pub(crate) fn read(log: &Log, store: &Store) -> Result<Horizon, StartError> {
+impl MissingEntries {
+    pub(crate) fn read(log: &Log, store: &Store) -> Result<MissingEntries, StartError> {
         let heard: Recorded = log.row(ROW, "the record of missing entries")?.unwrap_or_default();
         let (any, closed) = (AtomicBool::new(!heard.is_empty()), AtomicBool::new(false));
-        Ok(Horizon(Arc::new(Shared { log: log.clone(), store: store.clone(), heard: Mutex::new(heard), any, closed })))
+        Ok(MissingEntries(Arc::new(Shared {
+            log: log.clone(),
+            store: store.clone(),
+            heard: Mutex::new(heard),
+            any,
+            closed,
+        })))
     }
 
     /// Notes that a peer has applied `entry`. If `durable` is set, this also holds after a restart.
@@ -87,7 +93,7 @@ impl Horizon {
     }
 
     /// Whether this replica has every entry that it knows to be committed, and may therefore lead.
-    pub(crate) fn is_reached(&self) -> bool {
+    pub(crate) fn allow_leading(&self) -> bool {
         self.least_read_index() == 0
     }
 

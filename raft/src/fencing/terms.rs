@@ -7,9 +7,9 @@ use kontiki_storage::LogPosition;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::config::StartError;
 use crate::log::Log;
-use crate::types::{Entry, Payload, log_id, position};
+use crate::model::config::StartError;
+use crate::model::types::{Entry, Payload, log_id, position};
 
 const ROW: &[u8] = b"m/terms";
 /// Earlier ones are forgotten.

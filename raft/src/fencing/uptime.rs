@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::config::StartError;
 use crate::log::Log;
+use crate::model::config::StartError;
 
 /// For how long the replica has served, in all its runs. It is written again whenever that has doubled.
 const ROW: &[u8] = b"m/served";
@@ -45,7 +45,7 @@ impl Claim {
 }
 
 /// How long this replica and its cluster have run.
-pub(crate) struct Tenure {
+pub(crate) struct Uptime {
     log: Log,
     started: Instant,
     /// The time in earlier runs, and the time that is recorded now.
@@ -67,19 +67,19 @@ impl Period {
     }
 }
 
-impl Tenure {
-    pub(crate) fn read(log: &Log) -> Result<Tenure, StartError> {
+impl Uptime {
+    pub(crate) fn read(log: &Log) -> Result<Uptime, StartError> {
         let served_before = log.row(ROW, "the time for which the replica has served")?.unwrap_or_default();
         let (started, recorded) = (Instant::now(), Mutex::new(served_before));
-        Ok(Tenure { log: log.clone(), started, served_before, recorded, quorum: Mutex::default() })
+        Ok(Uptime { log: log.clone(), started, served_before, recorded, quorum: Mutex::default() })
     }
 
-    pub(crate) fn uptime(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
 
     pub(crate) fn claim(&self, revision: Revision, members: usize) -> Claim {
-        let alone_for = (members == 1).then(|| self.served_before + self.uptime());
+        let alone_for = (members == 1).then(|| self.served_before + self.elapsed());
         Claim { revision, quorum_for: self.quorum.lock().map(Period::length), alone_for }
     }
 
@@ -89,7 +89,7 @@ impl Tenure {
 
     pub(crate) fn proved_quorum(&self) {
         self.quorum.lock().get_or_insert(Period { length: Duration::ZERO, at: Instant::now() });
-        let (served, mut recorded) = (self.served_before + self.uptime(), self.recorded.lock());
+        let (served, mut recorded) = (self.served_before + self.elapsed(), self.recorded.lock());
         if served >= MIN_RECORDED.max(*recorded * 2) {
             *recorded = served;
             self.log.note(ROW, &served);

@@ -17,7 +17,7 @@ use kontiki_storage::{codec, sync_dir};
 use rocksdb::DB;
 
 use super::wal::files;
-use crate::config::StartError;
+use crate::model::config::StartError;
 
 const FILE: &str = "SYNCED";
 

@@ -39,12 +39,12 @@ use self::rows::{PURGED, VOTE, inspect, open_db, options, row_key};
 #[cfg(test)]
 pub(crate) use self::wal::{SECTOR, files, written};
 use self::writer::{Done, Job, Writer};
-use crate::config::StartError;
-use crate::format::VoteForm;
-use crate::metrics::Metrics;
-use crate::timing::Median;
-use crate::types::{Entry, LogId, Payload, TypeConfig, Vote, position};
-use crate::watch;
+use crate::model::config::StartError;
+use crate::model::format::VoteForm;
+use crate::model::timing::Median;
+use crate::model::types::{Entry, LogId, Payload, TypeConfig, Vote, position};
+use crate::runtime::metrics::Metrics;
+use crate::runtime::watch;
 
 /// The size of cached entries. Entries that are not durable yet are cached in addition. Small in tests, so that they
 /// read from the disk too.
@@ -612,7 +612,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 mod tests {
     use super::rows::READ_ONLY_MEMORY;
     use super::*;
-    use crate::types::LeaderId;
+    use crate::model::types::LeaderId;
 
     /// Streams of a former leader may continue for a moment after another leader was elected.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

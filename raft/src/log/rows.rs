@@ -13,10 +13,10 @@ use serde::de::DeserializeOwned;
 
 use super::marker::{self, Marker};
 use super::wal;
-use crate::config::StartError;
-use crate::format::{EntryForm, VoteForm};
-use crate::identity::Identity;
-use crate::types::{Entry, LogId, Vote, log_id, position};
+use crate::model::config::StartError;
+use crate::model::format::{EntryForm, VoteForm};
+use crate::model::identity::Identity;
+use crate::model::types::{Entry, LogId, Vote, log_id, position};
 
 /// The memory budget for reading a log once, in bytes.
 pub(super) const READ_ONLY_MEMORY: usize = 16 << 20;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::DBRecoveryMode;
 
-use crate::config::StartError;
+use crate::model::config::StartError;
 
 /// RocksDB splits records into fragments that don't cross a block boundary. Each fragment has a header with checksum,
 /// length and type.

@@ -20,15 +20,15 @@ use tokio::sync::oneshot;
 use super::marker::Marker;
 use super::preallocate::Preallocator;
 use super::rows::{COMMITTED, ENTRY, IDENTITY, PURGED, row_key, write_options};
-use crate::format::EntryForm;
-use crate::metrics::Metrics;
+use crate::model::format::EntryForm;
+use crate::model::timing::Median;
+use crate::model::types::{Entry, LogId, TypeConfig, position, trace_of};
+use crate::runtime::metrics::Metrics;
+use crate::runtime::tasks::message_of;
+use crate::runtime::trace::Trace;
+use crate::runtime::watch;
 #[cfg(test)]
 use crate::simulation::{self, Bug};
-use crate::tasks::message_of;
-use crate::timing::Median;
-use crate::trace::Trace;
-use crate::types::{Entry, LogId, TypeConfig, position, trace_of};
-use crate::watch;
 
 pub(super) enum Job {
     Append {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use kontiki_storage::codec::{CodecError, FORMAT};
 
-use crate::identity::Invitation;
-use crate::types::LEVEL;
+use super::identity::Invitation;
+use super::types::LEVEL;
 
 #[derive(Clone)]
 pub struct Config {

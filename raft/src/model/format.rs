@@ -9,7 +9,7 @@ use kontiki_storage::codec::{self, Blob, CodecError};
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Batch, Entry, LeaderId, Member, Membership, Payload, StoredMembership, Vote, log_id, position};
+use super::types::{Batch, Entry, LeaderId, Member, Membership, Payload, StoredMembership, Vote, log_id, position};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteForm {

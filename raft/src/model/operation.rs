@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Member, NodeId};
+use super::types::{Member, NodeId};
 
 /// A change of the membership or the leadership. Every operation can be retried if its outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use kontiki_storage::Revision;
 use serde::{Deserialize, Serialize};
 
-use crate::types::NodeId;
+use super::types::NodeId;
 
 /// The current leader, as far as this replica knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

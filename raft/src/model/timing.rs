@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::config::Timing;
-use crate::types::{LeaderId, NodeId};
+use super::config::Timing;
+use super::types::{LeaderId, NodeId};
 
 /// The longest time that a replica waits for a leader or for an election.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_storage::codec::{self, CodecError};
-use kontiki_storage::{LogPosition, Outcome, Proposal};
+use kontiki_storage::{Export, LogPosition, Outcome, Proposal, Ready};
 use openraft::vote::leader_id_adv;
 use serde::{Deserialize, Serialize};
 
-use crate::host;
-use crate::trace::Trace;
+use crate::runtime::host;
+use crate::runtime::trace::Trace;
 
 pub type NodeId = u64;
 /// The newest feature level that this build supports. Commands that need a level are proposed only once all members
@@ -27,6 +27,7 @@ pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
 pub(crate) type Membership = openraft::Membership<NodeId, Member>;
 pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, Member>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, Member>;
+pub(crate) type RaftSnapshot = openraft::storage::Snapshot<LeaderId, NodeId, Member, Image>;
 
 openraft::declare_raft_types!(
     pub(crate) TypeConfig:
@@ -37,6 +38,12 @@ openraft::declare_raft_types!(
         LeaderId = LeaderId,
         AsyncRuntime = host::Runtime,
 );
+
+/// A snapshot that is being sent or was received.
+pub(crate) enum Image {
+    Out(Export),
+    In(Box<Ready>),
+}
 
 /// A member as its peers know it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

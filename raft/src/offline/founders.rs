@@ -5,13 +5,13 @@ use std::path::Path;
 use kontiki_storage::codec;
 use rand::Rng;
 
-use crate::config::{Config, StartError};
-use crate::host;
-use crate::identity::{Identity, Invitation, hash, joined_id, node_id};
 use crate::log::{IDENTITY, Log};
+use crate::model::config::{Config, StartError};
+use crate::model::identity::{Identity, Invitation, hash, joined_id, node_id};
+use crate::model::types::{Member, NodeId};
+use crate::runtime::host;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::types::{Member, NodeId};
 
 /// The initial members, which determine the cluster's id, or the members of the cluster to join.
 pub(crate) struct Founders {

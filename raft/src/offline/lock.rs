@@ -10,7 +10,7 @@ use kontiki_storage::create_private_dir;
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 
-use crate::config::StartError;
+use crate::model::config::StartError;
 
 const FILE: &str = "lock";
 

@@ -12,18 +12,18 @@ use kontiki_storage::{Command, Encryption, Options, Proposal, Revision, Store, c
 use openraft::vote::RaftLeaderId;
 use rand::Rng;
 
-use crate::config::StartError;
-use crate::exclusion;
-use crate::format::decode_membership;
-use crate::horizon::{self, Recorded};
-use crate::host;
-use crate::identity::{Identity, node_id};
-use crate::lock::{idle, lock};
+use super::lock::{idle, lock};
+use crate::fencing::divergence::Divergence;
+use crate::fencing::exclusion;
+use crate::fencing::missing::{self, Recorded};
 use crate::log::{self, DIVERGENCE, IDENTITY};
+use crate::model::config::StartError;
+use crate::model::format::decode_membership;
+use crate::model::identity::{Identity, node_id};
+use crate::model::types::{Batch, Entry, LeaderId, LogId, Member, Membership, NodeId, Payload, StoredMembership, Vote};
+use crate::runtime::host;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::standing::Divergence;
-use crate::types::{Batch, Entry, LeaderId, LogId, Member, Membership, NodeId, Payload, StoredMembership, Vote};
 
 const COPY_PREFIX: &str = "before-recovery-";
 
@@ -86,7 +86,7 @@ impl Survivor {
             return Err(error.into());
         }
         let mut membership = decode_membership(&state.membership).map_err(unreadable("the membership"))?;
-        let applied = state.position.map(crate::types::log_id);
+        let applied = state.position.map(crate::model::types::log_id);
         let mut last = None;
         let notes = log::scan(&db, &log_dir, encryption, &mut Err, |entry, _| {
             last = Some(entry.log_id);
@@ -100,7 +100,7 @@ impl Survivor {
         let divergence =
             log::note::<Option<Divergence>>(&db, DIVERGENCE).map_err(unreadable("the recorded divergence"))?;
         let excluded = log::note::<String>(&db, exclusion::ROW).map_err(unreadable("the recorded exclusion"))?;
-        let lacking = log::note::<Recorded>(&db, horizon::ROW).map_err(unreadable("the record of missing entries"))?;
+        let lacking = log::note::<Recorded>(&db, missing::ROW).map_err(unreadable("the record of missing entries"))?;
         let own = membership
             .get_node(&identity.node)
             .cloned()

@@ -13,15 +13,15 @@ use kontiki_storage::Store;
 use openraft::storage::RaftLogStorage;
 use tokio::time::{Instant, sleep};
 
-use crate::config::StartError;
-use crate::format::decode_membership;
-use crate::host;
 use crate::log::{Log, MEMBERS};
+use crate::model::config::StartError;
+use crate::model::format::decode_membership;
+use crate::model::types::{LogId, StoredMembership, Vote};
 use crate::peer::Peers;
-use crate::receive::{Failure, receive};
+use crate::peer::receive::{Failure, receive};
+use crate::runtime::host;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::types::{LogId, StoredMembership, Vote};
 
 /// How long to wait before all peers are asked again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

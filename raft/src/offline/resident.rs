@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use crate::config::StartError;
-use crate::identity::Identity;
+use super::restore::UNFINISHED;
 use crate::log::{self, IDENTITY};
-use crate::restore::UNFINISHED;
+use crate::model::config::StartError;
+use crate::model::identity::Identity;
 
 /// The replica to which a data directory belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]

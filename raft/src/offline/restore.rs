@@ -11,13 +11,13 @@ use kontiki_storage::{
 };
 use rand::Rng;
 
-use crate::config::StartError;
-use crate::format::encode_membership;
-use crate::host;
-use crate::identity::{Identity, node_id};
-use crate::lock::lock;
+use super::lock::lock;
 use crate::log;
-use crate::types::{Member, Membership, StoredMembership, Vote, log_id};
+use crate::model::config::StartError;
+use crate::model::format::encode_membership;
+use crate::model::identity::{Identity, node_id};
+use crate::model::types::{Member, Membership, StoredMembership, Vote, log_id};
+use crate::runtime::host;
 
 /// Exists in a data directory until it is complete. A replica refuses to start with it, because it would begin with an
 /// empty state.

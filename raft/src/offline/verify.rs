@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki_storage::{Encryption, Options, Store, Survey, codec};
 
-use crate::config::StartError;
-use crate::format::decode_membership;
-use crate::identity::Identity;
-use crate::lock::idle;
+use super::lock::idle;
 use crate::log::{self, IDENTITY, Notes};
-use crate::types::{LogId, Payload};
+use crate::model::config::StartError;
+use crate::model::format::decode_membership;
+use crate::model::identity::Identity;
+use crate::model::types::{LogId, Payload};
 
 /// Further defects are only counted.
 const MAX_LISTED_DEFECTS: usize = 50;
@@ -157,7 +157,7 @@ mod tests {
     use kontiki_storage::LogPosition;
 
     use super::*;
-    use crate::types::Vote;
+    use crate::model::types::Vote;
 
     #[test]
     fn newest_log_is_known_by_its_last_entry_and_not_by_its_vote() {

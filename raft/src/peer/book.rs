@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::transport::Connection;
-use crate::types::{Member, NodeId};
+use crate::model::types::{Member, NodeId};
 
 /// Further addresses from peers replace the oldest ones.
 const MAX_RUMOURS: usize = 64;

@@ -26,11 +26,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::model::timing::{MAX_TIMEOUT, Measurements};
+use crate::model::types::{LeaderId, NodeId};
+use crate::runtime::watch;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::timing::{MAX_TIMEOUT, Measurements};
-use crate::types::{LeaderId, NodeId};
-use crate::watch;
 
 /// The second half of a silence is counted in steps. A step in which this process was stalled counts only once.
 const COUNTED_STEPS: u32 = 4;
@@ -293,7 +293,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::config::Timing;
+    use crate::model::config::Timing;
 
     const LEADER: LeaderId = LeaderId { term: 1, node_id: 7 };
     const CANDIDATE: LeaderId = LeaderId { term: 2, node_id: 3 };

@@ -8,7 +8,7 @@ use super::message::{
     AppendAnswer, AppendCall, Hello, Introduction, Probe, ProposeAnswer, Reply, StreamAnswer, TransferAnswer,
     TransferCall, VoteAnswer, VoteCall, Welcome, frame, take_frame,
 };
-use crate::types::TypeConfig;
+use crate::model::types::TypeConfig;
 
 /// Decodes the input as every kind of message, and as a stream of messages.
 pub fn message(body: &[u8]) {

@@ -29,9 +29,9 @@ use super::group::Group;
 use super::slots::{Slot, Slots};
 use super::tls;
 use super::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Transport};
-use crate::config::{Config, PeerTls, StartError};
-use crate::metrics::Metrics;
-use crate::trace::Trace;
+use crate::model::config::{Config, PeerTls, StartError};
+use crate::runtime::metrics::Metrics;
+use crate::runtime::trace::Trace;
 
 /// How often a peer that owes an answer is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(1);

@@ -19,9 +19,9 @@ use super::local::Local;
 use super::meeting::Unmet;
 use super::message::Hello;
 use super::transport::{Body, Connection, Dialed, Ended, PeerError, collect, full};
-use crate::host;
-use crate::trace::Trace;
-use crate::types::{Member, NodeId};
+use crate::model::types::{Member, NodeId};
+use crate::runtime::host;
+use crate::runtime::trace::Trace;
 
 /// How long a peer may take to answer a ping before the connection is closed.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);

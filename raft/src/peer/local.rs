@@ -9,23 +9,22 @@ use parking_lot::Mutex;
 use rand::Rng;
 
 use super::book::Book;
+use super::detector::Detector;
 use super::message::{Hello, Probe};
+use super::pace::Pace;
 use super::transport::Transport;
-use crate::config::{Config, Reads, StartError};
-use crate::detector::Detector;
-use crate::exclusion::Exclusion;
-use crate::former::Former;
-use crate::horizon::Horizon;
-use crate::host;
-use crate::level;
+use crate::fencing::exclusion::Exclusion;
+use crate::fencing::former::Former;
+use crate::fencing::missing::MissingEntries;
+use crate::fencing::terms::Terms;
+use crate::fencing::uptime::Uptime;
 use crate::log::Log;
-use crate::metrics::Metrics;
-use crate::pace::Pace;
-use crate::tenure::Tenure;
-use crate::terms::Terms;
-use crate::timing::Measurements;
-use crate::types::{NodeId, Vote};
-use crate::watch;
+use crate::model::config::{Config, Reads, StartError};
+use crate::model::timing::Measurements;
+use crate::model::types::{NodeId, Vote};
+use crate::runtime::host;
+use crate::runtime::metrics::Metrics;
+use crate::runtime::watch;
 
 /// This replica as its peers see it, and the peers that it has met.
 pub(crate) struct Local {
@@ -42,8 +41,8 @@ pub(crate) struct Local {
     pub(crate) book: Book,
     pub(crate) terms: Terms,
     pub(crate) former: Former,
-    pub(crate) horizon: Horizon,
-    pub(crate) tenure: Tenure,
+    pub(crate) missing: MissingEntries,
+    pub(crate) uptime: Uptime,
     pub(crate) measurements: Arc<Measurements>,
     pub(crate) detector: Detector,
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
@@ -95,8 +94,8 @@ impl Local {
             book: Book::default(),
             terms: Terms::read(&log, store.applied())?,
             former: Former::read(&log)?,
-            horizon: Horizon::read(&log, &store)?,
-            tenure: Tenure::read(&log)?,
+            missing: MissingEntries::read(&log, &store)?,
+            uptime: Uptime::read(&log)?,
             detector: Detector::new(measurements.clone(), config.reads == Reads::Lease),
             measurements,
             log,
@@ -138,7 +137,7 @@ impl Local {
 
     /// Stops serving at once, and has the replica stopped. Returns the reason. Only the first one is kept.
     pub(crate) fn exclude(&self, why: Exclusion) -> String {
-        self.horizon.close();
+        self.missing.close();
         let reason = why.reason(&self.hello.name);
         self.excluded.send_if_modified(|known| {
             let first = known.is_none();
@@ -183,7 +182,7 @@ impl Local {
         if peer.cluster != self.hello.cluster {
             return Err(Refusal::Stranger);
         }
-        let level = level::of(&self.store);
+        let level = self.store.level();
         if peer.level < level {
             return Err(Refusal::TooOld { has: level, own: peer.level });
         }

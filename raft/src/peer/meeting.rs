@@ -17,12 +17,12 @@ use super::book::Seat;
 use super::local::{Local, Refusal};
 use super::message::{DISMISS, HELLO, Hello, Introduction, MEET, Objection, Reply, WHO, Welcome};
 use super::transport::{Connection, Dialed, PeerError, collect, full};
-use crate::exclusion::Exclusion;
-use crate::history::History;
+use crate::fencing::exclusion::Exclusion;
+use crate::fencing::history::History;
+use crate::fencing::uptime::Claim;
+use crate::model::types::NodeId;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::tenure::Claim;
-use crate::types::NodeId;
 
 /// How long the process that is known as a member may take to answer before another one gets its place. The other one
 /// waits for the result, within its timeout for a connection.
@@ -34,7 +34,7 @@ impl Local {
         Ok(Introduction {
             hello: self.hello.clone(),
             process: self.process,
-            uptime: self.tenure.uptime(),
+            uptime: self.uptime.elapsed(),
             claim: self.claim(&history),
             history,
             addresses: self.book.met_at(),
@@ -42,11 +42,11 @@ impl Local {
     }
 
     fn claim(&self, own: &History) -> Claim {
-        self.tenure.claim(self.store.applied_revision(), own.members.len())
+        self.uptime.claim(self.store.applied_revision(), own.members.len())
     }
 
     fn history(&self) -> Result<History, Refusal> {
-        History::of(&self.store, &self.terms, &self.former, self.tenure.has_quorum())
+        History::of(&self.store, &self.terms, &self.former, self.uptime.has_quorum())
             .map_err(|error| Refusal::Log(error.to_string()))
     }
 
@@ -118,7 +118,7 @@ impl Local {
             return Err(Refusal::Stranger);
         }
         if hello.node == self.hello.node {
-            if peer.process != self.process && peer.uptime > self.tenure.uptime() && !admits_clones() {
+            if peer.process != self.process && peer.uptime > self.uptime.elapsed() && !admits_clones() {
                 self.exclude(Exclusion::Duplicate { address: address.to_owned() });
             }
             return Err(Refusal::Itself);
@@ -140,7 +140,7 @@ impl Local {
         self.admit(&peer.hello).await?;
         self.seat(&peer.hello, Some(peer.process), dialed).await?;
         self.book.hear(&peer.addresses);
-        self.tenure.inherit(&peer.claim);
+        self.uptime.inherit(&peer.claim);
         Ok(())
     }
 
@@ -178,7 +178,7 @@ impl Local {
         // A history that never had this replica says nothing about what it must have.
         if let Some(entry) = theirs.applied.filter(|_| theirs.members.contains(&self.hello.node)) {
             let could_go_on = theirs.has_newer_membership(own) || own.voters.len() == 1;
-            self.horizon.hear(name, entry, could_go_on && own.applied.is_some());
+            self.missing.hear(name, entry, could_go_on && own.applied.is_some());
         }
         Ok(())
     }
@@ -191,7 +191,7 @@ impl Local {
             self.exclude(Exclusion::Forked { peer: name.clone() });
             return;
         }
-        self.horizon.retract(name);
+        self.missing.retract(name);
         if is_new {
             self.metrics.peers_refused.with_label_values(&["fork"]).inc();
             tracing::error!(

@@ -15,12 +15,12 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize};
 
 use super::transport::{Body, MAX_MESSAGE_BYTES};
-use crate::format::{EntryForm, VoteForm};
-use crate::history::History;
-use crate::identity::{self, Identity};
-use crate::status::Announced;
-use crate::tenure::Claim;
-use crate::types::{LogId, NodeId, TypeConfig, log_id, position};
+use crate::fencing::history::History;
+use crate::fencing::uptime::Claim;
+use crate::model::format::{EntryForm, VoteForm};
+use crate::model::identity::{self, Identity};
+use crate::model::status::Announced;
+use crate::model::types::{LogId, NodeId, TypeConfig, log_id, position};
 
 /// Exchanges introductions.
 pub(crate) const MEET: &str = "/meet";
@@ -418,7 +418,7 @@ pub(crate) fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, FrameEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Batch, Entry, Payload};
+    use crate::model::types::{Batch, Entry, Payload};
     use kontiki_storage::Proposal;
     use proptest::prelude::*;
 
@@ -445,7 +445,7 @@ mod tests {
     fn append(entries: Vec<Entry>, term: u64) -> AppendEntriesRequest<TypeConfig> {
         let first = entries.first().map_or(0, |entry| entry.log_id.index);
         let before = first.checked_sub(1).map(|index| log_id(LogPosition { index, term, node: 7 }));
-        let vote = crate::types::Vote::new_committed(term, 7);
+        let vote = crate::model::types::Vote::new_committed(term, 7);
         AppendEntriesRequest { vote, prev_log_id: before, entries, leader_commit: None }
     }
 

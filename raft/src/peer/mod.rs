@@ -1,8 +1,9 @@
-//! Communication with the other replicas: connections, requests and the listener.
+//! Communication with the other replicas: connections, requests, snapshots, the listener, and the failure `detector`.
 
 mod book;
 mod chunks;
 mod coalesce;
+pub(crate) mod detector;
 pub(crate) mod fuzz;
 mod gate;
 mod group;
@@ -12,7 +13,9 @@ mod local;
 mod meeting;
 pub(crate) mod message;
 mod network;
+mod pace;
 mod peers;
+pub(crate) mod receive;
 mod slots;
 mod tls;
 pub(crate) mod transport;

@@ -32,11 +32,10 @@ use super::message::{
 };
 use super::peers::{Peer, Peers};
 use super::transport::PeerError;
-use crate::format::VoteForm;
-use crate::machine::{Image, RaftSnapshot};
-use crate::trace::Trace;
-use crate::types::{Member, NodeId, TypeConfig, Vote, trace_of};
-use crate::watch;
+use crate::model::format::VoteForm;
+use crate::model::types::{Image, Member, NodeId, RaftSnapshot, TypeConfig, Vote, trace_of};
+use crate::runtime::trace::Trace;
+use crate::runtime::watch;
 
 /// How long the next heartbeat waits for the answer to the last one.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -356,7 +355,7 @@ async fn send_snapshot(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Entry, LeaderId, LogId, Payload};
+    use crate::model::types::{Entry, LeaderId, LogId, Payload};
 
     #[tokio::test]
     async fn stream_ends_at_a_purged_range() {

@@ -20,16 +20,16 @@ use super::message::{
     READ_INDEX, STATE, STATUS, StateCall, VoteAnswer, VoteCall, WITNESS, frame,
 };
 use super::transport::{PeerError, Transport};
-use crate::config::{Config, StartError};
-use crate::exclusion::Exclusion;
-use crate::format::VoteForm;
+use crate::fencing::exclusion::Exclusion;
 use crate::log::Log;
-use crate::metrics::Metrics;
-use crate::operation::{Operation, Step};
-use crate::status::{ReplicaStatus, Unreachable};
-use crate::timing::{MAX_TIMEOUT, PROBE_INTERVAL};
-use crate::types::{Batch, Member, NodeId, TypeConfig, Vote};
-use crate::watch;
+use crate::model::config::{Config, StartError};
+use crate::model::format::VoteForm;
+use crate::model::operation::{Operation, Step};
+use crate::model::status::{ReplicaStatus, Unreachable};
+use crate::model::timing::{MAX_TIMEOUT, PROBE_INTERVAL};
+use crate::model::types::{Batch, Member, NodeId, TypeConfig, Vote};
+use crate::runtime::metrics::Metrics;
+use crate::runtime::watch;
 
 /// How long to wait for the outcome of a batch. The leader may change earlier.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,8 +7,8 @@ use kontiki_storage::{Ready, SnapshotError, Staged};
 use tokio::task::JoinError;
 use tokio::time::{Instant, timeout};
 
-use crate::host;
 use crate::peer::message::{FrameError, Frames};
+use crate::runtime::host;
 
 /// How long the next chunk may take. If the sender's machine has failed, the kernel may keep the connection for 15
 /// minutes, and other replicas can't send a snapshot meanwhile.

@@ -22,7 +22,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::time::Instant;
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
-use crate::config::{PeerTls, StartError};
+use crate::model::config::{PeerTls, StartError};
 
 pub const MEMBER_ORGANIZATION: &str = "kontiki:members";
 /// All members share this DNS name, because their addresses may change. The common name identifies the member.

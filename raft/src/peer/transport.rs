@@ -11,10 +11,10 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Response, StatusCode};
 use tokio::time::Instant;
 
-use crate::config::{PeerTls, StartError};
-use crate::metrics::Metrics;
-use crate::trace::Trace;
-use crate::types::NodeId;
+use crate::model::config::{PeerTls, StartError};
+use crate::model::types::NodeId;
+use crate::runtime::metrics::Metrics;
+use crate::runtime::trace::Trace;
 
 /// The maximum size of a message. An append holds a few entries, each of a bounded batch. Chunks of snapshots are
 /// smaller.

@@ -1,5 +1,8 @@
 //! A replica: the log, the store, Raft, and connections to its peers.
 
+mod observer;
+mod service;
+
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -8,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use kontiki_storage::{
-    Archive, Command, DatabaseStats, OpenError, Outcome, Revision, Store, Transaction, View, create_private_dir,
+    Archive, Command, DatabaseStats, OpenError, Outcome, Revision, Store, Transaction, View, create_private_dir, level,
 };
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{InitializeError, RaftError};
@@ -17,46 +20,45 @@ use prometheus::Registry;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::audit::Audit;
-use crate::barrier::{Barrier, BarrierError};
-use crate::config::{Config, PeerTls, StartError};
-use crate::contact;
-use crate::election::Elections;
-use crate::exclusion::Exclusion;
-use crate::format::decode_membership;
-use crate::founders::{self, Founders};
-use crate::host;
-use crate::identity::Invitation;
-use crate::level;
+use self::observer::{Observer, index};
+use self::service::Service;
+use crate::consensus::barrier::{Barrier, BarrierError};
+use crate::consensus::election::Elections;
+use crate::consensus::machine::{Machine, Raft};
+use crate::consensus::membership::{self, HANDOVER_TIMEOUT, Manager};
+use crate::consensus::monitor;
+use crate::consensus::proposer::{ProposeError, Proposer};
+use crate::consensus::quorum::Quorum;
+use crate::consensus::route::Route;
+use crate::fencing::divergence::{Divergence, DivergenceRecord};
+use crate::fencing::exclusion::Exclusion;
 use crate::log::{Log, MEMBERS};
-use crate::machine::{Machine, Raft};
-use crate::membership::{self, HANDOVER_TIMEOUT, Manager};
-use crate::metrics::{Metrics, Scrape};
-use crate::monitor;
-use crate::observer::{Observer, index};
-use crate::operation::{ManageError, MemberInfo, Operation, TransferError};
+use crate::model::config::{Config, PeerTls, StartError};
+use crate::model::format::decode_membership;
+use crate::model::identity::Invitation;
+use crate::model::operation::{ManageError, MemberInfo, Operation, TransferError};
+use crate::model::status::{Announced, Leadership, ReplicaStatus, Unreachable};
+use crate::model::timing::{MAX_TIMEOUT, Timings};
+use crate::model::types::{NodeId, log_id};
+use crate::offline::founders::{self, Founders};
+use crate::offline::repair;
+use crate::offline::resident;
 use crate::peer::message::Hello;
 use crate::peer::transport::Transport;
 use crate::peer::{Http, Network, Peers};
-use crate::proposer::{ProposeError, Proposer};
-use crate::quorum::Quorum;
-use crate::raise::Raise;
-use crate::repair;
-use crate::reseal::Resealer;
-use crate::resident;
-use crate::route::Route;
-use crate::scrub::Scrubber;
-use crate::service::Service;
-use crate::space::{Space, SpaceMonitor};
-use crate::standing::{Divergence, Standing};
-use crate::status::{Announced, Leadership, ReplicaStatus, Unreachable};
-use crate::strand;
-use crate::tasks::Tasks;
-use crate::timing::{MAX_TIMEOUT, Timings};
-use crate::trace::Trace;
-use crate::types::{NodeId, log_id};
-use crate::upkeep::Upkeep;
-use crate::watch;
+use crate::runtime::host;
+use crate::runtime::metrics::{Metrics, Scrape};
+use crate::runtime::task_group;
+use crate::runtime::tasks::Tasks;
+use crate::runtime::trace::Trace;
+use crate::runtime::watch;
+use crate::upkeep::audit::Audit;
+use crate::upkeep::contact;
+use crate::upkeep::purge::Purger;
+use crate::upkeep::raise::Raise;
+use crate::upkeep::reseal::Resealer;
+use crate::upkeep::scrub::Scrubber;
+use crate::upkeep::space::{Space, SpaceMonitor};
 
 /// How long Raft may take to stop, and the state to be flushed afterwards. Both may wait for a disk that hangs.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -138,8 +140,8 @@ impl Replica {
                 "the cluster has several replicas, so this one needs a peer address".into(),
             ));
         }
-        if level::of(&store) > config.level {
-            return Err(StartError::TooOld { has: level::of(&store), own: config.level });
+        if store.level() > config.level {
+            return Err(StartError::TooOld { has: store.level(), own: config.level });
         }
         if let Some(applied) = store.applied() {
             log.checkpointed(applied.index);
@@ -158,10 +160,10 @@ impl Replica {
             peers.update(founders.members.iter().map(|(id, member)| (id, member)));
         }
         let (applied, applied_seen) = watch::channel(store.applied().map(|position| position.index));
-        let standing = Standing::read(&log)?;
+        let divergence = DivergenceRecord::read(&log)?;
         let (terms, former) = (peers.local().terms.clone(), peers.local().former.clone());
         let machine =
-            Machine::new(store.clone(), log.clone(), applied, standing.clone(), terms, former, metrics.clone());
+            Machine::new(store.clone(), log.clone(), applied, divergence.clone(), terms, former, metrics.clone());
         let network = Network::new(peers.clone());
         if config.peer_listen.is_some() && log.vote().is_some() {
             // The replica may have promised a lease to a leader before it stopped. It must not vote until that lease
@@ -171,7 +173,7 @@ impl Replica {
         let raft = openraft::Raft::build(identity.node, raft_config(&config)?, network, log.clone(), machine).await;
         let raft: Raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
         let tasks = Tasks::new();
-        let ((), strand) = tasks.enter(|| strand::make(|| raft.run()));
+        let ((), task_group) = tasks.enter(|| task_group::make(|| raft.run()));
         if !log.is_pristine() {
             let members = raft.with_raft_state(|state| state.membership_state.effective().nodes().count()).await;
             let members = members.map_err(|error| StartError::Raft(error.to_string()))?;
@@ -192,7 +194,7 @@ impl Replica {
         let (lead, leadership) = watch::channel(Leadership::default());
         let route = Route {
             raft: raft.clone(),
-            strand,
+            task_group,
             log: log.clone(),
             peers: peers.clone(),
             leadership: leadership.clone(),
@@ -204,7 +206,7 @@ impl Replica {
         };
         let manager = Manager::new(route.clone());
         let space = Arc::new(Space::default());
-        let upkeep = Upkeep {
+        let purger = Purger {
             raft: raft.clone(),
             log: log.clone(),
             peers: peers.clone(),
@@ -226,7 +228,7 @@ impl Replica {
         let audit = Audit {
             route: route.clone(),
             store: store.clone(),
-            standing: standing.clone(),
+            divergence: divergence.clone(),
             every: config.timing.audit,
         };
         let scrubber = Scrubber {
@@ -238,14 +240,14 @@ impl Replica {
         };
         let resealer = Resealer { store: store.clone(), log: log.clone(), metrics: metrics.clone() };
         let listens = if config.peer_listen.is_some() { config.timing.listening() } else { Duration::ZERO };
-        let elections = Elections::new(route.clone(), standing.clone(), Instant::now() + listens);
+        let elections = Elections::new(route.clone(), divergence.clone(), Instant::now() + listens);
         let mut running = vec![
             tasks.spawn(monitor::watch_leadership(route.clone(), lead)),
             tasks.spawn(elections.clone().run()),
             tasks.spawn(monitor::watch_log(route.clone())),
             tasks.spawn(contact::watch_for_exclusion(route.clone())),
             tasks.spawn_endless(monitor::check_core(route.clone())),
-            tasks.spawn_endless(upkeep.run()),
+            tasks.spawn_endless(purger.run()),
             tasks.spawn_endless(space_monitor.run()),
             tasks.spawn_endless(audit.run()),
             tasks.spawn_endless(scrubber.run()),
@@ -272,7 +274,7 @@ impl Replica {
             store: store.clone(),
             leadership: leadership.clone(),
             quorum: route.quorum.clone(),
-            standing,
+            divergence,
         };
         let barrier = Barrier::new(route.clone(), store.clone(), applied_seen, metrics.clone());
         if config.peer_listen.is_some() {
@@ -336,7 +338,7 @@ impl Replica {
     }
 
     #[cfg(test)]
-    pub(crate) fn role(&self) -> crate::status::Role {
+    pub(crate) fn role(&self) -> crate::model::status::Role {
         self.0.observer.role()
     }
 
@@ -379,7 +381,7 @@ impl Replica {
         }
         let needed = command.level();
         if needed > level::FIRST {
-            let has = level::of(&self.0.store);
+            let has = self.0.store.level();
             if needed > has {
                 return Err(ProposeError::Unsupported { needed, has });
             }
@@ -410,7 +412,7 @@ impl Replica {
 
     /// Whether this replica's state has diverged from most replicas. It must not be served then.
     pub fn divergence(&self) -> watch::Receiver<Option<Divergence>> {
-        self.0.observer.standing.watch()
+        self.0.observer.divergence.watch()
     }
 
     /// Waits until the replica fails, and returns the reason. It serves no more requests then, and the process should
@@ -541,7 +543,7 @@ impl Inner {
         metrics.applied_index.set(index(&raft.last_applied) as i64);
         metrics.purged_index.set(index(&raft.purged) as i64);
         metrics.state_diverged.set(self.observer.has_diverged().into());
-        metrics.feature_level.set(level::of(&self.store).into());
+        metrics.feature_level.set(self.store.level().into());
         metrics.log_bytes.set(self.log.size() as i64);
         metrics.proposals_pending.set(self.proposer.pending() as i64);
         metrics.proposals_pending_bytes.set(self.proposer.pending_bytes() as i64);
@@ -609,7 +611,7 @@ fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
         // A member may return with an older copy of its data directory. It receives again what it lacks.
         allow_log_reversion: Some(true),
         broadcast_submitted_on_append: Some(true),
-        // `upkeep` decides when the log is purged.
+        // `upkeep::purge` decides when the log is purged.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,

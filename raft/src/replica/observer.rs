@@ -4,15 +4,14 @@ use kontiki_storage::Store;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
-use crate::identity::Identity;
-use crate::level;
+use crate::consensus::machine::Raft;
+use crate::consensus::quorum::Quorum;
+use crate::fencing::divergence::DivergenceRecord;
 use crate::log::Log;
-use crate::machine::Raft;
-use crate::quorum::Quorum;
-use crate::standing::Standing;
-use crate::status::{Announced, Leadership, ReplicaStatus, Role};
-use crate::types::LogId;
-use crate::watch;
+use crate::model::identity::Identity;
+use crate::model::status::{Announced, Leadership, ReplicaStatus, Role};
+use crate::model::types::LogId;
+use crate::runtime::watch;
 
 /// Reads the components that determine the status.
 #[derive(Clone)]
@@ -25,7 +24,7 @@ pub(crate) struct Observer {
     pub(crate) store: Store,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) quorum: Quorum,
-    pub(crate) standing: Standing,
+    pub(crate) divergence: DivergenceRecord,
 }
 
 impl Observer {
@@ -34,7 +33,7 @@ impl Observer {
     }
 
     pub(crate) fn has_diverged(&self) -> bool {
-        self.standing.has_diverged()
+        self.divergence.has_diverged()
     }
 
     pub(crate) fn role(&self) -> Role {
@@ -63,7 +62,7 @@ impl Observer {
             announced: self.announced.clone(),
             role,
             level: self.level,
-            feature_level: level::of(&self.store),
+            feature_level: self.store.level(),
             term: raft.current_term,
             leader,
             last_log_index: raft.last_log_index.unwrap_or(0),

@@ -21,33 +21,33 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
-use crate::barrier::Barrier;
-use crate::election::Elections;
-use crate::exclusion::Exclusion;
-use crate::format::{VoteForm, decode_membership};
-use crate::history::contradicts;
-use crate::host;
+use super::observer::Observer;
+use crate::consensus::barrier::Barrier;
+use crate::consensus::election::Elections;
+use crate::consensus::machine::Raft;
+use crate::consensus::membership::Manager;
+use crate::consensus::route::{Route, propose_here};
+use crate::fencing::exclusion::Exclusion;
+use crate::fencing::history::contradicts;
 use crate::log::Log;
-use crate::machine::{Image, Raft};
-use crate::membership::Manager;
-use crate::observer::Observer;
-use crate::operation::Operation;
+use crate::model::format::{VoteForm, decode_membership};
+use crate::model::operation::Operation;
+use crate::model::types::{Batch, Image, LogId, NodeId, SnapshotMeta, TypeConfig, Vote, log_id};
 use crate::peer::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
     MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, Reply, SNAPSHOT, SNAPSHOT_BASIS,
     STATE, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WHO,
     WITNESS, Welcome, frame,
 };
+use crate::peer::receive::{Failure, receive};
 use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, full};
 use crate::peer::{Local, Peers, Refusal, chunks};
-use crate::receive::{Failure, receive};
-use crate::route::{Route, propose_here};
+use crate::runtime::host;
+use crate::runtime::tasks::{Tasks, message_of};
+use crate::runtime::trace::Trace;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::space::Space;
-use crate::tasks::{Tasks, message_of};
-use crate::trace::Trace;
-use crate::types::{Batch, LogId, NodeId, SnapshotMeta, TypeConfig, Vote, log_id};
+use crate::upkeep::space::Space;
 
 /// Concurrent requests of all peers, except streams of appends.
 const MAX_REQUESTS: usize = 512;
@@ -174,7 +174,7 @@ impl Service {
         body: Body,
     ) -> Result<Body, Rejected> {
         if matches!(path, MEET | HELLO | WHO) {
-            // Without a place among the requests, because a removed member could take all of them.
+            // Without a permit, because a removed member could take all of them.
             let (bytes, local) = (whole(body, MAX_HELLO_BYTES).await?, self.local());
             return match path {
                 MEET => encoded(&Box::pin(self.meet(caller, decoded(&bytes)?)).await?),
@@ -206,7 +206,7 @@ impl Service {
         if path == STATE {
             return self.state(body).await;
         }
-        let Ok(_place) = self.requests.try_acquire() else {
+        let Ok(_permit) = self.requests.try_acquire() else {
             self.local().metrics.peer_requests_rejected.inc();
             return Err(Rejected(StatusCode::TOO_MANY_REQUESTS, "too many requests at once".into()));
         };
@@ -347,7 +347,7 @@ impl Service {
         };
         // A replica that lacks committed entries may need them from this peer.
         if known
-            || !self.local().horizon.is_reached()
+            || !self.local().missing.allow_leading()
             || self.barrier.wait(Instant::now() + self.local().allow(REMOVAL_CHECK_TIMEOUT)).await.is_err()
         {
             return false;

@@ -11,12 +11,12 @@ use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime};
 use self::process::{ThreadRng, thread_rng};
 #[cfg(not(test))]
 pub(crate) use self::process::{blocking, rng};
+use super::task_group;
+use super::watch::InOrder;
 #[cfg(test)]
 use crate::simulation::host::{ThreadRng, thread_rng};
 #[cfg(test)]
 pub(crate) use crate::simulation::host::{blocking, rng};
-use crate::strand;
-use crate::watch::InOrder;
 
 #[cfg(not(test))]
 mod process {
@@ -39,13 +39,13 @@ mod process {
     }
 }
 
-/// Tokio's runtime with the randomness above, the channels of `watch`, and strands.
+/// Tokio's runtime with the randomness above, the channels of `watch`, and task groups.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
 impl AsyncRuntime for Runtime {
-    type JoinError = strand::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = strand::JoinHandle<T>;
+    type JoinError = task_group::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = task_group::JoinHandle<T>;
     type Sleep = tokio::time::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = tokio::time::error::Elapsed;
@@ -61,7 +61,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        strand::spawn(future)
+        task_group::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -80,8 +80,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::timeout_at(deadline, future)
     }
 
-    fn is_panic(error: &strand::JoinError) -> bool {
-        *error == strand::JoinError::Panic
+    fn is_panic(error: &task_group::JoinError) -> bool {
+        *error == task_group::JoinError::Panic
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {

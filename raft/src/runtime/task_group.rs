@@ -1,6 +1,6 @@
-//! A strand runs several futures as one Tokio task. Raft's core, log I/O and state machine form a strand. Each log
-//! entry passes between them five times. As separate Tokio tasks, each pass could wake a thread, which takes longer
-//! than the work itself. In a strand, a wake-up sets a bit.
+//! A task group runs several futures as one Tokio task. Raft's core, log I/O and state machine form such a group. Each
+//! log entry passes between them five times. As separate Tokio tasks, each pass could wake a thread, which takes longer
+//! than the work itself. In a group, a wake-up sets a bit.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -19,22 +19,22 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::coop;
 
-use crate::tasks::Tasks;
+use super::tasks::Tasks;
 
 thread_local! {
-    /// Collects the futures that are spawned while a strand is created.
+    /// Collects the futures that are spawned while a task group is created.
     static MADE: RefCell<Option<Vec<BoxFuture<'static, ()>>>> = const { RefCell::new(None) };
 }
 
 /// Runs everything that `start` spawns as one task. These futures must not end before the replica does. Futures that
 /// they spawn later become tasks of their own.
-pub(crate) fn make<T>(start: impl FnOnce() -> T) -> (T, Strand) {
+pub(crate) fn make<T>(start: impl FnOnce() -> T) -> (T, TaskGroup) {
     let before = MADE.replace(Some(Vec::new()));
     let started = start();
     let parts = MADE.replace(before).unwrap_or_default();
-    let strand = Arc::new(Shared::new(parts));
-    let handle = Strand(Arc::downgrade(&strand));
-    tokio::spawn(Whole(strand));
+    let task_group = Arc::new(Shared::new(parts));
+    let handle = TaskGroup(Arc::downgrade(&task_group));
+    tokio::spawn(Driver(task_group));
     (started, handle)
 }
 
@@ -108,9 +108,9 @@ const MAX_ROUNDS: usize = 64;
 /// The same limit on a caller's task. This is enough for one log entry.
 const MAX_INLINE_ROUNDS: usize = 8;
 
-/// A handle; clones refer to the same strand. The runtime's task owns the parts.
+/// A handle; clones refer to the same task group. The runtime's task owns the parts.
 #[derive(Clone)]
-pub(crate) struct Strand(Weak<Shared>);
+pub(crate) struct TaskGroup(Weak<Shared>);
 
 struct Shared {
     woken: Arc<Woken>,
@@ -145,14 +145,14 @@ impl Wake for PartWaker {
     }
 }
 
-impl Strand {
+impl TaskGroup {
     /// Polls `future`, which needs the parts to make progress. If the parts are idle, they run on the caller's task, so
     /// that no other thread must wake up.
     pub(crate) async fn with<F: Future + Unpin>(&self, mut future: F) -> F::Output {
         let mut begun = false;
         poll_fn(|context| {
-            let strand = if std::mem::replace(&mut begun, true) { None } else { self.0.upgrade() };
-            let turn = strand.as_ref().and_then(|strand| strand.turn(|bits| bits == 0));
+            let task_group = if std::mem::replace(&mut begun, true) { None } else { self.0.upgrade() };
+            let turn = task_group.as_ref().and_then(|task_group| task_group.turn(|bits| bits == 0));
             match (future.poll_unpin(context), turn) {
                 (Poll::Pending, Some(turn)) => {
                     turn.poll(MAX_INLINE_ROUNDS);
@@ -224,10 +224,10 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// The task that polls the strand on the runtime.
-struct Whole(Arc<Shared>);
+/// The task that polls the task group on the runtime.
+struct Driver(Arc<Shared>);
 
-impl Future for Whole {
+impl Future for Driver {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
@@ -280,31 +280,31 @@ mod tests {
 
     #[tokio::test]
     async fn idle_parts_run_on_the_callers_task() {
-        let ((questions, parts), strand) = make(relay);
+        let ((questions, parts), task_group) = make(relay);
         // The first poll belongs to the runtime's task.
-        assert!(strand.with(Box::pin(ask(questions.clone(), 1))).now_or_never().is_none());
+        assert!(task_group.with(Box::pin(ask(questions.clone(), 1))).now_or_never().is_none());
         tokio::task::yield_now().await;
-        assert_eq!(strand.with(Box::pin(ask(questions.clone(), 2))).now_or_never(), Some(4));
+        assert_eq!(task_group.with(Box::pin(ask(questions.clone(), 2))).now_or_never(), Some(4));
         assert_eq!(ask(questions.clone(), 3).await, 6);
         drop(questions);
         for part in parts {
             timeout(Duration::from_secs(10), part).await.unwrap().unwrap();
         }
         tokio::task::yield_now().await;
-        assert!(strand.0.upgrade().is_none(), "the runtime's task goes on");
+        assert!(task_group.0.upgrade().is_none(), "the runtime's task goes on");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn no_wake_is_lost_between_threads() {
-        let ((questions, _parts), strand) = make(relay);
+        let ((questions, _parts), task_group) = make(relay);
         let callers = (0..8).map(|caller: u32| {
-            let (questions, strand) = (questions.clone(), strand.clone());
+            let (questions, task_group) = (questions.clone(), task_group.clone());
             tokio::spawn(async move {
                 for n in 0..2_000 {
                     let number = 2_000 * caller + n;
                     let answer = match n % 3 {
                         0 => ask(questions.clone(), number).await,
-                        _ => strand.with(Box::pin(ask(questions.clone(), number))).await,
+                        _ => task_group.with(Box::pin(ask(questions.clone(), number))).await,
                     };
                     assert_eq!(answer, 2 * number);
                 }

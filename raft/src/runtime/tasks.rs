@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::watch;
+use super::watch;
 
 /// Unanswered checks in a row after which Raft's core counts as hanging. Checks are counted instead of time, so that a
 /// process that was suspended doesn't end itself.

@@ -132,14 +132,14 @@ impl<T> Receiver<T> {
 
     /// Waits for a value that has not been seen. Fails when all senders are gone.
     pub async fn changed(&mut self) -> Result<(), RecvError> {
-        let mut place = Place { channel: &self.channel, number: None };
+        let mut waiter = Waiter { channel: &self.channel, number: None };
         let changes = poll_fn(|context| {
             if let Poll::Ready(changes) = self.channel.look(self.seen) {
                 // The sender has already emptied the queue.
-                place.number = None;
+                waiter.number = None;
                 return Poll::Ready(changes);
             }
-            place.take(context.waker());
+            waiter.enqueue(context.waker());
             self.channel.look(self.seen)
         });
         self.seen = changes.await?;
@@ -156,28 +156,28 @@ impl<T> Receiver<T> {
     }
 }
 
-/// A place in the queue. Dropping it leaves the queue.
-struct Place<'a, T> {
+/// An entry of the queue. Dropping it leaves the queue.
+struct Waiter<'a, T> {
     channel: &'a Channel<T>,
     number: Option<u64>,
 }
 
-impl<T> Place<'_, T> {
-    fn take(&mut self, waker: &Waker) {
+impl<T> Waiter<'_, T> {
+    fn enqueue(&mut self, waker: &Waker) {
         let mut queue = self.channel.queue.lock();
         match self.number.and_then(|number| queue.at(number)) {
             Some(at) => queue.waiting[at].1.clone_from(waker),
             None => {
                 self.number = Some(queue.next);
-                let place = (queue.next, waker.clone());
+                let entry = (queue.next, waker.clone());
                 queue.next += 1;
-                queue.waiting.push(place);
+                queue.waiting.push(entry);
             }
         }
     }
 }
 
-impl<T> Drop for Place<'_, T> {
+impl<T> Drop for Waiter<'_, T> {
     fn drop(&mut self) {
         if let Some(left) = self.number {
             let mut queue = self.channel.queue.lock();

@@ -37,11 +37,11 @@ use super::host::Host;
 use super::network::{Network, Weather};
 use super::witness::Witness;
 use super::{Bug, MISHAP_BUGS};
-use crate::config::{Config, PeerTls, Reads, StartError};
-use crate::identity::Invitation;
-use crate::operation::Operation;
+use crate::model::config::{Config, PeerTls, Reads, StartError};
+use crate::model::identity::Invitation;
+use crate::model::operation::Operation;
+use crate::model::status::Role;
 use crate::replica::Replica;
-use crate::status::Role;
 
 pub(super) const CALM: Weather = Weather { delay: (1, 2), long_delay: (1, 2), delayed: 0.0, lost: 0.0, repeated: 0.0 };
 /// How long the replicas may take to agree after the last fault, in milliseconds.

@@ -1,4 +1,4 @@
-//! Replaces `crate::host` for simulated replicas: everything runs on one thread, and random numbers depend on the seed.
+//! Replaces `crate::runtime::host` for simulated replicas: everything runs on one thread, and random numbers depend on the seed.
 //! Other tests use the real implementations.
 
 use std::cell::RefCell;

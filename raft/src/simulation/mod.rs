@@ -30,7 +30,7 @@ use self::cluster::{CALM, Cluster, Report, runtime};
 use self::disk::Disk;
 pub(crate) use self::host::Host;
 use self::network::Network;
-use crate::config::Config;
+use crate::model::config::Config;
 use crate::replica::Replica;
 
 /// The default seeds.

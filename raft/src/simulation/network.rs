@@ -24,11 +24,11 @@ use tokio::task::AbortHandle;
 
 use super::Bug;
 use super::cluster::Field;
-use crate::metrics::Metrics;
+use crate::model::types::Batch;
 use crate::peer::message::{APPEND_STREAM, PROPOSE, SNAPSHOT, STATE, STATUS};
 use crate::peer::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Transport, full};
-use crate::trace::Trace;
-use crate::types::Batch;
+use crate::runtime::metrics::Metrics;
+use crate::runtime::trace::Trace;
 
 type Action = Box<dyn FnOnce() + Send>;
 type Reply<T> = Arc<Mutex<Option<oneshot::Sender<T>>>>;
@@ -68,7 +68,7 @@ struct State {
     rejected: Vec<Vec<bool>>,
     field: Field,
     wires: Vec<Weak<Wire>>,
-    places: Vec<Place>,
+    endpoints: Vec<Endpoint>,
     /// Messages in transit, by time of arrival and order of sending.
     parcels: BTreeMap<(u64, u64), Parcel>,
     sent: u64,
@@ -81,7 +81,7 @@ struct State {
 }
 
 #[derive(Default)]
-struct Place {
+struct Endpoint {
     /// Counts the starts of a replica. Connections end with it.
     life: u64,
     listens: Option<(Arc<dyn Handler>, Handle)>,
@@ -127,7 +127,7 @@ impl Network {
             rejected: vec![vec![false; ends]; ends],
             field: Field::NONE,
             wires: Vec::new(),
-            places: names.iter().map(|_| Place::default()).collect(),
+            endpoints: names.iter().map(|_| Endpoint::default()).collect(),
             addresses: names.clone(),
             names,
             parcels: BTreeMap::new(),
@@ -208,13 +208,13 @@ impl Network {
 
     /// Closes all connections to a replica whose process has ended.
     pub(crate) fn hang_up(&self, at: usize) {
-        let place = {
+        let endpoint = {
             let mut state = self.0.lock();
-            let place = &mut state.places[at];
-            place.life += 1;
-            place.listens.take()
+            let endpoint = &mut state.endpoints[at];
+            endpoint.life += 1;
+            endpoint.listens.take()
         };
-        drop(place);
+        drop(endpoint);
         for wire in self.wires(|wire| wire.to == at) {
             self.send(at, wire.from, "reset", 0, move || wire.close());
         }
@@ -292,14 +292,14 @@ impl Network {
     }
 
     fn life(&self, at: usize) -> u64 {
-        self.0.lock().places[at].life
+        self.0.lock().endpoints[at].life
     }
 
     /// The handler of a replica, if it has not restarted since.
     fn listener(&self, at: usize, life: u64) -> Option<(Arc<dyn Handler>, Handle)> {
         let state = self.0.lock();
-        let place = &state.places[at];
-        place.listens.clone().filter(|_| place.life == life)
+        let endpoint = &state.endpoints[at];
+        endpoint.listens.clone().filter(|_| endpoint.life == life)
     }
 }
 
@@ -389,7 +389,7 @@ impl Transport for End {
     }
 
     fn serve(&self, handler: Arc<dyn Handler>, _metrics: &Metrics) -> BoxFuture<'static, ()> {
-        self.network.0.lock().places[self.at].listens = Some((handler, Handle::current()));
+        self.network.0.lock().endpoints[self.at].listens = Some((handler, Handle::current()));
         std::future::pending().boxed()
     }
 }

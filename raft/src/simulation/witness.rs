@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use kontiki_storage::{Cursor, Key, LogPosition, Revision, level};
 
 use super::client::Book;
+use crate::model::types::{Entry, Payload, position};
 use crate::replica::Replica;
-use crate::types::{Entry, Payload, position};
 
 /// A key and the value written to it.
 type Change = (Key, Option<u64>);

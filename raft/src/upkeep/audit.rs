@@ -14,14 +14,14 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::MissedTickBehavior;
 
-use crate::route::Route;
-use crate::standing::{Divergence, Standing};
-use crate::types::NodeId;
+use crate::consensus::route::Route;
+use crate::fencing::divergence::{Divergence, DivergenceRecord};
+use crate::model::types::NodeId;
 
 pub(crate) struct Audit {
     pub(crate) route: Route,
     pub(crate) store: Store,
-    pub(crate) standing: Standing,
+    pub(crate) divergence: DivergenceRecord,
     pub(crate) every: Duration,
 }
 
@@ -81,7 +81,7 @@ impl Audit {
             Verdict::Contradicted(_) if self.store.witness_at(revision) != Some(own) => {}
             Verdict::Contradicted(expected) => {
                 self.route.metrics.state_mismatches.inc();
-                if !self.standing.has_diverged() {
+                if !self.divergence.has_diverged() {
                     tracing::error!(
                         revision,
                         hash = format!("{hash:016x}"),
@@ -89,7 +89,7 @@ impl Audit {
                         "this replica's state differs from most replicas, so it stops serving requests. \
                          Remove it from the cluster, move its data directory aside and let it join again"
                     );
-                    self.standing.set(Some(Divergence { revision, hash, expected })).await;
+                    self.divergence.set(Some(Divergence { revision, hash, expected })).await;
                 }
                 self.give_up_leadership(&others, expected).await;
             }

@@ -8,13 +8,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::machine::Raft;
-use crate::membership::Manager;
-use crate::monitor::stop;
-use crate::operation::{Operation, Step};
+use crate::consensus::machine::Raft;
+use crate::consensus::membership::Manager;
+use crate::consensus::monitor::stop;
+use crate::consensus::route::Route;
+use crate::model::operation::{Operation, Step};
+use crate::model::types::NodeId;
 use crate::peer::Peers;
-use crate::route::Route;
-use crate::types::NodeId;
 
 /// How often members that don't answer are looked for, and all are met while there is no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -78,7 +78,7 @@ async fn visit(peers: Peers, target: Target, again: bool) -> Target {
 
 /// Says why there is no quorum, if the operator can do something about it.
 fn advise(peers: &Peers) {
-    if let Some(heard) = peers.local().horizon.lacks() {
+    if let Some(heard) = peers.local().missing.lacks() {
         tracing::error!(
             peer = heard.peer,
             index = heard.entry.index,

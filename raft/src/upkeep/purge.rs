@@ -9,22 +9,22 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::config::Limits;
+use super::space::Space;
+use crate::consensus::machine::Raft;
 use crate::log::Log;
-use crate::machine::Raft;
-use crate::metrics::Metrics;
+use crate::model::config::Limits;
+use crate::model::types::{NodeId, TypeConfig};
 use crate::peer::Peers;
+use crate::runtime::metrics::Metrics;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
-use crate::space::Space;
-use crate::types::{NodeId, TypeConfig};
 
 /// How often the size of the log is checked, at least.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How much is appended before the size is checked again. A leader can write tens of megabytes between two ticks.
 const CHECK_BYTES: u64 = 2 << 20;
 
-pub(crate) struct Upkeep {
+pub(crate) struct Purger {
     pub(crate) raft: Raft,
     pub(crate) log: Log,
     pub(crate) peers: Peers,
@@ -41,7 +41,7 @@ pub(crate) struct Progress {
     has: Option<u64>,
 }
 
-impl Upkeep {
+impl Purger {
     pub(crate) async fn run(self) {
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -107,7 +107,7 @@ impl Upkeep {
         let raft = self.raft.metrics().borrow_watched().clone();
         let others = raft.replication.into_iter().flatten().filter(|(id, _)| *id != raft.id);
         let progress = |(id, matching): (NodeId, Option<_>)| {
-            let matching = matching.map(|id: crate::types::LogId| id.index);
+            let matching = matching.map(|id: crate::model::types::LogId| id.index);
             Progress { id, has: matching.max(self.peers.snapshot_sent_to(id)) }
         };
         others.map(progress).collect()

@@ -1,17 +1,18 @@
-//! Raises the cluster's feature level when all members support a newer one.
+//! Raises the cluster's feature level when all members support a newer one ([`kontiki_storage::level`]). Only then are
+//! commands proposed that need it. The level never decreases, so older releases can't join afterwards.
 
 use std::time::Duration;
 
+use kontiki_storage::level::FIRST;
 use kontiki_storage::{Command, Store};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::host;
-use crate::level::{self, FIRST};
-use crate::machine::Raft;
+use crate::consensus::machine::Raft;
+use crate::consensus::proposer::Proposer;
+use crate::model::types::NodeId;
 use crate::peer::Peers;
-use crate::proposer::Proposer;
-use crate::types::NodeId;
+use crate::runtime::host;
 
 /// How often the level that the members support is checked, while the cluster's is below this replica's.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,7 +34,7 @@ impl Raise {
     /// A new leader checks at once, so that a new cluster has its level before the first clients write.
     pub(crate) async fn run(self) {
         let mut changes = self.raft.server_metrics();
-        let mut known = level::of(&self.store);
+        let mut known = self.store.level();
         while known < self.level {
             let supported = self.lowest();
             if supported > known {
@@ -42,7 +43,7 @@ impl Raise {
                 // Raft has stopped.
                 break;
             }
-            let now = level::of(&self.store);
+            let now = self.store.level();
             if now > std::mem::replace(&mut known, now) {
                 self.flush().await;
             }
@@ -67,7 +68,7 @@ impl Raise {
             Err(error) => tracing::warn!(%error, level, "can't raise the feature level yet"),
         }
         // The outcome may have come from another leader, and precede the local state.
-        if level::of(&self.store) < level {
+        if self.store.level() < level {
             sleep(RETRY_INTERVAL).await;
         }
     }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use kontiki_storage::{KeyId, Keyring, Reseal, Store, codec};
 use tokio::time::sleep;
 
-use crate::host;
+use crate::consensus::machine::fatal;
 use crate::log::Log;
-use crate::machine::fatal;
-use crate::metrics::Metrics;
+use crate::runtime::host;
+use crate::runtime::metrics::Metrics;
 
 /// How much is read at once. No change is applied meanwhile, which takes about a millisecond.
 const PIECE_BYTES: usize = 256 << 10;
@@ -109,7 +109,7 @@ mod tests {
     use openraft::storage::{IOFlushed, RaftLogStorage};
 
     use super::*;
-    use crate::types::{Batch, Entry, Payload, log_id};
+    use crate::model::types::{Batch, Entry, Payload, log_id};
 
     /// Has no repetition that a compression would replace.
     const SECRET: &[u8] = b"0q1w2e3r4t5y6u7i8o9pAsDfGhJkLzXcVbNm";

@@ -7,11 +7,11 @@ use std::time::Duration;
 use kontiki_storage::{Damage, Fatal, Scrub, Store};
 use tokio::time::MissedTickBehavior;
 
-use crate::host;
-use crate::machine::replace_database;
-use crate::membership::Manager;
-use crate::metrics::Metrics;
-use crate::tasks::Tasks;
+use crate::consensus::machine::replace_database;
+use crate::consensus::membership::Manager;
+use crate::runtime::host;
+use crate::runtime::metrics::Metrics;
+use crate::runtime::tasks::Tasks;
 
 /// How much is read at once. With the default interval, a state of 1 GB is read in 40 minutes, in memory and on disk,
 /// with 1 ms of CPU time a second.

@@ -13,11 +13,11 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, sleep};
 
-use crate::machine::Raft;
-use crate::membership::{HANDOVER_RETRY_INTERVAL, Manager};
-use crate::metrics::Metrics;
+use crate::consensus::machine::Raft;
+use crate::consensus::membership::{HANDOVER_RETRY_INTERVAL, Manager};
+use crate::model::types::NodeId;
 use crate::peer::Peers;
-use crate::types::NodeId;
+use crate::runtime::metrics::Metrics;
 
 /// How often the free space is checked. The reserve must hold what other processes write in between.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -4,8 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Folders whose modules are checked, and the path that precedes a module's name in an import.
-const FOLDERS: [(&str, &str); 4] =
-    [("src", "crate::"), ("src/log", "super::"), ("src/peer", "super::"), ("../storage/src", "crate::")];
+const FOLDERS: [(&str, &str); 10] = [
+    ("src", "crate::"),
+    ("src/consensus", "super::"),
+    ("src/fencing", "super::"),
+    ("src/log", "super::"),
+    ("src/model", "super::"),
+    ("src/offline", "super::"),
+    ("src/peer", "super::"),
+    ("src/runtime", "super::"),
+    ("src/upkeep", "super::"),
+    ("../storage/src", "crate::"),
+];
 /// The crate's root and the simulator, which tests alone import.
 const ABOVE_ALL: [&str; 3] = ["lib", "mod", "simulation"];
 

@@ -1,3 +1,5 @@
+//! Tests of the store as a whole: transactions, history, restarts, snapshots and encryption.
+
 mod revisions;
 
 use std::fs;

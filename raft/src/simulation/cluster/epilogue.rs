@@ -5,8 +5,8 @@ use std::sync::Arc;
 use rand::Rng;
 
 use super::{Cluster, Epilogue, Node, RECOVERY_MILLIS};
-use crate::recover::Survivor;
-use crate::restore::{FirstReplica, restore};
+use crate::offline::recover::Survivor;
+use crate::offline::restore::{FirstReplica, restore};
 use crate::simulation::disk::Disk;
 use crate::simulation::host::Host;
 

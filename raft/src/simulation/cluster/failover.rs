@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::plan::Field;
 use super::{Cluster, Fault, Plan, calm};
-use crate::config::Reads;
+use crate::model::config::Reads;
 use crate::simulation::Bug;
 
 /// Each scenario runs with this many seeds.

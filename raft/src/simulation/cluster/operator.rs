@@ -9,11 +9,11 @@ use rand::Rng;
 use tokio::time::Instant;
 
 use super::{Cluster, RECOVERY_MILLIS};
-use crate::config::Config;
-use crate::operation::{ManageError, Operation, Refusal};
-use crate::recover::Survivor;
+use crate::model::config::Config;
+use crate::model::operation::{ManageError, Operation, Refusal};
+use crate::offline::recover::Survivor;
+use crate::offline::restore::{FirstReplica, restore};
 use crate::replica::Replica;
-use crate::restore::{FirstReplica, restore};
 use crate::simulation::disk::Disk;
 use crate::simulation::host::Host;
 
@@ -156,7 +156,7 @@ impl Cluster {
         self.manage(through, Operation::Add { name: name.clone(), address, incarnation })?;
         let knows = |cluster: &Cluster| {
             let members = cluster.nodes[through].replica().map(Replica::members).unwrap_or_default();
-            members.iter().any(|info| info.id == crate::identity::joined_id(&name, incarnation))
+            members.iter().any(|info| info.id == crate::model::identity::joined_id(&name, incarnation))
         };
         self.until("the new member is known", knows)?;
         let invitation = self.nodes[through].replica().map(|replica| replica.invite(incarnation));

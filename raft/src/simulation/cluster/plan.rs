@@ -6,7 +6,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::CALM;
-use crate::config::{Limits, Reads};
+use crate::model::config::{Limits, Reads};
 use crate::simulation::network::Weather;
 
 /// Drawn from the seed. Times are in milliseconds.

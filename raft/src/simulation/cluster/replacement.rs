@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::{Cluster, Latecomer, Node};
-use crate::operation::{ManageError, Operation, Refusal};
+use crate::model::operation::{ManageError, Operation, Refusal};
 
 /// How long one attempt of an operation may take.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
