@@ -3,12 +3,12 @@
 use kontiki_api::error::Result;
 use kontiki_api::kinds::certificates::requested_subject;
 use kontiki_api::object::Fields;
+use kontiki_auth::MASTERS;
 use serde_json::Value;
 
 use super::escalation::only_collected;
 use super::{Admission, Operation, Plugin, unchanged};
-use crate::auth::MASTERS;
-use crate::resources::signers;
+use crate::resources::kinds::signers;
 
 const TABLE: &str = "certificatesigningrequests.certificates.k8s.io";
 /// The signer of client certificates that the API server accepts.

@@ -1,5 +1,7 @@
 //! The list of admission plugins, and the selection of the enabled ones.
 
+use kontiki_base::config::ConfigError;
+
 use super::configuration::Configuration;
 use super::events::EventLimits;
 use super::metrics::Timer;
@@ -10,7 +12,7 @@ use super::{
     Plugin, Step, admitted, certificates, escalation, events, limits, namespaces, network, node_restriction, nodes,
     owners, placement, pod_groups, pod_security, pods, policies, priority, quota, resize, storage, unchanged, webhooks,
 };
-use crate::config::{self, ConfigError};
+use crate::admission::config::{self};
 
 #[derive(Clone, Copy, PartialEq)]
 enum When {
@@ -226,7 +228,7 @@ mod tests {
 
     #[test]
     fn every_plugin_of_kube_apiserver_is_known() {
-        let facts = include_str!("../../../tests/release/flags.txt").lines();
+        let facts = include_str!("../../tests/release/flags.txt").lines();
         let plugins = facts.filter_map(|line| line.strip_prefix("plugin ")?.split_once(' '));
         let (default, optional): (Vec<_>, Vec<_>) = plugins.partition(|(_, value)| *value == "on");
         let own = CHAIN.iter().filter(|row| row.1 == ByDefault && row.0 != "NodeRestriction").map(|row| row.0);

@@ -3,12 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::{File, Kind};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-
-use crate::config::ConfigError;
-use crate::config::file::{File, Kind};
 
 pub struct Configuration {
     file: File,

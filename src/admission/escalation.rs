@@ -7,15 +7,15 @@ use kontiki_api::codec::canonicalize;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{aggregate, go_quote};
 use kontiki_api::object::Fields;
+use kontiki_auth::authorize::Target;
+use kontiki_auth::escalation::{missing, quoted};
+use kontiki_auth::rbac::{Role, Rule};
+use kontiki_auth::{Attributes, Decision, MASTERS, administration};
+use kontiki_store::decode_stored;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::{Admission, Operation, Plugin, admitted};
-use crate::auth::authorize::Target;
-use crate::auth::escalation::{missing, quoted};
-use crate::auth::rbac::{Role, Rule};
-use crate::auth::{Attributes, Decision, MASTERS, administration};
-use crate::store::decode_stored;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 

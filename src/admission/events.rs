@@ -7,14 +7,14 @@ use std::time::Instant;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::aggregate;
 use kontiki_api::object::Fields;
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::Kind;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::configuration::Configuration;
 use super::{Admission, Operation, Plugin, unchanged};
-use crate::config::ConfigError;
-use crate::config::file::Kind;
 
 pub(super) const NAME: &str = "EventRateLimit";
 const KIND: Kind = (&["eventratelimit.admission.k8s.io/v1alpha1"], "Configuration");

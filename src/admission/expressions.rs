@@ -7,14 +7,14 @@ use std::fmt;
 
 use kontiki_api::cel::{self, Access, Composed, Output, Program, RunError, Scope, Variables};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
+use kontiki_auth::authorize::{Denial, Target};
+use kontiki_auth::{Attributes, Decision, User};
+use kontiki_base::request::info::Selectors;
 use serde_json::Value;
 
 use super::Operation;
 use super::matching::Form;
 use super::subject::Subject;
-use crate::auth::authorize::{Denial, Target};
-use crate::auth::{Attributes, Decision, User};
-use crate::request::info::Selectors;
 use crate::resources::Request;
 use crate::resources::outside::Decided;
 

@@ -10,10 +10,10 @@ use kontiki_api::kinds::core::pods::resources::{Amounts, aggregate as total, amo
 use kontiki_api::object::Fields;
 use kontiki_api::quantity::Quantity;
 use kontiki_storage::View;
+use kontiki_store::TOO_LARGE;
 use serde_json::Value;
 
 use super::{Admission, Operation, Plugin};
-use crate::metrics::METRICS;
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate, validate };
 
@@ -49,7 +49,7 @@ fn check_size(admission: &Admission<'_>, object: &Value) -> Result<()> {
     if bytes * containers.max(1) > MAX_APPLIED_BYTES
         || ranges > 1 && ranges * Extent::of(&object["spec"]).bytes > MAX_READ_BYTES
     {
-        METRICS.too_large.with_label_values(&["limit_ranges"]).inc();
+        TOO_LARGE.with_label_values(&["limit_ranges"]).inc();
         let why = format!("the object is too large for the LimitRanges of its namespace ({ranges} with {bytes} bytes)");
         return Err(admission.forbidden(object, why));
     }

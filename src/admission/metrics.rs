@@ -4,12 +4,12 @@
 use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
+use kontiki_base::metrics::add;
 use prometheus::{Histogram, HistogramOpts, HistogramVec};
 
 use super::matching::operation_name;
 use super::webhooks::Phase;
 use super::{Admission, Operation};
-use crate::metrics::add;
 use crate::resources::outside::{Decided, Undecided};
 
 /// In seconds.

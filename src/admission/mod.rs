@@ -6,6 +6,7 @@
 mod certificates;
 mod chain;
 mod conditions;
+pub mod config;
 mod configuration;
 mod escalation;
 mod events;
@@ -43,9 +44,9 @@ use serde_json::Value;
 
 pub use chain::Plugins;
 
-use crate::request::Verb;
 use crate::resources::Request;
 use crate::resources::outside::{Decided, Undecided};
+use kontiki_base::request::Verb;
 use webhooks::Phase;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,14 +12,14 @@ use kontiki_api::kinds::core::pods::admission::is_mirror;
 use kontiki_api::kinds::core::pods::references::{first_reference, volume_claims};
 use kontiki_api::kinds::diff::unified;
 use kontiki_api::object::Fields;
+use kontiki_auth::authorize::Target;
+use kontiki_auth::nodes::node_of;
+use kontiki_auth::{Attributes, Decision};
 use kontiki_storage::View;
+use kontiki_store::decode_stored;
 use serde_json::Value;
 
 use super::{Admission, Operation, Plugin, node_certificates};
-use crate::auth::authorize::Target;
-use crate::auth::nodes::node_of;
-use crate::auth::{Attributes, Decision};
-use crate::store::decode_stored;
 
 /// Deletions are only checked by `validate`, all other operations only by `mutate`.
 pub(super) const PLUGIN: Plugin = Plugin {

@@ -3,11 +3,11 @@
 
 use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
+use kontiki_auth::authorize::Target;
+use kontiki_auth::{Attributes, Decision};
 use serde_json::Value;
 
 use super::{Admission, Operation, Plugin, unchanged};
-use crate::auth::authorize::Target;
-use crate::auth::{Attributes, Decision};
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate: unchanged, validate: check };
 

@@ -8,15 +8,15 @@ use kontiki_api::kinds::core::pods::resources::qos_class;
 use kontiki_api::kinds::names;
 use kontiki_api::kinds::quantity::is_extended;
 use kontiki_api::object::Fields;
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::Kind;
+use kontiki_store::decode_stored;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::configuration::Configuration;
 use super::pods::{covers, merged};
 use super::{Admission, Operation, Plugin, admitted, unchanged};
-use crate::config::ConfigError;
-use crate::config::file::Kind;
-use crate::store::decode_stored;
 
 fn writes_pod(admission: &Admission<'_>) -> bool {
     admission.operation != Operation::Delete && admission.is_whole("pods")

@@ -6,10 +6,10 @@ use kontiki_api::field::go_quote;
 use kontiki_api::kinds::pod_groups::{is_gang, protect};
 use kontiki_api::object::Fields;
 use kontiki_storage::Condition;
+use kontiki_store::decode_stored;
 use serde_json::Value;
 
 use super::{Admission, Operation, Plugin, admitted, unchanged};
-use crate::store::decode_stored;
 
 const GROUPS: &str = "podgroups.scheduling.k8s.io";
 const WORKLOADS: &str = "workloads.scheduling.k8s.io";

@@ -244,7 +244,7 @@ pub(super) fn covers(whole: &Value, part: &Value) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::fixtures;
+    use kontiki_base::fixtures;
 
     #[tokio::test]
     async fn pod_waits_for_the_default_account_of_its_namespace() {

@@ -7,11 +7,11 @@ use kontiki_api::field::go_quote;
 use kontiki_api::kinds::core::pods::resources::is_sidecar;
 use kontiki_api::object::Fields;
 use kontiki_api::quantity::{Format, Quantity};
+use kontiki_store::decode_stored;
 use serde_json::Value;
 
 use super::limits::of_pod;
 use super::{Admission, Operation, Plugin, unchanged};
-use crate::store::decode_stored;
 
 pub(super) const DECLARED_FEATURES: Plugin = Plugin {
     handles: |admission| admission.is_on(Gate::NodeDeclaredFeatures) && changes_pod(admission, &["", "resize"]),

@@ -7,16 +7,16 @@ use std::cell::OnceCell;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::autoscaling::scale;
 use kontiki_api::object::Fields;
+use kontiki_base::request::Verb;
 use kontiki_storage::View;
+use kontiki_store::decode_stored;
 use serde_json::{Map, Value, json};
 
 use super::Operation;
 use super::matching::{Form, operation_name};
-use crate::request::Verb;
 use crate::resources::outside::Decided;
 use crate::resources::subresource::Face;
 use crate::resources::{Request, convert, options};
-use crate::store::decode_stored;
 
 /// Tables whose objects are served in several API groups. The objects of all other tables are served in one group.
 const SHARED: &[(&str, &[&str])] = &[("events", &["", "events.k8s.io"])];

@@ -228,7 +228,7 @@ pub(super) mod tests {
     use super::*;
     use crate::config::{AuditFormat, AuditLog};
 
-    pub(in crate::audit) fn delivery(mode: AuditMode, buffer_events: usize) -> AuditDelivery {
+    pub(crate) fn delivery(mode: AuditMode, buffer_events: usize) -> AuditDelivery {
         let max_batch_wait = Duration::ZERO;
         AuditDelivery { mode, buffer_events, max_batch_events: 1, max_batch_wait, throttle: None, truncation: None }
     }

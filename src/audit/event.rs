@@ -4,11 +4,10 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use kontiki_api::field::go_quote;
+use kontiki_base::user::User;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
-
-use crate::auth::User;
 
 /// The start of an encoded event, which items of an `EventList` don't have.
 pub const ITEM_START: &str = r#"{"kind":"Event","apiVersion":"audit.k8s.io/v1","#;

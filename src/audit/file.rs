@@ -330,8 +330,8 @@ fn compress(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::delivery::tests::delivery;
     use crate::config::AuditMode;
+    use crate::delivery::tests::delivery;
 
     fn config(path: &Path) -> AuditLog {
         let delivery = delivery(AuditMode::Blocking, 1);

@@ -5,6 +5,7 @@
 //! (`delivery`) passes to a log (`file`, `chain`) and to a webhook.
 
 pub mod chain;
+pub mod config;
 mod delivery;
 mod event;
 pub mod file;
@@ -33,13 +34,14 @@ use tokio_util::sync::CancellationToken;
 
 pub use trail::{MAX_OBJECT_BYTES, Open, Trail};
 
-use crate::auth::User;
-use crate::config::file::File;
-use crate::config::{self, AuditDelivery, AuditFormat, AuditTruncation, ConfigError};
-use crate::reload::{self, Failure};
-use crate::request::RequestInfo;
+use crate::config::{AuditDelivery, AuditFormat, AuditTruncation};
 use delivery::{Queue, Target, Wait, deliver};
 use file::LogFile;
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::File;
+use kontiki_base::reload::{self, Failure};
+use kontiki_base::request::RequestInfo;
+use kontiki_base::user::User;
 use metrics::AUDITED;
 use policy::{Level, Policy, Stage};
 

@@ -2,10 +2,10 @@
 
 use std::sync::LazyLock;
 
+use kontiki_base::metrics::add;
 use prometheus::{IntCounter, IntCounterVec, Opts};
 
 use super::policy::LEVELS;
-use crate::metrics::add;
 
 pub static AUDITED: LazyLock<Audited> = LazyLock::new(Audited::new);
 

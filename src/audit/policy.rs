@@ -3,13 +3,12 @@
 use kontiki_api::codec::yaml::{Scalars, from_yaml_file};
 use kontiki_api::field::{Errors, Path, aggregate};
 use kontiki_api::kinds::names;
+use kontiki_base::config::fields;
+use kontiki_base::config::file::ignored_from;
+use kontiki_base::request::RequestInfo;
+use kontiki_base::user::User;
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::auth::User;
-use crate::config::fields;
-use crate::config::file::ignored_from;
-use crate::request::RequestInfo;
 
 /// How much of a request is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -332,7 +331,7 @@ mod tests {
     use http::Method;
 
     use super::*;
-    use crate::request::Query;
+    use kontiki_base::request::Query;
 
     fn verdict(rules: &str, user: Option<&User>, method: Method, uri: &str) -> Verdict {
         let text = format!("apiVersion: {API_VERSION}\nkind: Policy\n{rules}");

@@ -13,6 +13,8 @@ use kontiki_api::error::ApiError;
 use kontiki_api::kinds::names;
 use kontiki_api::object::Fields;
 use kontiki_api::time::{Time, now_micro, print_duration};
+use kontiki_base::request::{RequestInfo, query};
+use kontiki_base::user::User;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -24,9 +26,7 @@ use super::event::{
 use super::metrics::AUDITED;
 use super::policy::{Level, Stage, Verdict, is_confidential};
 use super::{Received, Sink, Texts, send, send_last, send_unattended};
-use crate::auth::User;
 use crate::config::{AuditFormat, AuditTruncation};
-use crate::request::{RequestInfo, query};
 
 const MAX_USER_AGENT_BYTES: usize = 1024;
 /// Requests that take longer have annotations with the time in the parts of the server.
@@ -461,10 +461,10 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::audit::delivery::{Entry, Queue, tests::delivery};
-    use crate::audit::policy::Stages;
     use crate::config::AuditMode;
-    use crate::request::Query;
+    use crate::delivery::{Entry, Queue, tests::delivery};
+    use crate::policy::Stages;
+    use kontiki_base::request::Query;
 
     const SECRETS: &str = "/api/v1/namespaces/a/secrets";
 

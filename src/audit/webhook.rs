@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::callouts::{CallError, Webhook};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use rand::Rng;
 use tokio::time::sleep;
 
 use super::delivery::Entry;
 use super::event::ITEM_START;
 use super::metrics::AUDITED;
-use crate::config::{AuditWebhook, ConfigError};
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::remote::callouts::{CallError, Webhook};
+use crate::config::AuditWebhook;
 
 /// The timeout of a call, as in kube-apiserver.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,6 +14,9 @@ use http::header::{AUTHORIZATION, CONNECTION, HeaderValue, SEC_WEBSOCKET_PROTOCO
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::aggregate;
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::pki::KUBELET_CLIENT;
+use kontiki_outgoing::credentials::{pem, text};
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -31,11 +34,8 @@ use super::service_accounts::ServiceAccounts;
 use super::token_cache::TokenCache;
 use super::token_webhook::TokenWebhook;
 use super::{ANONYMOUS, AUTHENTICATED, MASTERS, UNAUTHENTICATED, User, bootstrap_tokens, front_proxy, tokens};
-use crate::config::{Authentication, ConfigError, FrontProxy};
-use crate::credentials::pki::KUBELET_CLIENT;
-use crate::credentials::{pem, text};
+use crate::config::{Authentication, FrontProxy};
 use crate::metrics::METRICS;
-use crate::store;
 
 /// The maximum number of certificates in a client's chain. Each may cost a signature check.
 const MAX_CHAIN: usize = 8;
@@ -423,7 +423,7 @@ impl Authenticator {
     ) -> Result<std::result::Result<Verified, String>> {
         let mut verified = check(&replica.store().view());
         if let Err(Refusal { by_state: true, .. }) = &verified {
-            let current = store::fresh_view(replica, Instant::now() + CONFIRMATION_TIMEOUT).await?;
+            let current = kontiki_store::fresh_view(replica, Instant::now() + CONFIRMATION_TIMEOUT).await?;
             verified = check(&current);
         }
         let used_secret = match &verified {

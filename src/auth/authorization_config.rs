@@ -10,13 +10,14 @@ use kontiki_api::cel::{self, Output, Program, Scope};
 use kontiki_api::field::{Errors, Path as Field, aggregate};
 use kontiki_api::kinds::names;
 use kontiki_api::time::{parse_duration, print_duration};
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::{ALL_VERSIONS, File};
+use kontiki_outgoing::callouts::Webhook;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use serde::Deserialize;
 
 use super::webhook::{Authority, ReviewVersion};
-use crate::config::file::{ALL_VERSIONS, File};
-use crate::config::{Authorization, AuthorizationMode, AuthorizationWebhook, ConfigError};
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::remote::callouts::Webhook;
+use crate::config::{Authorization, AuthorizationMode, AuthorizationWebhook};
 
 const CONFIG_FLAG: &str = "--authorization-config";
 const WEBHOOK_FLAG: &str = "--authorization-webhook-config-file";

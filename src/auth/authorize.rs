@@ -7,6 +7,10 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use kontiki_api::error::ApiError;
 use kontiki_api::field::{aggregate, go_quote};
+use kontiki_base::config::ConfigError;
+use kontiki_base::request::RequestInfo;
+use kontiki_base::request::info::Selectors;
+use kontiki_limits::scheduler::{ByOwner, Owner};
 use kontiki_raft::Replica;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -16,10 +20,7 @@ use super::nodes::{NodeAuthorizer, node_of};
 use super::rbac::{self, Rbac, Rule};
 use super::webhook::{Authority, Opinion, Opinions};
 use super::{ANONYMOUS, MASTERS, User, administration};
-use crate::config::{Authorization, AuthorizationMode, ConfigError};
-use crate::request::RequestInfo;
-use crate::request::info::Selectors;
-use crate::scheduler::{ByOwner, Owner};
+use crate::config::{Authorization, AuthorizationMode};
 
 /// Timeout for confirming a denial with a read barrier.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);

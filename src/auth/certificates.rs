@@ -3,6 +3,10 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use kontiki_api::features::{Gate, Gates};
+use kontiki_outgoing::credentials::issuers::{Issuers, unix};
+use kontiki_outgoing::credentials::pem;
+use kontiki_outgoing::credentials::tls::{schemes, verify_handshake};
+use kontiki_outgoing::credentials::x509::{Certificate, Purpose};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -10,10 +14,6 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use sha2::{Digest, Sha256};
 
 use super::User;
-use crate::credentials::issuers::{Issuers, unix};
-use crate::credentials::pem;
-use crate::credentials::tls::{schemes, verify_handshake};
-use crate::credentials::x509::{Certificate, Purpose};
 
 /// A set of CAs for client certificates. It can also contain client certificates, which are then trusted themselves.
 pub struct Authorities {

@@ -107,7 +107,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::auth::User;
+    use crate::User;
 
     #[test]
     fn bindings_are_found_with_their_rules() {

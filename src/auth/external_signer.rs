@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kontiki_api::field::go_quote;
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::grpc::{Plugin, Status};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::jwt::key_cache::{KeyCache, Source};
 use super::jwt::keys::{Key, encode};
 use super::metrics::TOKENS;
-use crate::config::ConfigError;
-use crate::remote::grpc::{Plugin, Status};
 
 const FLAG: &str = "--service-account-signing-endpoint";
 /// The time that the signer has to answer at the start of the replica.

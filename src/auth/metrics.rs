@@ -1,14 +1,94 @@
-//! Metrics of bearer tokens: the cache, external issuers, and the external signer of service account tokens.
+//! Metrics of client certificates and bearer tokens: the cache, external issuers, and the external signer of service account tokens.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use kontiki_api::time::Time;
+use kontiki_base::metrics::{add, counter, counters, digest, gauge, gauges, histograms, identity};
 use parking_lot::Mutex;
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts};
+use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
-use crate::metrics::{METRICS, add, digest};
+const HOUR: f64 = 3600.0;
+const DAY: f64 = 24.0 * HOUR;
+
+/// How a service account token was used.
+#[derive(Clone, Copy)]
+pub enum TokenUse {
+    /// A token from a Secret: any, one created by a controller, one created by a user, one marked as invalid.
+    Legacy,
+    LegacyAuto,
+    LegacyManual,
+    LegacyInvalid,
+    /// A pod's token that should have been renewed, or one that is current.
+    Stale,
+    Valid,
+}
+
+pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+
+pub struct Metrics {
+    /// In the order of [`TokenUse`].
+    token_uses: [IntCounter; 6],
+    /// The remaining lifetime of client certificates.
+    pub certificates: Histogram,
+    pub tokens_waiting: IntGauge,
+}
+
+impl Metrics {
+    fn new() -> Metrics {
+        Metrics {
+            token_uses: [
+                ("serviceaccount_legacy_tokens_total", "Number of uses of service account tokens from Secrets."),
+                (
+                    "serviceaccount_legacy_auto_token_uses_total",
+                    "Number of uses of automatically generated service account tokens from Secrets.",
+                ),
+                (
+                    "serviceaccount_legacy_manual_token_uses_total",
+                    "Number of uses of manually created service account tokens from Secrets.",
+                ),
+                (
+                    "serviceaccount_invalid_legacy_auto_token_uses_total",
+                    "Number of uses of service account tokens from Secrets that are marked as invalid.",
+                ),
+                ("serviceaccount_stale_tokens_total", "Number of uses of pods' tokens that should have been renewed."),
+                ("serviceaccount_valid_tokens_total", "Number of uses of current pods' tokens."),
+            ]
+            .map(|(name, help)| counter(name, help)),
+            certificates: add(Histogram::with_opts(
+                HistogramOpts::new(
+                    "apiserver_client_certificate_expiration_seconds",
+                    "Remaining lifetime of the client certificates of authenticated requests in seconds.",
+                )
+                .buckets(vec![
+                    0.0,
+                    0.5 * HOUR,
+                    HOUR,
+                    2.0 * HOUR,
+                    6.0 * HOUR,
+                    12.0 * HOUR,
+                    DAY,
+                    2.0 * DAY,
+                    4.0 * DAY,
+                    7.0 * DAY,
+                    30.0 * DAY,
+                    90.0 * DAY,
+                    180.0 * DAY,
+                    360.0 * DAY,
+                ]),
+            )),
+            tokens_waiting: gauge(
+                "kontiki_tokens_waiting_for_keys",
+                "Number of tokens that wait for new keys of their issuer.",
+            ),
+        }
+    }
+
+    pub fn token_used(&self, how: TokenUse) {
+        self.token_uses[how as usize].inc();
+    }
+}
 
 pub static TOKENS: LazyLock<Tokens> = LazyLock::new(Tokens::new);
 
@@ -28,15 +108,12 @@ pub struct Tokens {
 
 impl Tokens {
     fn new() -> Tokens {
-        let counter = |name, help, labels: &[&str]| add(IntCounterVec::new(Opts::new(name, help), labels));
-        let gauge = |name, help, labels: &[&str]| add(IntGaugeVec::new(Opts::new(name, help), labels));
         let histogram = |name, help, longest: usize, labels: &[&str]| {
             let buckets = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
-            let options = HistogramOpts::new(name, help).buckets(buckets[..longest].to_vec());
-            add(HistogramVec::new(options, labels))
+            histograms(name, help, buckets[..longest].to_vec(), labels)
         };
         Tokens {
-            cache_requests: counter(
+            cache_requests: counters(
                 "authentication_token_cache_request_total",
                 "Number of bearer tokens by whether they were in the cache: hit or miss.",
                 &["status"],
@@ -47,12 +124,12 @@ impl Tokens {
                 12,
                 &["result", "jwt_issuer_hash"],
             ),
-            fetches: gauge(
+            fetches: gauges(
                 "apiserver_authentication_jwt_authenticator_jwks_fetch_last_timestamp_seconds",
                 "Time of the last fetch of an issuer's keys by result, in Unix seconds.",
                 &["result", "jwt_issuer_hash", "apiserver_id_hash"],
             ),
-            key_sets: gauge(
+            key_sets: gauges(
                 "apiserver_authentication_jwt_authenticator_jwks_fetch_last_key_set_info",
                 "1 for the last key set of each issuer, with its hash.",
                 &["jwt_issuer_hash", "apiserver_id_hash", "hash"],
@@ -64,22 +141,22 @@ impl Tokens {
                 14,
                 &["method", "code"],
             ),
-            signer_fetches: counter(
+            signer_fetches: counters(
                 "apiserver_externaljwt_fetch_keys_request_total",
                 "Number of attempts to fetch the keys of the external signer.",
                 &["code"],
             ),
-            signer_fetched: gauge(
+            signer_fetched: gauges(
                 "apiserver_externaljwt_fetch_keys_success_timestamp",
                 "Time at which the keys of the external signer were fetched last, in Unix seconds.",
                 &[],
             ),
-            signer_data: gauge(
+            signer_data: gauges(
                 "apiserver_externaljwt_fetch_keys_data_timestamp",
                 "Time that the external signer gives for its keys, in Unix seconds.",
                 &[],
             ),
-            signatures: counter(
+            signatures: counters(
                 "apiserver_externaljwt_sign_request_total",
                 "Number of attempts to sign a token with the external signer.",
                 &["code"],
@@ -100,7 +177,7 @@ impl Tokens {
 
     /// Records a fetch of an issuer's keys. `key_set` is the document, if the fetch succeeded.
     pub fn keys_fetched(&self, issuer: &str, key_set: Option<&[u8]>) {
-        let (issuer, server) = (digest(issuer), METRICS.identity());
+        let (issuer, server) = (digest(issuer), identity());
         self.fetches.with_label_values(&[result(key_set.is_some()), &issuer, server]).set(Time::now().seconds);
         if let Some(hash) = key_set.map(digest) {
             let mut published = self.published.lock();
@@ -115,7 +192,7 @@ impl Tokens {
     pub fn issuer_removed(&self, issuer: &str) {
         let issuer = digest(issuer);
         if let Some(hash) = self.published.lock().remove(&issuer) {
-            let _ = self.key_sets.remove_label_values(&[issuer.as_str(), METRICS.identity(), &hash]);
+            let _ = self.key_sets.remove_label_values(&[issuer.as_str(), identity(), &hash]);
         }
     }
 

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use kontiki_api::field::go_quote;
 use kontiki_storage::{Key, Record, Store};
+use kontiki_store::informer::{self, Informer};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use super::authorize::{Attributes, Target};
-use super::informer::{self, Informer};
 use super::{User, administration};
 
 const CLUSTER_ROLES: &str = "clusterroles.rbac.authorization.k8s.io";
@@ -466,11 +466,11 @@ mod tests {
     #[test]
     fn long_names_find_their_role_and_make_short_errors() {
         use informer::Index as _;
-        let ((_dir, store), long) = (crate::store::fixtures::open(), "x".repeat(10_000));
+        let ((_dir, store), long) = (kontiki_base::fixtures::open(), "x".repeat(10_000));
         let binding = |end: &str| {
             (format!("{BINDINGS}/n/{end}"), format!(r#"{{"roleRef":{{"kind":"Role","name":"{long}{end}"}}}}"#))
         };
-        crate::store::fixtures::put(
+        kontiki_base::fixtures::put(
             &store,
             [(format!("{ROLES}/n/{long}a"), "{}".to_owned()), binding("a"), binding("b")],
         );

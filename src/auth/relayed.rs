@@ -9,11 +9,10 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
+use kontiki_outgoing::credentials::pem;
+use kontiki_outgoing::credentials::pki::Pair;
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
-
-use crate::credentials::pem;
-use crate::credentials::pki::Pair;
 
 const RELAYED_WITH: HeaderName = HeaderName::from_static("kontiki-relayed-with");
 

@@ -5,6 +5,8 @@ use std::path::Path;
 
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::text;
 use kontiki_storage::View;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -16,8 +18,7 @@ use super::jwt::Token;
 use super::jwt::key_cache::{Unverified, is_signed};
 use super::jwt::keys::{Key, PrivateKey};
 use super::{CREDENTIAL_ID, User, legacy_tokens};
-use crate::config::{self, ConfigError};
-use crate::credentials::text;
+use crate::config::{self};
 use crate::metrics::{METRICS, TokenUse};
 
 /// Tolerated clock skew between replicas and signers, in seconds. A token also stays valid for this time after the

@@ -53,7 +53,7 @@ impl TokenCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::User;
+    use crate::User;
 
     #[test]
     fn token_is_cached_until_its_lifetime_ends() {

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use kontiki_api::codec::Target;
 use kontiki_api::object::Fields;
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::callouts::{ATTEMPTS, Webhook};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 use super::User;
 use super::answers::Answers;
-use crate::config::{self, ConfigError};
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::remote::callouts::{ATTEMPTS, Webhook};
+use crate::config::{self};
 
 const FLAG: &str = "--authentication-token-webhook-config-file";
 const GROUP: &str = "authentication.k8s.io";

@@ -7,9 +7,10 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::text;
+
 use super::User;
-use crate::config::ConfigError;
-use crate::credentials::text;
 
 pub type Tokens = HashMap<String, Arc<User>>;
 

@@ -13,6 +13,10 @@ use kontiki_api::cel::{self, MATCH_CONDITIONS_BUDGET, Program, RunError};
 use kontiki_api::codec::Target;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::Operator;
+use kontiki_base::metrics::add;
+use kontiki_base::traces::Trace;
+use kontiki_limits::compute;
+use kontiki_outgoing::callouts::{ATTEMPTS, CallError, Webhook};
 use parking_lot::Mutex;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use serde_json::{Map, Value, json};
@@ -20,10 +24,6 @@ use sha2::{Digest, Sha256};
 
 use super::answers::{Answers, Key};
 use super::authorize::{self, Attributes};
-use crate::compute;
-use crate::metrics::add;
-use crate::remote::callouts::{ATTEMPTS, CallError, Webhook};
-use crate::traces::Trace;
 
 /// Answers are not cached if the attributes, which clients choose, or the reason have more bytes than this.
 const MAX_CACHED_BYTES: usize = 10_000;
@@ -400,11 +400,11 @@ mod tests {
     use kontiki_api::selector::{FieldSelector, LabelSelector};
 
     use super::*;
-    use crate::auth::User;
-    use crate::credentials::kubeconfig::Kubeconfig;
-    use crate::remote::callouts::MAX_REVIEWS;
-    use crate::request::info::Selectors;
-    use crate::server::descriptors::raise_limit;
+    use crate::User;
+    use kontiki_base::request::info::Selectors;
+    use kontiki_limits::descriptors::raise_limit;
+    use kontiki_outgoing::callouts::MAX_REVIEWS;
+    use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 
     #[test]
     fn reviews_have_the_fields_of_the_request() {

@@ -1,4 +1,4 @@
-//! Stores for unit tests.
+//! Stores for the unit tests of all crates.
 
 use bytes::Bytes;
 use kontiki_storage::{Command, Key, LogPosition, Options, Proposal, Store, Transaction, Write};

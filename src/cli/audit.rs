@@ -8,12 +8,12 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
+use kontiki_audit::chain::Checker;
+use kontiki_audit::file::{lines, series};
 use serde_json::{Value, json};
 
 use super::output::OutputFlag;
 use super::{Output, duration, table};
-use crate::audit::chain::Checker;
-use crate::audit::file::{lines, series};
 
 /// Further problems are counted in the JSON output, and printed to stderr.
 const MAX_LISTED_PROBLEMS: usize = 50;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgAction, Args};
 
 use super::duration;
-use crate::config::{
+use crate::server::config::{
     Audit, AuditDelivery, AuditFormat, AuditLog, AuditMode, AuditTruncation, AuditWebhook, ConfigError,
 };
 

@@ -8,15 +8,15 @@ use clap::{Args, Subcommand};
 use http::Method;
 use kontiki_api::discovery::ALL_VERSIONS;
 use kontiki_api::object::Fields;
+use kontiki_auth::authorize::Target;
+use kontiki_auth::explain::{Granted, Objects};
+use kontiki_auth::{AUTHENTICATED, Attributes, User, split_account};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 use super::kubeconfig::{KubeconfigFlag, ask};
 use super::output::OutputFlag;
-use crate::auth::authorize::Target;
-use crate::auth::explain::{Granted, Objects};
-use crate::auth::{AUTHENTICATED, Attributes, User, split_account};
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::terminal::inline;
+use crate::cli::terminal::inline;
 
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/subjectaccessreviews";

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
+use kontiki_auth::jwt::keys;
+use kontiki_outgoing::credentials::pki;
 
 use super::configure::error;
 use super::duration;
-use crate::auth::jwt::keys;
-use crate::config::{
+use crate::server::config::{
     Authentication, ConfigError, FrontProxy, OpenIdConnect, REMOTE_EXTRA_PREFIX, REMOTE_GROUP, REMOTE_UID, REMOTE_USER,
     ServiceAccounts, TokenWebhook,
 };
-use crate::credentials::pki;
 
 #[derive(Args)]
 #[command(next_help_heading = "Authentication flags")]

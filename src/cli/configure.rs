@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use kontiki_api::features::{self, Gates};
+use kontiki_store::backup::Location;
+use kontiki_store::backup::cipher::Key;
 
 use super::ServeFlags;
-use crate::backup::Location;
-use crate::backup::cipher::Key;
-use crate::config::*;
+use crate::server::config::*;
 use crate::server::tls;
 
 /// Stands for no timeout. It can be doubled and added to any instant.
@@ -51,7 +51,7 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
     let snapshots = snapshots(&flags)?;
     let external = flags.external_hostname.as_deref().map(|name| host_and_port(name, advertise.port()));
     if let Some((host, port)) = &external {
-        let address = crate::remote::services::join(host, *port);
+        let address = kontiki_outgoing::services::join(host, *port);
         flags.authentication.service_account_jwks_uri.get_or_insert(format!("https://{address}/openid/v1/jwks"));
     }
     Ok(Config {

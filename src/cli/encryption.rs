@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 use kontiki_storage::{Encryption, create_private_dir};
+use kontiki_store::encryption::{DataKeys, Providers, of};
 use tokio::runtime::{Builder, Handle, Runtime};
-
-use crate::encryption::{DataKeys, Providers, of};
 
 #[derive(Args)]
 pub struct EncryptionFlags {

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::import::EtcdFlags;
 use super::output::OutputFlag;
 use super::snapshot::Source;
-use crate::etcd::export::{Exported, convert};
+use crate::cli::etcd::export::{Exported, convert};
 
 #[derive(Args)]
 #[command(after_help = "\

@@ -7,7 +7,7 @@ use Syntax::{Switch, Value};
 use kontiki_api::features;
 
 use super::pflag::Flag;
-use crate::resources::admission::Plugins;
+use crate::admission::Plugins;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Syntax {

@@ -6,7 +6,9 @@ use anyhow::{Context, bail};
 use clap::{ArgGroup, Args};
 use kontiki_api::etcd::ENCRYPTED;
 use kontiki_api::time::unix_now;
+use kontiki_outgoing::credentials::tls::Trust;
 use kontiki_raft::{create_from, reserve};
+use kontiki_store::encryption::Providers;
 use serde_json::{Value, json};
 
 use super::encryption::{EncryptionFlags, runtime};
@@ -14,11 +16,9 @@ use super::output::OutputFlag;
 use super::progress::{ProgressFlag, Step, Unit};
 use super::snapshot::NewCluster;
 use super::table;
-use crate::credentials::tls::Trust;
-use crate::encryption::Providers;
-use crate::etcd::client::{Access, Etcd};
-use crate::etcd::import::{Import, convert_with_progress};
-use crate::etcd::{Contents, PREFIX, snapshot};
+use crate::cli::etcd::client::{Access, Etcd};
+use crate::cli::etcd::import::{Import, convert_with_progress};
+use crate::cli::etcd::{Contents, PREFIX, snapshot};
 use crate::server::tls::read_pair;
 
 const KEYS: Unit = Unit::Items("keys");
@@ -52,7 +52,7 @@ impl EtcdFlags {
     pub async fn connect(&self) -> anyhow::Result<Etcd> {
         let trust = match &self.etcd_cacert {
             Some(path) => {
-                let read = crate::credentials::text::read(path);
+                let read = kontiki_outgoing::credentials::text::read(path);
                 Trust::Bundle(read.with_context(|| format!("--etcd-cacert: {}", path.display()))?)
             }
             None => Trust::System,

@@ -8,13 +8,13 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use kontiki_api::codec::from_yaml;
 use kontiki_api::kinds::names::dns_subdomain;
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::pki::{self, Authority};
 use serde_json::Value;
 
 use super::{Output, duration};
-use crate::config::ConfigError;
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::credentials::pki::{self, Authority};
-use crate::terminal::inline;
+use crate::cli::terminal::inline;
 
 /// The directory of a replica that runs as the service of the package.
 const SERVICE_PKI: &str = "/var/lib/kontiki/pki";

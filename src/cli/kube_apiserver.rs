@@ -13,15 +13,15 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kontiki_api::discovery::documents;
 use kontiki_api::object::Fields;
 use kontiki_api::version;
+use kontiki_outgoing::credentials::tls::Trust;
 
 use super::container::{is_in_root_mount, root_is_overlay};
 use super::pflag::{self, Notes};
 use super::{ServeFlags, block_on, peer_address, serve};
-use crate::config::{Config, Kubeadm, hostname, is_name};
-use crate::credentials::tls::Trust;
-use crate::etcd::PREFIX;
-use crate::etcd::client::Access;
-use crate::etcd::probe::{self, Finding};
+use crate::cli::etcd::PREFIX;
+use crate::cli::etcd::client::Access;
+use crate::cli::etcd::probe::{self, Finding};
+use crate::server::config::{Config, Kubeadm, hostname, is_name};
 use crate::server::tls::read_pair;
 
 const NAME: &str = "kube-apiserver";
@@ -229,7 +229,7 @@ impl Flags {
     fn access(&self, endpoints: &[String]) -> anyhow::Result<Access> {
         let trust = match &self.etcd_cafile {
             Some(path) => {
-                let read = crate::credentials::text::read(path);
+                let read = kontiki_outgoing::credentials::text::read(path);
                 Trust::Bundle(read.with_context(|| format!("--etcd-cafile: {}", path.display()))?)
             }
             None => Trust::System,

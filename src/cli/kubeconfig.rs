@@ -7,12 +7,11 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use clap::Args;
 use http::Method;
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::client::{self, Failed};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
 use tokio::time::timeout;
-
-use crate::config::ConfigError;
-use crate::credentials::client::{self, Failed};
-use crate::credentials::kubeconfig::Kubeconfig;
 
 /// The admin kubeconfig of a replica that runs as the service of the package.
 const SERVICE_KUBECONFIG: &str = "/var/lib/kontiki/admin.kubeconfig";

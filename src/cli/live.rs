@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::Method;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::credentials::client;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::kubeconfig::ask;
-use crate::credentials::client;
-use crate::credentials::kubeconfig::Kubeconfig;
 use crate::server::paths::STATUS;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(2);

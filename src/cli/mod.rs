@@ -1,16 +1,21 @@
 //! The command line: one module for each subcommand, and the parsing that they share.
 
+// Its macros are visible only in the modules that follow.
+#[macro_use]
+pub(crate) mod terminal;
+
 mod audit;
 mod audit_flags;
 mod auth;
 mod authentication_flags;
-mod balancer;
+pub mod balancer;
 mod config_file;
 mod configure;
 mod container;
 mod encryption;
 mod envtest;
 mod envtest_etcd;
+pub mod etcd;
 mod export;
 mod foreign;
 mod import;
@@ -42,9 +47,8 @@ use kontiki_api::time::parse_duration;
 pub use configure::configure;
 pub use serve::ServeFlags;
 
-use crate::config::{is_address, is_name};
+use crate::server::config::{is_address, is_name};
 use crate::server::faults::pause;
-use crate::terminal;
 
 /// A Kubernetes API server with built-in replicated storage, which needs no etcd.
 #[derive(Parser)]
@@ -76,7 +80,7 @@ enum Command {
     /// Run a replica of the control plane
     Serve(Box<ServeFlags>),
     /// Forward connections of clients on this machine to a ready replica
-    Balancer(balancer::BalancerFlags),
+    Balancer(balancer::command::BalancerFlags),
     /// Create the certificates and keys that the replicas of a cluster share
     Pki(pki::PkiCommand),
     /// Issue credentials for the controller manager, the scheduler, a node or a user
@@ -137,7 +141,7 @@ pub fn run() -> ExitCode {
     };
     let result = match cli.command {
         Command::Serve(flags) => serve::run(*flags, &values, notes),
-        Command::Balancer(flags) => balancer::run(flags, &notes.warnings),
+        Command::Balancer(flags) => balancer::command::run(flags, &notes.warnings),
         Command::Pki(command) => pki::run(command),
         Command::Kubeconfig(command) => issue::run(command),
         Command::Status(flags) => status::run(flags),

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::output::OutputFlag;
-use crate::config::is_server;
 use crate::replica;
+use crate::server::config::is_server;
 
 #[derive(Args)]
 pub struct PkiCommand {

@@ -1,9 +1,9 @@
 //! Reads `--runtime-config`, and refuses to switch off what the server itself needs.
 
 use kontiki_api::discovery::{BUILTIN, Resource, RuntimeConfig};
+use kontiki_base::config::ConfigError;
 
 use super::pflag::boolean;
-use crate::config::ConfigError;
 
 /// Groups whose stable resources are needed, except for those listed. The server writes their objects, or decides
 /// requests by them. Without their API, such objects would stay in force, and nobody could see or change them.

@@ -11,6 +11,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args};
 use ipnet::IpNet;
 use kontiki_api::quantity::Quantity;
+use kontiki_outgoing::credentials::join_token::Token;
 
 use super::audit_flags::AuditFlags;
 use super::authentication_flags::AuthenticationFlags;
@@ -18,10 +19,9 @@ use super::config_file::ConfigFile;
 use super::logging::Logging;
 use super::pflag::Notes;
 use super::{configure, duration};
-use crate::config::{AuthorizationMode, Config, TlsVersion, serving};
-use crate::credentials::join_token::Token;
 use crate::replica;
 use crate::replica::threads::Runtimes;
+use crate::server::config::{AuthorizationMode, Config, TlsVersion, serving};
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \
@@ -83,7 +83,7 @@ pub struct ServeFlags {
     /// Faults that this replica carries out when `kontiki-chaos drill` asks for them. Allow crash only if a supervisor
     /// restarts the process. Default: none
     #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = REPLICA)]
-    pub allow_faults: Vec<crate::config::Fault>,
+    pub allow_faults: Vec<crate::server::config::Fault>,
 
     /// IP address on which to listen for --secure-port. 0.0.0.0 and :: mean all interfaces, in IPv4 and IPv6
     #[arg(long, value_name = "ip", default_value = "0.0.0.0", help_heading = SECURE)]
@@ -272,7 +272,7 @@ pub struct ServeFlags {
     pub event_ttl: Duration,
     /// How the endpoints of the kubernetes service are maintained
     #[arg(long, value_name = "string", default_value = "lease", help_heading = MISC)]
-    pub endpoint_reconciler_type: crate::config::EndpointReconciler,
+    pub endpoint_reconciler_type: crate::server::config::EndpointReconciler,
 
     /// File with an EgressSelectorConfiguration: proxies for connections to the cluster's nodes, pods and services, and to
     /// webhooks, for example Konnectivity

@@ -12,8 +12,12 @@ use clap::{Args, Subcommand};
 use http::Method;
 use http_body_util::BodyExt;
 use kontiki_api::time::{Time, unix_micros};
+use kontiki_outgoing::credentials::client;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use kontiki_raft::{Created, FirstReplica, RestoreError, reserve, restore};
 use kontiki_storage::{ArchiveError, Encryption, SnapshotHeader, check_archive};
+use kontiki_store::backup::cipher::Key;
+use kontiki_store::backup::{Location, create_file};
 use serde_json::{Value, json};
 
 use super::encryption::{EncryptionFlags, runtime};
@@ -21,10 +25,6 @@ use super::kubeconfig::KubeconfigFlag;
 use super::output::OutputFlag;
 use super::progress::{ProgressFlag, Unit};
 use super::{peer_address, replica_name};
-use crate::backup::cipher::Key;
-use crate::backup::{Location, create_file};
-use crate::credentials::client;
-use crate::credentials::kubeconfig::Kubeconfig;
 use crate::server::paths::SNAPSHOT;
 
 /// The longest time without data from the server.

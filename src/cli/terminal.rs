@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use std::sync::OnceLock;
 
 macro_rules! print {
-    ($($argument:tt)*) => { $crate::terminal::write_output(format_args!($($argument)*)) };
+    ($($argument:tt)*) => { $crate::cli::terminal::write_output(format_args!($($argument)*)) };
 }
 
 macro_rules! println {
@@ -17,7 +17,7 @@ macro_rules! println {
 }
 
 macro_rules! eprint {
-    ($($argument:tt)*) => { $crate::terminal::write_diagnostic(format_args!($($argument)*)) };
+    ($($argument:tt)*) => { $crate::cli::terminal::write_diagnostic(format_args!($($argument)*)) };
 }
 
 macro_rules! eprintln {

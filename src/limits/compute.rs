@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use kontiki_base::metrics::{Counted, add};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use rustix::process::setpriority_process;
@@ -16,7 +17,6 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::metrics::{Counted, add};
 use crate::scheduler::{ByOwner, Owner, Scheduler};
 
 /// Minimum size of a large body or object, in bytes.

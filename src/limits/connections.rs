@@ -16,13 +16,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_base::user::{ANONYMOUS, User};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::{ANONYMOUS, User};
 use crate::metrics::METRICS;
 use crate::scheduler::{self, Owner, Scheduler};
 

@@ -8,11 +8,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kontiki_base::metrics::Counted;
+use kontiki_base::user::{MASTERS, NODE_PREFIX, User};
 use parking_lot::Mutex;
-
-use crate::audit::Open;
-use crate::auth::{MASTERS, User, nodes};
-use crate::metrics::Counted;
 
 /// The number of watches that a user may have if there are no nodes.
 pub const MAX_WATCHES_OF_SINGLE_USER: usize = 16_384;
@@ -44,7 +42,7 @@ pub struct Running {
     weight: usize,
     _counted: Counted,
     /// Delays the last audit event.
-    _open: Open,
+    _open: Box<dyn Send + Sync>,
 }
 
 impl LongRunning {
@@ -58,7 +56,13 @@ impl LongRunning {
     }
 
     /// `selectors` is the length of the request's selectors. Returns `None` if the user has too many requests.
-    pub fn begin(&self, user: &User, selectors: usize, counted: Counted, open: Open) -> Option<Running> {
+    pub fn begin(
+        &self,
+        user: &User,
+        selectors: usize,
+        counted: Counted,
+        open: impl Send + Sync + 'static,
+    ) -> Option<Running> {
         let name = user.tenant().to_owned();
         let weight = 1 + selectors / SELECTOR_BYTES;
         let mut requests = self.0.lock();
@@ -75,8 +79,8 @@ impl LongRunning {
             return None;
         }
         requests.by_user.insert(name.clone(), own + weight);
-        requests.nodes += usize::from(own == 0 && name.starts_with(nodes::USER_PREFIX));
-        Some(Running { requests: self.clone(), user: name, weight, _counted: counted, _open: open })
+        requests.nodes += usize::from(own == 0 && name.starts_with(NODE_PREFIX));
+        Some(Running { requests: self.clone(), user: name, weight, _counted: counted, _open: Box::new(open) })
     }
 }
 
@@ -87,7 +91,7 @@ impl Drop for Running {
             *own -= self.weight;
             if *own == 0 {
                 requests.by_user.remove(&self.user);
-                requests.nodes -= usize::from(self.user.starts_with(nodes::USER_PREFIX));
+                requests.nodes -= usize::from(self.user.starts_with(NODE_PREFIX));
             }
         }
     }
@@ -98,15 +102,12 @@ mod tests {
     use prometheus::IntGauge;
 
     use super::*;
-    use crate::audit::Trail;
 
     #[test]
     fn only_nodes_raise_the_limit_of_a_user() {
         let (requests, gauge) = (LongRunning::new(100), IntGauge::new("a", "a").unwrap());
         let user = |name: &str, group: &str| User { name: name.into(), groups: vec![group.into()], ..User::default() };
-        let begin = |user: &User, selectors: usize| {
-            requests.begin(user, selectors, Counted::new(gauge.clone()), Trail::default().open())
-        };
+        let begin = |user: &User, selectors: usize| requests.begin(user, selectors, Counted::new(gauge.clone()), ());
         let fill = |user: &User| std::iter::from_fn(|| begin(user, 0)).take(1000).collect::<Vec<Running>>();
         let greedy = User::of_account("a", "first");
         let first = fill(&greedy);

@@ -16,12 +16,11 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use async_task::{Runnable, Task};
+use kontiki_base::metrics;
 use parking_lot::Mutex;
 use prometheus::PullingGauge;
 use tokio::runtime::Handle;
 use tokio::task::coop::has_budget_remaining;
-
-use crate::metrics;
 
 /// The time after which a runner yields. Tokio then looks for new I/O events, which takes a few microseconds.
 const TURN: Duration = Duration::from_micros(500);

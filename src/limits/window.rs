@@ -4,13 +4,13 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use kontiki_base::metrics::{Counted, add};
 use kontiki_storage::{Transaction, Write};
 use prometheus::IntGauge;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
-use crate::metrics::{Counted, add};
 use crate::scheduler::{ByOwner, Owner};
 
 /// Enough for 250 pods. A larger transaction takes the whole window.

@@ -19,6 +19,9 @@ use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_base::metrics::{Counted, add};
+use kontiki_base::traces::{self, Span, Trace};
+use kontiki_limits::compute;
 use kontiki_storage::Store;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
@@ -32,14 +35,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::client::{Outgoing, PooledClient, Route, SendError};
 use super::egress::Network;
 use super::session::Session;
-use crate::compute;
 use crate::credentials::kubeconfig::{Kubeconfig, Users};
 use crate::credentials::pki::Pair;
 use crate::credentials::proxy::Origin;
 use crate::credentials::tls::{Trust, UNREADABLE_BUNDLE, client_config};
 use crate::credentials::{pem, text};
-use crate::metrics::{Counted, add};
-use crate::traces::{self, Span, Trace};
 
 /// Maximum number of concurrent reviews by one webhook, including those that wait for a retry. Each may have a connection.
 /// Further reviews fail at once.

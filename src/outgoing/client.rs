@@ -18,6 +18,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_api::time::Time;
+use kontiki_limits::scheduler;
 use kontiki_storage::Store;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{AlertDescription, CertificateError, ClientConfig};
@@ -27,7 +28,6 @@ use tokio_rustls::TlsConnector;
 use super::egress::{Network, Stream, dial, io_words};
 use super::services::resolve;
 use crate::credentials::proxy::{Origin, Proxy};
-use crate::scheduler;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of bytes that are buffered ahead of the reader.

@@ -6,6 +6,7 @@
 
 pub mod callouts;
 pub mod client;
+pub mod credentials;
 pub mod egress;
 pub mod grpc;
 pub mod services;

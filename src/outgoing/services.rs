@@ -4,11 +4,10 @@
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_base::records::decode_stored;
 use kontiki_storage::View;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
-
-use crate::store::decode_stored;
 
 /// Returns the `host:port` of an endpoint for a service port, as referenced by webhooks and API services. Ready
 /// endpoints of the service's first address family are preferred; the choice among them is random.
@@ -65,7 +64,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::store::fixtures;
+    use kontiki_base::fixtures;
 
     #[test]
     fn slices_belong_to_a_service_by_their_label() {

@@ -8,22 +8,23 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioExecutor;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_auth::relayed;
+use kontiki_base::config::ConfigError;
+use kontiki_base::metrics::Counted;
+use kontiki_limits::long_running::{LongRunning, Running};
+use kontiki_limits::scheduler;
+use kontiki_outgoing::client::{Outgoing, PooledClient, Route, SendError, pooled};
+use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::credentials::tls::{Trust, client_config};
+use kontiki_outgoing::credentials::{pem, text};
+use kontiki_outgoing::egress::Network;
+use kontiki_store::TOO_MANY;
 use rustls::ClientConfig;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::metrics::BACKENDS;
-use crate::auth::relayed;
-use crate::config::{ConfigError, KubeletClient};
-use crate::credentials::pki::Pair;
-use crate::credentials::tls::{Trust, client_config};
-use crate::credentials::{pem, text};
-use crate::metrics::Counted;
-use crate::remote::client::{Outgoing, PooledClient, Route, SendError, pooled};
-use crate::remote::egress::Network;
-use crate::resources::long_running::{LongRunning, Running};
-use crate::scheduler;
-use crate::store::TOO_MANY;
+use crate::proxy::config::KubeletClient;
 
 /// Maximum number of concurrent requests to backends, including open tunnels. Further requests get 429.
 const MAX_REQUESTS: u32 = 10_000;

@@ -6,13 +6,13 @@ use http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCAT
 use http::{Method, Response, StatusCode};
 use http_body_util::Either;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_outgoing::callouts::Client;
 
 use super::client::Backends;
 use super::forward::{FORWARDED_URI, add_forwarded_for, passed_on};
 use super::links::Links;
 use super::tunnel::{is_upgrade, no_upgrade};
 use super::{ClientRequest, Target, Via};
-use crate::remote::callouts::Client;
 use crate::resources::respond::Body;
 
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");

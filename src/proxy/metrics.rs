@@ -2,9 +2,8 @@
 
 use std::sync::LazyLock;
 
+use kontiki_base::metrics::add;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts};
-
-use crate::metrics::add;
 
 pub static BACKENDS: LazyLock<BackendMetrics> = LazyLock::new(BackendMetrics::new);
 

@@ -6,6 +6,7 @@
 //! (`translate`, `spdy`).
 
 mod client;
+pub mod config;
 mod delegate;
 mod forward;
 mod links;
@@ -41,11 +42,11 @@ pub use nodes::{Kubelet, check_address, check_host};
 pub use services::proxied;
 pub use translate::Streams;
 
-use crate::remote::client::Outgoing;
-use crate::request::query::LongTarget;
-use crate::resources::long_running::Running;
 use crate::resources::respond::{Body, BoxError};
 use client::Place;
+use kontiki_base::request::query::LongTarget;
+use kontiki_limits::long_running::Running;
+use kontiki_outgoing::client::Outgoing;
 
 /// A client's request to be forwarded. Its body has not been read.
 pub struct ClientRequest {
@@ -234,7 +235,7 @@ fn relay(body: Incoming, place: Place, stopping: &CancellationToken, endless: bo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::remote::services::join;
+    use kontiki_outgoing::services::join;
 
     #[test]
     fn urls_are_encoded_as_in_go() {

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::names::parse_ip;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::egress::{self, Network};
+use kontiki_outgoing::services::join;
 use kontiki_storage::View;
+use kontiki_store::decode_stored;
 use serde_json::Value;
 
-use crate::config::KubeletClient;
-use crate::remote::egress::{self, Network};
-use crate::remote::services::join;
-use crate::store::decode_stored;
+use crate::proxy::config::KubeletClient;
 
 /// The feature in `status.declaredFeatures` of kubelets that support the WebSocket protocols of current clients.
 const SPEAKS_WEBSOCKETS: &str = "ExtendWebSocketsToKubelet";

@@ -4,11 +4,10 @@ use std::collections::HashMap;
 
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
+use kontiki_outgoing::services::{join, no_endpoints, port_name};
 use kontiki_storage::View;
+use kontiki_store::decode_stored;
 use rand::seq::SliceRandom;
-
-use crate::remote::services::{join, no_endpoints, port_name};
-use crate::store::decode_stored;
 
 /// Returns the `host:port` of a pod for the proxy subresource of a service. Like kube-apiserver 1.36, this reads the
 /// Endpoints object and only trusts addresses of pods in the service's namespace. `id` is the service as the request

@@ -22,6 +22,7 @@ use hyper_util::rt::TokioIo;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_limits::scheduler;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, split};
 use tokio::sync::{Mutex, oneshot};
@@ -35,7 +36,6 @@ use super::tunnel::no_upgrade;
 use super::websocket::{self, Receiver, Sender, Socket};
 use super::{ClientRequest, Target, relay};
 use crate::resources::respond::Body;
-use crate::scheduler;
 
 const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
 const PROTOCOL_VERSION: HeaderName = HeaderName::from_static("x-stream-protocol-version");

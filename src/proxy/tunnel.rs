@@ -14,15 +14,15 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::scheduler;
+use kontiki_outgoing::client::SendError;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
 use super::client::{Backends, Place};
 use super::forward::{add_forwarded_for, without_hops};
 use super::{ClientRequest, Target, relay};
-use crate::remote::client::SendError;
 use crate::resources::respond::Body;
-use crate::scheduler;
 
 /// Maximum number of bytes copied in one step: two TLS records.
 const CHUNK_BYTES: usize = 32 << 10;

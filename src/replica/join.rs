@@ -11,7 +11,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use http::{Method, StatusCode};
+use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
+use kontiki_outgoing::credentials::tls::trusting;
 use kontiki_raft::{Invitation, ManageError, Operation, Resident};
+use kontiki_store::encryption;
 use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,11 +22,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::records::{self, MemberRecord, Notes, Past, hex};
 use super::{pki, target};
-use crate::config::{Config, ConfigError, Join};
-use crate::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
-use crate::credentials::tls::trusting;
-use crate::encryption;
 use crate::server::Server;
+use crate::server::config::{Config, ConfigError, Join};
 use crate::server::members::{AUTHORITY, JOIN, Offer, Request, Welcome};
 use crate::server::settings::Values;
 

@@ -11,9 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::settings::InForce;
-use crate::config::Config;
+use crate::server::config::Config;
 use crate::server::settings::{Difference, Published, shown};
-use crate::store;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which files are written again, in case that has failed or somebody has replaced their directory.
@@ -79,9 +78,9 @@ impl Keeper {
         };
         while change(&replica.store().view()).is_some() {
             // With an outdated list of members, the values of a new one would be dropped.
-            let view = store::fresh_view(replica, deadline).await?;
+            let view = kontiki_store::fresh_view(replica, deadline).await?;
             let Some((before, after)) = change(&view) else { break };
-            if let Outcome::Committed { .. } = store::propose(replica, after.replace(&view)?, deadline).await? {
+            if let Outcome::Committed { .. } = kontiki_store::propose(replica, after.replace(&view)?, deadline).await? {
                 for (setting, old) in &before.agreed {
                     if let Some(new) = after.agreed.get(setting).filter(|new| *new != old) {
                         tracing::warn!(

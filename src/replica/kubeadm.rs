@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use http::{Method, StatusCode};
+use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
+use kontiki_outgoing::credentials::pki::{self, Pair};
+use kontiki_outgoing::credentials::tls::{Trust, client_config};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::join::{self, Reminder};
 use super::pki::share_a_certificate;
-use crate::config::{Config, Join, Kubeadm};
-use crate::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
-use crate::credentials::pki::{self, Pair};
-use crate::credentials::tls::{Trust, client_config};
+use crate::server::config::{Config, Join, Kubeadm};
 use crate::server::members::TOKENS;
 
 /// The file in the data directory that allows a replica to found a cluster.

@@ -9,6 +9,7 @@ pub mod join;
 mod keeper;
 mod kubeadm;
 pub mod loops;
+pub mod metrics;
 pub mod pki;
 mod records;
 mod settings;
@@ -26,6 +27,18 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use kontiki_api::openapi::OpenApi;
 use kontiki_api::version;
+use kontiki_auth::Authorizer;
+use kontiki_auth::impersonate::Remembered;
+use kontiki_auth::nodes::NodeAuthorizer;
+use kontiki_auth::rbac::Rbac;
+use kontiki_base::reload::{self, Failure};
+use kontiki_base::traces;
+use kontiki_limits::connections::Connections;
+use kontiki_limits::descriptors::{Descriptors, raise_limit};
+use kontiki_limits::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
+use kontiki_outgoing::callouts::Callouts;
+use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::egress;
 use kontiki_raft::{BarrierError, Replica, StartError, TransferError, lock};
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
@@ -33,31 +46,18 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::Authorizer;
-use crate::auth::impersonate::Remembered;
-use crate::auth::nodes::NodeAuthorizer;
-use crate::auth::rbac::Rbac;
-use crate::config::{Config, ConfigError};
-use crate::connections::Connections;
-use crate::credentials::pki::Pair;
-use crate::metrics::METRICS;
-use crate::reload::{self, Failure};
-use crate::remote::callouts::Callouts;
-use crate::remote::egress;
+use crate::proxy::Backends;
 use crate::resources::Context;
-use crate::resources::backends::Backends;
 use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
-use crate::resources::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
 use crate::resources::registry::Types;
 use crate::server::aggregator::Aggregator;
 use crate::server::browsers::BrowserHeaders;
-use crate::server::descriptors::{Descriptors, raise_limit};
+use crate::server::config::{Config, ConfigError};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
 use crate::server::zpages::Pages;
 use crate::server::{Server, faults, isolation, listen, service, tls};
-use crate::traces;
 use bootstrap::Scope;
 use join::Joining;
 use keeper::Keeper;
@@ -89,7 +89,8 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     let _lock = lock(&config.data_dir).map_err(|error| no_directory(&config, error))?;
     let tracing = config.tracing_file.as_deref().map(traces::Configuration::read).transpose()?;
     let identity = Arc::new(Identity::new(&config.name, config.advertise));
-    METRICS.identify(&identity.name);
+    metrics::register();
+    kontiki_base::metrics::identify(&identity.name);
     if let Some(tracing) = tracing {
         traces::start(&tracing, &identity.name).map_err(anyhow::Error::msg)?;
     }
@@ -114,7 +115,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         admission,
         in_force,
     } = prepared;
-    replica.register_metrics(&METRICS.registry)?;
+    replica.register_metrics(&kontiki_base::metrics::REGISTRY)?;
 
     let address = config.advertise;
     let stopping = CancellationToken::new();

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use kontiki_auth::authenticate::OwnAuthorities;
+use kontiki_outgoing::credentials::pki::{self, ClusterPki, Pair, ReplicaPki};
 use kontiki_raft::PeerTls;
 use rustls::pki_types::CertificateDer;
 
 use super::records::{MemberRecord, set_aside};
-use crate::auth::authenticate::OwnAuthorities;
-use crate::config::{Config, ConfigError};
-use crate::credentials::pki::{self, ClusterPki, Pair, ReplicaPki};
-use crate::metrics::METRICS;
+use crate::server::config::{Config, ConfigError};
+use crate::server::metrics::METRICS;
 use crate::server::tls::read_pair;
 
 /// The shared files without which a replica can't run. The private keys of CAs may be stored elsewhere.
@@ -189,7 +189,7 @@ fn check_same_authorities(dir: &Path, files: &BTreeMap<String, String>) -> anyho
 }
 
 pub fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
-    crate::credentials::pem::chain(&crate::credentials::text::decode(pem))
+    kontiki_outgoing::credentials::pem::chain(&kontiki_outgoing::credentials::text::decode(pem))
 }
 
 /// During a rotation, the files of a CA contain several certificates.

@@ -8,13 +8,13 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use kontiki_outgoing::credentials::pki;
 use kontiki_raft::StartError;
 use kontiki_storage::create_private_dir;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::config::Config;
-use crate::credentials::pki;
+use crate::server::config::Config;
 use crate::server::settings::Values;
 
 /// The number of addresses of earlier clusters that a record keeps.

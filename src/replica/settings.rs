@@ -6,12 +6,12 @@ use clap::ValueEnum;
 use kontiki_api::discovery::RuntimeConfig;
 use kontiki_api::features::{self, Support};
 use kontiki_api::object::Fields;
+use kontiki_auth::Authenticator;
+use kontiki_auth::authorization_config::{self, Member};
 use tokio::sync::watch;
 
-use crate::auth::Authenticator;
-use crate::auth::authorization_config::{self, Member};
-use crate::config::{Authorization, AuthorizationMode, Config, ConfigError};
-use crate::resources::admission::Plugins;
+use crate::admission::Plugins;
+use crate::server::config::{Authorization, AuthorizationMode, Config, ConfigError};
 use crate::server::settings::{Values, shown, value_of};
 
 /// The audiences, as long as they follow the issuers.

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use http::Method;
+use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME};
+use kontiki_outgoing::credentials::tls::trusting;
 use kontiki_raft::Replica;
 use rustls::pki_types::ServerName;
 use tokio::sync::watch;
@@ -17,9 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::join::Reminder;
 use super::pki::{certificates, share_a_certificate};
 use super::records::{Past, hex};
-use crate::config::{Config, Join, is_address};
-use crate::credentials::client::{self, API_SERVER_DNS_NAME};
-use crate::credentials::tls::trusting;
+use crate::server::config::{Config, Join, is_address};
 use crate::server::health::CLUSTER_HEADER;
 use crate::server::members::{AUTHORITY, PEER_ADDRESS_HEADER};
 

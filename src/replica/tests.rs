@@ -8,17 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, FromArgMatches};
 use http::{Method, StatusCode};
+use kontiki_limits::scheduler::Scheduler;
+use kontiki_outgoing::credentials::client::{Failed, send};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::timeout;
 
 use super::threads::{Runtimes, Threads};
 use crate::cli::{ServeFlags, configure};
-use crate::config::Config;
-use crate::credentials::client::{Failed, send};
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::metrics::METRICS;
-use crate::scheduler::Scheduler;
+use crate::server::config::Config;
 use crate::server::handle;
+use crate::server::metrics::METRICS;
 
 fn config(line: &[&str]) -> Config {
     let line = std::iter::once("serve").chain(line.iter().copied());

@@ -3,9 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use kontiki_limits::scheduler::Scheduler;
 use tokio::runtime::{Builder, Handle, Runtime};
-
-use crate::scheduler::Scheduler;
 
 /// One for Raft's core, which is a single task, and one for the connections to peers.
 const RAFT_THREADS: usize = 2;

@@ -9,17 +9,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
+use kontiki_base::traces::Span;
+use kontiki_limits::compute;
+use kontiki_limits::scheduler::Owner;
 use kontiki_storage::{Condition, Key, Outcome, Record, Revision, Transaction, View, Write};
+use kontiki_store::{TIMED_OUT, rules};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::outside::{Decided, MAX_ROUNDS, Undecided};
 use super::{Answer, Object, Request};
-use crate::compute;
 use crate::resources::versions::Source;
-use crate::scheduler::Owner;
-use crate::store::{self, TIMED_OUT, rules};
-use crate::traces::Span;
 
 /// The span of planning a write: defaults, admission and validation, with the webhooks that they wait for.
 const ADMISSION: &str = "admission";
@@ -122,7 +122,7 @@ pub async fn carry_out(
         drop(std::mem::take(&mut admission));
         let begun = Instant::now();
         let proposal = Span::begin(request.trace, "propose");
-        let outcome = store::propose_for(
+        let outcome = kontiki_store::propose_for(
             Owner::new(request.user.tenant()),
             &replica,
             plan.transaction,

@@ -11,19 +11,19 @@ use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::object::Fields;
 use kontiki_api::schema;
 use kontiki_api::time;
+use kontiki_auth::{Attributes, Decision};
+use kontiki_base::request::RequestInfo;
+use kontiki_limits::compute;
+use kontiki_outgoing::services::join;
 use kontiki_storage::View;
+use kontiki_store::{decode_stored, place};
 use serde_json::{Value, json};
 
 use super::list::int;
 use super::{Answer, Request};
-use crate::auth::{Attributes, Decision};
-use crate::compute;
-use crate::remote::services::join;
-use crate::request::RequestInfo;
-use crate::resources::admission::{self, Operation};
-use crate::resources::backends::{self, ClientRequest, Kubelet, Streams, Target, Via, check_address, check_host};
+use crate::admission::{self, Operation};
+use crate::proxy::{self, ClientRequest, Kubelet, Streams, Target, Via, check_address, check_host};
 use crate::resources::respond::Body;
-use crate::store::{decode_stored, place};
 
 /// Whether the request is for a connect subresource.
 pub fn connects(info: &RequestInfo) -> bool {
@@ -130,7 +130,7 @@ async fn logs(request: &Request, client: ClientRequest) -> Result<Option<Respons
         scheme: "https",
         authority: kubelet.authority(),
         path: format!("/containerLogs/{}/{name}/{container}", request.namespace()),
-        query: backends::encode_query(parameters),
+        query: proxy::encode_query(parameters),
     };
     backends.logs(client, target, name, request.query.flag("follow")).await.map(Some)
 }
@@ -230,7 +230,7 @@ async fn stream(request: &Request, client: ClientRequest) -> Result<Response<Bod
         scheme: "https",
         authority: kubelet.authority(),
         path,
-        query: backends::encode_query(parameters),
+        query: proxy::encode_query(parameters),
     };
     let gates = request.gates();
     let translates = match subresource {
@@ -297,7 +297,7 @@ async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body
             place(&request.resource, request.namespace(), name)?;
             let [namespace, id, name, port] = [request.namespace(), id, name, port].map(str::to_owned);
             // This may decode every pod of the namespace.
-            let find = async move { backends::proxied(&view, &namespace, &id, &name, &port) };
+            let find = async move { proxy::proxied(&view, &namespace, &id, &name, &port) };
             (Via::Pod, scheme, compute::request(request.user.tenant(), 0, find).await?)
         }
     };
@@ -391,7 +391,7 @@ mod tests {
     use http::Method;
 
     use super::*;
-    use crate::request::Query;
+    use kontiki_base::request::Query;
 
     #[test]
     fn proxy_targets_accept_scheme_and_port() {

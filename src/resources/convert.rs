@@ -14,15 +14,15 @@ use kontiki_api::custom::{Conversion, Version, conversion};
 use kontiki_api::discovery::{Resource, split};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
+use kontiki_base::traces::Trace;
+use kontiki_limits::compute;
+use kontiki_outgoing::callouts::{CallError, Callouts, Webhook};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::Request;
 use super::outside::{Decided, Question};
 use super::versions::has_converter;
-use crate::compute;
-use crate::remote::callouts::{CallError, Callouts, Webhook};
-use crate::traces::Trace;
 
 /// Timeout of a conversion webhook, the same as in kube-apiserver.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,7 +6,10 @@ use kontiki_api::field::Errors;
 use kontiki_api::kinds::{Kind, Requester, drop_disabled, meta};
 use kontiki_api::object::Fields;
 use kontiki_api::time::unix_now;
+use kontiki_auth::{Attributes, User};
+use kontiki_base::request::Verb;
 use kontiki_storage::{Condition, Key, View};
+use kontiki_store::{check_growth, key};
 use rand::Rng;
 use serde_json::Value;
 
@@ -14,11 +17,10 @@ use super::commit::{Plan, Reply, carry_out};
 use super::options::WriteOptions;
 use super::outside::Decided;
 use super::subresource::Face;
-use super::{Answer, Purpose, Request, convert, devices, fields, input, services, target};
-use crate::auth::{Attributes, User};
-use crate::request::Verb;
-use crate::resources::admission::{self, Operation};
-use crate::store::{check_growth, key};
+use super::{Answer, Purpose, Request, convert, fields, input, target};
+use crate::admission::{self, Operation};
+use crate::resources::kinds::devices;
+use crate::resources::kinds::services;
 
 pub async fn create(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;

@@ -8,17 +8,18 @@ use kontiki_api::kinds::Kind;
 use kontiki_api::kinds::apiextensions::status::{self, CLEANUP, Deletion};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
+use kontiki_auth::Attributes;
 use kontiki_storage::{Condition, Record, Transaction, View};
+use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 
 use super::commit::{Plan, Reply, carry_out};
 use super::options::{DeleteOptions, Propagation};
 use super::outside::Decided;
-use super::{Answer, Request, convert, input, services};
-use crate::auth::Attributes;
-use crate::resources::admission::{self, Operation};
+use super::{Answer, Request, convert, input};
+use crate::admission::{self, Operation};
+use crate::resources::kinds::services;
 use crate::resources::registry::DEFINITIONS;
-use crate::store::decode_stored;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";

@@ -6,10 +6,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_storage::Record;
+use kontiki_store::place_of;
 
 use super::options::DeleteOptions;
 use super::{Answer, Request, delete, list};
-use crate::store::place_of;
 
 /// Chosen for the throughput of the log.
 const MAX_CONCURRENT_DELETES: usize = 32;

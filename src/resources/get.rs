@@ -3,11 +3,11 @@
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::autoscaling::scale;
 use kontiki_storage::View;
+use kontiki_store::decode_stored;
 
 use super::list::{settled_view, uint};
 use super::{Answer, Object, Request, convert};
 use crate::resources::versions::Source;
-use crate::store::decode_stored;
 
 pub async fn get(request: &mut Request) -> Result<Answer> {
     if request.query.flag("export") {

@@ -9,13 +9,13 @@ use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::patch::PatchKind;
+use kontiki_base::request::Verb;
 use kontiki_storage::Record;
 use serde_json::Value;
 
 use super::Request;
 use super::options::WriteOptions;
 use super::subresource::Face;
-use crate::request::Verb;
 
 const MEDIA: &[(&str, Media)] = &[
     ("application/json", Media::Json),

@@ -10,11 +10,10 @@ use kontiki_api::managed;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_storage::{Condition, Key, Record, Transaction, View, Write};
+use kontiki_store::decode_stored;
 use serde_json::Value;
 
 use crate::resources::{create, delete};
-use crate::store;
-use crate::store::decode_stored;
 
 /// Field manager of the server's own writes.
 pub const MANAGER: &str = "kube-apiserver";
@@ -152,5 +151,5 @@ fn resource_of(registry: &Registry, object: &Value) -> Result<Arc<Resource>> {
 
 fn key_of(resource: &Resource, object: &Value) -> Key {
     let metadata = |field| object.text_at(&["metadata", field]);
-    store::key(resource, metadata("namespace"), metadata("name"))
+    kontiki_store::key(resource, metadata("namespace"), metadata("name"))
 }

@@ -16,20 +16,19 @@ use kontiki_api::error::{ApiError, Cause, Details, Result};
 use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
+use kontiki_base::request::{Query, Verb};
+use kontiki_limits::compute;
+use kontiki_outgoing::callouts::Callouts;
 use kontiki_storage::{Compacted, Record, Revision, View};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{Answer, Request};
-use crate::compute;
-use crate::metrics::METRICS;
-use crate::remote::callouts::Callouts;
-use crate::request::{Query, Verb};
 use crate::resources::feeds::Scope;
+use crate::resources::metrics::METRICS;
 use crate::resources::selection::Selection;
 use crate::resources::versions::Derived;
-use crate::store;
 
 /// How long a list waits for this replica to apply the requested revision.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -106,7 +105,8 @@ pub async fn select(
     // A name alone may be searched in all namespaces.
     let is_one = selection.name.is_some() && (!resource.namespaced || !selection.namespace.is_empty());
     let is_long = || {
-        selection.requirements() > compute::MANY || !is_one && store::takes_long(view, &format!("{}/", resource.table))
+        selection.requirements() > compute::MANY
+            || !is_one && kontiki_store::takes_long(view, &format!("{}/", resource.table))
     };
     let is_short = !view.must_reconstruct(&resource.table) && !is_long();
     if is_short && !converts {

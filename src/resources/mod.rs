@@ -3,39 +3,40 @@
 //! [`run`] passes the [`Request`] to the handler of its verb. The handler returns an [`Answer`], which `respond`
 //! encodes in the representation that the client accepts.
 
-pub mod admission;
-pub mod backends;
 pub mod commit;
-pub mod components;
 pub mod connect;
 pub mod convert;
 pub mod create;
 pub mod delete;
 pub mod delete_collection;
-pub mod devices;
 pub mod dismissal;
 pub mod feeds;
 pub mod fields;
 pub mod get;
 pub mod input;
 pub mod internal;
+pub mod kinds;
 pub mod list;
-pub mod long_running;
+pub mod metrics;
 pub mod options;
 pub mod outside;
 pub mod patch;
-pub mod pods;
 pub mod registry;
 pub mod respond;
-pub mod reviews;
 pub mod selection;
-pub mod services;
-mod signers;
+pub mod settings;
 pub mod subresource;
-pub mod tokens;
 pub mod update;
 pub mod versions;
 pub mod watch;
+
+// The paths of the first release.
+#[doc(hidden)]
+pub use {
+    crate::{admission, proxy as backends},
+    kinds::{components, devices, pods, reviews, services, tokens},
+    kontiki_limits::long_running,
+};
 
 use std::sync::{Arc, OnceLock};
 
@@ -49,33 +50,32 @@ use kontiki_api::field::{Errors, go_quote};
 use kontiki_api::managed;
 use kontiki_api::patch::{PatchKind, undecoded};
 use kontiki_api::time;
+use kontiki_audit::Trail;
+use kontiki_auth::rbac::Rbac;
+use kontiki_auth::{Attributes, Authenticator, Authorizer, Decision, Opinions, User};
+use kontiki_base::request::{Accept, Query, RequestInfo, Verb};
+use kontiki_base::traces::Trace;
+use kontiki_limits::long_running::LongRunning;
+use kontiki_outgoing::callouts::Callouts;
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
+use kontiki_store::place;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::audit::Trail;
-use crate::auth::rbac::Rbac;
-use crate::auth::{Attributes, Authenticator, Authorizer, Decision, Opinions, User};
-use crate::config::Settings;
-use crate::metrics::METRICS;
-use crate::remote::callouts::Callouts;
-use crate::request::{Accept, Query, RequestInfo, Verb};
-use crate::resources::admission::Plugins;
-use crate::resources::backends::{Backends, ClientRequest};
+use crate::admission::Plugins;
+use crate::proxy::{Backends, ClientRequest};
 use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
-use crate::resources::long_running::LongRunning;
+use crate::resources::metrics::METRICS;
 use crate::resources::outside::Answers;
 use crate::resources::registry::Types;
 use crate::resources::respond::Body;
+use crate::resources::settings::Settings;
 use crate::resources::versions::Source;
-use crate::store;
-use crate::store::place;
-use crate::traces::Trace;
 
 /// Shared state for resource requests.
 pub struct Context {
@@ -279,7 +279,7 @@ impl Request {
     pub async fn fresh_view(&self) -> Result<View> {
         tokio::select! {
             biased;
-            view = store::fresh_view(&self.context.replica, self.deadline) => view,
+            view = kontiki_store::fresh_view(&self.context.replica, self.deadline) => view,
             () = self.context.dismissal.of_read() => {
                 Err(ApiError::unavailable("no leader confirmed that this replica is up to date").retry_after(1))
             }

@@ -15,11 +15,11 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use kontiki_api::codec::bounds::TooDeep;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::compute;
+use kontiki_store::TIMED_OUT;
 use tokio::time::{Instant, timeout_at};
 
 use super::Request;
-use crate::compute;
-use crate::store::TIMED_OUT;
 
 /// Hash of everything that a call sends, including its receiver.
 pub type Key = [u8; 32];

@@ -10,13 +10,13 @@ use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::apiextensions::status::is_established;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Condition, Key, Record, Revision, Store, View};
+use kontiki_store::decode_stored;
+use kontiki_store::informer::{Index, Informer};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::informer::{Index, Informer};
-use crate::config::Settings;
-use crate::store::decode_stored;
+use crate::resources::settings::Settings;
 
 /// The table of CustomResourceDefinitions.
 pub const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";

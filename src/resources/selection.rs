@@ -11,16 +11,15 @@ use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::{self, Selectable};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
+use kontiki_outgoing::callouts::Callouts;
 use kontiki_storage::{Event, Record};
+use kontiki_store::place_of;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::remote::callouts::Callouts;
 use crate::resources::feeds::Scope;
 use crate::resources::versions::{self, Derived, Slot, Source};
-use crate::store;
-use crate::store::place_of;
 
 /// Key and value. The labels of a record are sorted.
 type Label = (Box<str>, Box<str>);
@@ -223,7 +222,7 @@ impl Selection {
         if let Some(name) = &self.name
             && (!resource.namespaced || !self.namespace.is_empty())
         {
-            return Scope::Keys(store::key(resource, &self.namespace, name).as_str().to_owned());
+            return Scope::Keys(kontiki_store::key(resource, &self.namespace, name).as_str().to_owned());
         }
         let by_field = self.fields.iter().find_map(|wanted| match wanted.field {
             Field::Stored(index, _) if wanted.equal => Some(Scope::Field { index, value: wanted.value.clone() }),
@@ -364,7 +363,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::store::fixtures;
+    use kontiki_base::fixtures;
 
     /// Returns a type whose v2 has the field `spec.color`, and whose conversion webhook can't be called.
     fn widgets() -> Arc<Resource> {

@@ -9,6 +9,7 @@ use kontiki_api::kinds::{drop_disabled, meta};
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Condition, Record, Revision, View};
+use kontiki_store::{check_growth, decode_stored};
 use serde_json::Value;
 
 use super::commit::{Plan, carry_out};
@@ -16,9 +17,11 @@ use super::create::{self, again, expiry, parse_version};
 use super::options::WriteOptions;
 use super::outside::Decided;
 use super::subresource::Face;
-use super::{Answer, Request, convert, delete, devices, fields, input, services, signers, target};
-use crate::resources::admission::{self, Operation};
-use crate::store::{check_growth, decode_stored};
+use super::{Answer, Request, convert, delete, fields, input, target};
+use crate::admission::{self, Operation};
+use crate::resources::kinds::devices;
+use crate::resources::kinds::services;
+use crate::resources::kinds::signers;
 
 pub async fn update(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "UpdateOptions", None)?;

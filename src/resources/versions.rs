@@ -18,18 +18,18 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::schema::builtin;
 use kontiki_api::table::{self, Row};
+use kontiki_limits::compute;
+use kontiki_outgoing::callouts::Callouts;
 use kontiki_storage::{Event, Record};
+use kontiki_store::decode_stored;
 use parking_lot::Mutex;
 use rand::Rng;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value};
 
-use crate::compute;
-use crate::metrics::METRICS;
-use crate::remote::callouts::Callouts;
 use crate::resources::convert::Call;
+use crate::resources::metrics::METRICS;
 use crate::resources::{Answer, Object, Request, selection};
-use crate::store::decode_stored;
 
 /// Maximum size of the cache, in bytes.
 const MAX_CACHED_BYTES: usize = 128 << 20;
@@ -563,7 +563,7 @@ mod tests {
     use kontiki_api::discovery::Registry;
 
     use super::*;
-    use crate::store::fixtures;
+    use kontiki_base::fixtures;
 
     const POD: &str = r#"{"kind":"Pod","apiVersion":"v1","metadata":{"resourceVersion":"1","labels":{"managedFields":"x"},"managedFields":[{"manager":"a]"}],"name":"p"},"spec":{"containers":[{"name":"c"}]},"status":{"phase":"Running"}}"#;
 

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::feeds::Follower;
 use super::list::{self, Options, Version};
 use super::{Answer, Context, Request};
-use crate::metrics::{self, METRICS};
+use crate::resources::metrics::METRICS;
 use crate::resources::selection::{Change, Selection};
 
 /// Interval between bookmarks, for clients that request them.
@@ -145,7 +145,11 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         resource: request.resource.clone(),
         selection,
         initial: initial.into(),
-        initial_end: told.then(|| InitialEnd { revision: after, began, scope: metrics::scope(&request.info) }),
+        initial_end: told.then(|| InitialEnd {
+            revision: after,
+            began,
+            scope: kontiki_base::metrics::scope(&request.info),
+        }),
         source,
         unconverted: None,
         comparisons: 0,

@@ -7,9 +7,9 @@ use kontiki_api::discovery::documents::{self, Aggregated};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
+use kontiki_base::request::negotiate::{self, Offer};
+use kontiki_base::request::{Accept, Query};
 
-use crate::request::negotiate::{self, Offer};
-use crate::request::{Accept, Query};
 use crate::resources::respond::{self, Body};
 use crate::server::Server;
 

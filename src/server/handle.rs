@@ -18,30 +18,30 @@ use hyper::body::Incoming;
 use kontiki_api::discovery::{Registry, Resource};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
+use kontiki_audit::{Received, Trail};
+use kontiki_auth::impersonate::impersonated;
+use kontiki_auth::{Attributes, Decision, MASTERS, Opinions, Peer, User};
+use kontiki_base::metrics::Counted;
+use kontiki_base::request::negotiate::Offer;
+use kontiki_base::request::{Accept, Query, RequestInfo, Verb};
+use kontiki_base::traces::{self, Span, Trace};
+use kontiki_limits::connections::Connection;
+use kontiki_limits::long_running::Running;
 use tokio::time::Instant;
 
 use super::outgoing::panicked;
 use super::work;
 use super::{members, paths, request_body};
-use crate::audit::{Received, Trail};
-use crate::auth::impersonate::impersonated;
-use crate::auth::{Attributes, Decision, MASTERS, Opinions, Peer, User};
-use crate::connections::Connection;
-use crate::metrics::{self, Counted, Labels, METRICS, Sending};
-use crate::request::negotiate::Offer;
-use crate::request::{Accept, Query, RequestInfo, Verb};
+use crate::proxy::ClientRequest;
 use crate::resources::Context;
-use crate::resources::backends::ClientRequest;
 use crate::resources::connect::connects;
-use crate::resources::long_running::Running;
 use crate::resources::respond::{self, Body};
 use crate::resources::{self, Request};
 use crate::server::Server;
 use crate::server::aggregator::services::ApiService;
 use crate::server::fairness::{self, Call, Rejected, Schema, Seat};
 use crate::server::health;
-use crate::store;
-use crate::traces::{self, Span, Trace};
+use crate::server::metrics::{self, Labels, METRICS, Sending};
 
 #[cfg(test)]
 /// Unit tests cause a panic with this path.
@@ -251,7 +251,7 @@ impl Exchange {
         let answered = if connects { Ok(served.await) } else { tokio::time::timeout_at(end, served).await };
         answered.unwrap_or_else(|_| {
             self.terminated(504);
-            Err(ApiError::timeout(store::TIMED_OUT))
+            Err(ApiError::timeout(kontiki_store::TIMED_OUT))
         })
     }
 
@@ -336,7 +336,7 @@ impl Exchange {
         if let Some(Ok(found)) = find(context.types.current()) {
             return Ok(Some(found));
         }
-        store::fresh_view(&context.replica, deadline).await?;
+        kontiki_store::fresh_view(&context.replica, deadline).await?;
         find(context.types.current()).transpose()
     }
 
@@ -521,7 +521,7 @@ impl Exchange {
 
     fn reject(&self, Rejected(seconds): Rejected) -> Response<Body> {
         self.terminated(429);
-        let mut response = plain(StatusCode::TOO_MANY_REQUESTS, format!("{}\n", store::TOO_MANY));
+        let mut response = plain(StatusCode::TOO_MANY_REQUESTS, format!("{}\n", kontiki_store::TOO_MANY));
         response.headers_mut().insert(RETRY_AFTER, seconds.into());
         response
     }
@@ -543,7 +543,7 @@ impl Exchange {
         let selectors = ["labelSelector", "fieldSelector"].map(|name| self.query.text(name).len());
         requests.begin(user, selectors.iter().sum(), counted, open).ok_or_else(|| {
             self.terminated(429);
-            ApiError::too_many_requests(store::TOO_MANY)
+            ApiError::too_many_requests(kontiki_store::TOO_MANY)
         })
     }
 
@@ -572,7 +572,7 @@ impl Exchange {
 /// Ends an authorization that waits for a webhook when the request times out.
 async fn in_time<T>(end: Instant, authorization: impl Future<Output = Result<T>>) -> Result<T> {
     let authorized = tokio::time::timeout_at(end, authorization).await;
-    authorized.unwrap_or_else(|_| Err(ApiError::timeout(store::TIMED_OUT)))
+    authorized.unwrap_or_else(|_| Err(ApiError::timeout(kontiki_store::TIMED_OUT)))
 }
 
 /// The method and the route, for example `GET /api/v1/namespaces/{:namespace}/pods/{:name}`.

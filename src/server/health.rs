@@ -5,11 +5,10 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use kontiki_base::request::Query;
 use prometheus::core::Collector;
 use prometheus::{IntCounterVec, Opts, TextEncoder};
 use tokio::sync::SetOnce;
-
-use crate::request::Query;
 
 /// The lifecycle of the server, as health checks see it. Each flag is set once.
 #[derive(Default)]

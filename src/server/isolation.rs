@@ -10,12 +10,12 @@ use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use kontiki_base::metrics::add;
 use kontiki_raft::{BarrierError, Replica, ReplicaStatus, Role};
 use prometheus::IntCounter;
 use tokio::time::{Instant, sleep};
 
 use super::Server;
-use crate::metrics::add;
 
 /// The interval between the read barriers that prove that this replica is up to date. They take the place of those with
 /// which Raft checks its quorum.

@@ -12,6 +12,9 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::time::parse_duration;
+use kontiki_base::request::Query;
+use kontiki_outgoing::credentials::join_token::{self, Token};
+use kontiki_outgoing::credentials::pki;
 use kontiki_raft::{BarrierError, Invitation, ManageError, Operation, Refusal};
 use kontiki_storage::Outcome;
 use serde::{Deserialize, Serialize};
@@ -22,14 +25,10 @@ use super::faults::{self, FAULTS};
 use super::health::CLUSTER_HEADER;
 use super::paths::{pretty, with_type};
 use super::settings::{Published, Values};
-use crate::config::{is_address, is_name, is_wildcard};
-use crate::credentials::join_token::{self, Token};
-use crate::credentials::pki;
-use crate::request::Query;
 use crate::resources::internal;
 use crate::resources::respond::Body;
 use crate::server::Server;
-use crate::store;
+use crate::server::config::{is_address, is_name, is_wildcard};
 
 pub const MEMBERS: &str = "/kontiki/members";
 pub const LEADER: &str = "/kontiki/leader";
@@ -172,7 +171,7 @@ async fn create_token(server: &Server, query: &Query) -> Result<Response<Body>> 
 
 /// Lists the ids of the valid join tokens. Their secrets are not stored.
 async fn tokens(server: &Server) -> Result<Response<Body>> {
-    let view = store::fresh_view(&server.context.replica, Instant::now() + OPERATION_TIMEOUT).await?;
+    let view = kontiki_store::fresh_view(&server.context.replica, Instant::now() + OPERATION_TIMEOUT).await?;
     let tokens = join_token::list(&view).into_iter();
     let tokens = tokens.map(|(id, expires)| json!({ "id": id, "expires": expires.to_string() }));
     Ok(pretty(&json!({ "tokens": tokens.collect::<Vec<Value>>() })))
@@ -180,10 +179,10 @@ async fn tokens(server: &Server) -> Result<Response<Body>> {
 
 async fn delete_token(server: &Server, id: &str) -> Result<()> {
     let deadline = Instant::now() + OPERATION_TIMEOUT;
-    let view = store::fresh_view(&server.context.replica, deadline).await?;
+    let view = kontiki_store::fresh_view(&server.context.replica, deadline).await?;
     let unknown = || ApiError::new(404, "NotFound", format!("token {id:?} not found"));
     let record = view.get(join_token::key(id).as_str()).ok_or_else(unknown)?;
-    match store::propose(&server.context.replica, internal::delete(record), deadline).await? {
+    match kontiki_store::propose(&server.context.replica, internal::delete(record), deadline).await? {
         Outcome::Committed { .. } => Ok(()),
         // The token has expired or was deleted concurrently.
         _ => Err(unknown()),

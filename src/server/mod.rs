@@ -2,7 +2,7 @@
 
 pub mod aggregator;
 pub mod browsers;
-pub mod descriptors;
+pub mod config;
 pub mod discovery;
 pub mod fairness;
 pub mod faults;
@@ -12,6 +12,7 @@ pub mod health;
 pub mod isolation;
 pub mod listen;
 pub mod members;
+pub mod metrics;
 pub mod openapi;
 pub mod outgoing;
 pub mod paths;
@@ -20,20 +21,23 @@ pub mod service;
 pub mod settings;
 pub mod sni;
 pub mod socket;
-pub mod state_metrics;
 pub mod target;
 pub mod tls;
 pub mod work;
 pub mod zpages;
 
+// The paths of the first release.
+#[doc(hidden)]
+pub use {kontiki_limits::descriptors, metrics::state as state_metrics};
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use kontiki_api::openapi::OpenApi;
+use kontiki_audit::Audit;
+use kontiki_auth::impersonate;
 use tokio_util::sync::CancellationToken;
 
-use crate::audit::Audit;
-use crate::auth::impersonate;
 use crate::resources::Context;
 use aggregator::Aggregator;
 use fairness::Fairness;
@@ -57,7 +61,7 @@ pub struct Server {
     /// Serializes the addition of replicas.
     pub joining: tokio::sync::Mutex<()>,
     /// `--allow-faults`.
-    pub allowed_faults: std::collections::BTreeSet<crate::config::Fault>,
+    pub allowed_faults: std::collections::BTreeSet<crate::server::config::Fault>,
     pub impersonation: impersonate::Remembered,
     pub health: Health,
     /// `/statusz` and `/flagz`.

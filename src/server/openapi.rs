@@ -10,11 +10,11 @@ use http::{Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::error::Result;
 use kontiki_api::openapi::Document;
+use kontiki_base::request::Query;
+use kontiki_base::request::negotiate::first_of;
+use kontiki_limits::compute;
 use serde_json::json;
 
-use crate::compute;
-use crate::request::Query;
-use crate::request::negotiate::first_of;
 use crate::resources::respond::{self, Body};
 use crate::server::Server;
 

@@ -8,10 +8,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
+use kontiki_limits::connections::{Kind, UnderWay};
 
-use crate::connections::{Kind, UnderWay};
-use crate::metrics::{METRICS, Sending};
 use crate::resources::respond::{Body, BoxError};
+use crate::server::metrics::{METRICS, Sending};
 
 /// The maximum size of a chunk in bytes. Data that the client doesn't read yet stays in the shared buffer.
 const CHUNK_BYTES: usize = 64 << 10;

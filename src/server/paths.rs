@@ -11,6 +11,8 @@ use kontiki_api::discovery::documents;
 use kontiki_api::error::{ApiError, Details, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time::unix_now;
+use kontiki_base::request::{Query, RequestInfo};
+use kontiki_limits::compute;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -18,15 +20,11 @@ use super::handle::plain;
 use super::members::{self, LEADER, MEMBERS, TOKENS};
 use super::settings::{self, Published};
 use super::{discovery, openapi};
-use crate::compute;
-use crate::metrics::METRICS;
-use crate::request::{Query, RequestInfo};
 use crate::resources::respond::Body;
 use crate::server::Server;
 use crate::server::members::{AUTHORITY, JOIN};
-use crate::server::state_metrics::{State, timing_metrics};
+use crate::server::metrics::state::{State, timing_metrics};
 use crate::server::zpages::{FLAGZ, STATUSZ};
-use crate::store;
 
 /// OpenID Connect Discovery 1.0: the issuer of service account tokens and its public keys.
 const ISSUER: &str = "/.well-known/openid-configuration";
@@ -148,7 +146,7 @@ async fn obstacle(server: &Server, path: &str) -> Option<&'static str> {
         return Some(divergence);
     }
     let replica = &server.context.replica;
-    let proof = replica.read_barrier(Instant::now() + store::round_timeout(replica)).await;
+    let proof = replica.read_barrier(Instant::now() + kontiki_store::round_timeout(replica)).await;
     proof.is_err().then_some("no leader confirmed that this replica is up to date")
 }
 
@@ -208,7 +206,7 @@ fn public(content_type: &'static str, document: &Value, max_age: u64) -> Respons
 fn metrics(server: &Server) -> Response<Body> {
     let store = server.context.replica.store();
     let (stats, log, view) = (store.stats(), server.context.replica.log_stats(), store.view());
-    let mut text = METRICS.render();
+    let mut text = kontiki_base::metrics::render();
     let state = State { store: &stats, log: &log, view: &view, settings: &server.context.settings };
     // Writing to a string can't fail.
     let _ = state.write(&mut text);
@@ -277,7 +275,7 @@ async fn snapshot(server: &Server, query: &Query) -> Result<Response<Body>> {
         return Err(ApiError::unavailable(why));
     }
     if query.text("resourceVersion") != "0" {
-        store::fresh_view(&server.context.replica, Instant::now() + SNAPSHOT_QUORUM_TIMEOUT).await?;
+        kontiki_store::fresh_view(&server.context.replica, Instant::now() + SNAPSHOT_QUORUM_TIMEOUT).await?;
     }
     let archive = server.context.replica.archive(unix_now(), kontiki_api::version::OWN);
     let pieces = futures_util::stream::unfold(archive, |mut archive| async move {

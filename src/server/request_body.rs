@@ -7,11 +7,10 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::connections::{Connection, Kind};
+use kontiki_limits::scheduler;
+use kontiki_store::TOO_MANY;
 use tokio::time::timeout;
-
-use crate::connections::{Connection, Kind};
-use crate::scheduler;
-use crate::store::TOO_MANY;
 
 /// The maximum time between two chunks of a body, and for discarding one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,15 +1,14 @@
 //! The record of the settings that must agree on all replicas: the cluster's values, and those of each member.
 //! `replica::settings` lists the settings.
 
-use kontiki_api::features::{Gate, Gates, Stage};
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
+use kontiki_api::features::{Gate, Gates, Stage};
+use kontiki_base::metrics::family;
 use kontiki_raft::{MemberInfo, NodeId, Replica};
 use kontiki_storage::{Condition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
-
-use crate::metrics::family;
 
 /// An internal record. Snapshots contain it, exports to etcd don't.
 const KEY: &str = "_settings/cluster";

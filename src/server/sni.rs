@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use kontiki_api::go::ip::legacy_address;
 use kontiki_api::kinds::names::dns_subdomain;
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::x509::Certificate;
+use kontiki_outgoing::credentials::x509::names::Name;
 use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;
 
 use super::tls::{certified_key, read_pair};
-use crate::config::ConfigError;
-use crate::config::serving::SniCertificate;
-use crate::credentials::x509::Certificate;
-use crate::credentials::x509::names::Name;
-use crate::metrics::METRICS;
+use crate::server::config::serving::SniCertificate;
+use crate::server::metrics::METRICS;
 
 const FLAG: &str = "--tls-sni-cert-key";
 

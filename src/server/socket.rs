@@ -6,11 +6,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use kontiki_limits::connections::Connection;
+use kontiki_limits::scheduler;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-
-use crate::connections::Connection;
-use crate::scheduler;
 
 /// The bytes that the listener threads read from one connection: a TLS handshake with a certificate chain, and a hundred
 /// health checks.

@@ -12,12 +12,12 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
 use http::{Request, Uri};
+use kontiki_base::request::query::LongTarget;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::metrics::METRICS;
-use crate::request::query::LongTarget;
+use crate::server::metrics::METRICS;
 
 /// A longer request line needs a slot until its request is answered.
 const SHORT_LINE_BYTES: usize = 32 << 10;

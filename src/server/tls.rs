@@ -5,6 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::credentials::text;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -12,11 +15,9 @@ use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, SupportedCipherSuite, version};
 
 use super::sni::Sni;
-use crate::config::ConfigError;
-use crate::config::TlsVersion;
-use crate::credentials::pki::Pair;
-use crate::credentials::text;
-pub use crate::credentials::tls::certified_key;
+use crate::server::config::TlsVersion;
+
+pub use kontiki_outgoing::credentials::tls::certified_key;
 
 /// The serving certificates, which can be replaced while the server runs.
 #[derive(Debug)]

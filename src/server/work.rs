@@ -7,14 +7,14 @@ use http::Response;
 use kontiki_api::codec::{Media, bounds};
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::ApiError;
+use kontiki_base::request::{RequestInfo, Verb};
+use kontiki_limits::compute;
+use kontiki_limits::connections::Connection;
 use kontiki_storage::{Key, View};
+use kontiki_store::TOO_MANY;
 
-use crate::compute;
-use crate::connections::Connection;
-use crate::request::{RequestInfo, Verb};
 use crate::resources::respond::{self, Body};
 use crate::resources::{self, Request, input};
-use crate::store::{self, TOO_MANY};
 
 /// Runs a request. `width` is its number of seats: more than one if it reads many objects.
 pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>) -> (Request, Response<Body>) {
@@ -78,7 +78,7 @@ fn takes_long(request: &Request, width: u32) -> Option<impl FnOnce() -> usize + 
 /// pod, the pods that may violate a new security level of the namespace, or a collection that it deletes.
 fn reads_others(view: &View, resource: &Resource, info: &RequestInfo) -> bool {
     if info.verb == Verb::DeleteCollection {
-        return store::takes_long(view, &format!("{}/", resource.table));
+        return kontiki_store::takes_long(view, &format!("{}/", resource.table));
     }
     if !matches!(info.verb, Verb::Create | Verb::Update | Verb::Patch) {
         return false;
@@ -90,7 +90,7 @@ fn reads_others(view: &View, resource: &Resource, info: &RequestInfo) -> bool {
         (claims @ "resourceclaims.resource.k8s.io", "") => claims,
         _ => "limitranges",
     };
-    let takes_long = |table: &str| store::takes_long(view, &format!("{table}/{}/", info.namespace));
+    let takes_long = |table: &str| kontiki_store::takes_long(view, &format!("{table}/{}/", info.namespace));
     takes_long(other) || takes_long("resourcequotas")
 }
 
@@ -132,8 +132,8 @@ mod tests {
     use kontiki_api::discovery::Registry;
 
     use super::*;
-    use crate::request::Query;
-    use crate::store::fixtures;
+    use kontiki_base::fixtures;
+    use kontiki_base::request::Query;
 
     #[test]
     fn writes_that_decode_many_other_objects_take_long() {

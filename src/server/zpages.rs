@@ -10,11 +10,11 @@ use kontiki_api::codec::Media;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::version::{GIT, MAJOR, MINOR};
+use kontiki_base::request::negotiate::first_of;
+use kontiki_base::request::{Accept, Query};
 use serde_json::{Value, json};
 
 use super::paths::with_type;
-use crate::request::negotiate::first_of;
-use crate::request::{Accept, Query};
 use crate::resources::respond::{self, Body};
 
 pub const STATUSZ: &str = "/statusz";

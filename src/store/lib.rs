@@ -1,25 +1,34 @@
 //! The replicated store as requests use it: the keys of objects, linearizable views, transactions, and errors as API
-//! errors.
+//! errors. `informer` keeps decoded objects current. `encryption` has the keys for data at rest, and `backup` the places
+//! and ciphers of snapshots.
 
-#[cfg(test)]
-pub mod fixtures;
+pub mod backup;
+pub mod encryption;
+pub mod informer;
 pub mod rules;
-mod window;
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::go_quote;
+use kontiki_base::metrics::counters;
+use kontiki_base::traces::Trace;
+use kontiki_limits::scheduler::Owner;
+use kontiki_limits::{compute, window};
 use kontiki_raft::{BarrierError, ProposeError, Replica};
-use kontiki_storage::{Key, Outcome, Record, Transaction, View};
-use serde_json::Value;
+use kontiki_storage::{Key, Outcome, Transaction, View};
+use prometheus::IntCounterVec;
 use tokio::time::{Instant, timeout_at};
 
-use crate::compute;
-use crate::metrics::METRICS;
-use crate::scheduler::Owner;
-use crate::traces::Trace;
+pub use kontiki_base::records::decode_stored;
+
+pub static TOO_LARGE: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    let help = "Number of times that an object was found too large, by limit: stored (its size in the store) or \
+                limit_ranges (its size for the LimitRanges of its namespace).";
+    counters("kontiki_objects_too_large_total", help, &["limit"])
+});
 
 /// Messages of kube-apiserver.
 pub const TIMED_OUT: &str = "request did not complete within the allotted timeout";
@@ -93,7 +102,7 @@ pub fn check_growth(old: usize, new: usize) -> Result<()> {
 }
 
 fn too_large(limit: usize) -> ApiError {
-    METRICS.too_large.with_label_values(&["stored"]).inc();
+    TOO_LARGE.with_label_values(&["stored"]).inc();
     ApiError::too_large(format!("Request entity too large: limit is {limit}"))
 }
 
@@ -139,15 +148,6 @@ pub fn place_of<'k>(resource: &Resource, key: &'k Key) -> (&'k str, &'k str) {
     if resource.namespaced { rest.split_once('/').unwrap_or(("", rest)) } else { ("", rest) }
 }
 
-/// Decodes a stored object in its storage version. Failures are counted, because no write should leave an undecodable
-/// record.
-pub fn decode_stored(record: &Record) -> Result<Value> {
-    serde_json::from_slice(&record.value).map_err(|error| {
-        METRICS.undecodable(&record.key);
-        ApiError::internal(format!("the stored {} can't be decoded: {error}", record.key))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use kontiki_api::discovery::Registry;
@@ -171,16 +171,6 @@ mod tests {
             ("a/%", r#"Name parameter invalid: "a/%": may not contain '/';may not contain '%'"#),
         ] {
             assert_eq!(told(name), expected);
-        }
-    }
-
-    /// Fails if a dependency enables a feature of serde_json that reserves keys.
-    #[test]
-    fn stored_objects_may_have_any_key() {
-        for key in ["$serde_json::private::RawValue", "$serde_json::private::Number"] {
-            let ((_dir, store), object) = (fixtures::open(), serde_json::json!({"a": {key: "x"}}));
-            fixtures::put(&store, [("pods/a/b", object.to_string())]);
-            assert_eq!(decode_stored(store.view().get("pods/a/b").unwrap()).unwrap(), object);
         }
     }
 }

@@ -3,12 +3,12 @@
 use std::sync::LazyLock;
 
 use kontiki_api::version::MINOR;
+use kontiki_base::metrics::add;
 use prometheus::{IntCounterVec, Opts};
 
 use super::policy::{Level, Policy};
-use crate::metrics::add;
-use crate::resources::admission::Admission;
-use crate::resources::admission::matching::operation_name;
+use crate::admission::Admission;
+use crate::admission::matching::operation_name;
 
 static EVALUATIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Pods and pod templates that were checked against a policy. For audit and warn, only violations.";

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use kontiki_api::kinds::names;
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::Kind;
 use serde::Deserialize;
 
-use crate::config::ConfigError;
-use crate::config::file::Kind;
-use crate::resources::admission::configuration::Configuration;
+use crate::admission::configuration::Configuration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Level {

@@ -9,17 +9,17 @@ use kontiki_api::discovery::{Registry, split};
 use kontiki_api::error::Result;
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::object::Fields;
+use kontiki_auth::authorize::Target;
+use kontiki_auth::{Attributes, Decision, MASTERS, User};
+use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 
 use super::compiled::{ParamKind, Rules};
 use super::{Mutations, Validations};
-use crate::auth::authorize::Target;
-use crate::auth::{Attributes, Decision, MASTERS, User};
-use crate::resources::admission::{Admission, Operation, Plugin, unchanged};
-use crate::store::decode_stored;
+use crate::admission::{Admission, Operation, Plugin, unchanged};
 
 /// Checks valid objects, after all plugins that modify objects.
-pub(in crate::resources::admission) const AUTHORS: Plugin = Plugin { handles, mutate: unchanged, validate };
+pub(in crate::admission) const AUTHORS: Plugin = Plugin { handles, mutate: unchanged, validate };
 
 /// The tables of policies, each with the table of its bindings.
 const TABLES: [(&str, &str); 2] =

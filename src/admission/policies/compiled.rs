@@ -11,8 +11,8 @@ use kontiki_api::selector::LabelSelector;
 use kontiki_storage::{Record, Revision, View};
 use serde_json::Value;
 
-use crate::resources::admission::conditions::Conditions;
-use crate::resources::admission::matching::Criteria;
+use crate::admission::conditions::Conditions;
+use crate::admission::matching::Criteria;
 
 /// The rules of one kind of policy.
 pub trait Rules: Sized + Send + Sync + 'static {
@@ -152,7 +152,7 @@ fn name_of(record: &Record) -> &str {
 
 fn read(record: &Record) -> Option<Value> {
     // Objects that can't be decoded are counted and logged. They have no effect.
-    crate::store::decode_stored(record).ok()
+    kontiki_store::decode_stored(record).ok()
 }
 
 impl<R: Rules> Policy<R> {

@@ -3,9 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use kontiki_base::metrics::add;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
-
-use crate::metrics::add;
 
 /// In seconds.
 const BUCKETS: [f64; 5] = [0.0000005, 0.001, 0.01, 0.1, 1.0];

@@ -12,9 +12,9 @@ use serde_json::Value;
 
 use super::compiled::{Policy, Rules};
 use super::{Invocation, Misconfigured, conditions_hold, invocations, metrics};
-use crate::resources::admission::Admission;
-use crate::resources::admission::expressions::{Bindings, Expression, Inputs};
-use crate::resources::admission::subject::Subject;
+use crate::admission::Admission;
+use crate::admission::expressions::{Bindings, Expression, Inputs};
+use crate::admission::subject::Subject;
 use crate::resources::outside::Decided;
 
 /// The rules of a mutating policy.

@@ -7,18 +7,17 @@ use std::sync::{Arc, LazyLock};
 use kontiki_api::codec::{Media, bounds};
 use kontiki_api::discovery::Resource;
 use kontiki_api::selector::FieldSelector;
+use kontiki_base::metrics::add;
 use kontiki_storage::{Condition, Key, Record, Revision};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use serde_json::Value;
 
 use super::compiled::ParamRef;
-use crate::metrics::add;
-use crate::resources::admission::subject::Subject;
+use crate::admission::subject::Subject;
 use crate::resources::convert;
 use crate::resources::outside::Decided;
 use crate::resources::selection::Selection;
-use crate::store;
 
 /// Maximum memory of cached parameters, in bytes. When the cache is full, it is cleared.
 const MAX_CACHED_BYTES: usize = 16 << 20;
@@ -103,7 +102,7 @@ impl Params {
             let prefix = if namespace.is_empty() { format!("{table}/") } else { format!("{table}/{namespace}/") };
             found.extend(subject.view.prefix(&prefix).filter(|record| selection.matches(resource, record)).map(param));
         } else {
-            found.extend(subject.view.get(store::key(resource, namespace, &wanted.name).as_str()).map(param));
+            found.extend(subject.view.get(kontiki_store::key(resource, namespace, &wanted.name).as_str()).map(param));
         }
         if found.is_empty() && wanted.required {
             return Ok(Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned()));
@@ -118,7 +117,7 @@ impl Params {
         if let Some((_, object)) = self.0.lock().objects.get(&place).filter(|known| known.0 == record.modified) {
             return Ok(object.clone());
         }
-        let object = Arc::new(convert::to_version(subject.request, resource, store::decode_stored(record)?)?);
+        let object = Arc::new(convert::to_version(subject.request, resource, kontiki_store::decode_stored(record)?)?);
         self.0.lock().add(place, record, object.clone());
         Ok(object)
     }
@@ -127,7 +126,7 @@ impl Params {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::fixtures;
+    use kontiki_base::fixtures;
 
     #[test]
     fn cached_parameters_are_limited_by_their_memory() {

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::compiled::{Binding, Policy, Rules};
 use super::{Invocation, conditions_hold, invocations, metrics};
-use crate::resources::admission::expressions::{Bindings, Expression, Fault, Inputs};
-use crate::resources::admission::subject::Subject;
-use crate::resources::admission::{Admission, Operation};
+use crate::admission::expressions::{Bindings, Expression, Fault, Inputs};
+use crate::admission::subject::Subject;
+use crate::admission::{Admission, Operation};
 use crate::resources::outside::Decided;
 
 /// Maximum length of the result of a `messageExpression`, in bytes. Longer messages are ignored.

@@ -14,14 +14,14 @@ use kontiki_api::error::{ApiError, Result, qualified};
 use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
 use kontiki_api::quantity::Quantity;
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::Kind;
 use kontiki_storage::{Condition, Record, Write};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::configuration::Configuration;
 use super::{Admission, Operation, Plugin, unchanged};
-use crate::config::ConfigError;
-use crate::config::file::Kind;
 use crate::resources::fields;
 use usage::{DEVICE_CLAIMS, Usage};
 
@@ -121,7 +121,7 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     // The resources and scopes that quotas cover.
     let (mut covered, mut covered_scopes) = (BTreeSet::new(), BTreeSet::new());
     for record in records {
-        let quota = crate::store::decode_stored(&record)?;
+        let quota = kontiki_store::decode_stored(&record)?;
         let in_scope = |object: &Value| scopes::of(&quota).all(|scope| scopes::has(scope, &table, object));
         let scopes = scopes::of(&quota).filter(|scope| scopes::has(*scope, &table, object));
         covered_scopes.extend(scopes.map(|(name, _)| name.to_owned()));

@@ -10,18 +10,18 @@ use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::error::{ApiError, Cause, Details};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_base::traces::Trace;
 use rand::Rng;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::hooks::{Hook, Phase};
 use super::metrics;
-use crate::resources::admission::Operation;
-use crate::resources::admission::matching::Form;
-use crate::resources::admission::subject::Subject;
+use crate::admission::Operation;
+use crate::admission::matching::Form;
+use crate::admission::subject::Subject;
 use crate::resources::outside::{Decided, Question};
 use crate::resources::{Purpose, Request};
-use crate::traces::Trace;
 
 const GROUP: &str = "admission.k8s.io";
 

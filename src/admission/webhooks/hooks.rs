@@ -10,22 +10,22 @@ use kontiki_api::cel::{Composed, Scope};
 use kontiki_api::error::ApiError;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::Kind;
+use kontiki_outgoing::callouts::{CallError, Callouts, Webhook};
+use kontiki_outgoing::credentials::kubeconfig::Users;
 use kontiki_storage::{Record, Revision, View};
+use kontiki_store::decode_stored;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::metrics;
-use crate::config::ConfigError;
-use crate::config::file::Kind;
-use crate::credentials::kubeconfig::Users;
-use crate::remote::callouts::{CallError, Callouts, Webhook};
-use crate::resources::admission::conditions::Conditions;
-use crate::resources::admission::configuration;
-use crate::resources::admission::expressions::{Bindings, Inputs};
-use crate::resources::admission::matching::{Criteria, Form};
-use crate::resources::admission::subject::Subject;
+use crate::admission::conditions::Conditions;
+use crate::admission::configuration;
+use crate::admission::expressions::{Bindings, Inputs};
+use crate::admission::matching::{Criteria, Form};
+use crate::admission::subject::Subject;
 use crate::resources::outside::Decided;
-use crate::store::decode_stored;
 
 /// The type of a webhook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

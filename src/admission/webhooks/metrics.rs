@@ -3,12 +3,12 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use kontiki_base::metrics::add;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 
 use super::hooks::{Hook, Phase};
-use crate::metrics::add;
-use crate::resources::admission::Operation;
-use crate::resources::admission::matching::operation_name;
+use crate::admission::Operation;
+use crate::admission::matching::operation_name;
 
 struct Webhooks {
     durations: HistogramVec,

@@ -17,12 +17,12 @@ use kontiki_api::error::ApiError;
 use kontiki_api::managed::{self, Versions};
 use kontiki_api::object::Fields;
 use kontiki_api::patch::{Unfit, amend, run_operations};
+use kontiki_audit::Trail;
 use serde_json::Value;
 
 use super::matching::Form;
 use super::subject::Subject;
 use super::{Admission, Operation, Plugin, admitted, unchanged};
-use crate::audit::Trail;
 use crate::resources::outside::{Decided, Undecided};
 use call::{Answer, Outcome, Review};
 use hooks::Hook;

@@ -8,14 +8,14 @@ use kontiki_api::cel::{self, Output, Program, Scope};
 use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::kinds::names;
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::{ALL_VERSIONS, File, Kind};
+use kontiki_outgoing::credentials::pem;
+use kontiki_outgoing::egress::{self, Network};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::rules::{Check, Extra, Mapping, Rules};
-use crate::config::ConfigError;
-use crate::config::file::{ALL_VERSIONS, File, Kind};
-use crate::credentials::pem;
-use crate::remote::egress::{self, Network};
 
 const MAX_ISSUERS: usize = 64;
 

@@ -4,13 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_base::metrics::Counted;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Token;
 use super::keys::Key;
-use crate::metrics::{Counted, METRICS};
+use crate::metrics::METRICS;
 
 /// Minimum time between two fetches, so that invalid tokens can't overload an issuer.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,14 +11,13 @@ use aws_lc_rs::signature::{
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::credentials::pem;
+use kontiki_outgoing::credentials::x509::short_rsa_verifies;
+use kontiki_outgoing::credentials::x509::signature::{Algorithm, Hash, PublicKey, bits};
 use rcgen::PublicKeyData;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-
-use crate::credentials::pem;
-use crate::credentials::x509::short_rsa_verifies;
-use crate::credentials::x509::signature::{Algorithm, Hash, PublicKey, bits};
 
 /// The algorithms with which an RSA key can verify.
 const RSA: [(&str, &RsaParameters, Algorithm); 6] = [

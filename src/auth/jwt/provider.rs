@@ -6,6 +6,8 @@ use bytes::Bytes;
 use http::HeaderMap;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::callouts::Client;
+use kontiki_outgoing::credentials::text;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -13,9 +15,7 @@ use tokio::time::timeout;
 use super::configuration::Issuer;
 use super::key_cache::Source;
 use super::keys::Key;
-use crate::auth::metrics::TOKENS;
-use crate::credentials::text;
-use crate::remote::callouts::Client;
+use crate::metrics::TOKENS;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which keys are fetched again, so that a key that the issuer has withdrawn becomes invalid.

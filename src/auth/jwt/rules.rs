@@ -5,7 +5,7 @@ use kontiki_api::codec::json::kind_of;
 use serde_json::{Map, Number, Value, json};
 
 use super::configuration::Issuer;
-use crate::auth::{CREDENTIAL_ID, User};
+use crate::{CREDENTIAL_ID, User};
 
 pub type Claims = Map<String, Value>;
 
@@ -242,7 +242,7 @@ mod tests {
 
     use super::super::configuration::AuthenticationConfiguration;
     use super::*;
-    use crate::config::file::File;
+    use kontiki_base::config::file::File;
 
     /// Returns the user for claims under the rules of `jwt[0]` without its issuer.
     fn user(rules: &str, claims: Value) -> Result<User, String> {

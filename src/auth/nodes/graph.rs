@@ -9,10 +9,9 @@ use kontiki_api::kinds::core::pods::admission::is_mirror;
 use kontiki_api::kinds::core::pods::references;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Key, Record};
+use kontiki_store::informer::Index;
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::auth::informer::Index;
 
 const PODS: &str = "pods";
 const VOLUMES: &str = "persistentvolumes";
@@ -271,7 +270,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::auth::informer::Informer;
+    use kontiki_store::informer::Informer;
 
     struct Cluster {
         store: Store,

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::go_quote;
 use kontiki_storage::Store;
+use kontiki_store::informer::Informer;
 use tokio_util::sync::CancellationToken;
 
 use super::User;
 use super::authorize::{Attributes, Target};
-use super::informer::Informer;
 use super::rbac::Rule;
 use graph::Graph;
 
 pub const NODES: &str = "system:nodes";
-pub const USER_PREFIX: &str = "system:node:";
+pub use kontiki_base::user::NODE_PREFIX as USER_PREFIX;
 const LEASES: &str = "kube-node-lease";
 
 /// Returns the node name of a kubelet's user. `None`: the user is not a kubelet. Empty: a kubelet without a node name.

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use kontiki_api::time::Time;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts};
 
-use super::{METRICS, add, digest};
+use crate::metrics::{add, digest, identity};
 
 struct Reloads {
     kind: &'static str,
@@ -64,7 +64,7 @@ static RELOADS: LazyLock<[Reloads; NAMES.len()]> = LazyLock::new(|| {
 /// Counts a reload of the `kind` configuration. `status`: `success` or `failure`.
 pub fn reloaded(kind: &str, status: &str) {
     if let Some(reloads) = RELOADS.iter().find(|reloads| reloads.kind == kind) {
-        let labels = [status, METRICS.identity()];
+        let labels = [status, identity()];
         reloads.total.with_label_values(&labels).inc();
         reloads.last.with_label_values(&labels).set(Time::now().seconds);
     }
@@ -74,6 +74,6 @@ pub fn reloaded(kind: &str, status: &str) {
 pub fn in_force(kind: &str, content: &[u8]) {
     if let Some(reloads) = RELOADS.iter().find(|reloads| reloads.kind == kind) {
         reloads.info.reset();
-        reloads.info.with_label_values(&[METRICS.identity(), &digest(content)]).set(1);
+        reloads.info.with_label_values(&[identity(), &digest(content)]).set(1);
     }
 }

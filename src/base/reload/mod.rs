@@ -1,12 +1,13 @@
 //! Reloads configuration files when they change, without a restart. An invalid file leaves the previous configuration in
 //! force.
 
+pub mod metrics;
+
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use crate::config::file::File;
-use crate::metrics;
 
 /// The interval at which files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

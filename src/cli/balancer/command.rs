@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use kontiki_outgoing::credentials::client;
 
-use super::config_file::ConfigFile;
-use super::duration;
-use super::logging::Logging;
-use crate::balancer::{self, Access, Config};
-use crate::config::{ConfigError, is_server};
-use crate::credentials::client;
+use crate::cli::balancer::{self, Access, Config};
+use crate::cli::config_file::ConfigFile;
+use crate::cli::duration;
+use crate::cli::logging::Logging;
+use crate::server::config::{ConfigError, is_server};
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kontiki_base::metrics::Counted;
 use prometheus::IntCounter;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -12,7 +13,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::pool::{Pool, Replica};
-use crate::metrics::Counted;
 
 /// Timeout for connecting to a replica, after which the next one is tried.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -15,6 +15,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use socket2::SockRef;
@@ -26,7 +27,6 @@ use super::Access;
 use super::choice::{ClusterId, Status};
 use super::forward::{CONNECT_TIMEOUT, RETRY_INTERVAL};
 use super::pool::{Pool, Replica};
-use crate::credentials::client::{self, API_SERVER_DNS_NAME};
 use crate::server::health::CLUSTER_HEADER;
 
 /// A machine that acknowledges no data for this time is considered dead.

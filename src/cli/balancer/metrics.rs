@@ -11,12 +11,12 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kontiki_base::metrics::register;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use super::pool::Pool;
-use crate::metrics::register;
 
 /// The maximum number of concurrent connections for metrics.
 const MAX_SCRAPERS: usize = 16;

@@ -6,6 +6,7 @@
 //! copies the bytes.
 
 mod choice;
+pub(super) mod command;
 mod forward;
 mod health;
 mod metrics;
@@ -17,16 +18,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use kontiki_base::config::ConfigError;
+use kontiki_limits::descriptors::raise_limit;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::pki;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::ConfigError;
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::credentials::pki;
-use crate::server::descriptors::raise_limit;
 use crate::server::{listen, service};
 use pool::Pool;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_outgoing::credentials::pki;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::Notify;
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 use super::choice::{Choice, ClusterId, Seen, Status};
 use super::metrics::Metrics;
 use super::{Access, Config, health};
-use crate::credentials::pki;
 
 /// The interval at which the list of replicas is requested.
 const LIST_INTERVAL: Duration = Duration::from_secs(2);

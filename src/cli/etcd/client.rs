@@ -11,14 +11,14 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
+use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::credentials::tls::{Trust, client_config};
 use prost::Message;
 use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 
 use super::{Contents, Entry};
-use crate::credentials::pki::Pair;
-use crate::credentials::tls::{Trust, client_config};
 
 /// The timeout of a request. The largest ones read or write a few MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ use kontiki_storage::{Key, Record};
 use serde_json::Value;
 
 use super::{Contents, Entry};
-use crate::resources::services;
+use crate::resources::kinds::services;
 use crate::server::aggregator::services::AUTOMANAGED;
 
 /// The beginnings of keys that kube-apiserver maintains for itself. Allocated addresses and ports are derived from the
@@ -183,7 +183,7 @@ mod tests {
         ]);
         let keys: Vec<_> = import.records.iter().map(|record| record.key.as_str()).collect();
         assert_eq!(keys, ["leases.coordination.k8s.io/kube-system/apiserver-proxy"]);
-        let exported = crate::etcd::export::convert(&import.records).unwrap();
+        let exported = crate::cli::etcd::export::convert(&import.records).unwrap();
         assert_eq!(
             exported.iter().map(|entry| &*entry.key).collect::<Vec<_>>(),
             ["leases/kube-system/apiserver-proxy"]

@@ -10,15 +10,15 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::Method;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::credentials::client::Failed;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::pki;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::cli::describe;
 use crate::cli::kubeconfig::ask;
-use crate::credentials::client::Failed;
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::credentials::pki;
 use crate::server::paths::STATUS;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

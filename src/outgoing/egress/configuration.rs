@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use http::Uri;
 use kontiki_api::field::{self, Errors, aggregate};
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::File;
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
 use super::{Network, Proxy};
-use crate::config::ConfigError;
-use crate::config::file::File;
 use crate::credentials::pki::Pair;
 use crate::credentials::tls::{Trust, client_config};
 
@@ -184,7 +184,7 @@ impl Tcp {
         let name = if config.tls_server_name.is_empty() { host } else { &config.tls_server_name };
         match (tls, ServerName::try_from(name.to_owned())) {
             (Ok(tls), Ok(name)) => {
-                let authority = crate::remote::services::join(host, uri.port_u16().unwrap_or(443));
+                let authority = crate::services::join(host, uri.port_u16().unwrap_or(443));
                 return Some(Proxy::Https { authority, name, tls: Arc::new(tls).into() });
             }
             (Err(why), _) => errors.invalid(&at, "non-null", why),

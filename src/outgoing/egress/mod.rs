@@ -16,6 +16,7 @@ use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use kontiki_api::field::go_quote;
+use kontiki_base::config::ConfigError;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
@@ -23,10 +24,10 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::config::ConfigError;
 use crate::credentials::proxy::http_connect;
+
 pub use crate::credentials::proxy::{Duplex, Stream};
-use crate::metrics::add;
+use kontiki_base::metrics::add;
 
 /// The time after which an idle connection is probed, as in kube-apiserver. Followed logs and terminals may be silent
 /// for hours. Nothing else tells that their node is gone, and firewalls forget silent connections.

@@ -12,20 +12,19 @@ use kontiki_api::error::Result;
 use kontiki_api::features::Gates;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
+use kontiki_auth::Authenticator;
+use kontiki_auth::certificates::{Authorities, to_pem};
+use kontiki_auth::rbac::{Role, Rule};
 use kontiki_storage::{Condition, Outcome, Record, Transaction};
+use kontiki_store::decode_stored;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
-use crate::auth::Authenticator;
-use crate::auth::certificates::{Authorities, to_pem};
-use crate::auth::rbac::{Role, Rule};
-use crate::config::FrontProxy;
-use crate::config::Settings;
 use crate::resources::internal;
 use crate::server::Server;
-use crate::store;
-use crate::store::decode_stored;
+use crate::server::config::FrontProxy;
+use crate::server::config::Settings;
 use reconcile::Verdict;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +49,7 @@ impl Scope {
 pub async fn ensure(server: &Server, scope: Scope) -> Result<()> {
     let deadline = Instant::now() + WRITE_TIMEOUT;
     let registry = server.context.registry();
-    let view = store::fresh_view(&server.context.replica, deadline).await?;
+    let view = kontiki_store::fresh_view(&server.context.replica, deadline).await?;
     let wanted = wanted(server);
     let mut transactions = Vec::new();
     for object in wanted.iter().filter(|object| scope.has(object)) {
@@ -69,7 +68,7 @@ pub async fn ensure(server: &Server, scope: Scope) -> Result<()> {
         }
     }
     // Every transaction has its own revision, but they are proposed together.
-    let propose = |transaction: Transaction| store::propose(&server.context.replica, transaction, deadline);
+    let propose = |transaction: Transaction| kontiki_store::propose(&server.context.replica, transaction, deadline);
     let mut written = 0;
     for outcome in join_all(transactions.into_iter().map(propose)).await {
         // In a conflict, another replica has already written the object.

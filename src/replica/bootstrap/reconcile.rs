@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
+use kontiki_auth::certificates::{expiry, read_pem, to_pem};
+use kontiki_auth::escalation::missing;
+use kontiki_auth::rbac::{Role, Rule};
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use crate::auth::certificates::{expiry, read_pem, to_pem};
-use crate::auth::escalation::missing;
-use crate::auth::rbac::{Role, Rule};
 
 /// If `false`, the role or binding is not updated.
 const RBAC_AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";

@@ -2,14 +2,13 @@
 //! addresses.
 
 use kontiki_api::error::Result;
+use kontiki_limits::compute;
 use kontiki_storage::{Condition, Revision, Transaction, View, Write};
 use tokio::time::Instant;
 
 use super::WRITE_TIMEOUT;
-use crate::compute;
-use crate::resources::services;
+use crate::resources::kinds::services;
 use crate::server::Server;
-use crate::store;
 
 /// Restores missing objects, unless no address has changed since the revision `checked`. Returns the checked revision.
 pub async fn restore(server: &Server, checked: Revision) -> Result<Revision> {
@@ -22,7 +21,7 @@ pub async fn restore(server: &Server, checked: Revision) -> Result<Revision> {
     // After a conflict, an object is still missing, although no address changes. So the next round checks again.
     let checked = if transactions.is_empty() { changed } else { checked };
     for transaction in transactions {
-        store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
     }
     Ok(checked)
 }
@@ -31,7 +30,7 @@ pub async fn restore(server: &Server, checked: Revision) -> Result<Revision> {
 fn missing(view: &View) -> Result<Vec<Transaction>> {
     let mut missing = Vec::new();
     for record in view.prefix("services/") {
-        let claims = services::claims(&store::decode_stored(record)?)?.into_iter();
+        let claims = services::claims(&kontiki_store::decode_stored(record)?)?.into_iter();
         for (key, value, revision_at) in claims.filter(|(key, ..)| view.get(key.as_str()).is_none()) {
             let is_unchanged = Condition::At(record.key.clone(), record.modified);
             missing.push(Transaction {

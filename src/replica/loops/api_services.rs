@@ -10,20 +10,20 @@ use kontiki_api::discovery::catalog::service_name;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
+use kontiki_base::metrics::add;
 use kontiki_storage::{Outcome, Transaction, View};
+use kontiki_store::decode_stored;
 use prometheus::{IntCounterVec, Opts};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
 
 use super::{TICK, WRITE_TIMEOUT};
-use crate::metrics::add;
 use crate::resources::internal;
 use crate::server::Server;
 use crate::server::aggregator::Schedule;
 use crate::server::aggregator::availability::{self, Condition};
 use crate::server::aggregator::services::{AUTOMANAGED, ApiService, TABLE};
-use crate::store::{self, decode_stored};
 
 /// The interval at which available servers are checked, and the delay after the first failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -118,7 +118,7 @@ async fn register(
         }
     }
     let deadline = Instant::now() + WRITE_TIMEOUT;
-    let propose = |transaction: Transaction| store::propose(&server.context.replica, transaction, deadline);
+    let propose = |transaction: Transaction| kontiki_store::propose(&server.context.replica, transaction, deadline);
     for outcome in join_all(transactions.into_iter().map(propose)).await {
         // After a conflict, the next round continues with the new state.
         outcome?;
@@ -195,7 +195,7 @@ async fn write(server: &Server, service: &ApiService, condition: &Condition) -> 
         }
         object.set(&["status", "conditions"], conditions);
     })?;
-    let outcome = store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+    let outcome = kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
     if !matches!(outcome, Outcome::Committed { .. }) {
         return Err(ApiError::internal("the API service has changed meanwhile"));
     }

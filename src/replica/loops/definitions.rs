@@ -8,17 +8,17 @@ use kontiki_api::error::Result;
 use kontiki_api::kinds::apiextensions::status::{self, CLEANUP, Deletion};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
+use kontiki_limits::compute;
 use kontiki_storage::{Condition, Cursor, Key, Outcome, Record, Revision, Transaction, Write};
+use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, timeout};
 
 use super::{TICK, WRITE_TIMEOUT};
-use crate::compute;
 use crate::resources::internal;
 use crate::resources::registry::DEFINITIONS;
 use crate::resources::versions::batches;
 use crate::server::Server;
-use crate::store::{self, decode_stored};
 
 /// The least time between two looks at the objects of definitions that are being deleted.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_millis(20);
@@ -164,7 +164,7 @@ impl Definitions {
 /// Writes the status and returns the revision. After a conflict, the event of the other write queues the definition again.
 async fn write(server: &Server, record: &Record, change: impl FnOnce(&mut Value)) -> Result<Revision> {
     let transaction = internal::update_status(&server.context.registry(), record, change)?;
-    match store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await? {
+    match kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await? {
         Outcome::Committed { revision } => Ok(revision),
         _ => Ok(0),
     }
@@ -200,7 +200,7 @@ async fn clean_up(server: &Server, key: &Key) -> Result<()> {
             })?
         };
         transaction.conditions.push(Condition::EmptyPrefix(prefix));
-        store::propose(replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        kontiki_store::propose(replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
         return Ok(());
     }
     let mut has_begun = false;
@@ -217,7 +217,7 @@ async fn clean_up(server: &Server, key: &Key) -> Result<()> {
         let (conditions, writes) = pending.into_iter().unzip();
         // Objects that changed meanwhile are deleted in the next round.
         let transaction = Transaction { conditions, writes };
-        store::propose(replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        kontiki_store::propose(replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
     }
     Ok(())
 }

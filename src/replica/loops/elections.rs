@@ -19,6 +19,7 @@ use kontiki_api::kinds::names;
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
 use kontiki_storage::{Record, Transaction, View};
+use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -26,8 +27,6 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::{TICK, WRITE_TIMEOUT};
 use crate::resources::internal;
 use crate::server::Server;
-use crate::store;
-use crate::store::decode_stored;
 
 const CANDIDATES: &str = "leasecandidates.coordination.k8s.io";
 const LEASES: &str = "leases.coordination.k8s.io";
@@ -123,7 +122,8 @@ async fn round(server: &Server) -> Result<()> {
         let batch = writes.split_off(writes.len().saturating_sub(MAX_CONCURRENT_WRITES));
         // After a conflict, the next round continues with the new state.
         for outcome in
-            join_all(batch.into_iter().map(|write| store::propose(&server.context.replica, write, deadline))).await
+            join_all(batch.into_iter().map(|write| kontiki_store::propose(&server.context.replica, write, deadline)))
+                .await
         {
             outcome?;
         }

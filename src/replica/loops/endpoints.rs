@@ -8,16 +8,15 @@ use kontiki_api::error::Result;
 use kontiki_api::kinds::core::service_alloc::address_object;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Revision, Transaction, View};
+use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
 use super::WRITE_TIMEOUT;
 use super::identity::{ADDRESS, Identity, LABEL};
-use crate::config::EndpointReconciler;
 use crate::resources::internal;
 use crate::server::Server;
-use crate::store;
-use crate::store::decode_stored;
+use crate::server::config::EndpointReconciler;
 
 const LEASES: &str = "leases.coordination.k8s.io/kube-system/apiserver-";
 const ENDPOINTS: &str = "endpoints/default/kubernetes";
@@ -48,7 +47,7 @@ impl Reconciler {
         }
         for transaction in transactions {
             // After a conflict, the next round continues with the new state.
-            store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+            kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -109,7 +108,7 @@ pub async fn ensure_service(server: &Server, identity: &Identity) -> Result<()> 
     service(server, &registry, &view, identity.address.port(), &mut transactions)?;
     for transaction in transactions {
         // In a conflict, another replica has created it.
-        store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
     }
     Ok(())
 }

@@ -8,14 +8,13 @@ use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_storage::{Revision, View};
+use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
 use super::{TICK, WRITE_TIMEOUT};
 use crate::resources::internal;
 use crate::server::Server;
-use crate::store;
-use crate::store::decode_stored;
 
 const SCHEMAS: &str = "flowschemas.flowcontrol.apiserver.k8s.io/";
 const LEVELS: &str = "prioritylevelconfigurations.flowcontrol.apiserver.k8s.io/";
@@ -74,7 +73,7 @@ async fn settle(server: &Server, view: &View) -> Result<()> {
         }
         let transaction = internal::update(&registry, record, |object| set(object, wanted))?;
         // After a conflict, the next round continues with the new state.
-        store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
     }
     Ok(())
 }

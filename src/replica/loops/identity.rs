@@ -14,10 +14,9 @@ use sha2::{Digest, Sha256};
 use tokio::time::{Duration, Instant};
 
 use super::{WRITE_TIMEOUT, endpoints};
-use crate::config::hostname;
 use crate::resources::internal;
 use crate::server::Server;
-use crate::store;
+use crate::server::config::hostname;
 
 /// The interval between renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
@@ -77,7 +76,7 @@ impl Identity {
             })?,
         };
         // After a conflict, the next round continues with the new state.
-        store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
         Ok(())
     }
 
@@ -92,7 +91,7 @@ impl Identity {
     async fn release(&self, server: &Server) -> Result<()> {
         let (registry, replica) = (server.context.registry(), &server.context.replica);
         // Time for a conflict with the leader or with another replica that stops.
-        let deadline = Instant::now() + 2 * store::round_timeout(replica);
+        let deadline = Instant::now() + 2 * kontiki_store::round_timeout(replica);
         let mut view = replica.store().view();
         while let Some(lease) = internal::find(&registry, &view, &self.lease())? {
             // One transaction, so that the leader never sees the lease without the endpoint and adds it again.
@@ -103,10 +102,10 @@ impl Identity {
                     transaction.writes.extend(change.writes);
                 }
             }
-            if let Outcome::Committed { .. } = store::propose(replica, transaction, deadline).await? {
+            if let Outcome::Committed { .. } = kontiki_store::propose(replica, transaction, deadline).await? {
                 break;
             }
-            view = store::fresh_view(replica, deadline).await?;
+            view = kontiki_store::fresh_view(replica, deadline).await?;
         }
         Ok(())
     }

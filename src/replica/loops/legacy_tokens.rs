@@ -5,16 +5,15 @@ use std::sync::Arc;
 use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
+use kontiki_auth::legacy_tokens::{LAST_USED, day, needs_last_used_update};
 use kontiki_storage::Key;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::WRITE_TIMEOUT;
-use crate::auth::legacy_tokens::{LAST_USED, day, needs_last_used_update};
 use crate::resources::internal;
 use crate::server::Server;
-use crate::store;
 
 /// The maximum number of queued Secrets. If the queue is full, the next use of a token queues it again.
 pub const MAX_WAITING: usize = 256;
@@ -38,6 +37,6 @@ async fn label_one(server: &Server, key: &Key) -> Result<()> {
     let label = |secret: &mut Value| secret.set(&["metadata", "labels", LAST_USED], day(&now));
     let transaction = internal::update(&server.context.registry(), record, label)?;
     // After a conflict, the next use of the token tries again.
-    store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+    kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
     Ok(())
 }

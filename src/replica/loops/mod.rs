@@ -28,8 +28,8 @@ use tokio::time::{Duration, Instant, MissedTickBehavior, sleep};
 pub use endpoints::ensure_service;
 pub use identity::Identity;
 
-use crate::config::Snapshots;
 use crate::replica::bootstrap::{self, Scope};
+use crate::server::config::Snapshots;
 use crate::server::{Server, aggregator};
 
 const TICK: Duration = Duration::from_secs(1);

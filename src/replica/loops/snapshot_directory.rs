@@ -11,13 +11,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use kontiki_raft::Replica;
 use kontiki_storage::{Outcome, Transaction, Write};
+use kontiki_store::backup::marker::{self, ACCEPT, Found, MARKER};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, timeout};
 
 use super::WRITE_TIMEOUT;
-use crate::backup::marker::{self, ACCEPT, Found, MARKER};
-use crate::store;
 
 /// The keys of the records are this and the name of a replica. They are apart from the schedule, because replicas of the
 /// previous release rewrite that without the fields that they don't know.
@@ -56,7 +55,7 @@ impl Directory {
     /// Returns the id of the directory if snapshots may be written to it. Creates it on its first use.
     pub async fn check(&mut self, replica: &Replica, has_taken_snapshots: bool) -> anyhow::Result<String> {
         let (cluster, path) = (replica.cluster(), self.path.display().to_string());
-        let view = store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
+        let view = kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
         let records = view.prefix(PREFIX).filter_map(|record| serde_json::from_slice::<Record>(&record.value).ok());
         let records: Vec<_> = records.filter(|record| record.cluster == cluster && record.path == path).collect();
         drop(view);

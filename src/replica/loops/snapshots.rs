@@ -9,10 +9,12 @@ use std::sync::LazyLock;
 use anyhow::{Context, bail};
 use kontiki_api::time::{Time, unix_now};
 use kontiki_api::version;
+use kontiki_base::metrics::add;
 use kontiki_raft::Replica;
 use kontiki_storage::{
     Archive, Condition, Encryption, Key, Outcome, Revision, Transaction, View, Write, check_archive,
 };
+use kontiki_store::backup::{Location, marker};
 use prometheus::{IntCounter, IntGauge};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant, sleep};
@@ -20,10 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::snapshot_directory::Directory;
 use super::{TICK, WRITE_TIMEOUT};
-use crate::backup::{Location, marker};
-use crate::config::Snapshots;
-use crate::metrics::add;
-use crate::store;
+use crate::server::config::Snapshots;
 
 /// The key of the record, in an internal table.
 const SCHEDULE: &str = "_snapshots/schedule";
@@ -157,7 +156,7 @@ async fn take(
     let claim = Schedule { is_running: true, replica: replica.name().to_owned(), ..before };
     let Some(mut revision) = write(replica, &claim, revision).await? else { return Ok(()) };
     // With the claim applied, this replica is up to date.
-    store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
+    kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
     let taken_at = unix_now();
     let archive = replica.archive(taken_at, version::OWN);
     let prefix = format!("kontiki-{:016x}-", replica.cluster());

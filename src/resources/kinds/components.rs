@@ -7,17 +7,16 @@ use futures_util::future::join_all;
 use http::HeaderMap;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::Result;
+use kontiki_base::request::Verb;
+use kontiki_outgoing::credentials::tls::Trust;
+use kontiki_outgoing::egress::Network;
 use kontiki_storage::Record;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use super::list::{List, Options};
-use super::versions::Source;
-use super::{Answer, Object, Request};
-use crate::credentials::tls::Trust;
-use crate::remote::egress::Network;
-use crate::request::Verb;
-use crate::store;
+use crate::resources::list::{List, Options};
+use crate::resources::versions::Source;
+use crate::resources::{Answer, Object, Request};
 
 pub const TABLE: &str = "componentstatuses";
 /// kube-controller-manager and kube-scheduler, with the ports of their health checks.
@@ -44,7 +43,7 @@ pub async fn answer(request: &Request) -> Result<Answer> {
         .map(|(component, port)| async move { component_status(resource, component, probe(request, *port).await) });
     let mut records = join_all(probes).await;
     if asked(STORE) {
-        let current = store::fresh_view(&request.context.replica, Instant::now() + BARRIER_TIMEOUT).await;
+        let current = kontiki_store::fresh_view(&request.context.replica, Instant::now() + BARRIER_TIMEOUT).await;
         let health = current.map(|_| "ok".to_owned()).map_err(|error| error.message);
         records.push(component_status(resource, STORE, health));
     }
@@ -80,7 +79,7 @@ fn component_status(resource: &Resource, name: &str, health: Health) -> Arc<Reco
         resource.kind,
         resource.api_version()
     );
-    Arc::new(Record::write(store::key(resource, "", name), text.as_bytes(), None, None, 0, 0))
+    Arc::new(Record::write(kontiki_store::key(resource, "", name), text.as_bytes(), None, None, 0, 0))
 }
 
 #[cfg(test)]

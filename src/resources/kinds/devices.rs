@@ -6,14 +6,14 @@ use std::collections::{BTreeSet, HashSet};
 use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::object::Fields;
+use kontiki_auth::authorize::Target;
+use kontiki_auth::{Attributes, Decision};
 use kontiki_storage::View;
+use kontiki_store::decode_stored;
 use serde_json::Value;
 
-use super::Request;
-use super::subresource::Face;
-use crate::auth::authorize::Target;
-use crate::auth::{Attributes, Decision};
-use crate::store::decode_stored;
+use crate::resources::Request;
+use crate::resources::subresource::Face;
 
 const CLAIMS: &str = "resourceclaims.resource.k8s.io";
 const TEMPLATES: &str = "resourceclaimtemplates.resource.k8s.io";

@@ -15,18 +15,18 @@ use kontiki_api::object::Fields;
 use kontiki_api::schema::{self, Node};
 use kontiki_api::time;
 use kontiki_storage::{Condition, Record, View};
+use kontiki_store::{decode_stored, place};
 use serde_json::{Value, json};
 
-use super::commit::{Plan, Reply, carry_out};
-use super::create::again;
-use super::delete::{self, Next};
-use super::options::{DeleteOptions, WriteOptions};
-use super::outside::Undecided;
-use super::subresource::Face;
-use super::update::not_this_object;
-use super::{Answer, Request, fields, input, target};
-use crate::resources::admission::{self, Operation};
-use crate::store::{decode_stored, place};
+use crate::admission::{self, Operation};
+use crate::resources::commit::{Plan, Reply, carry_out};
+use crate::resources::create::again;
+use crate::resources::delete::{self, Next};
+use crate::resources::options::{DeleteOptions, WriteOptions};
+use crate::resources::outside::Undecided;
+use crate::resources::subresource::Face;
+use crate::resources::update::not_this_object;
+use crate::resources::{Answer, Request, fields, input, target};
 
 /// Creates a `Binding`, through a pod's subresource or the `bindings` resource.
 pub async fn binding(request: &mut Request) -> Result<Answer> {

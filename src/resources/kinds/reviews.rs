@@ -8,20 +8,20 @@ use kontiki_api::kinds::meta;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::{FieldRequirement, FieldSelector, LabelSelector, Operator};
 use kontiki_api::time;
+use kontiki_auth::authenticate::Verified;
+use kontiki_auth::authorize::{Denial, Target};
+use kontiki_auth::rbac::Rule;
+use kontiki_auth::{Attributes, Decision, User};
+use kontiki_base::request::info::Selectors;
+use kontiki_limits::compute;
 use serde_json::{Map, Value, json};
 
-use super::options::WriteOptions;
-use super::outside::Undecided;
-use super::subresource::Face;
-use super::{Answer, Object, Request, fields, input, target};
-use crate::auth::authenticate::Verified;
-use crate::auth::authorize::{Denial, Target};
-use crate::auth::rbac::Rule;
-use crate::auth::{Attributes, Decision, User};
-use crate::compute;
-use crate::request::info::Selectors;
+use crate::admission::{self, Operation};
 use crate::resources::Context;
-use crate::resources::admission::{self, Operation};
+use crate::resources::options::WriteOptions;
+use crate::resources::outside::Undecided;
+use crate::resources::subresource::Face;
+use crate::resources::{Answer, Object, Request, fields, input, target};
 
 /// Evaluates the review in the request body.
 pub async fn review(request: &mut Request) -> Result<Answer> {
@@ -309,7 +309,7 @@ fn rules(request: &Request, namespace: &str) -> Value {
 }
 
 #[cfg(test)]
-#[path = "../api/growth.rs"]
+#[path = "../../api/growth.rs"]
 mod growth;
 #[cfg(test)]
 mod tests {

@@ -14,14 +14,14 @@ use kontiki_api::kinds::core::service_alloc::{self, Claims};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_storage::{Condition, Key, View, Write};
+use kontiki_store::decode_stored;
 use serde_json::Value;
 
-use super::commit::Plan;
-use super::create::new_uid;
-use super::{Purpose, Request};
-use crate::config::Settings;
-use crate::metrics::METRICS;
-use crate::store::decode_stored;
+use crate::resources::commit::Plan;
+use crate::resources::create::new_uid;
+use crate::resources::metrics::METRICS;
+use crate::resources::settings::Settings;
+use crate::resources::{Purpose, Request};
 
 const ADDRESS_TABLE: &str = "ipaddresses.networking.k8s.io";
 const RANGE_TABLE: &str = "servicecidrs.networking.k8s.io";
@@ -243,6 +243,6 @@ mod tests {
         effects.enter(&mut plan, &service).unwrap();
         assert_eq!(plan.transaction.writes.len(), 1);
         let line = r#"kube_apiserver_clusterip_allocator_allocation_total{cidr="10.77.0.0/24",scope="static"} 1"#;
-        assert!(METRICS.render().contains(line));
+        assert!(kontiki_base::metrics::render().contains(line));
     }
 }

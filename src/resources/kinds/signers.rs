@@ -3,11 +3,11 @@
 use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::kinds::certificates::pod_status;
 use kontiki_api::object::Fields;
+use kontiki_auth::authorize::Target;
+use kontiki_auth::{Attributes, Decision};
 use serde_json::Value;
 
-use super::Request;
-use crate::auth::authorize::Target;
-use crate::auth::{Attributes, Decision};
+use crate::resources::Request;
 
 /// Whether the user may perform `verb` for this signer, or for all signers of its domain.
 pub fn is_allowed(request: &Request, verb: &str, signer: &str) -> bool {

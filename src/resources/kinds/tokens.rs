@@ -8,15 +8,15 @@ use kontiki_api::field::{Errors, Path};
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
+use kontiki_auth::service_accounts::{Bound, Grant};
+use kontiki_limits::compute;
 use kontiki_storage::View;
+use kontiki_store::{decode_stored, place};
 use serde_json::{Value, json};
 
-use super::options::WriteOptions;
-use super::{Answer, Object, Request, input, target};
-use crate::auth::service_accounts::{Bound, Grant};
-use crate::compute;
-use crate::resources::admission::{self, Operation};
-use crate::store::{decode_stored, place};
+use crate::admission::{self, Operation};
+use crate::resources::options::WriteOptions;
+use crate::resources::{Answer, Object, Request, input, target};
 
 const AUTHENTICATION: &str = "authentication.k8s.io/v1";
 /// Expiration in seconds that the default token volume of every pod requests. No other client uses this value.

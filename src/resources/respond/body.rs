@@ -12,11 +12,11 @@ use flate2::write::GzEncoder;
 use futures_util::{Stream, StreamExt};
 use http_body::{Frame, SizeHint};
 use kontiki_api::codec::{Indent, decode_untyped, to_yaml, to_yaml_item};
+use kontiki_limits::compute;
+use kontiki_limits::long_running::Running;
 use serde_json::{Map, Value};
 
 use super::watch;
-use crate::compute;
-use crate::resources::long_running::Running;
 use crate::resources::versions::Derived;
 
 /// Target size of a list chunk, in bytes.

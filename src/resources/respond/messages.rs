@@ -9,13 +9,13 @@ use http::{HeaderMap, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use kontiki_api::error::Result;
+use kontiki_limits::connections::{Connection, Kind};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 
 use super::Body;
-use crate::connections::{Connection, Kind};
-use crate::resources::backends::websocket;
+use crate::proxy::websocket;
 
 /// Longer events are fragmented (RFC 6455, section 5.4), because a socket keeps a buffer as large as its largest frame.
 const MAX_FRAME_BYTES: usize = 32 << 10;

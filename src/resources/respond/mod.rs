@@ -24,11 +24,11 @@ pub use body::{Body, BoxError};
 pub use messages::in_messages;
 pub use represent::Representation;
 
-use crate::audit::MAX_OBJECT_BYTES;
-use crate::compute;
-use crate::connections::Connection;
-use crate::request::{Accept, Query};
 use crate::resources::{Answer, Object, Request};
+use kontiki_audit::MAX_OBJECT_BYTES;
+use kontiki_base::request::{Accept, Query};
+use kontiki_limits::compute;
+use kontiki_limits::connections::Connection;
 
 /// Minimum size in bytes of a body that is compressed, for clients that accept gzip.
 const MIN_COMPRESSED_BYTES: usize = 128 << 10;

@@ -14,12 +14,12 @@ use kontiki_api::object::Fields;
 use kontiki_api::schema::{Node, builtin};
 use kontiki_api::table::{self, Cell, Row};
 use kontiki_api::time::Time;
+use kontiki_base::request::{Accept, Shape};
 use kontiki_storage::{Record, Revision};
 use serde_json::{Map, Value, json};
 
 use super::body::List;
 use super::{content_type, pretty};
-use crate::request::{Accept, Shape};
 use crate::resources::versions::{self, Derived, Source};
 use crate::resources::{Context, Object, Request, list};
 

@@ -10,14 +10,15 @@ use futures_util::Stream;
 use kontiki_api::codec::Media;
 use kontiki_api::codec::protobuf::{self, ENVELOPE_END, length_with_prefix};
 use kontiki_api::error::Result;
+use kontiki_base::metrics::Counted;
+use kontiki_limits::compute;
+use kontiki_limits::connections::{Connection, Kept, Kind};
 use kontiki_storage::{Event, Record, Revision};
 use serde_json::Value;
 
 use super::SHARED_FROM;
 use super::represent::{Representation, plain, told};
-use crate::compute;
-use crate::connections::{Connection, Kept, Kind};
-use crate::metrics::{Counted, METRICS, Watched};
+use crate::resources::metrics::{METRICS, Watched};
 use crate::resources::selection::Change;
 use crate::resources::versions::Source;
 use crate::resources::watch::{Notice, Watch};

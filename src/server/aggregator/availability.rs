@@ -5,15 +5,15 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use futures_util::future::select_ok;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::services::slices;
 use kontiki_storage::View;
+use kontiki_store::decode_stored;
 use serde_json::Value;
 use tokio::time::{Duration, timeout};
 
 use super::Aggregator;
 use super::proxy::endpoint;
 use super::services::{ApiService, Remote};
-use crate::remote::services::slices;
-use crate::store::decode_stored;
 
 /// Requests that are sent at the same time: each goes to a random endpoint, and one success is enough.
 const ATTEMPTS: usize = 5;

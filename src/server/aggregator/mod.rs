@@ -16,14 +16,14 @@ use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use kontiki_api::discovery::catalog::{Announcement, Catalog};
+use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_store::informer::Informer;
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::informer::Informer;
-use crate::credentials::pki::Pair;
 use crate::resources::Context;
-
 use reports::Reports;
+
 pub use reports::follow;
 pub use schedule::Schedule;
 use services::{ApiService, Services};

@@ -8,6 +8,12 @@ use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
 use kontiki_api::field::go_quote;
+use kontiki_auth::{MASTERS, User, relayed};
+use kontiki_base::request::{Query, RequestInfo};
+use kontiki_outgoing::callouts::Client;
+use kontiki_outgoing::credentials::tls::Trust;
+use kontiki_outgoing::egress::Network;
+use kontiki_outgoing::services::resolve;
 use kontiki_storage::View;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -15,15 +21,9 @@ use tokio::time::{Duration, timeout};
 
 use super::Aggregator;
 use super::services::{ApiService, Remote};
-use crate::auth::{MASTERS, User, relayed};
-use crate::config::{REMOTE_EXTRA_PREFIX, REMOTE_GROUP, REMOTE_UID, REMOTE_USER};
-use crate::credentials::tls::Trust;
-use crate::remote::callouts::Client;
-use crate::remote::egress::Network;
-use crate::remote::services::resolve;
-use crate::request::{Query, RequestInfo};
-use crate::resources::backends::{ApiServer, ClientRequest, encode_query};
+use crate::proxy::{ApiServer, ClientRequest, encode_query};
 use crate::resources::respond::Body;
+use crate::server::config::{REMOTE_EXTRA_PREFIX, REMOTE_GROUP, REMOTE_UID, REMOTE_USER};
 
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest document that is read from another API server, in bytes.

@@ -8,6 +8,7 @@ use http::StatusCode;
 use http::header::{ACCEPT, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH};
 use kontiki_api::discovery::catalog::{Remote, read_aggregated, read_resource_list};
 use kontiki_api::openapi::Part;
+use kontiki_limits::compute;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep_until};
@@ -15,7 +16,6 @@ use tokio::time::{Duration, Instant, sleep_until};
 use super::proxy::Answer;
 use super::services::{ApiService, TABLE};
 use super::{Aggregator, Schedule};
-use crate::compute;
 use crate::server::Server;
 
 /// The interval at which a server is asked again, and the delay after the first failure.

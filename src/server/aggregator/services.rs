@@ -9,10 +9,9 @@ use base64::engine::general_purpose::STANDARD;
 use kontiki_api::discovery::Name;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Key, Record};
+use kontiki_store::decode_stored;
+use kontiki_store::informer::Index;
 use serde_json::Value;
-
-use crate::auth::informer::Index;
-use crate::store::decode_stored;
 
 pub const TABLE: &str = "apiservices.apiregistration.k8s.io";
 /// The label of API services that a server registers itself: `onstart` for built-in types, `true` for custom resources.

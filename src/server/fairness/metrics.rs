@@ -7,13 +7,13 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use kontiki_base::metrics::{add, family};
+use kontiki_base::request::{RequestInfo, Verb};
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
 
 use super::levels::{Level, Levels};
 use super::schemas::Schema;
 use super::{Call, Fairness};
-use crate::metrics::{add, family};
-use crate::request::{RequestInfo, Verb};
 
 static VECTORS: LazyLock<Vectors> = LazyLock::new(Vectors::new);
 

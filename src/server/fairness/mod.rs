@@ -23,12 +23,12 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use hashbrown::DefaultHashBuilder;
+use kontiki_auth::User;
+use kontiki_base::request::RequestInfo;
 use kontiki_storage::Store;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::User;
-use crate::request::RequestInfo;
 use levels::{Entry, Levels, Spec};
 use metrics::Running;
 use schemas::Schemas;

@@ -3,11 +3,11 @@
 use kontiki_api::kinds::flowcontrol::{CATCH_ALL, EXEMPT, mandatory_level, mandatory_schema};
 use kontiki_api::object::Fields;
 use kontiki_storage::View;
+use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 
 use super::levels::Spec;
 use super::queues::Queuing;
-use crate::store::decode_stored;
 
 pub const FLOW_SCHEMAS: &str = "flowschemas.flowcontrol.apiserver.k8s.io";
 pub const PRIORITY_LEVELS: &str = "prioritylevelconfigurations.flowcontrol.apiserver.k8s.io";

@@ -7,12 +7,12 @@ use hashbrown::HashMap;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kontiki_api::kinds::flowcontrol::{CATCH_ALL, VERBS};
 use kontiki_api::object::Fields;
+use kontiki_auth::User;
+use kontiki_base::request::RequestInfo;
 use serde_json::Value;
 
 use super::levels::Level;
 use super::metrics::SchemaMetrics;
-use crate::auth::User;
-use crate::request::RequestInfo;
 
 const SCHEMA_UID: HeaderName = HeaderName::from_static("x-kubernetes-pf-flowschema-uid");
 const LEVEL_UID: HeaderName = HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid");
@@ -296,8 +296,8 @@ mod tests {
 
     use super::*;
     use crate::replica::bootstrap::flow_control;
-    use crate::request::Query;
     use crate::server::fairness::{Fairness, Objects};
+    use kontiki_base::request::Query;
 
     fn user(name: &str, group: &str) -> User {
         let authenticated = if name == "system:anonymous" { "system:unauthenticated" } else { "system:authenticated" };

@@ -1,10 +1,10 @@
 //! Estimates the number of seats that a request needs.
 
 use kontiki_api::discovery::Resource;
+use kontiki_base::request::{Query, RequestInfo, Verb};
 use kontiki_storage::View;
 
 use super::levels::MAX_WIDTH;
-use crate::request::{Query, RequestInfo, Verb};
 
 const OBJECTS_PER_SEAT: usize = 100;
 
@@ -38,7 +38,7 @@ mod tests {
     use kontiki_api::discovery::Registry;
 
     use super::*;
-    use crate::store::fixtures;
+    use kontiki_base::fixtures;
 
     #[test]
     fn lists_need_a_seat_per_hundred_objects() {

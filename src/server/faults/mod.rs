@@ -22,13 +22,13 @@ use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
 use self::order::{Order, State, Stored};
+
 pub use self::victim::carry_out_orders;
 use super::Server;
 use super::paths::pretty;
-use crate::config::Fault;
-use crate::request::Query;
 use crate::resources::respond::Body;
-use crate::store;
+use crate::server::config::Fault;
+use kontiki_base::request::Query;
 
 pub const FAULTS: &str = "/kontiki/faults";
 
@@ -47,7 +47,7 @@ pub async fn answer(server: &Server, head: &Parts, rest: &str, query: &Query) ->
         if head.method != Method::GET {
             return Err(ApiError::method_not_allowed());
         }
-        let latest = Stored::read(&store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?);
+        let latest = Stored::read(&kontiki_store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?);
         return Ok(Some(pretty(&json!({ "latest": latest.map(|stored| stored.order) }))));
     }
     let Some(fault) = rest.strip_prefix('/').and_then(|name| Fault::from_str(name, false).ok()) else {
@@ -63,7 +63,7 @@ pub async fn answer(server: &Server, head: &Parts, rest: &str, query: &Query) ->
     };
     let duration = duration(fault, query.get("duration"))?;
     permit(&server.allowed_faults, fault, replica.name()).map_err(|why| ApiError::new(403, "Forbidden", why))?;
-    let view = store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?;
+    let view = kontiki_store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?;
     let order = Order::new(fault, member(replica, query.text("replica"))?, duration);
     let previous = Stored::read(&view);
     if let Some(Order { fault, replica, .. }) = previous.as_ref().map(|stored| &stored.order).filter(|it| it.is_open())
@@ -135,7 +135,7 @@ async fn decision(replica: &Replica, requested: Stored) -> Result<Order> {
             let why = format!("{} didn't answer: it is starting, or runs an older release", requested.order.replica);
             match requested.advance(replica, State::Refused, Some(why)).await? {
                 Some(withdrawn) => Some(withdrawn),
-                None => Stored::read(&store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?),
+                None => Stored::read(&kontiki_store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?),
             }
         }
     };

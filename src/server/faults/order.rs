@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::STORE_TIMEOUT;
-use crate::config::Fault;
-use crate::store;
+use crate::server::config::Fault;
 
 const TABLE: &str = "_faults";
 const KEY: &str = "_faults/latest";
@@ -70,7 +69,7 @@ impl Order {
         let expires_at = Some(unix_now() + (self.duration() + LIFETIME).as_secs());
         let put = Write::Put { key: KEY.into(), value, revision_at: None, expires_at };
         let transaction = Transaction { conditions: vec![unchanged], writes: vec![put] };
-        Ok(match store::propose(replica, transaction, Instant::now() + STORE_TIMEOUT).await? {
+        Ok(match kontiki_store::propose(replica, transaction, Instant::now() + STORE_TIMEOUT).await? {
             Outcome::Committed { revision } => Some(Stored { order: self, revision }),
             _ => None,
         })

@@ -11,9 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::order::{self, Order, State, Stored};
 use super::{STORE_TIMEOUT, pause, permit};
-use crate::config::Fault;
 use crate::server::Server;
-use crate::store;
+use crate::server::config::Fault;
 
 /// The time between the acceptance and the fault, in which the response leaves and is audited.
 const NOTICE: Duration = Duration::from_secs(1);
@@ -103,7 +102,7 @@ async fn close(replica: &Replica, order: &Order, state: State, reason: Option<St
 }
 
 async fn try_to_close(replica: &Replica, order: &Order, state: State, reason: Option<String>) -> Result<(), ApiError> {
-    let latest = Stored::read(&store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?);
+    let latest = Stored::read(&kontiki_store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?);
     match latest.filter(|stored| stored.order.id == order.id && stored.order.is_open()) {
         Some(stored) => stored.advance(replica, state, reason).await.map(drop),
         None => Ok(()),

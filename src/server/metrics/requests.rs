@@ -1,17 +1,14 @@
 //! Metrics that every request updates. Series are looked up by their labels without locks or allocations.
 
-use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use hashbrown::{DefaultHashBuilder, HashTable};
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
+use kontiki_base::metrics::{ByLabels, Entry, scope};
+use kontiki_base::request::{Query, RequestInfo, Verb};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
 use tokio::time::Instant;
-
-use crate::request::{Query, RequestInfo, Verb};
 
 /// The common labels of all request metrics.
 #[derive(Clone, Copy)]
@@ -33,16 +30,6 @@ impl<'a> Labels<'a> {
         };
         let dry_run = if query.get("dryRun").is_some_and(|dry| dry == "All") { "All" } else { "" };
         Labels { place, dry_run }
-    }
-}
-
-/// The `scope` label: a single object, a namespace or the cluster.
-pub fn scope(info: &RequestInfo) -> &'static str {
-    match (&*info.name, &*info.namespace, info.verb) {
-        ("", _, Verb::Create) => "resource",
-        ("", "", _) => "cluster",
-        ("", ..) => "namespace",
-        _ => "resource",
     }
 }
 
@@ -77,7 +64,7 @@ pub(super) struct Requests {
     durations: HistogramVec,
     sli_durations: HistogramVec,
     sizes: HistogramVec,
-    series: Cache<Series>,
+    series: ByLabels<Series>,
 }
 
 /// The metrics of requests with the same labels.
@@ -102,7 +89,7 @@ impl Requests {
         sli_durations: HistogramVec,
         sizes: HistogramVec,
     ) -> Requests {
-        Requests { counters, durations, sli_durations, sizes, series: Cache::default() }
+        Requests { counters, durations, sli_durations, sizes, series: ByLabels::default() }
     }
 
     pub(super) fn count(&self, labels: &Labels<'_>, code: u16, started: Instant, elsewhere: Duration) -> Sending {
@@ -159,75 +146,9 @@ impl Drop for Sending {
     }
 }
 
-/// A map from labels to values that is read without locks or copies. Inserts are rare, and their number is bounded.
-pub(super) struct Cache<T> {
-    entries: ArcSwap<HashTable<Arc<Entry<T>>>>,
-    hasher: DefaultHashBuilder,
-}
-
-pub(super) struct Entry<T> {
-    labels: Box<[Box<str>]>,
-    value: T,
-}
-
-impl<T> std::ops::Deref for Entry<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.value
-    }
-}
-
-impl<T> Default for Cache<T> {
-    fn default() -> Cache<T> {
-        Cache { entries: ArcSwap::from_pointee(HashTable::new()), hasher: DefaultHashBuilder::default() }
-    }
-}
-
-impl<T> Cache<T> {
-    pub(super) fn get(&self, labels: &[&str], make: impl FnOnce() -> T) -> Arc<Entry<T>> {
-        let hash = self.hash(labels.iter().copied());
-        let same = |entry: &Arc<Entry<T>>| entry.labels.iter().map(|label| &**label).eq(labels.iter().copied());
-        if let Some(entry) = self.entries.load().find(hash, same) {
-            return entry.clone();
-        }
-        let labels = labels.iter().map(|label| Box::from(*label)).collect();
-        let entry = Arc::new(Entry { labels, value: make() });
-        self.entries.rcu(|entries| {
-            let mut entries = HashTable::clone(entries);
-            // A concurrent insert has created another handle of the same metric. Both are equivalent.
-            if entries.find(hash, same).is_none() {
-                let hash_of = |entry: &Arc<Entry<T>>| self.hash(entry.labels.iter().map(|label| &**label));
-                entries.insert_unique(hash, entry.clone(), hash_of);
-            }
-            entries
-        });
-        entry
-    }
-
-    fn hash<'l>(&self, labels: impl Iterator<Item = &'l str>) -> u64 {
-        let mut hasher = self.hasher.build_hasher();
-        labels.for_each(|label| label.hash(&mut hasher));
-        hasher.finish()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn values_are_looked_up_by_all_labels() {
-        let cache: Cache<u32> = Cache::default();
-        for round in 0..2 {
-            for n in 0..100 {
-                let text = (n / 10).to_string();
-                let entry = cache.get(&[&text, &(n % 10).to_string()], || if round == 0 { n } else { 1000 });
-                assert_eq!(**entry, n);
-            }
-        }
-        assert_eq!(cache.entries.load().len(), 100);
-    }
 
     #[test]
     fn verb_label_depends_on_method_and_headers() {

@@ -7,14 +7,14 @@ use std::time::{Duration, SystemTime};
 use ipnet::IpNet;
 use kontiki_api::discovery::documents;
 use kontiki_api::object::Fields;
+use kontiki_base::metrics::family;
 use kontiki_raft::{PeerTiming, Replica};
 use kontiki_storage::{DatabaseStats, Stats, View};
 use serde_json::Value;
 
-use crate::config::Settings;
-use crate::metrics::family;
-use crate::resources::services::{allocated_addresses, allocated_ports, pools};
+use crate::resources::kinds::services::{allocated_addresses, allocated_ports, pools};
 use crate::server::aggregator::services::is_available;
+use crate::server::config::Settings;
 
 /// The sources of these metrics.
 pub struct State<'a> {

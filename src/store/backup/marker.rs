@@ -7,9 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Context;
+use kontiki_outgoing::credentials::pki;
 use kontiki_storage::create_private_dir;
-
-use crate::credentials::pki;
 
 /// Contains the random id of the directory.
 pub const MARKER: &str = ".kontiki-directory";

@@ -6,13 +6,13 @@ use std::time::Duration;
 use kontiki_api::codec::base64;
 use kontiki_api::field::{Errors, Path, aggregate};
 use kontiki_api::time::{parse_duration, print_duration};
+use kontiki_base::config::ConfigError;
+use kontiki_base::config::file::{File, Kind};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::kms::Kms;
 use super::providers::{Cipher, Provider};
-use crate::config::ConfigError;
-use crate::config::file::{File, Kind};
 
 const KIND: Kind = (&["apiserver.config.k8s.io/v1"], "EncryptionConfiguration");
 /// The name before Kubernetes 1.13, which kube-apiserver still accepts.

@@ -4,10 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kontiki_outgoing::grpc::Plugin;
 use prost::Message;
 use uuid::Uuid;
-
-use crate::remote::grpc::Plugin;
 
 type Annotations = BTreeMap<String, Vec<u8>>;
 

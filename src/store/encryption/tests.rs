@@ -1,9 +1,9 @@
 use kontiki_api::codec::protobuf::{self, Item, write_bytes};
+use kontiki_outgoing::grpc::server as plugin;
 use kontiki_storage::Content;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::remote::grpc::server as plugin;
 
 const SECRETS: Content = Content::Table("secrets");
 

@@ -20,6 +20,7 @@ use x509_parser::prelude::{FromDer, X509Name};
 use self::der::{BIT_STRING, EXPLICIT, IMPLICIT, INTEGER, OCTET_STRING, Reader, SEQUENCE, SET};
 use self::names::{Constraints, Name};
 use self::policies::Policies;
+
 pub use self::short_rsa::verifies as short_rsa_verifies;
 use self::signature::{Algorithm, PublicKey};
 

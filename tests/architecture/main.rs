@@ -1,33 +1,13 @@
-//! The modules of `src` form layers: each imports only from those below it.
+//! Rules of the design that the compiler can't check. The arrows between crates are in their manifests.
+
+#[rustfmt::skip]
+mod released;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// From top to bottom.
-const LAYERS: &[&str] = &[
-    "cli",
-    "balancer",
-    "etcd",
-    "replica",
-    "server",
-    "resources",
-    "connections",
-    "audit",
-    "auth",
-    "encryption",
-    "remote",
-    "store",
-    "compute",
-    "scheduler",
-    "reload",
-    "traces",
-    "metrics",
-    "config",
-    "backup",
-    "credentials",
-    "request",
-    "terminal",
-];
+/// The modules of the root crate, from top to bottom.
+const LAYERS: &[&str] = &["released", "cli", "replica", "server", "resources", "admission", "proxy"];
 
 fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).expect("a directory") {
@@ -61,12 +41,8 @@ fn modules_import_only_from_layers_below() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut wrong = Vec::new();
     for layer in LAYERS {
-        let mut files = vec![src.join(layer).with_extension("rs")];
-        files.retain(|file| file.exists());
-        if src.join(layer).is_dir() {
-            sources(&src.join(layer), &mut files);
-        }
-        assert!(!files.is_empty(), "{layer} is gone");
+        let mut files = Vec::new();
+        sources(&src.join(layer), &mut files);
         for file in files.iter().filter(|file| !file.ends_with("tests.rs")) {
             let text = std::fs::read_to_string(file).expect("readable");
             let above = named(&text).filter(|name| !name.is_empty() && rank(name) < rank(layer));
@@ -79,6 +55,7 @@ fn modules_import_only_from_layers_below() {
 /// The modules outside `src/api/kinds` that name built-in kinds, and why. Whoever adds a kind checks this list. Everything else
 /// works with any resource.
 const KIND_SPECIFIC: &[(&str, &str)] = &[
+    ("src/admission", "admission plugins"),
     ("src/api/custom", "fields of a CustomResourceDefinition"),
     ("src/api/discovery", "APIService and CustomResourceDefinition define resources"),
     ("src/api/etcd.rs", "old versions that can't be converted"),
@@ -87,15 +64,10 @@ const KIND_SPECIFIC: &[(&str, &str)] = &[
     ("src/audit", "audit events"),
     ("src/auth", "roles, bindings, and objects that kubelets may read"),
     ("src/cli/auth.rs", "the access review that explains a decision"),
-    ("src/config.rs", "the authorization mode Node"),
     ("src/replica/bootstrap", "objects that every cluster has"),
     ("src/replica/loops", "objects that the server maintains"),
-    ("src/resources/admission", "admission plugins"),
-    ("src/resources/devices.rs", "permissions for resource claims"),
-    ("src/resources/pods.rs", "binding and eviction"),
+    ("src/resources/kinds", "operations on single kinds"),
     ("src/resources/registry.rs", "APIService and CustomResourceDefinition define resources"),
-    ("src/resources/reviews.rs", "reviews, which are answered and not stored"),
-    ("src/resources/tokens.rs", "objects that a token can be bound to"),
     ("src/server/fairness", "flow schemas and priority levels"),
 ];
 

@@ -84,8 +84,7 @@ fn is_unreachable(status: &tonic::Status) -> bool {
     causes.any(|cause| cause.is::<ConnectError>())
 }
 
-#[cfg(test)]
-#[path = "../../tests/common/grpc.rs"]
+#[doc(hidden)]
 pub mod server;
 
 #[cfg(test)]

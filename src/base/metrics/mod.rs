@@ -1,0 +1,113 @@
+//! The registry of metrics. Each room declares its own. Names, labels and buckets are those of kube-apiserver where the
+//! meaning is the same, so that existing dashboards and alerts work.
+
+mod by_labels;
+
+use std::fmt::{self, Write};
+use std::sync::{LazyLock, OnceLock};
+
+use prometheus::core::Collector;
+use prometheus::{
+    Encoder, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
+};
+use sha2::{Digest, Sha256};
+
+use crate::request::{RequestInfo, Verb};
+
+pub use by_labels::{ByLabels, Entry};
+
+pub static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
+static IDENTITY: OnceLock<String> = OnceLock::new();
+
+/// Registers a metric.
+///
+/// # Panics
+/// If a name or label is invalid or duplicate. Tests create all metrics.
+pub fn add<C: Collector + Clone + 'static>(made: prometheus::Result<C>) -> C {
+    register(&REGISTRY, made)
+}
+
+/// The same for another registry.
+pub fn register<C: Collector + Clone + 'static>(registry: &Registry, made: prometheus::Result<C>) -> C {
+    let collector = made.expect("a well-formed metric");
+    registry.register(Box::new(collector.clone())).expect("a metric of its own");
+    collector
+}
+
+pub fn counter(name: &str, help: &str) -> IntCounter {
+    add(IntCounter::new(name, help))
+}
+
+pub fn counters(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
+    add(IntCounterVec::new(Opts::new(name, help), labels))
+}
+
+pub fn gauge(name: &str, help: &str) -> IntGauge {
+    add(IntGauge::new(name, help))
+}
+
+pub fn gauges(name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
+    add(IntGaugeVec::new(Opts::new(name, help), labels))
+}
+
+pub fn histograms(name: &str, help: &str, buckets: Vec<f64>, labels: &[&str]) -> HistogramVec {
+    add(HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets), labels))
+}
+
+/// Buckets that grow by a factor.
+pub fn powers(first: f64, factor: f64, count: i32) -> Vec<f64> {
+    (0..count).map(|n| first * factor.powi(n)).collect()
+}
+
+/// Sets the name of this API server. Some metrics have its hash as the label `apiserver_id_hash`.
+pub fn identify(name: &str) {
+    let _ = IDENTITY.set(digest(name));
+}
+
+/// The value of the label `apiserver_id_hash`.
+pub fn identity() -> &'static str {
+    IDENTITY.get().map_or("", String::as_str)
+}
+
+/// All registered metrics in the text format.
+pub fn render() -> String {
+    let mut out = Vec::new();
+    // Writing to memory can't fail, and every family has a name.
+    let _ = TextEncoder::new().encode(&REGISTRY.gather(), &mut out);
+    String::from_utf8(out).unwrap_or_default()
+}
+
+/// The `scope` label: a single object, a namespace or the cluster.
+pub fn scope(info: &RequestInfo) -> &'static str {
+    match (&*info.name, &*info.namespace, info.verb) {
+        ("", _, Verb::Create) => "resource",
+        ("", "", _) => "cluster",
+        ("", ..) => "namespace",
+        _ => "resource",
+    }
+}
+
+/// Increments a gauge, and decrements it on drop.
+pub struct Counted(IntGauge);
+
+impl Counted {
+    pub fn new(gauge: IntGauge) -> Counted {
+        gauge.inc();
+        Counted(gauge)
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+/// The hash by which labels identify long or secret values.
+pub fn digest(value: impl AsRef<[u8]>) -> String {
+    Sha256::digest(value).iter().fold("sha256:".to_owned(), |text, byte| text + &format!("{byte:02x}"))
+}
+
+pub fn family(text: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
+    writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}")
+}

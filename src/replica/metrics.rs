@@ -1,0 +1,10 @@
+//! Registers the metrics that every replica has, so that they are scraped before their first event.
+
+use std::sync::LazyLock;
+
+pub fn register() {
+    LazyLock::force(&crate::server::metrics::METRICS);
+    LazyLock::force(&crate::resources::metrics::METRICS);
+    LazyLock::force(&kontiki_auth::metrics::METRICS);
+    LazyLock::force(&kontiki_limits::metrics::METRICS);
+}

@@ -1,0 +1,154 @@
+//! Metrics of lists, watches, deprecated APIs and allocations.
+
+use std::net::IpAddr;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use kontiki_api::discovery::Resource;
+use kontiki_base::metrics::{ByLabels, counters, gauge, gauges, histograms, powers};
+use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
+
+pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+
+pub struct Metrics {
+    deprecated: IntGaugeVec,
+    /// The memory of the cache of encoded objects.
+    pub derived_bytes: IntGauge,
+    pub paused_watches: IntGauge,
+    lists: [IntCounterVec; 4],
+    listed: ByLabels<[IntCounter; 4]>,
+    watch_lists: HistogramVec,
+    watch_events: IntCounterVec,
+    watch_event_sizes: HistogramVec,
+    terminated_watches: IntCounterVec,
+    addresses: IntCounterVec,
+    ports: IntCounterVec,
+}
+
+impl Metrics {
+    fn new() -> Metrics {
+        let list = |name, help| counters(name, help, &["group", "resource"]);
+        Metrics {
+            deprecated: gauges(
+                "apiserver_requested_deprecated_apis",
+                "1 for deprecated APIs that were used, with the release that removes them.",
+                &["group", "version", "resource", "subresource", "removed_release"],
+            ),
+            derived_bytes: gauge(
+                "kontiki_encoded_objects_bytes",
+                "Size of the cache of objects encoded as protobuf, as table rows or in other versions.",
+            ),
+            paused_watches: gauge(
+                "kontiki_watches_paused",
+                "Number of watches that pause because their client has too many unread responses.",
+            ),
+            lists: [
+                list("apiserver_storage_list_total", "Number of lists."),
+                list("apiserver_storage_list_fetched_objects_total", "Number of objects that lists read."),
+                list("apiserver_storage_list_evaluated_objects_total", "Number of objects that lists evaluated."),
+                list("apiserver_storage_list_returned_objects_total", "Number of objects that lists returned."),
+            ],
+            listed: ByLabels::default(),
+            watch_lists: histograms(
+                "apiserver_watch_list_duration_seconds",
+                "Time until a watch has sent its initial events in seconds.",
+                vec![0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 2.0, 4.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0],
+                &["group", "version", "resource", "scope"],
+            ),
+            watch_events: counters(
+                "apiserver_watch_events_total",
+                "Number of sent watch events.",
+                &["group", "version", "resource"],
+            ),
+            watch_event_sizes: histograms(
+                "apiserver_watch_events_sizes",
+                "Size of sent watch events in bytes.",
+                powers(1024.0, 2.0, 8),
+                &["group", "version", "resource"],
+            ),
+            terminated_watches: counters(
+                "apiserver_terminated_watchers_total",
+                "Number of watches that were ended because their clients were too far behind.",
+                &["group", "resource"],
+            ),
+            addresses: counters(
+                "kube_apiserver_clusterip_allocator_allocation_total",
+                "Number of allocated cluster IPs by range and by scope: static if the client chose the address.",
+                &["cidr", "scope"],
+            ),
+            ports: counters(
+                "kube_apiserver_nodeport_allocator_allocation_total",
+                "Number of allocated node ports by scope: static if the client chose the port.",
+                &["scope"],
+            ),
+        }
+    }
+
+    /// Records the use of a deprecated API. No release removes any of them yet.
+    pub fn deprecated(&self, resource: &Resource, subresource: &str) {
+        let labels = [&*resource.group, &*resource.version, &*resource.plural, subresource, resource.removed_release()];
+        self.deprecated.with_label_values(&labels).set(1);
+    }
+
+    /// Counts a list that read `read` objects and returned `returned` of them.
+    pub fn listed(&self, resource: &Resource, read: usize, returned: usize) {
+        let labels: [&str; 2] = [&resource.group, &resource.plural];
+        let counters = self.listed.get(&labels, || self.lists.each_ref().map(|list| list.with_label_values(&labels)));
+        let [lists, fetched, evaluated, answered] = &**counters;
+        lists.inc();
+        fetched.inc_by(read as u64);
+        evaluated.inc_by(read as u64);
+        answered.inc_by(returned as u64);
+    }
+
+    /// Records the time until a watch has sent its initial events.
+    pub fn watch_listed(&self, resource: &Resource, scope: &str, took: Duration) {
+        let labels = [&*resource.group, &*resource.version, &*resource.plural, scope];
+        self.watch_lists.with_label_values(&labels).observe(took.as_secs_f64());
+    }
+
+    /// Returns the counters for a watch.
+    pub fn watched(&self, resource: &Resource) -> Watched {
+        let labels: [&str; 3] = [&resource.group, &resource.version, &resource.plural];
+        Watched {
+            events: self.watch_events.with_label_values(&labels),
+            sizes: self.watch_event_sizes.with_label_values(&labels),
+        }
+    }
+
+    /// Counts a watch that was ended because its client was too far behind.
+    pub fn watch_terminated(&self, resource: &Resource) {
+        self.terminated_watches.with_label_values(&[&*resource.group, &*resource.plural]).inc();
+    }
+
+    /// Counts an allocated cluster IP.
+    pub fn address_allocated(&self, address: IpAddr, ranges: &[IpNet], chosen: bool) {
+        if let Some(range) = ranges.iter().find(|range| range.contains(&address)) {
+            self.addresses.with_label_values(&[&*range.to_string(), chooser(chosen)]).inc();
+        }
+    }
+
+    /// Counts an allocated node port.
+    pub fn port_allocated(&self, chosen: bool) {
+        self.ports.with_label_values(&[chooser(chosen)]).inc();
+    }
+}
+
+/// Counts the events that watches of a resource send.
+pub struct Watched {
+    events: IntCounter,
+    sizes: Histogram,
+}
+
+impl Watched {
+    pub fn event(&self, size: usize) {
+        self.events.inc();
+        self.sizes.observe(size as f64);
+    }
+}
+
+/// The `scope` label of allocations.
+fn chooser(chosen: bool) -> &'static str {
+    if chosen { "static" } else { "dynamic" }
+}
