@@ -102,7 +102,7 @@ if ! command -v kube-controller-manager >/dev/null || ! command -v kube-schedule
   # A package of conda-forge.
   [ -x "$tools/kubernetes/bin/kube-scheduler" ] ||
     { command -v micromamba >/dev/null && micromamba create -y -q -p "$tools/kubernetes" -c conda-forge kubernetes-server; } ||
-    echo "$0: kube-controller-manager or kube-scheduler is missing: tests/controllers.rs is skipped" >&2
+    echo "$0: kube-controller-manager or kube-scheduler is missing: the tests of controllers are skipped" >&2
   export PATH="$PATH:$tools/kubernetes/bin"
 fi
 # What a machine of kubeadm needs besides Debian (tests/kubeadm). The packages are unpacked, because containerd's starts a

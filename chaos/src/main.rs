@@ -14,7 +14,6 @@ mod load;
 mod manual;
 mod measure;
 mod output;
-mod ports;
 mod process;
 mod rig;
 
@@ -22,6 +21,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use kontiki_chaos::ports;
 
 /// Start test clusters, measure API servers under load, and run failure drills.
 #[derive(Parser)]

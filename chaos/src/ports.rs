@@ -1,4 +1,4 @@
-//! Ports for processes that bind them later, and again after a restart. Tests include this file too.
+//! Ports for processes that bind them later, and again after a restart.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};

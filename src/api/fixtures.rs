@@ -1,7 +1,8 @@
 //! Functions for tests: the errors of checks, the recorded transcripts of `tests/golden`, and files of the Kubernetes
 //! release.
 
-#[path = "../../tests/common/skip.rs"]
+#[expect(dead_code, reason = "the rest is for tests/integration")]
+#[path = "../../tests/integration/support/skip.rs"]
 mod skip;
 
 use std::path::{Path, PathBuf};

@@ -1,13 +1,9 @@
 //! The checks of `tests/run` can fail: skipped tests and linters.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "common/skip.rs"]
-mod skip;
-
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::process::Command;
+
+use crate::support::{repository, skip};
 
 #[test]
 fn skipped_test_is_listed_and_fails_in_ci() {
@@ -15,11 +11,12 @@ fn skipped_test_is_listed_and_fails_in_ci() {
     let list = dir.path().join("skipped");
     let passes = |ci: &str| {
         let mut test = Command::new(std::env::current_exe().unwrap());
-        test.args(["--exact", "faults_of_new_scripts_are_found"]).env_remove("LINTERS");
+        test.args(["--exact", "harness::faults_of_new_scripts_are_found"]).env_remove("LINTERS");
         test.env("CI", ci).env("KONTIKI_SKIPPED", &list).output().unwrap().status.success()
     };
     assert!(passes(""));
-    let expected = "harness::faults_of_new_scripts_are_found: $LINTERS is not set (tests/tools.sh sets it)\n";
+    let expected =
+        "integration::harness::faults_of_new_scripts_are_found: $LINTERS is not set (tests/tools.sh sets it)\n";
     assert_eq!(std::fs::read_to_string(&list).unwrap(), expected);
     assert!(!passes("true"));
 }
@@ -44,8 +41,7 @@ fn faults_of_new_scripts_are_found() {
         std::fs::write(&path, text).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)).unwrap();
     }
-    let output =
-        Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lint")).arg(dir.path()).output().unwrap();
+    let output = Command::new(repository().join("tests/lint")).arg(dir.path()).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     let mut failed: Vec<_> = errors.lines().filter_map(|line| line.strip_prefix("tests/lint: FAILED ")).collect();
     failed.sort_unstable();

@@ -2,7 +2,6 @@
 
 mod network;
 mod proxy;
-mod shim;
 mod volume;
 mod wire;
 
@@ -12,10 +11,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
+pub use kontiki_chaos::shim::Faults;
+use kontiki_chaos::shim::{self, Shim};
 
 pub use self::network::Network;
-pub use self::shim::Faults;
-use self::shim::Shim;
 pub use self::volume::Volume;
 pub use self::wire::Quality;
 

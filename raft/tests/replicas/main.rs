@@ -6,7 +6,7 @@
 
 mod architecture;
 mod audit;
-#[path = "../../../tests/common/benchmark.rs"]
+#[path = "../../../tests/integration/support/benchmark.rs"]
 mod benchmark;
 mod catch_up;
 mod certificates;
@@ -16,13 +16,14 @@ mod disk;
 mod files;
 mod install;
 mod membership;
-#[path = "../../../tests/common/mount.rs"]
+#[path = "../../../tests/integration/support/mount.rs"]
 mod mount;
 mod pressure;
 mod recover;
 mod repair;
 mod single;
-#[path = "../../../tests/common/skip.rs"]
+#[expect(dead_code, reason = "the rest is for tests/integration")]
+#[path = "../../../tests/integration/support/skip.rs"]
 mod skip;
 mod strangers;
 mod upgrade;

@@ -1,5 +1,6 @@
 // Generates near-valid token files, PEM files, keys, certificate chains and proxy variables, and prints each with the
-// verdict of Go's standard library as a line of JSON. tests/credentials/go.rs compares Kontiki's verdicts with them.
+// verdict of Go's standard library as a line of JSON. tests/integration/auth/credentials/go.rs
+// compares Kontiki's verdicts with them.
 //
 // The seed decides the variations. Keys are new in each run, so a failed comparison prints its whole case.
 package main

@@ -1,13 +1,10 @@
 //! Admission plugins with flags and with `--admission-control-config-file`.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-
 use std::process::{Command, Stdio};
 
-use common::{Cluster, program};
 use serde_json::{Value, json};
+
+use crate::support::{Cluster, port_of, program};
 
 const CONFIGURATION: &str = r#"
 apiVersion: apiserver.config.k8s.io/v1
@@ -220,7 +217,7 @@ fn authors_of_policies_must_be_allowed_to_read_the_parameters() {
 fn lagging_replica_applies_new_policies_and_serves_new_types() {
     let cluster = Cluster::start(3, &[]);
     let lagging = cluster.pids[2];
-    let server = format!("https://127.0.0.1:{}", common::port_of(lagging));
+    let server = format!("https://127.0.0.1:{}", port_of(lagging));
     let signal =
         |name: &str| assert!(Command::new("kill").args([name, &lagging.to_string()]).status().unwrap().success());
     for round in 0..5 {

@@ -1,23 +1,13 @@
 //! Group versions that other API servers serve: another cluster with custom resources, a server with streams, and a
 //! webhook.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/https.rs"]
-mod https;
-#[path = "common/tls.rs"]
-mod tls;
-
-use std::time::{Duration, Instant};
-
-use common::Cluster;
-use https::Server;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
-const DEADLINE: Duration = Duration::from_secs(30);
+use crate::support::https::Server;
+use crate::support::{Cluster, eventually, tls};
+
 const GROUP: &str = "example.com";
 
 /// Registers the server at a port of this machine for a version of the group.
@@ -50,16 +40,11 @@ fn port(cluster: &Cluster) -> u16 {
 
 /// Repeats a kubectl command until its output and errors contain a text.
 fn until(cluster: &Cluster, args: &[&str], wanted: &str) {
-    let began = Instant::now();
-    loop {
+    eventually(|| {
         let output = cluster.kubectl_command().args(args).output().unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        if text.contains(wanted) {
-            return;
-        }
-        assert!(began.elapsed() < DEADLINE, "kubectl {}: {text}", args.join(" "));
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        if text.contains(wanted) { Ok(()) } else { Err(format!("kubectl {}: {text}", args.join(" "))) }
+    });
 }
 
 #[test]

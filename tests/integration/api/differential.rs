@@ -1,15 +1,11 @@
 //! Custom resources, patches and apply have the outcomes that they have on kube-apiserver.
 
-#[path = "../common/skip.rs"]
-mod skip;
-
-use std::path::Path;
 use std::process::Command;
 
-const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
+use crate::support::{KONTIKI, repository, skip};
 
 fn run(script: &str, arguments: &[&str]) {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential").join(script);
+    let script = repository().join("tests/differential").join(script);
     let output = Command::new("python3").arg("-B").arg(script).args(arguments).output().expect("python3");
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");

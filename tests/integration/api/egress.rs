@@ -1,27 +1,20 @@
 //! Egress selection: logs through a server that speaks the protocol of Konnectivity, and a webhook through an HTTP proxy.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/https.rs"]
-mod https;
-#[path = "common/tls.rs"]
-mod tls;
-
 use std::sync::{Arc, Mutex};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use common::Cluster;
 use h2::RecvStream;
 use h2::server::SendResponse;
 use http::Request;
-use https::Server;
 use kontiki_api::codec::protobuf::{Item, raw_fields, write_bytes, write_nested, write_number};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
+
+use crate::support::https::Server;
+use crate::support::{Cluster, tls};
 
 /// The type of a packet in Konnectivity's `client.proto`, and the number of its payload.
 type Kind = (i64, u32);

@@ -1,15 +1,14 @@
 //! Replays the recorded transcripts of kube-apiserver.
 
-mod common;
-
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use common::Cluster;
 use serde_json::Value;
 
+use crate::support::{Cluster, repository};
+
 fn golden() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
+    repository().join("tests/golden")
 }
 
 /// Replays the transcripts of a directory with a new replica, and returns the names of the scenarios that fail.

@@ -1,17 +1,12 @@
 //! A watch that resumes at the `resourceVersion` of any event gets all later ones, also if one transaction made them.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "common/single.rs"]
-mod single;
-
-use std::time::{Duration, Instant};
-
 use http::Method;
 use kontiki::credentials::client;
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
-use single::{get, serve};
+
+use crate::support::single::{get, serve};
+use crate::support::wait_until;
 
 const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
 
@@ -86,11 +81,7 @@ fn addresses_of_a_dual_stack_service_have_their_own_versions() {
     let addresses = "/apis/networking.k8s.io/v1/ipaddresses";
     let listed = |query: &str| read(&server, &format!("{addresses}{query}"))["items"].as_array().unwrap().len();
     // The service `kubernetes` gets the first one.
-    let end = Instant::now() + Duration::from_secs(60);
-    while listed("") == 0 {
-        assert!(Instant::now() < end, "the service kubernetes has no address");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_until("the address of the service kubernetes", || listed("") > 0);
     let spec = json!({"ipFamilyPolicy": "RequireDualStack", "ports": [{"port": 80}]});
     let service = json!({"metadata": {"name": "s"}, "spec": spec});
     let (added, service) = resumable(&server, addresses, 2, || send(&server, Method::POST, services, &service));

@@ -1,41 +1,16 @@
 //! Logs, exec, attach and port forwarding through a load balancer, with kubectl, the Python client and a simulated
-//! kubelet (`kubelet/kubelet.py`).
-
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
+//! kubelet (`tests/kubelet/kubelet.py`).
 
 use std::collections::HashSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
-use common::Cluster;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-const DEADLINE: Duration = Duration::from_secs(30);
-
-/// Waits for a condition and panics after a timeout.
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < DEADLINE, "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-/// A process that is killed on drop.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::support::{Cluster, Running, repository, skip, wait_until};
 
 /// A cluster that verifies the certificates of two kubelets: `new` supports the current protocols, `old` those before
 /// Kubernetes 1.36. Each node has a pod with its name.
@@ -59,7 +34,7 @@ impl Nodes {
         cluster.kubectl(&["create", "serviceaccount", "default"]);
         let kubelets = [("new", None), ("old", Some("--old"))];
         let kubelets = kubelets.map(|(name, flag)| {
-            let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kubelet/kubelet.py");
+            let program = repository().join("tests/kubelet/kubelet.py");
             let mut command = Command::new("python3");
             command.arg(program).arg(files.path()).args(flag).stdout(Stdio::piped());
             let mut kubelet = command.spawn().expect("python3");
@@ -230,9 +205,9 @@ fn forward(nodes: &Nodes, pod: &str, websockets: bool, data: &[u8]) {
 
 #[test]
 fn python_client_streams_work() {
-    let Some(python) = common::skip::tool("KUBERNETES_PYTHON") else { return };
+    let Some(python) = skip::tool("KUBERNETES_PYTHON") else { return };
     let nodes = Nodes::start();
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/python_streams.py");
+    let program = repository().join("tests/clients/python_streams.py");
     for pod in ["new", "old"] {
         let mut command = Command::new(&python);
         command.arg(&program).arg(&nodes.cluster.kubeconfig).arg(pod).env("PYTHONDONTWRITEBYTECODE", "1");
@@ -249,7 +224,7 @@ fn streams_end_only_with_their_replica() {
         let mut command = nodes.kubectl(true, args);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let port = nodes.kubelets[usize::from(pod == "old")].1;
-        until("a replica is connected to the kubelet", || !nodes.connected(port).is_empty());
+        wait_until("a replica is connected to the kubelet", || !nodes.connected(port).is_empty());
         (Running(child), nodes.connected(port)[0])
     });
     let mut log_lines = BufReader::new(logs.0.stdout.take().unwrap()).lines().map(Result::unwrap);
@@ -264,7 +239,7 @@ fn streams_end_only_with_their_replica() {
     let terminate = |pid: u32| {
         assert!(Command::new("kill").arg(pid.to_string()).status().unwrap().success());
         let ended = || !fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
-        until("a replica stops while clients stream", ended);
+        wait_until("a replica stops while clients stream", ended);
     };
 
     let others = nodes.cluster.pids.iter().copied().filter(|pid| ![logs_owner, exec_owner].contains(pid));
@@ -274,11 +249,11 @@ fn streams_end_only_with_their_replica() {
     assert_eq!(echo("after").as_deref(), Some("after"));
 
     terminate(exec_owner);
-    until("an exec ends with its replica", || exec.0.try_wait().unwrap().is_some());
+    wait_until("an exec ends with its replica", || exec.0.try_wait().unwrap().is_some());
     if logs_owner != exec_owner {
         terminate(logs_owner);
     }
-    until("logs end with their replica", || logs.0.try_wait().unwrap().is_some());
+    wait_until("logs end with their replica", || logs.0.try_wait().unwrap().is_some());
     // The end of followed logs is a success, an interrupted command is a failure.
     assert!(logs.0.wait().unwrap().success());
     assert!(!exec.0.wait().unwrap().success());

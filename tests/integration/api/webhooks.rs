@@ -1,24 +1,14 @@
 //! Admission webhooks on a cluster of several replicas, and a conversion webhook.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/https.rs"]
-mod https;
-#[path = "common/tls.rs"]
-mod tls;
-
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use common::Cluster;
 use http::Request;
-use https::Server;
 use serde_json::{Value, json};
 
-const DEADLINE: Duration = Duration::from_secs(30);
+use crate::support::https::Server;
+use crate::support::{Cluster, wait_until};
 
 /// Refuses config maps with the key `forbidden`, and adds the key `seen` to all others. Also converts widgets.
 fn respond(request: &Request<Value>) -> Option<String> {
@@ -112,18 +102,16 @@ async fn webhook_is_in_force_on_every_replica() {
         let file = cluster.file("webhook.json", &configuration(&webhook).to_string());
         cluster.kubectl(&["create", "-f", file.to_str().unwrap()]);
         // The other replicas have the configuration as soon as they have applied it.
-        let (began, mut in_a_row) = (Instant::now(), 0);
-        for number in 0.. {
-            in_a_row = match create(&cluster, &format!("no-{number}"), "forbidden") {
-                Err(why) if why.contains("denied the request: not this one") => in_a_row + 1,
+        let mut number = 0;
+        let mut is_denied = || {
+            number += 1;
+            match create(&cluster, &format!("no-{number}"), "forbidden") {
+                Err(why) if why.contains("denied the request: not this one") => true,
                 Err(why) => panic!("{why}"),
-                Ok(()) => 0,
-            };
-            if in_a_row == 2 * REPLICAS {
-                break;
+                Ok(()) => false,
             }
-            assert!(began.elapsed() < DEADLINE);
-        }
+        };
+        wait_until("denials by all replicas", || (0..2 * REPLICAS).all(|_| is_denied()));
         for number in 0..2 * REPLICAS {
             create(&cluster, &format!("yes-{number}"), "wanted").unwrap();
         }

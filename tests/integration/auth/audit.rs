@@ -1,25 +1,16 @@
 //! The audit logs of three replicas, one of them restarted, and an audit webhook.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/https.rs"]
-mod https;
-#[path = "common/tls.rs"]
-mod tls;
-
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use common::Cluster;
-use https::Server;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-const DEADLINE: Duration = Duration::from_secs(30);
+use crate::support::https::Server;
+use crate::support::{Cluster, command_line, eventually, program, tls, wait_until};
 
 const POLICY: &str = r#"apiVersion: audit.k8s.io/v1
 kind: Policy
@@ -32,7 +23,7 @@ rules:
 "#;
 
 fn kontiki(arguments: &[&str], files: &[PathBuf]) -> Output {
-    Command::new(common::program("kontiki")).args(arguments).args(files).output().unwrap()
+    Command::new(program("kontiki")).args(arguments).args(files).output().unwrap()
 }
 
 /// The events of all logs.
@@ -44,16 +35,14 @@ fn events(logs: &[PathBuf]) -> Vec<Value> {
 
 /// Waits for an event with these values, by JSON pointer.
 fn find(logs: &[PathBuf], wanted: &[(&str, Value)]) -> Value {
-    let begun = Instant::now();
-    loop {
+    eventually(|| {
         let all = events(logs);
         let is_wanted = |event: &&Value| wanted.iter().all(|(at, value)| event.pointer(at) == Some(value));
-        if let Some(found) = all.iter().find(is_wanted) {
-            return found.clone();
-        }
-        assert!(begun.elapsed() < DEADLINE, "no event with {wanted:?} among {}", Value::from(all));
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        all.iter()
+            .find(is_wanted)
+            .cloned()
+            .ok_or_else(|| format!("no event with {wanted:?} among {}", Value::from(all)))
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -142,28 +131,26 @@ async fn requests_are_recorded_at_the_level_of_the_policy() {
     assert!(ended["stageTimestamp"].as_str() > started["stageTimestamp"].as_str());
 
     // The webhook has received the same event.
-    let begun = Instant::now();
     let mut expected = created.clone();
     expected["annotations"].as_object_mut().unwrap().remove("kontiki/previous-record");
     ["kind", "apiVersion"].iter().for_each(|field| drop(expected.as_object_mut().unwrap().remove(*field)));
-    while !Mutex::lock(&received).unwrap().contains(&expected) {
-        assert!(begun.elapsed() < DEADLINE, "no {expected} among {received:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually(|| {
+        let received = Mutex::lock(&received).unwrap();
+        if received.contains(&expected) { Ok(()) } else { Err(format!("no {expected} among {received:?}")) }
+    });
 
     // A restarted replica continues its log, with the current policy.
     let process = cluster.pids[0];
-    let command = common::command_line(process);
+    let command = command_line(process);
     assert!(Command::new("kill").args(["-9", &process.to_string()]).status().unwrap().success());
     let before = fs::read_to_string(&logs[0]).unwrap().lines().count();
     let mut restarted = tokio::process::Command::new(&command[0]);
     restarted.args(&command[1..]).stdout(Stdio::null()).kill_on_drop(true);
     let mut restarted = restarted.spawn().unwrap();
-    let begun = Instant::now();
-    while fs::read_to_string(&logs[0]).unwrap().lines().count() <= before {
-        assert!(begun.elapsed() < DEADLINE, "the restarted replica writes no events");
+    wait_until("events of the restarted replica", || {
         let _ = cluster.kubectl_command().args(["get", "configmap", "c"]).output();
-    }
+        fs::read_to_string(&logs[0]).unwrap().lines().count() > before
+    });
     let verified = kontiki(&["audit", "verify"], &logs);
     assert!(verified.status.success(), "{verified:?}");
 
@@ -213,8 +200,5 @@ fn strict_mode_refuses_requests_that_cannot_be_recorded() {
     std::thread::sleep(Duration::from_secs(2));
     assert!(!create().status.success());
     fs::write(&policy, rule("None")).unwrap();
-    let begun = Instant::now();
-    while !create().status.success() {
-        assert!(begun.elapsed() < DEADLINE, "the new policy doesn't apply");
-    }
+    wait_until("the new policy", || create().status.success());
 }

@@ -1,31 +1,21 @@
 //! Tokens of external issuers and of a webhook on a cluster of several replicas.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/grpc.rs"]
-mod grpc;
-#[path = "common/https.rs"]
-mod https;
-#[path = "common/tls.rs"]
-mod tls;
-
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use common::Cluster;
 use http::Request;
-use https::Server;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use kontiki_api::codec::protobuf::{self, Item};
 use rcgen::PublicKeyData;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-const DEADLINE: Duration = Duration::from_secs(40);
+use crate::support::https::Server;
+use crate::support::{Cluster, eventually, grpc, tls, wait_until};
+
 const REPLICAS: usize = 3;
 const RELOADS: &str = "apiserver_authentication_config_controller_automatic_reloads_total{";
 
@@ -115,18 +105,13 @@ fn configuration(authenticators: &[Value]) -> String {
 
 /// Asks each replica for the user of a token until all give the expected answer.
 fn wait_for(cluster: &Cluster, token: &str, expected: Result<&str, ()>) {
-    let began = Instant::now();
-    let mut in_a_row = 0;
-    while in_a_row < 2 * REPLICAS {
-        let found = whoami(cluster, token);
-        let fits = match (&found, expected) {
-            (Ok(name), Ok(expected)) => name == expected,
-            (Err(error), Err(())) => error.contains("Unauthorized") || error.contains("must be logged in"),
-            _ => false,
-        };
-        in_a_row = if fits { in_a_row + 1 } else { 0 };
-        assert!(began.elapsed() < DEADLINE, "{found:?}, expected {expected:?}");
-    }
+    eventually(|| {
+        (0..2 * REPLICAS).try_for_each(|_| match (whoami(cluster, token), expected) {
+            (Ok(name), Ok(expected)) if name == expected => Ok(()),
+            (Err(error), Err(())) if error.contains("Unauthorized") || error.contains("must be logged in") => Ok(()),
+            (found, _) => Err(format!("{found:?}, expected {expected:?}")),
+        })
+    });
 }
 
 /// Each command goes to another replica.
@@ -239,10 +224,9 @@ async fn tokens_of_issuers_and_the_webhook_are_accepted_by_every_replica() {
 
         // An invalid file changes nothing. A valid one is in force everywhere, once the issuers can be reached.
         std::fs::write(&file, configuration(&[first.authenticator("system:"), json!({})])).unwrap();
-        let began = Instant::now();
-        while !metrics(&cluster).lines().any(|line| line.starts_with(RELOADS) && line.contains("failure")) {
-            assert!(began.elapsed() < DEADLINE);
-        }
+        wait_until("a failed reload", || {
+            metrics(&cluster).lines().any(|line| line.starts_with(RELOADS) && line.contains("failure"))
+        });
         second.serve("/keys", keys);
         wait_for(&cluster, &second.token(json!({})), Ok("other:jane"));
         wait_for(&cluster, &first.token(json!({})), Ok("oidc:jane"));

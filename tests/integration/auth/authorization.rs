@@ -1,23 +1,13 @@
 //! A chain of authorizers with a webhook, on three replicas.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/https.rs"]
-mod https;
-#[path = "common/tls.rs"]
-mod tls;
-
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use common::{Cluster, program};
-use https::Server;
 use serde_json::{Value, json};
 
-const DEADLINE: Duration = Duration::from_secs(30);
+use crate::support::https::Server;
+use crate::support::{Cluster, eventually, program, wait_until};
 
 /// Allows ann to do everything, and denies everybody the deletion of config maps.
 fn answer(review: &Value) -> Value {
@@ -94,10 +84,7 @@ async fn webhook_decides_before_rbac_and_the_chain_is_reloaded() {
             "--clusterrole=system:aggregate-to-view",
             "--user=bob",
         ]);
-        let end = Instant::now() + DEADLINE;
-        while let Err(error) = kubectl_as(&cluster, "bob", &["get", "configmap", "a"]) {
-            assert!(Instant::now() < end, "{error}");
-        }
+        eventually(|| kubectl_as(&cluster, "bob", &["get", "configmap", "a"]));
 
         let explain = |user: &str, verb: &str| {
             let output = Command::new(program("kontiki"))
@@ -121,10 +108,7 @@ async fn webhook_decides_before_rbac_and_the_chain_is_reloaded() {
             "authorizers": [{"type": "RBAC", "name": "rbac"}],
         });
         std::fs::write(&configured, plain.to_string()).unwrap();
-        let end = Instant::now() + DEADLINE;
-        while kubectl_as(&cluster, "ann", &["get", "configmap", "a"]).is_ok() {
-            assert!(Instant::now() < end, "the chain is not reloaded");
-        }
+        wait_until("the reload of the chain", || kubectl_as(&cluster, "ann", &["get", "configmap", "a"]).is_err());
     };
     tokio::task::spawn_blocking(work).await.unwrap();
 }

@@ -1,10 +1,5 @@
 //! Certificates on machines whose clocks are wrong.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "common/logged.rs"]
-mod logged;
-
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -13,7 +8,9 @@ use std::process::Command;
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use kontiki::credentials::pki;
 use kontiki_api::time::Time;
-use logged::{Logged, Replica, free_port, kontiki, run, wait_until};
+
+use crate::support::logged::{Logged, Replica, kontiki, run};
+use crate::support::{assert_has, free_port, kubectl_program, wait_until};
 
 const HOUR: i64 = 3600;
 const YEAR: i64 = 365 * 24 * HOUR;
@@ -28,7 +25,7 @@ impl Clock {
     fn new(dir: &Path, name: &str, ahead_seconds: i64) -> Clock {
         let (library, path) = (dir.join("shim.so"), dir.join(format!("{name}.faults")));
         if !library.exists() {
-            let source = concat!(env!("CARGO_MANIFEST_DIR"), "/chaos/src/rig/shim.c");
+            let source = concat!(env!("CARGO_MANIFEST_DIR"), "/chaos/src/shim.c");
             run(Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library)).unwrap();
         }
         let faults = File::create(&path).unwrap();
@@ -56,15 +53,10 @@ fn clock_shows(ahead_seconds: i64) -> String {
     format!("shows {}", &Time::from_unix(Time::now().seconds + ahead_seconds).to_string()[..5])
 }
 
-#[track_caller]
-fn assert_has(text: &str, parts: &[&str]) {
-    assert!(parts.iter().all(|part| text.contains(part)), "{parts:?} are not in {text}");
-}
-
 /// Checks the certificates with rustls, Go and OpenSSL, by the true clock.
 fn assert_clients_work(replica: &Replica) {
     replica.admin(&["status"]).unwrap();
-    let mut kubectl = Command::new(std::env::var("KUBECTL").unwrap_or_else(|_| "kubectl".into()));
+    let mut kubectl = kubectl_program();
     run(kubectl.args(["get", "--raw=/api/v1/namespaces", "--kubeconfig"]).arg(replica.kubeconfig())).unwrap();
     let connect = "import socket, ssl, sys
 context = ssl.create_default_context(cafile=sys.argv[1])

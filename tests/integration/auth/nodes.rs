@@ -1,17 +1,14 @@
 //! A node joins as with kubeadm: it requests a certificate with a bootstrap token, and can then only access objects
 //! that concern it.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-
 use std::path::PathBuf;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use common::Cluster;
 use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, Issuer, KeyPair};
 use serde_json::{Value, json};
+
+use crate::support::Cluster;
 
 const TOKEN: &str = "abcdef.0123456789abcdef";
 

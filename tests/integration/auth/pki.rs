@@ -1,12 +1,12 @@
 //! `kontiki pki init` in a directory that lacks some of its files.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use kontiki::credentials::pki::{ClusterPki, ReplicaPki};
+
+use crate::support::KONTIKI;
 
 /// In the order in which they are created.
 const FILES: [&str; 9] = [
@@ -22,7 +22,7 @@ const FILES: [&str; 9] = [
 ];
 
 fn init(dir: &Path) -> Result<(), String> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    let mut command = Command::new(KONTIKI);
     let output = command.args(["pki", "init", "--pki-dir"]).arg(dir).output().unwrap();
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }

@@ -1,14 +1,12 @@
 //! Authentication and authorization of a single replica, with all kinds of credentials.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use kontiki::credentials::kubeconfig::Kubeconfig;
@@ -16,6 +14,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
+
+use crate::support::{KONTIKI, eventually};
 
 /// Bearer tokens of a member of `system:masters`, of a user with wildcard permissions, and of a user without
 /// permissions.
@@ -44,7 +44,7 @@ impl Server {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let tokens = dir.join("tokens.csv");
         fs::write(&tokens, TOKENS).unwrap();
-        let mut process = Command::new(env!("CARGO_BIN_EXE_kontiki"))
+        let mut process = Command::new(KONTIKI)
             .args(["serve", "--secure-port", &port.to_string(), "--data-dir"])
             .arg(dir.join("data"))
             .arg(format!("--token-auth-file={}", tokens.display()))
@@ -140,15 +140,10 @@ impl Drop for Server {
 
 /// Repeats a request until the response is as expected, because authorizers follow the state with a delay.
 fn wait_for<T: PartialEq + std::fmt::Debug>(expected: &T, mut ask: impl FnMut() -> T) {
-    let end = Instant::now() + Duration::from_secs(10);
-    loop {
+    eventually(|| {
         let answer = ask();
-        if answer == *expected {
-            return;
-        }
-        assert!(Instant::now() < end, "{answer:?} is not {expected:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+        if answer == *expected { Ok(()) } else { Err(format!("{answer:?} is not {expected:?}")) }
+    });
 }
 
 #[test]

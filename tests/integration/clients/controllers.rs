@@ -1,19 +1,10 @@
-//! kube-controller-manager and kube-scheduler run workloads on three replicas, of which one is killed. `clients/nodes.py`
-//! replaces the kubelets.
+//! kube-controller-manager and kube-scheduler run workloads on three replicas, of which one is killed.
+//! `tests/clients/nodes.py` replaces the kubelets.
 
-mod common;
-#[path = "common/single.rs"]
-mod single;
-#[path = "common/steps.rs"]
-mod steps;
-
-use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use common::Cluster;
-use common::skip::{skip, tool};
-use single::Running;
+use crate::support::skip::{skip, tool};
+use crate::support::{Cluster, Running, eventually, repository, steps};
 
 const MANAGER: &str = "kube-controller-manager";
 const SCHEDULER: &str = "kube-scheduler";
@@ -51,13 +42,13 @@ fn workloads_run_and_end() {
         ],
     );
     let _scheduler = start(SCHEDULER, &[&kubeconfig, "--secure-port=0"]);
-    let nodes = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/nodes.py");
+    let nodes = repository().join("tests/clients/nodes.py");
     let _nodes = start(&python, &[&nodes.display().to_string(), &cluster.kubeconfig.display().to_string()]);
 
-    take_steps(&cluster, "workloads", include_str!("kubectl/workloads.steps"));
+    take_steps(&cluster, "workloads", include_str!("../../kubectl/workloads.steps"));
     call_from_pod(&cluster);
     cluster.kill_leader();
-    take_steps(&cluster, "changes", include_str!("kubectl/changes.steps"));
+    take_steps(&cluster, "changes", include_str!("../../kubectl/changes.steps"));
 }
 
 /// Calls the API like a container, with the token of its pod and the CA that the controller publishes for it.
@@ -86,19 +77,17 @@ fn elected_scheduler_is_replaced_after_it_and_the_leader_have_died() {
     let scheduler = || start(SCHEDULER, &[&[&kubeconfig, gate, "--secure-port=0"][..], &times].concat());
     // With the gate, a scheduler waits until it is named as the holder. Then it sets its own duration.
     let holder_other_than = |former: &str| {
-        let deadline = Instant::now() + Duration::from_secs(120);
-        loop {
+        eventually(|| {
             let get = ["get", "--raw", "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-scheduler"];
             let output = cluster.kubectl_command().args(get).output().expect("kubectl");
             let lease: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let holder = lease["spec"]["holderIdentity"].as_str().filter(|holder| !["", former].contains(holder));
-            if let (Some(holder), true) = (holder, lease["spec"]["leaseDurationSeconds"] == 6) {
-                assert_eq!(lease["spec"]["strategy"], "OldestEmulationVersion");
-                return holder.to_owned();
-            }
-            assert!(Instant::now() < deadline, "no new holder: {lease}");
-            std::thread::sleep(Duration::from_millis(250));
-        }
+            let Some(holder) = holder.filter(|_| lease["spec"]["leaseDurationSeconds"] == 6) else {
+                return Err(format!("no new holder: {lease}"));
+            };
+            assert_eq!(lease["spec"]["strategy"], "OldestEmulationVersion");
+            Ok(holder.to_owned())
+        })
     };
     let first = scheduler();
     let elected = holder_other_than("");

@@ -1,16 +1,13 @@
 //! helm and the Python client against a cluster of three replicas.
 
-mod common;
-
-use std::path::Path;
 use std::process::{Command, Stdio};
 
-use common::Cluster;
-use common::skip::tool;
+use crate::support::skip::tool;
+use crate::support::{Cluster, repository};
 
 fn run(cluster: &Cluster, program: &str, arguments: &[&str]) -> Result<String, String> {
     let mut command = Command::new(program);
-    command.args(arguments).current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients"));
+    command.args(arguments).current_dir(repository().join("tests/clients"));
     command.env("KUBECONFIG", &cluster.kubeconfig).env("HOME", cluster.dir.path()).env("PYTHONDONTWRITEBYTECODE", "1");
     let output = command.stdin(Stdio::null()).output().expect("a program");
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);

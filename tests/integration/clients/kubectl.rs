@@ -1,19 +1,15 @@
 //! Runs kubectl commands against a cluster of three replicas.
 
-mod common;
-#[path = "common/steps.rs"]
-mod steps;
-
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use common::Cluster;
-use steps::words;
+use crate::support::steps::words;
+use crate::support::{Cluster, steps};
 
 const STEPS: &[(&str, &str)] = &[
-    ("everyday", include_str!("kubectl/everyday.steps")),
-    ("nodes", include_str!("kubectl/nodes.steps")),
-    ("deleting", include_str!("kubectl/deleting.steps")),
+    ("everyday", include_str!("../../kubectl/everyday.steps")),
+    ("nodes", include_str!("../../kubectl/nodes.steps")),
+    ("deleting", include_str!("../../kubectl/deleting.steps")),
 ];
 
 #[test]

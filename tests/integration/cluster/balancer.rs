@@ -1,11 +1,7 @@
 //! `kontiki balancer` in front of three replicas, one of which is killed.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,33 +14,20 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use common::Cluster;
+use crate::support::{Cluster, KONTIKI, Running, eventually_async, free_port};
 
 /// The time after which the next request must succeed is one second. Tests share the machine with others.
 const MAX_INTERRUPTION: Duration = Duration::from_secs(10);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-struct Balancer(Child);
-
-impl Drop for Balancer {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn free_port() -> u16 {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 /// Starts a balancer and returns it with its port and the port of its metrics.
-fn start(kubeconfig: &Path, server: &str, cache: &Path) -> (Balancer, u16, u16) {
+fn start(kubeconfig: &Path, server: &str, cache: &Path) -> (Running, u16, u16) {
     let (port, metrics) = (free_port(), free_port());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    let mut command = Command::new(KONTIKI);
     command.args(["balancer", "--listen", &format!("127.0.0.1:{port}"), "--server", server]);
     command.args(["--metrics-bind-address", &format!("127.0.0.1:{metrics}"), "--kubeconfig"]).arg(kubeconfig);
     command.arg("--cache-file").arg(cache).stdin(Stdio::null());
-    (Balancer(command.spawn().unwrap()), port, metrics)
+    (Running(command.spawn().unwrap()), port, metrics)
 }
 
 async fn scrape(port: u16) -> std::io::Result<String> {
@@ -64,15 +47,11 @@ async fn replicas(metrics: u16, name: &str, value: u32) -> Vec<String> {
 }
 
 async fn wait_until_ready(metrics: u16, count: usize) -> Vec<String> {
-    let began = Instant::now();
-    loop {
+    eventually_async(async || {
         let ready = replicas(metrics, "replica_ready", 1).await;
-        if ready.len() == count {
-            return ready;
-        }
-        assert!(began.elapsed() < Duration::from_secs(60), "{ready:?} are ready");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        if ready.len() == count { Ok(ready) } else { Err(format!("{ready:?} are ready")) }
+    })
+    .await
 }
 
 /// Returns the next event of a watch, or `None` if the connection is closed.

@@ -1,10 +1,5 @@
 //! `kontiki balancer` in front of several clusters that have the same CA.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "common/logged.rs"]
-mod logged;
-
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -16,10 +11,12 @@ use std::time::Duration;
 use http::Method;
 use kontiki::credentials::client;
 use kontiki::credentials::kubeconfig::Kubeconfig;
-use logged::{Logged, Replica, free_port, kontiki, metric, run, wait_until};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
+
+use crate::support::logged::{Logged, Replica, kontiki, metric, run};
+use crate::support::{free_port, wait_until};
 
 const UNNAMED: &str = "unnamed";
 

@@ -1,22 +1,16 @@
 //! The commands of docs/drills.md, and the faults that replicas carry out on request.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "../chaos/src/ports.rs"]
-mod ports;
-
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Output, Stdio};
 
-use common::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-const DOCUMENT: &str = include_str!("../docs/drills.md");
+use crate::support::{Cluster, Running, free_port, kubectl_program, port_of, program, skip, wait_until};
+
+const DOCUMENT: &str = include_str!("../../../docs/drills.md");
 const ALLOW_ALL: &str = "--allow-faults=transfer,crash,pause,isolate";
 
 /// The code blocks of the document with this info string.
@@ -33,7 +27,7 @@ fn text(output: &Output) -> String {
 
 /// Runs a documented command, which must succeed, and returns its output.
 fn follow(command: &str, dir: &Path, kubeconfig: Option<&Path>) -> String {
-    let programs = [Some(common::program("kontiki-chaos")), std::env::var_os("ETCD").map(Into::into)];
+    let programs = [Some(program("kontiki-chaos")), std::env::var_os("ETCD").map(Into::into)];
     let first = programs.iter().flatten().filter_map(|program| program.parent().map(Path::to_owned));
     let path = std::env::join_paths(first.chain(std::env::split_paths(&std::env::var_os("PATH").unwrap()))).unwrap();
     let mut shell = Command::new("sh");
@@ -45,7 +39,7 @@ fn follow(command: &str, dir: &Path, kubeconfig: Option<&Path>) -> String {
 }
 
 fn drill(kubeconfig: &Path, args: &str) -> Command {
-    let mut command = Command::new(common::program("kontiki-chaos"));
+    let mut command = Command::new(program("kontiki-chaos"));
     command.arg("drill").args(args.split(' ')).arg("--kubeconfig").arg(kubeconfig);
     command.env("TMPDIR", kubeconfig.parent().unwrap());
     command
@@ -59,7 +53,7 @@ fn refused(kubeconfig: &Path, args: &str, message: &str) {
 
 /// The URL of each replica.
 fn replicas(cluster: &Cluster) -> Vec<String> {
-    cluster.pids.iter().map(|pid| format!("https://127.0.0.1:{}", common::port_of(*pid))).collect()
+    cluster.pids.iter().map(|pid| format!("https://127.0.0.1:{}", port_of(*pid))).collect()
 }
 
 /// Asks a server for a fault. Returns the response or the error.
@@ -75,16 +69,8 @@ fn get(cluster: &Cluster, path: &str) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
-fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < Duration::from_secs(60), "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 fn wait_healthy(cluster: &Cluster, count: usize) {
-    wait_for("healthy replicas", || {
+    wait_until("healthy replicas", || {
         let status = get(cluster, "/kontiki/status");
         let roles = status["replicas"].as_array().into_iter().flatten().map(|replica| &replica["role"]);
         roles.filter(|role| *role == "Leader" || *role == "Follower").count() == count
@@ -107,7 +93,7 @@ fn has_drill_namespace(cluster: &Cluster) -> bool {
 fn has_kube_apiserver() -> bool {
     let found = Command::new("kube-apiserver").arg("--version").output().is_ok();
     if !found {
-        common::skip::skip("kube-apiserver is missing; tests/tools.sh installs it");
+        skip::skip("kube-apiserver is missing; tests/tools.sh installs it");
     }
     found
 }
@@ -233,26 +219,26 @@ fn faults_end_by_themselves_and_never_cost_the_quorum() {
     let accepted: Vec<&Value> = answers.iter().flatten().collect();
     assert_eq!(accepted.len(), 1, "{answers:?}");
     let victim = cluster.pids[accepted[0]["replica"].as_str().unwrap()[1..].parse::<usize>().unwrap() - 1];
-    wait_for("the pause", || is_stopped(victim));
+    wait_until("the pause", || is_stopped(victim));
     assert_eq!(cluster.pids.iter().filter(|pid| is_stopped(**pid)).count(), 1);
-    wait_for("the end of the pause", || get(&cluster, "/kontiki/faults")["latest"]["state"] == "Ended");
+    wait_until("the end of the pause", || get(&cluster, "/kontiki/faults")["latest"]["state"] == "Ended");
     assert!(!is_stopped(victim));
 
     wait_healthy(&cluster, 3);
     signal(cluster.pids[2], Signal::KILL);
-    wait_for("a leader", || ask(&cluster, &servers[0], "transfer?dryRun=All").is_ok());
+    wait_until("a leader", || ask(&cluster, &servers[0], "transfer?dryRun=All").is_ok());
     for fault in ["crash", "pause", "isolate"] {
         let error = ask(&cluster, &servers[0], &format!("{fault}?replica=n2")).unwrap_err();
         assert!(error.contains("would cost the quorum") && error.contains("not healthy: n3"), "{error}");
     }
-    wait_for("the load balancer", || !get(&cluster, "/version").is_null());
+    wait_until("the load balancer", || !get(&cluster, "/version").is_null());
     refused(&cluster.kubeconfig, "kill-leader", "would cost the quorum");
     assert!(!has_drill_namespace(&cluster));
 }
 
 /// A cluster whose replicas are started by a line of shell, in which `$3` is the name and `$kontiki` the binary.
 fn started_by(dir: &Path, line: &str) -> Cluster {
-    let (script, kontiki) = (dir.join("kontiki"), common::program("kontiki"));
+    let (script, kontiki) = (dir.join("kontiki"), program("kontiki"));
     let others = r#"[ "$1" = serve ] || exec "$kontiki" "$@""#;
     std::fs::write(&script, format!("#!/bin/sh\nkontiki='{}'\n{others}\n{line}\n", kontiki.display())).unwrap();
     std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
@@ -281,7 +267,7 @@ fn both_the_asked_replica_and_the_victim_need_the_flag() {
 #[test]
 fn process_1_crashes_but_refuses_to_pause() {
     if !rustix::process::geteuid().is_root() {
-        return common::skip::skip("PID namespaces need root");
+        return skip::skip("PID namespaces need root");
     }
     let dir = tempfile::tempdir().unwrap();
     let cluster = started_by(dir.path(), &format!(r#"exec unshare --pid --kill-child "$kontiki" "$@" {ALLOW_ALL}"#));
@@ -295,7 +281,7 @@ fn process_1_crashes_but_refuses_to_pause() {
 /// Runs the drill `external`, causes the fault, and ends the drill with SIGINT. Returns its report.
 fn watch(kubeconfig: &Path, fault: impl FnOnce()) -> Value {
     let mut command = drill(kubeconfig, "external --hold 600000 --calm 500 -o json");
-    let mut watching = Killed(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let mut watching = Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let mut messages = BufReader::new(watching.0.stderr.take().unwrap());
     let mut lines = messages.by_ref().lines().map(Result::unwrap).inspect(|line| println!("{line}"));
     assert!(lines.any(|line| line.contains("Cause the fault now")));
@@ -304,16 +290,6 @@ fn watch(kubeconfig: &Path, fault: impl FnOnce()) -> Value {
     let report = std::io::read_to_string(watching.0.stdout.take().unwrap()).unwrap();
     assert!(watching.0.wait().unwrap().success(), "{}{report}", std::io::read_to_string(messages).unwrap());
     serde_json::from_str(&report).unwrap()
-}
-
-/// A process that is killed on drop.
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[test]
@@ -332,7 +308,7 @@ fn drill_that_ends_early_fails_and_cleans_up() {
     let cluster = Cluster::start(1, &[]);
     for (ending, closes_output) in [(Signal::TERM, false), (Signal::HUP, true)] {
         let mut command = drill(&cluster.kubeconfig, "external none --hold 600000 --calm 100");
-        let mut running = Killed(command.stderr(Stdio::piped()).spawn().unwrap());
+        let mut running = Running(command.stderr(Stdio::piped()).spawn().unwrap());
         let mut messages = BufReader::new(running.0.stderr.take().unwrap()).lines();
         assert!(messages.any(|line| line.unwrap().contains("Cause the fault now")));
         let _open = (!closes_output).then_some(messages);
@@ -375,10 +351,10 @@ fn external_fault_is_watched_on_kube_apiserver() {
     let start = |program: &str, flags: &str| {
         let mut command = Command::new(program);
         command.args(flags.split_whitespace()).current_dir(dir.path());
-        Killed(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+        Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     };
     follow("kontiki pki init --pki-dir pki; echo secret,admin,1,system:masters >tokens", dir.path(), None);
-    let [clients, peers, port] = [(); 3].map(|()| ports::reserve().unwrap());
+    let [clients, peers, port] = [(); 3].map(|()| free_port());
     let _etcd = start(
         &std::env::var("ETCD").unwrap_or_else(|_| "etcd".into()),
         &format!(
@@ -404,17 +380,17 @@ fn external_fault_is_watched_on_kube_apiserver() {
     });
     std::fs::write(&kubeconfig, config.to_string()).unwrap();
     let get = |path: &str| {
-        let mut kubectl = Command::new(std::env::var("KUBECTL").unwrap_or_else(|_| "kubectl".into()));
+        let mut kubectl = kubectl_program();
         text(&kubectl.args(["get", "--raw", path, "--kubeconfig"]).arg(&kubeconfig).output().unwrap())
     };
-    wait_for("kube-apiserver", || get("/readyz") == "ok");
+    wait_until("kube-apiserver", || get("/readyz") == "ok");
     refused(&kubeconfig, "kill-leader", "is not Kontiki");
 
     let mut running = Some(apiserver);
     let report = watch(&kubeconfig, || {
         drop(running.take());
         running.replace(start("kube-apiserver", &flags));
-        wait_for("its restart", || get("/readyz") == "ok");
+        wait_until("its restart", || get("/readyz") == "ok");
     });
     let totals = &report["faults"]["external"];
     assert!(totals["refused"].as_u64() > Some(0) && totals["elections"].is_null(), "{report:#}");

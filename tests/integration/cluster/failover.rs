@@ -1,15 +1,13 @@
 //! Short drills: faults under load must not lose or duplicate anything.
 
-#[path = "common/browser.rs"]
-mod browser;
-mod common;
-
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Output};
 use std::sync::Mutex;
 
 use serde_json::Value;
+
+use crate::support::{browser, program, skip};
 
 /// One drill at a time, because each runs three replicas and its own load.
 static SEQUENTIAL: Mutex<()> = Mutex::new(());
@@ -30,7 +28,7 @@ fn unsupported(faults: &[&str], output: &Output) -> Result<Vec<String>, ExitStat
 /// Injects the faults in turn, on one cluster. Returns the output, unless this machine lacks something.
 fn drill(faults: &[&str], rounds: usize, more: &[&str]) -> Option<String> {
     let _one = SEQUENTIAL.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    let output = Command::new(common::program("kontiki-chaos"))
+    let output = Command::new(program("kontiki-chaos"))
         .arg("drill")
         .args(faults)
         .args(["--repeat", &rounds.to_string(), "--hold", "1500", "--clients", "6", "--watchers", "4"])
@@ -40,7 +38,7 @@ fn drill(faults: &[&str], rounds: usize, more: &[&str]) -> Option<String> {
     let text = format!("{}{}", String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
     println!("{text}");
     let skipped = unsupported(faults, &output).unwrap_or_else(|status| panic!("the drill has failed ({status})"));
-    skipped.iter().for_each(|reason| common::skip::skip(reason));
+    skipped.iter().for_each(|reason| skip::skip(reason));
     skipped.is_empty().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -52,7 +50,7 @@ fn measure(faults: &[&str], rounds: usize, more: &[&str]) -> Option<Value> {
 /// Runs a drill that must fail, with `dir` for its temporary files. Returns its messages.
 fn failing(dir: &Path, args: &[&str]) -> String {
     let _one = SEQUENTIAL.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    let mut command = Command::new(common::program("kontiki-chaos"));
+    let mut command = Command::new(program("kontiki-chaos"));
     let output = command.arg("drill").args(args).env("TMPDIR", dir).output().expect("kontiki-chaos");
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{text}");
@@ -134,7 +132,7 @@ fn writes_resume_after_stalls() {
 fn usage_error_is_not_taken_for_an_unsupported_fault() {
     // Without PATH there is no C compiler, which this fault needs.
     let run = |fault: &str| {
-        let mut command = Command::new(common::program("kontiki-chaos"));
+        let mut command = Command::new(program("kontiki-chaos"));
         let output = command.args(["drill", fault]).env("PATH", "/nonexistent").output().expect("kontiki-chaos");
         assert_eq!(output.status.code(), Some(EXIT_UNSUPPORTED));
         unsupported(&[fault], &output)
@@ -205,7 +203,7 @@ fn planned_changes_cause_no_errors() {
 fn replicas_are_upgraded_one_by_one() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let new = dir.path().join("new");
-    let kontiki = common::program("kontiki");
+    let kontiki = program("kontiki");
     let script = format!("#!/bin/sh\necho \"$1 $3\" >>\"$0.starts\"\nexec '{}' \"$@\"\n", kontiki.display());
     std::fs::write(&new, script).expect("a script");
     std::fs::set_permissions(&new, PermissionsExt::from_mode(0o755)).expect("a script");

@@ -1,17 +1,14 @@
 //! Replicas join, lead, leave and restart, while a client writes without a single failure.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "../chaos/src/ports.rs"]
-mod ports;
-
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
+
+use crate::support::{KONTIKI, eventually, free_port, kubectl_program};
 
 struct Replica {
     name: String,
@@ -21,12 +18,8 @@ struct Replica {
     process: Option<Child>,
 }
 
-fn free_port() -> u16 {
-    ports::reserve().unwrap()
-}
-
 fn kontiki() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_kontiki"))
+    Command::new(KONTIKI)
 }
 
 impl Replica {
@@ -103,11 +96,10 @@ impl Replica {
     }
 
     fn wait_for_members(&self, expected: &[&str]) {
-        let end = Instant::now() + Duration::from_secs(20);
-        while self.members() != expected {
-            assert!(Instant::now() < end, "{:?} are not {expected:?}", self.members());
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        eventually(|| {
+            let members = self.members();
+            if members == expected { Ok(()) } else { Err(format!("{members:?} are not {expected:?}")) }
+        });
     }
 }
 
@@ -168,7 +160,7 @@ fn recover_continues_with_one_replica() {
 /// Creates a token while another replica is suspended, and uses it there as soon as that replica continues.
 fn use_token_on_lagging_replica(current: &Replica, lagging: &Replica) {
     let kubectl = |args: &[&str]| {
-        let mut command = Command::new(std::env::var("KUBECTL").unwrap_or_else(|_| "kubectl".into()));
+        let mut command = kubectl_program();
         command.args(args).env("HOME", &current.dir).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     };

@@ -1,29 +1,17 @@
 //! Kontiki in the place of kube-apiserver: the binary under that name, and a machine with the real kubeadm.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "../common/single.rs"]
-mod single;
-#[path = "../common/skip.rs"]
-mod skip;
-
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use kontiki::credentials::pki::{ClusterPki, ReplicaPki};
-use single::{Running, free_port, get};
 
-const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
-
-fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
+use crate::support::single::get;
+use crate::support::{KONTIKI, Running, free_port, repository, skip, wait_until};
 
 /// Runs in `dir`, on a free port unless the flags name one.
 fn kube_apiserver(dir: &Path, flags: &str) -> Command {
@@ -244,11 +232,7 @@ fn only_the_first_machine_founds_a_cluster_and_only_once() {
     // A second machine that is marked by mistake joins, too.
     plane.mark_as_first("n3");
     let others = ["n2", "n3"].map(|name| start(plane.machine(name)));
-    let began = Instant::now();
-    while get(&admin(&plane.data("n3")), "/kontiki/members").matches("Voter").count() < 3 {
-        assert!(began.elapsed() < Duration::from_secs(60), "they don't become voters");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    wait_until("three voters", || get(&admin(&plane.data("n3")), "/kontiki/members").matches("Voter").count() >= 3);
 
     for line in
         ["snapshot save backup --kubeconfig n1/admin.kubeconfig", "snapshot restore backup --data-dir n4 --name n4"]

@@ -1,15 +1,10 @@
 //! Priority and fairness: the effects of users on each other on one server.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use common::Cluster;
 use futures_util::StreamExt;
 use futures_util::stream;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
@@ -27,6 +22,8 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
+
+use crate::support::{Cluster, benchmark, eventually_async};
 
 const DEBUG: &str = "/debug/api_priority_and_fairness";
 const SCHEMA_UID: &str = "x-kubernetes-pf-flowschema-uid";
@@ -121,7 +118,7 @@ async fn is_served(client: &Client, name: &str, lasts: Duration) {
     latencies.sort_unstable();
     let (p50, p99) = (latencies[latencies.len() / 2], latencies[latencies.len() * 99 / 100]);
     println!("{name}: {} requests, p50 {p50:?}, p99 {p99:?}", latencies.len());
-    common::benchmark::limit("the 99th percentile", p99, Duration::from_secs(1));
+    benchmark::limit("the 99th percentile", p99, Duration::from_secs(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,12 +156,12 @@ async fn slow_requests_of_one_user_do_not_delay_others() {
             lists.spawn(async move { drop(mallory.get(SLOW_LIST).await) });
         }
     });
-    let end = Instant::now() + Duration::from_secs(20);
     // The flow has occupied all queues of its hand.
-    while requests(&bob, "global-default").await.0 == 0 {
-        assert!(Instant::now() < end, "{:?}", requests(&bob, "global-default").await);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually_async(async || {
+        let counts = requests(&bob, "global-default").await;
+        if counts.0 > 0 { Ok(()) } else { Err(format!("{counts:?}")) }
+    })
+    .await;
     is_served(&bob, "lists", Duration::from_secs(4)).await;
     assert!(!flood.is_finished());
     flood.abort();

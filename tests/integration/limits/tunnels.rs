@@ -1,7 +1,5 @@
 //! Measures the cost of tunnels: throughput compared with a plain TLS proxy, and the memory of idle tunnels.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
 use std::fs;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,13 +9,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::client::TlsStream;
 
-#[path = "common/benchmark.rs"]
-mod benchmark;
-#[path = "../chaos/src/ports.rs"]
-mod ports;
-#[path = "common/tls.rs"]
-mod tls;
-use tls::{acceptor, connect};
+use crate::support::tls::{acceptor, connect};
+use crate::support::{KONTIKI, benchmark, free_port, kubectl_program};
 
 /// The number of bytes in each direction of a round.
 const BYTES_PER_ROUND: usize = 64 << 20;
@@ -120,8 +113,8 @@ impl Replica {
         let dir = tempfile::tempdir().unwrap();
         let tokens = dir.path().join("tokens.csv");
         fs::write(&tokens, "admin-token,admin,admin-uid,system:masters\n").unwrap();
-        let free = std::net::SocketAddr::from(([127, 0, 0, 1], ports::reserve().unwrap()));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+        let free = std::net::SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let mut command = Command::new(KONTIKI);
         command.args(["serve", "--bind-address", "127.0.0.1", "--secure-port", &free.port().to_string()]);
         command.arg("--data-dir").arg(dir.path().join("data")).arg("--token-auth-file").arg(tokens);
         command.env("_RJEM_MALLOC_CONF", "dirty_decay_ms:0,muzzy_decay_ms:0");
@@ -134,7 +127,7 @@ impl Replica {
     }
 
     fn kubectl(&self, args: &[&str]) {
-        let mut command = Command::new(std::env::var("KUBECTL").unwrap_or_else(|_| "kubectl".into()));
+        let mut command = kubectl_program();
         command.arg("--kubeconfig").arg(self.dir.path().join("data/admin.kubeconfig")).env("HOME", self.dir.path());
         assert!(command.args(args).stdout(Stdio::null()).status().unwrap().success(), "kubectl {args:?}");
     }

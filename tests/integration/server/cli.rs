@@ -1,21 +1,18 @@
 //! Errors of the command line name the flag and the fix.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "../chaos/src/ports.rs"]
-mod ports;
-
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use kontiki::credentials::pki::ClusterPki;
 
+use crate::support::{KONTIKI, Running, free_port};
+
 fn kontiki(dir: &Path, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    let mut command = Command::new(KONTIKI);
     command.args(line.split(' ')).current_dir(dir).env("HOME", dir).env_remove("KUBECONFIG");
     command
 }
@@ -29,26 +26,11 @@ fn fails(dir: &Path, line: &str) -> String {
     said.collect::<Vec<_>>().join("\n")
 }
 
-struct Running(Child);
-
-impl Running {
-    fn start(dir: &Path, line: &str) -> Running {
-        let mut process = kontiki(dir, line).stdout(Stdio::piped()).spawn().unwrap();
-        let output = BufReader::new(process.stdout.take().unwrap());
-        assert_eq!(output.lines().take(3).count(), 3, "it doesn't start");
-        Running(process)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn free_port() -> u16 {
-    ports::reserve().unwrap()
+fn start(dir: &Path, line: &str) -> Running {
+    let mut process = kontiki(dir, line).stdout(Stdio::piped()).spawn().unwrap();
+    let output = BufReader::new(process.stdout.take().unwrap());
+    assert_eq!(output.lines().take(3).count(), 3, "it doesn't start");
+    Running(process)
 }
 
 #[test]
@@ -131,7 +113,7 @@ fn data_directory_in_use_is_not_modified() {
     let dir = dir.path();
     let port = free_port();
     let serve = format!("serve --data-dir data --bind-address 127.0.0.1 --secure-port {port} --name n1");
-    let running = Running::start(dir, &serve);
+    let running = start(dir, &serve);
     // Files are replaced, never written over.
     let inode = |name: &str| fs::metadata(dir.join("data").join(name)).unwrap().ino();
     let files = || ["admin.kubeconfig", "pki/peer.crt", "pki/apiserver.crt", "pki/ca.crt"].map(inode);
@@ -162,7 +144,7 @@ fn data_directory_in_use_is_not_modified() {
     let said = fails(dir, &other);
     assert!(said.ends_with("this is the data directory of replica n1: start it with --name n1"), "{said}");
     // The lock went with the process.
-    drop(Running::start(dir, &serve));
+    drop(start(dir, &serve));
 }
 
 #[test]

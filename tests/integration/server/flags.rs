@@ -1,10 +1,5 @@
 //! Flags and configuration files mean what they mean for kube-apiserver.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "common/single.rs"]
-mod single;
-
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
@@ -19,7 +14,9 @@ use kontiki::credentials::kubeconfig::Kubeconfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
-use single::{Running, free_port, get, serve};
+
+use crate::support::single::{get, serve};
+use crate::support::{KONTIKI, Running, free_port, repository};
 
 const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
 
@@ -51,7 +48,7 @@ fn utf16(text: &str) -> Vec<u8> {
 
 /// Returns the output of a replica that must not start.
 fn refusal(dir: &Path, flags: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    let mut command = Command::new(KONTIKI);
     command.args(["serve", "--data-dir=data", "--bind-address=127.0.0.1", "--secure-port", &free_port().to_string()]);
     let process = command.args(flags).current_dir(dir).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut process = Running(process.unwrap());
@@ -98,8 +95,8 @@ fn audiences(server: &Kubeconfig) -> Value {
 #[test]
 fn empty_and_zero_values_mean_the_default_or_no_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let facts = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release/flags.txt")).unwrap();
-    let help = Command::new(env!("CARGO_BIN_EXE_kontiki")).args(["serve", "--help"]).output().unwrap().stdout;
+    let facts = fs::read_to_string(repository().join("tests/release/flags.txt")).unwrap();
+    let help = Command::new(KONTIKI).args(["serve", "--help"]).output().unwrap().stdout;
     let help = String::from_utf8(help).unwrap();
     let is_text = |name: &&str| {
         ["string", "strings", "file", "path", "ip", "portRange"]
@@ -329,7 +326,7 @@ fn output_survives_hostile_names_and_closed_pipes() {
     });
     post(&server, &format!("{rbac}/clusterrolebindings"), binding);
     let kontiki = |line: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+        let mut command = Command::new(KONTIKI);
         command.args(line.split(' ')).env("KUBECONFIG", dir.path().join("admin.kubeconfig"));
         command
     };

@@ -1,52 +1,33 @@
 //! The files of `deploy/monitoring` with a real Prometheus: every query of the dashboard and the rules works, and the
 //! loss of the leader causes alerts that end with its return.
 
-mod common;
-#[path = "../chaos/src/ports.rs"]
-mod ports;
-
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
-use common::Cluster;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::support::{Cluster, Running, command_line, free_port, program, repository, wait_until};
+
 /// Metrics of proxies exist only if there is one.
 const EGRESS: &str = "{apiVersion: apiserver.k8s.io/v1beta1, kind: EgressSelectorConfiguration, egressSelections: [{name: cluster, \
     connection: {proxyProtocol: GRPC, transport: {uds: {udsName: /run/konnectivity.sock}}}}]}";
 
-fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-}
-
 fn read(path: &str) -> String {
-    std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
-}
-
-/// Kills the process on drop.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+    std::fs::read_to_string(repository().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 struct Prometheus {
     address: String,
-    _process: Process,
+    _process: Running,
 }
 
 impl Prometheus {
     fn start(config: &Path) -> Prometheus {
-        let address = format!("127.0.0.1:{}", ports::reserve().expect("a free port"));
+        let address = format!("127.0.0.1:{}", free_port());
         let process = Command::new("prometheus")
             .arg(format!("--config.file={}", config.display()))
             .arg(format!("--storage.tsdb.path={}", config.with_file_name("tsdb").display()))
@@ -54,7 +35,7 @@ impl Prometheus {
             .stderr(std::fs::File::create(config.with_file_name("prometheus.log")).expect("a log file"))
             .spawn()
             .expect("prometheus");
-        Prometheus { address, _process: Process(process) }
+        Prometheus { address, _process: Running(process) }
     }
 
     /// The `data` of a response, or `None` while Prometheus starts.
@@ -74,14 +55,6 @@ impl Prometheus {
         let query = utf8_percent_encode(expression, NON_ALPHANUMERIC);
         let data = self.get(&format!("query?query={query}")).unwrap_or_default();
         data["result"].as_array().cloned().unwrap_or_default()
-    }
-}
-
-fn wait(what: &str, mut reached: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !reached() {
-        assert!(began.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(200));
     }
 }
 
@@ -137,14 +110,14 @@ fn metrics(text: &str) -> BTreeSet<&str> {
 
 /// Whether the source defines a metric. Some have no series until something goes wrong, or without certain flags.
 fn is_defined(metric: &str) -> bool {
-    let found = Command::new("grep").args(["-rqF", metric, "src", "raft/src"]).current_dir(root()).status();
+    let found = Command::new("grep").args(["-rqF", metric, "src", "raft/src"]).current_dir(repository()).status();
     found.expect("grep").success()
 }
 
 #[test]
 fn rules_pass_their_unit_tests() {
     let promtool = |args: &[&str]| {
-        let output = Command::new("promtool").args(args).current_dir(root().join("deploy/monitoring")).output();
+        let output = Command::new("promtool").args(args).current_dir(repository().join("deploy/monitoring")).output();
         let output = output.expect("promtool");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
@@ -163,7 +136,7 @@ fn loss_of_the_leader_fires_alerts_that_resolve() {
         format!("--egress-selector-config-file={}", egress.display()),
     ];
     let cluster = Cluster::start(3, &flags.each_ref().map(String::as_str));
-    let status = Command::new(common::program("kontiki"))
+    let status = Command::new(program("kontiki"))
         .args(["status", "-o", "json", "--kubeconfig"])
         .arg(&cluster.kubeconfig)
         .output()
@@ -175,12 +148,12 @@ fn loss_of_the_leader_fires_alerts_that_resolve() {
     let leader = replicas.iter().position(|replica| replica["role"] == "Leader").expect("a leader");
     let prometheus = Prometheus::start(&configure(&cluster, &targets));
     let watch = cluster.kubectl_command().args(["get", "configmaps", "--watch"]).stdout(Stdio::null()).spawn();
-    let _watch = Process(watch.expect("kubectl"));
+    let _watch = Running(watch.expect("kubectl"));
 
     let panels = panels();
     let mut silent: Vec<&(String, String)> = panels.iter().collect();
     let mut writes = 0;
-    wait("every panel of the dashboard has data", || {
+    wait_until("every panel of the dashboard has data", || {
         writes += 1;
         cluster.kubectl(&["create", "configmap", &format!("c{writes}")]);
         silent.retain(|(_, expression)| prometheus.query(expression).is_empty());
@@ -222,16 +195,16 @@ fn loss_of_the_leader_fires_alerts_that_resolve() {
     assert!(firing().is_disjoint(&expected), "{:?} in a healthy cluster", firing());
     // Without the leader and another replica, there is no quorum.
     let victims = [cluster.pids[leader], cluster.pids[(leader + 1) % 3]];
-    let commands = victims.map(common::command_line);
+    let commands = victims.map(command_line);
     for pid in victims {
         let killed = Command::new("kill").args(["-9", &pid.to_string()]).status();
         assert!(killed.is_ok_and(|status| status.success()));
     }
-    wait("the alerts fire", || firing().is_superset(&expected));
+    wait_until("the alerts fire", || firing().is_superset(&expected));
     let _restarted = commands.map(|command| {
         let mut replica = Command::new(&command[0]);
-        Process(replica.args(&command[1..]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("a replica"))
+        Running(replica.args(&command[1..]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("a replica"))
     });
     // No data would also mean no alerts.
-    wait("the alerts end", || prometheus.query("up == 1").len() == 3 && firing().is_disjoint(&expected));
+    wait_until("the alerts end", || prometheus.query("up == 1").len() == 3 && firing().is_disjoint(&expected));
 }

@@ -1,10 +1,5 @@
 //! A single replica: start, certificates, connections and shutdown.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "../chaos/src/ports.rs"]
-mod ports;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
@@ -24,6 +19,8 @@ use kontiki::credentials::pki::{ClusterPki, ReplicaPki};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use crate::support::{KONTIKI, eventually, free_port, wait_until};
 
 struct Replica {
     process: Child,
@@ -47,7 +44,7 @@ impl Replica {
 
     /// Starts the replica without waiting until it is ready.
     fn spawn(dir: &Path, port: u16, flags: &[String]) -> Replica {
-        Replica::spawn_by(&mut Command::new(env!("CARGO_BIN_EXE_kontiki")), dir, port, flags)
+        Replica::spawn_by(&mut Command::new(KONTIKI), dir, port, flags)
     }
 
     fn spawn_by(command: &mut Command, dir: &Path, port: u16, flags: &[String]) -> Replica {
@@ -130,25 +127,22 @@ fn code(answer: &str) -> &str {
 
 /// Repeats a request on new connections until the status code is as expected.
 fn wait_for(port: u16, authority: &str, client: &(String, String), expected: &str) {
-    let end = Instant::now() + Duration::from_secs(10);
-    loop {
+    eventually(|| {
         let mut stream = connect(port, authority, Some(client));
         let written = stream.write_all(b"GET /api/v1/namespaces/default HTTP/1.1\r\nHost: localhost\r\n\r\n");
         let mut answer = [0; 12];
         let read = written.and_then(|()| stream.read_exact(&mut answer));
-        let answer = read.map(|()| String::from_utf8_lossy(&answer).into_owned());
-        match answer {
-            Ok(answer) if answer.ends_with(expected) => return,
-            answer => assert!(Instant::now() < end, "{answer:?}"),
+        match read.map(|()| String::from_utf8_lossy(&answer).into_owned()) {
+            Ok(answer) if answer.ends_with(expected) => Ok(()),
+            answer => Err(format!("{answer:?}")),
         }
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    });
 }
 
 #[test]
 fn cluster_ca_is_rotated_without_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let port = ports::reserve().unwrap();
+    let port = free_port();
     let replica = Replica::start(dir.path(), port);
     let hang_up = || {
         let told = Command::new("kill").args(["-HUP", &replica.process.id().to_string()]).status();
@@ -218,14 +212,14 @@ fn flags_of_kubeadm_and_k3s_work_except_for_etcd() {
     let flags: Vec<String> =
         format!("{KUBEADM} {K3S}").split_whitespace().map(|flag| flag.replace("PKI", pki.to_str().unwrap())).collect();
 
-    let whole = Command::new(env!("CARGO_BIN_EXE_kontiki")).arg("serve").args(&flags).output().unwrap();
+    let whole = Command::new(KONTIKI).arg("serve").args(&flags).output().unwrap();
     let told = String::from_utf8_lossy(&whole.stderr);
     let etcd = "error: Kontiki stores its data itself and does not use etcd: remove --etcd-cafile, --etcd-certfile, \
                 --etcd-keyfile and --etcd-servers\n\nUsage: ";
     assert!(told.starts_with(etcd), "{told}");
 
     let flags: Vec<String> = flags.into_iter().filter(|flag| !flag.starts_with("--etcd-")).collect();
-    let port = ports::reserve().unwrap();
+    let port = free_port();
     let data = dir.path().join("data");
     let replica = Replica::start_with(&data, port, &flags);
     let admin = Kubeconfig::read(&data.join("admin.kubeconfig")).unwrap().client.unwrap();
@@ -248,7 +242,7 @@ fn flags_of_kubeadm_and_k3s_work_except_for_etcd() {
 #[test]
 fn refused_request_leaves_its_connection_usable() {
     let dir = tempfile::tempdir().unwrap();
-    let port = ports::reserve().unwrap();
+    let port = free_port();
     let replica = Replica::start(dir.path(), port);
     let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
     let mut stream = connect(port, &admin.certificate_authority.unwrap(), None);
@@ -264,9 +258,9 @@ fn refused_request_leaves_its_connection_usable() {
 fn idle_connections_leave_file_descriptors_to_the_store_and_to_others() {
     const HARD_LIMIT: usize = 400;
     let dir = tempfile::tempdir().unwrap();
-    let port = ports::reserve().unwrap();
+    let port = free_port();
     let mut limited = Command::new("prlimit");
-    limited.args([&format!("--nofile=32:{HARD_LIMIT}"), env!("CARGO_BIN_EXE_kontiki")]);
+    limited.args([&format!("--nofile=32:{HARD_LIMIT}"), KONTIKI]);
     let replica = Replica::spawn_by(&mut limited, dir.path(), port, &[]).ready();
     let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
 
@@ -313,7 +307,7 @@ fn get(uri: &str) -> Request<Full<Bytes>> {
 fn shutdown_loses_no_request() {
     const CLIENTS: usize = 48;
     let dir = tempfile::tempdir().unwrap();
-    let port = ports::reserve().unwrap();
+    let port = free_port();
     let replica = Replica::start(dir.path(), port);
     let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
     let config = client_config(&admin.certificate_authority.unwrap(), admin.client.as_ref());
@@ -374,7 +368,7 @@ fn requests_wait_for_a_starting_replica() {
     pki.ensure_admin(&pki.admin_kubeconfig(), Some("https://localhost")).unwrap();
     let admin = Kubeconfig::read(&pki.admin_kubeconfig()).unwrap();
     let authority = admin.certificate_authority.unwrap();
-    let ports = [(); 6].map(|()| ports::reserve().unwrap());
+    let ports = [(); 6].map(|()| free_port());
     let members: Vec<_> = (0..3).map(|n| format!("n{n}=127.0.0.1:{}", ports[n + 3])).collect();
     let spawn = |n: usize| {
         let pki = dir.path().join("pki").display().to_string();
@@ -387,11 +381,7 @@ fn requests_wait_for_a_starting_replica() {
         Replica::spawn(&dir.path().join(format!("n{n}")), ports[n], &flags)
     };
     let first = spawn(0);
-    let end = Instant::now() + Duration::from_secs(30);
-    while TcpStream::connect(("127.0.0.1", ports[0])).is_err() {
-        assert!(Instant::now() < end, "it does not listen");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually(|| TcpStream::connect(("127.0.0.1", ports[0])));
     let mut client = connect(ports[0], &authority, admin.client.as_ref());
     assert_eq!(code(&ask(&mut client, "GET /readyz HTTP/1.1")), "500");
     let request = b"GET /api/v1/namespaces HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -404,24 +394,22 @@ fn requests_wait_for_a_starting_replica() {
         other.read_to_string(&mut metrics).unwrap();
         metrics.contains("kontiki_requests_waiting_for_start 1\n")
     };
-    while !counted() {
-        assert!(Instant::now() < end, "it is not counted");
-    }
+    wait_until("the request is counted", counted);
     let second = spawn(1);
-    loop {
+    eventually(|| {
         let mut answer = vec![0; 64 << 10];
         let read = client.read(&mut answer).unwrap();
         let answer = String::from_utf8_lossy(&answer[..read]).into_owned();
         if code(&answer) == "200" {
-            break;
+            return Ok(());
         }
         // The second replica may take longer than requests wait.
         assert_eq!(code(&answer), "503", "{answer}");
         assert!(asked.elapsed() > Duration::from_secs(4), "{answer}");
-        assert!(Instant::now() < end, "{answer}");
         client.write_all(request).unwrap();
         asked = Instant::now();
-    }
+        Err(answer)
+    });
     assert_eq!(second.stop(), Some(0));
     assert_eq!(first.stop(), Some(0));
 }
@@ -429,7 +417,7 @@ fn requests_wait_for_a_starting_replica() {
 #[test]
 fn http2_head_responses_have_no_body() {
     let dir = tempfile::tempdir().unwrap();
-    let port = ports::reserve().unwrap();
+    let port = free_port();
     let replica = Replica::start(dir.path(), port);
     let admin = Kubeconfig::read(&dir.path().join("admin.kubeconfig")).unwrap();
     let config = client_config(&admin.certificate_authority.unwrap(), admin.client.as_ref());
@@ -461,7 +449,7 @@ fn http2_head_responses_have_no_body() {
 #[test]
 fn replica_starts_checks_credentials_and_stops_cleanly() {
     let dir = tempfile::tempdir().unwrap();
-    let port = ports::reserve().unwrap();
+    let port = free_port();
     let replica = Replica::start(dir.path(), port);
     assert!(replica.lines[0].contains("is ready"), "{:?}", replica.lines);
     assert!(replica.lines[1].ends_with("/admin.kubeconfig"), "{:?}", replica.lines);

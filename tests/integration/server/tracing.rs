@@ -1,25 +1,12 @@
 //! Spans of requests, as an OpenTelemetry collector receives them from three replicas.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/grpc.rs"]
-mod grpc;
-#[path = "common/https.rs"]
-mod https;
-#[path = "common/tls.rs"]
-mod tls;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use common::Cluster;
 use http::Request;
 use http_body_util::Full;
-use https::Server;
 use hyper_util::rt::TokioIo;
 use kontiki::credentials::client;
 use kontiki::credentials::kubeconfig::Kubeconfig;
@@ -33,7 +20,9 @@ use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
-const DEADLINE: Duration = Duration::from_secs(30);
+use crate::support::https::Server;
+use crate::support::{Cluster, eventually_async, grpc, port_of};
+
 const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 /// The span of the client.
 const CLIENT_SPAN: &str = "b7ad6b7169203331";
@@ -131,7 +120,7 @@ async fn write_through_a_follower_is_one_trace_of_both_replicas() {
     let admin = Kubeconfig::read(&cluster.kubeconfig).unwrap();
     let trace_of = |index: usize| format!("{:032x}", index + 1);
     for (index, pid) in cluster.pids.iter().enumerate() {
-        create(&admin, common::port_of(*pid), &format!("traced-{index}"), &trace_of(index)).await;
+        create(&admin, port_of(*pid), &format!("traced-{index}"), &trace_of(index)).await;
     }
 
     // At least two of the three replicas are followers.
@@ -146,8 +135,7 @@ async fn write_through_a_follower_is_one_trace_of_both_replicas() {
         "sync log",
         "apply",
     ];
-    let end = Instant::now() + DEADLINE;
-    loop {
+    eventually_async(async || {
         let mut traces: BTreeMap<String, Vec<(String, Span)>> = BTreeMap::new();
         for (replica, span) in spans.lock().iter() {
             let id = span.trace_id.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -168,12 +156,12 @@ async fn write_through_a_follower_is_one_trace_of_both_replicas() {
                 && ["commit", "sync log", "apply"].iter().all(|name| by_name(name).unwrap().0 != *follower)
         };
         if traces.values().filter(is_complete).count() >= 2 {
-            break;
+            return Ok(());
         }
         let names = |spans: &Vec<(String, Span)>| spans.iter().map(|(_, span)| span.name.clone()).collect::<Vec<_>>();
-        assert!(Instant::now() < end, "{:?}", traces.values().map(names).collect::<Vec<_>>());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        Err(format!("{:?}", traces.values().map(names).collect::<Vec<_>>()))
+    })
+    .await;
     let calls = traced_calls.lock().clone();
     assert!((0..3).all(|index| calls.iter().any(|call| call.contains(&trace_of(index)))), "{calls:?}");
     tokio::task::spawn_blocking(move || drop(cluster)).await.unwrap();

@@ -1,17 +1,11 @@
 //! Encryption at rest: three replicas with a key management service.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/grpc.rs"]
-mod grpc;
-
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
-use common::{Cluster, program};
 use kontiki_api::codec::protobuf::{Item, raw_fields, write_bytes};
+
+use crate::support::{Cluster, grpc, program, wait_until};
 
 /// Values that compression leaves as they are, in the encoding of a Secret's data.
 const SECRETS: [(&str, &str); 2] =
@@ -86,11 +80,7 @@ async fn secrets_are_nowhere_on_disk_in_clear() {
             socket.display()
         ),
     );
-    let started = Instant::now();
-    while contains(&data, SECRETS[0].1) {
-        assert!(started.elapsed() < Duration::from_secs(100), "existing data is not encrypted");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    wait_until("existing data is encrypted", || !contains(&data, SECRETS[0].1));
     create(&cluster, SECRETS[1]);
     cluster.restart(1);
     for (name, value) in SECRETS {

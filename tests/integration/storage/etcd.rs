@@ -1,22 +1,18 @@
 //! Objects move between the etcd of a kube-apiserver and a cluster, and stay the same.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "common/single.rs"]
-mod single;
-
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
-use single::{Running, free_port, get, serve};
+
+use crate::support::single::{get, serve};
+use crate::support::{KONTIKI, Running, eventually, free_port, repository};
 
 fn kontiki(line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    let mut command = Command::new(KONTIKI);
     command.args(line.split(' '));
     command
 }
@@ -47,11 +43,7 @@ fn etcd(dir: &Path, pki: &Path) -> (Running, String) {
         .arg(format!("--key-file={}", pki.join("apiserver.key").display()))
         .spawn()
         .expect("etcd; tests/tools.sh installs it and sets ETCD");
-    let started = Instant::now();
-    while TcpStream::connect(clients.trim_start_matches("https://")).is_err() {
-        assert!(started.elapsed() < Duration::from_secs(60), "etcd doesn't start");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually(|| TcpStream::connect(clients.trim_start_matches("https://")));
     (Running(process), clients)
 }
 
@@ -59,7 +51,7 @@ fn etcd(dir: &Path, pki: &Path) -> (Running, String) {
 fn objects_are_unchanged_after_import_and_export() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd");
+    let fixtures = repository().join("tests/etcd");
     let lines = fs::read_to_string(fixtures.join("objects.jsonl")).unwrap();
     let expected: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let source = fixtures.join("kube-apiserver.db");

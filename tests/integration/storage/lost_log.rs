@@ -1,16 +1,13 @@
 //! A single replica whose files `log/*.log` were deleted.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "common/single.rs"]
-mod single;
-
 use std::fs;
 use std::process::Command;
 
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
-use single::{free_port, get, serve};
+
+use crate::support::single::{get, serve};
+use crate::support::{KONTIKI, free_port};
 
 /// The revision of the cluster, and the uid of a namespace.
 fn state(server: &Kubeconfig) -> (u64, Value) {
@@ -32,9 +29,7 @@ fn replica_is_refused_until_the_loss_is_accepted() {
                 fs::remove_file(path).unwrap();
             }
         }
-        let run = |args: &[&str]| {
-            Command::new(env!("CARGO_BIN_EXE_kontiki")).args(args).arg("--data-dir").arg(dir.path()).output().unwrap()
-        };
+        let run = |args: &[&str]| Command::new(KONTIKI).args(args).arg("--data-dir").arg(dir.path()).output().unwrap();
         let port = free_port().to_string();
         let start = ["serve", "--bind-address=127.0.0.1", "--secure-port", &port];
         for args in [&["verify"][..], &start, &start, &["recover", "--abandon-quorum"]] {

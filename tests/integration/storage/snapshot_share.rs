@@ -1,15 +1,11 @@
 //! Scheduled snapshots on a share that is unmounted. Renaming the directory stands for that.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "common/logged.rs"]
-mod logged;
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use logged::{Replica, run, wait_until};
+use crate::support::logged::{Replica, run};
+use crate::support::wait_until;
 
 const FAILURES: &str = "kontiki_snapshot_failures_total";
 const LAST_SUCCESS: &str = "kontiki_snapshot_last_success_timestamp_seconds";

@@ -1,36 +1,20 @@
 //! Snapshots that a cluster takes by itself, and clusters that are restored from them.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "common/single.rs"]
-mod single;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
-use single::{Running, free_port, get, serve};
+
+use crate::support::single::{get, serve};
+use crate::support::{Cluster, KONTIKI, Running, eventually, free_port, wait_until};
 
 const CREDENTIALS: [(&str, &str); 3] =
     [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test"), ("AWS_REGION", "us-east-1")];
 const LAST_SUCCESS: &str = "kontiki_snapshot_last_success_timestamp_seconds ";
-
-fn wait_for<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(found) = check() {
-            return found;
-        }
-        assert!(started.elapsed() < Duration::from_secs(100), "{what} takes too long");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
 
 /// A server with the API of S3, and a bucket.
 struct S3 {
@@ -49,7 +33,7 @@ impl S3 {
             .spawn()
             .expect("moto_server; tests/tools.sh installs it and sets MOTO_SERVER");
         let s3 = S3 { _server: Running(server), address: format!("127.0.0.1:{port}") };
-        wait_for("the S3 server", || s3.ask("PUT /backups").filter(|answer| answer.contains(" 200 ")));
+        wait_until("the S3 server", || s3.ask("PUT /backups").is_some_and(|answer| answer.contains(" 200 ")));
         s3
     }
 
@@ -74,7 +58,7 @@ fn last_success(replica: &Kubeconfig) -> u64 {
 }
 
 fn kontiki(arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_kontiki")).args(arguments).envs(CREDENTIALS).output().unwrap();
+    let output = Command::new(KONTIKI).args(arguments).envs(CREDENTIALS).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
@@ -93,7 +77,7 @@ fn another_replica_continues_with_encrypted_snapshots_in_s3() {
         &format!("--snapshot-encryption-key-file={key}"),
         &format!("--snapshot-s3-endpoint={endpoint}"),
     ];
-    let cluster = common::Cluster::start_with(3, &flags, &CREDENTIALS);
+    let cluster = Cluster::start_with(3, &flags, &CREDENTIALS);
     cluster.kubectl(&["create", "configmap", "kept", "--from-literal=a=b"]);
     let status = get(&Kubeconfig::read(&cluster.kubeconfig).unwrap(), "/kontiki/status");
     let status: Value = serde_json::from_str(&status).unwrap();
@@ -110,7 +94,7 @@ fn another_replica_continues_with_encrypted_snapshots_in_s3() {
         })
         .collect();
     // Every replica knows of the last snapshot, whoever took it.
-    wait_for("a snapshot", || replicas.iter().all(|(_, replica)| last_success(replica) > 0).then_some(()));
+    wait_until("a snapshot", || replicas.iter().all(|(_, replica)| last_success(replica) > 0));
 
     let took = |name: &str| {
         let log = fs::read_to_string(cluster.dir.path().join(format!("cluster/{name}.log"))).unwrap();
@@ -121,10 +105,10 @@ fn another_replica_continues_with_encrypted_snapshots_in_s3() {
     assert!(killed.success());
     let (_, other) = &replicas[(index + 1) % 3];
     let before = last_success(other);
-    wait_for("the next snapshot", || (last_success(other) > before + 1).then_some(()));
+    wait_until("the next snapshot", || last_success(other) > before + 1);
 
     // One more can exist for a moment, until the oldest is deleted.
-    let objects = wait_for("two snapshots", || Some(s3.objects()).filter(|objects| objects.len() == 2));
+    let objects = eventually(|| Some(s3.objects()).filter(|objects| objects.len() == 2).ok_or("two snapshots"));
     drop(cluster);
     let newest = s3.objects().into_iter().max().unwrap_or_else(|| objects[0].clone());
     assert!(newest.starts_with("clusters/a/kontiki-"), "{newest}");
@@ -149,8 +133,8 @@ fn newest_snapshots_in_a_directory_are_kept() {
         names.sort();
         names
     };
-    let first = wait_for("a snapshot", || names().into_iter().find(|name| name.ends_with(".snapshot")));
-    wait_for("its replacement", || (!names().contains(&first)).then_some(()));
+    let first = eventually(|| names().into_iter().find(|name| name.ends_with(".snapshot")).ok_or("a snapshot"));
+    wait_until("its replacement", || !names().contains(&first));
     assert!(last_success(&server) > 0);
     drop(running);
     // A snapshot that was interrupted just now is incomplete.

@@ -1,14 +1,5 @@
 //! The store of a replica: restarts, backups, corruption, and disks that are full, slow or hanging.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-mod common;
-#[path = "../chaos/src/ports.rs"]
-mod ports;
-#[allow(dead_code, reason = "the rest is for drills")]
-#[path = "../chaos/src/rig/shim.rs"]
-mod shim;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
@@ -17,14 +8,16 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::benchmark;
-use common::mount::Mount;
 use kontiki::credentials::kubeconfig::Kubeconfig;
+use kontiki_chaos::shim::Shim;
 use kontiki_storage::{LogPosition, Options, Proposal, Store, Transaction};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
+
+use crate::support::mount::Mount;
+use crate::support::{Cluster, KONTIKI, benchmark, free_port, wait_until};
 
 struct Replica {
     process: Child,
@@ -42,8 +35,8 @@ impl Replica {
     }
 
     fn start_in(dir: &Path, flags: &[&str], environment: Vec<(String, String)>) -> Replica {
-        let port = ports::reserve().unwrap();
-        let mut process = Command::new(env!("CARGO_BIN_EXE_kontiki"))
+        let port = free_port();
+        let mut process = Command::new(KONTIKI)
             .args(["serve", "--secure-port", &port.to_string(), "--bind-address", "127.0.0.1", "--data-dir"])
             .arg(dir)
             .args(flags)
@@ -142,7 +135,7 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 fn kontiki(args: &[&str], dir: &Path) -> Output {
     let kubeconfig = dir.join("admin.kubeconfig");
-    Command::new(env!("CARGO_BIN_EXE_kontiki")).args(args).env("KUBECONFIG", kubeconfig).output().unwrap()
+    Command::new(KONTIKI).args(args).env("KUBECONFIG", kubeconfig).output().unwrap()
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -315,11 +308,11 @@ fn undecodable_object_is_skipped_in_lists_and_can_be_deleted() {
 
 #[test]
 fn every_replica_can_be_backed_up_and_verified() {
-    let mut cluster = common::Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &[]);
     let (dir, pki) = (cluster.dir.path().join("cluster"), cluster.dir.path().join("cluster/pki"));
     let admin = std::fs::read_to_string(&cluster.kubeconfig).unwrap();
     let run = |args: &[&str], kubeconfig: &Path| {
-        Command::new(env!("CARGO_BIN_EXE_kontiki")).args(args).env("KUBECONFIG", kubeconfig).output().unwrap()
+        Command::new(KONTIKI).args(args).env("KUBECONFIG", kubeconfig).output().unwrap()
     };
     let status = run(&["status", "-o", "json"], &cluster.kubeconfig);
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -421,7 +414,9 @@ fn events_expire_even_after_a_restart() {
     assert_eq!(replica.ask("POST", path, Some(&event("e2"))).0, 201);
     replica.kill();
     let replica = Replica::start_with(dir.path(), &["--event-ttl", "1h"]);
-    assert!(soon(|| replica.ask("GET", &format!("{path}/e2"), None).0 == 404), "it was to live for 3 s");
+    wait_until("the end of an event that was to live for 3 s", || {
+        replica.ask("GET", &format!("{path}/e2"), None).0 == 404
+    });
 }
 
 fn signal(pid: u32, signal: &str) {
@@ -437,12 +432,9 @@ fn resident_megabytes(pid: u32) -> u64 {
 /// One slow follower affects nobody. With two, writes wait up to a limit.
 #[test]
 fn slow_follower_is_harmless_and_slow_quorum_is_reported() {
-    let cluster = common::Cluster::start(3, &[]);
-    let status = Command::new(env!("CARGO_BIN_EXE_kontiki"))
-        .args(["status", "-o", "json"])
-        .env("KUBECONFIG", &cluster.kubeconfig)
-        .output()
-        .unwrap();
+    let cluster = Cluster::start(3, &[]);
+    let status =
+        Command::new(KONTIKI).args(["status", "-o", "json"]).env("KUBECONFIG", &cluster.kubeconfig).output().unwrap();
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     let place = |role: &str| -> Vec<(usize, Api)> {
         let all = status["replicas"].as_array().unwrap().iter().filter(|replica| replica["role"] == role);
@@ -485,9 +477,11 @@ fn slow_follower_is_harmless_and_slow_quorum_is_reported() {
 
     followers.iter().for_each(|pid| signal(*pid, "-CONT"));
     // A create that has timed out may have been applied.
-    assert!(soon(|| matches!(api.create("again", "x", "?timeout=3s").0, 201 | 409)), "writes don't resume");
+    wait_until("writes resume", || matches!(api.create("again", "x", "?timeout=3s").0, 201 | 409));
     for (_, follower) in place("Follower") {
-        assert!(soon(|| follower.ask("GET", &format!("{MAPS}/again?resourceVersion=0"), None).0 == 200));
+        wait_until("the write on a follower", || {
+            follower.ask("GET", &format!("{MAPS}/again?resourceVersion=0"), None).0 == 200
+        });
     }
 }
 
@@ -495,7 +489,7 @@ fn slow_follower_is_harmless_and_slow_quorum_is_reported() {
 #[test]
 fn hanging_disk_blocks_writes_only() {
     let dir = tempfile::tempdir().unwrap();
-    let shim = shim::Shim::build(dir.path()).unwrap();
+    let shim = Shim::build(dir.path()).unwrap();
     let faults = shim.faults("n1").unwrap();
     let replica = Replica::start_in(&dir.path().join("data"), &[], shim.environment(&faults));
     let first = revision(&replica.create("first", "x").1);
@@ -521,7 +515,7 @@ fn hanging_disk_blocks_writes_only() {
         assert_eq!(code, 504, "{told}");
         benchmark::limit("a write with a timeout of 2 s", since.elapsed(), Duration::from_secs(4));
         faults.delay_syncs(Duration::ZERO).unwrap();
-        assert!(soon(|| replica.create(&format!("after-{round}"), "x").0 == 201), "writes don't resume");
+        wait_until("writes resume", || replica.create(&format!("after-{round}"), "x").0 == 201);
         // The client got no error, so the write must be present.
         assert_eq!(replica.ask("GET", &format!("{MAPS}/hung-{round}"), None).0, 200);
     }
@@ -574,17 +568,6 @@ fn corruption_is_reported_and_prevents_the_start() {
     assert!(text(&started.stderr).contains("is damaged"), "{}", text(&started.stderr));
 }
 
-fn soon(mut happens: impl FnMut() -> bool) -> bool {
-    let end = Instant::now() + Duration::from_secs(20);
-    while Instant::now() < end {
-        if happens() {
-            return true;
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    false
-}
-
 #[test]
 fn full_disk_refuses_writes_until_space_is_free() {
     let dir = tempfile::tempdir().unwrap();
@@ -602,13 +585,13 @@ fn full_disk_refuses_writes_until_space_is_free() {
     let filled: Result<(), std::io::Error> = filled;
     assert!(filled.is_err());
     let (mut told, mut tries) = (Value::Null, 0);
-    assert!(soon(|| {
+    wait_until("a refused write", || {
         // The first write may succeed before the replica has checked the disk.
         tries += 1;
         let (code, status) = replica.create(&format!("refused-{tries}"), "x");
         told = status;
         code == 503
-    }));
+    });
     let message = told["message"].as_str().unwrap_or_default();
     assert!(message.contains("the disks of the replicas are full") && told["reason"] == "ServiceUnavailable", "{told}");
     assert_eq!(replica.ask("GET", &format!("{MAPS}/m0"), None).0, 200);
@@ -616,7 +599,7 @@ fn full_disk_refuses_writes_until_space_is_free() {
     let (_, list) = replica.ask("GET", MAPS, None);
     assert!(revision(&list) >= first);
     std::fs::remove_file(&ballast).unwrap();
-    assert!(soon(|| replica.create("m2", "x").0 == 201), "writes don't resume");
+    wait_until("writes resume", || replica.create("m2", "x").0 == 201);
     assert_eq!(watched(&replica, first, 1).len(), 1);
     replica.kill();
     let replica = Replica::start(&data);

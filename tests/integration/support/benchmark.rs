@@ -1,8 +1,6 @@
 //! Limits that depend on the speed of the machine. They only apply with `KONTIKI_BENCHMARK=1`, which `tests/nightly` sets
 //! for the tests in the profile `benchmark` of `.config/nextest.toml`.
 
-#![allow(dead_code, reason = "each test binary uses its own part of this module")]
-
 use std::time::Duration;
 
 pub fn is_on() -> bool {

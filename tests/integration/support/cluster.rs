@@ -1,17 +1,11 @@
-//! A cluster behind a load balancer, run by `kontiki-chaos`, and kubectl commands for it.
-
-#![allow(dead_code, reason = "each test binary uses its own part of this module")]
-
-pub mod benchmark;
-pub mod mount;
-pub mod skip;
+//! A cluster behind a load balancer, run by `kontiki-chaos`, and kubectl commands for it. `tests/operators` includes this
+//! file and `wait.rs`.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+use super::wait::wait_until;
 
 pub struct Cluster {
     chaos: Child,
@@ -108,9 +102,7 @@ impl Cluster {
         );
         text
     }
-}
 
-impl Cluster {
     /// Restarts a replica with the same flags, and waits until it is ready.
     pub fn restart(&mut self, index: usize) {
         const ENDED: [&str; 2] = ["Z", "X"];
@@ -122,9 +114,7 @@ impl Cluster {
             let state = stat.rsplit(") ").next().and_then(|rest| rest.split(' ').next()).unwrap_or_default();
             !stat.is_empty() && !ENDED.contains(&state)
         };
-        while is_running() {
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        wait_until("the end of the replica", || !is_running());
         let mut replica = Command::new(&words[0]).args(&words[1..]).stdout(Stdio::piped()).spawn().expect("a replica");
         // It prints these lines when it is ready.
         let lines = BufReader::new(replica.stdout.take().expect("its output")).lines().take(3).count();

@@ -1,7 +1,5 @@
 //! An HTTPS server: a webhook, an issuer of tokens or a kubelet.
 
-#![allow(dead_code, reason = "each test binary uses its own part of this module")]
-
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,25 +1,17 @@
 //! Processes of `kontiki` whose output goes to a file, and replicas that can be started again on the same ports.
 
-#![allow(dead_code, reason = "each test binary uses its own part of this module")]
-
-#[path = "../../chaos/src/ports.rs"]
-mod ports;
-
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
 
 use http::Method;
 use kontiki::credentials::client;
 use kontiki::credentials::kubeconfig::Kubeconfig;
 
-pub fn kontiki() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_kontiki"))
-}
+use super::{KONTIKI, free_port, wait_until};
 
-pub fn free_port() -> u16 {
-    ports::reserve().unwrap()
+pub fn kontiki() -> Command {
+    Command::new(KONTIKI)
 }
 
 /// Runs a command to its end. Returns stdout if it succeeds, otherwise stderr.
@@ -27,15 +19,6 @@ pub fn run(command: &mut Command) -> Result<String, String> {
     let output = command.output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-}
-
-#[track_caller]
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(100), "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 /// The value of a metric, given with its labels.

@@ -1,35 +1,18 @@
 //! A single replica, and requests to it.
 
-#![allow(dead_code, reason = "each test binary uses its own part of this module")]
-
-#[path = "../../chaos/src/ports.rs"]
-mod ports;
-
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use http::Method;
 use kontiki::credentials::client;
 use kontiki::credentials::kubeconfig::Kubeconfig;
 
-/// A process that is killed at the end.
-pub struct Running(pub Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-pub fn free_port() -> u16 {
-    ports::reserve().expect("a free port")
-}
+use super::{KONTIKI, Running, free_port};
 
 /// Starts a cluster of one replica.
 pub fn serve(data: &Path, flags: &[&str]) -> (Running, Kubeconfig) {
-    let mut process = Command::new(env!("CARGO_BIN_EXE_kontiki"))
+    let mut process = Command::new(KONTIKI)
         .args(["serve", "--bind-address=127.0.0.1", "--secure-port", &free_port().to_string(), "--data-dir"])
         .arg(data)
         .args(flags)

@@ -1,8 +1,6 @@
 //! The only way to leave out a test, or a part of it, that this machine can't run. The tests of other crates include this
 //! file too, so it uses nothing but `std`.
 
-#![allow(dead_code, reason = "each test binary uses its own part of this module")]
-
 use std::io::Write;
 
 /// Reports that the calling test checks less than it should. Fails the test if `CI` is `true`. Otherwise, adds it to the

@@ -1,4 +1,4 @@
-//! Runs kubectl commands and checks their output. The lines of a file of steps, `kubectl/*.steps`, are:
+//! Runs kubectl commands and checks their output. The lines of a file of steps, `tests/kubectl/*.steps`, are:
 //!
 //! ```text
 //! $ a command that succeeds, ! one that fails, ~ one that is repeated until the output is as expected
@@ -8,11 +8,10 @@
 //!
 //! Arguments are quoted as in a shell. Commands can start with EDITOR='…'.
 
-use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::common::Cluster;
+use super::{Cluster, repository};
 
 /// Timeout for steps that are repeated.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -69,7 +68,7 @@ fn kubectl(cluster: &Cluster, words: &[String]) -> Command {
     };
     let mut command = cluster.kubectl_command();
     command.args(arguments).env("EDITOR", editor);
-    command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kubectl"));
+    command.current_dir(repository().join("tests/kubectl"));
     command
 }
 

@@ -1,7 +1,5 @@
 //! TLS servers with certificates of their own, and connections without verification.
 
-#![allow(dead_code, reason = "each test binary uses its own part of this module")]
-
 use std::sync::Arc;
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};

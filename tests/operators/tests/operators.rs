@@ -3,14 +3,20 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
-#[path = "../../common/mod.rs"]
-mod common;
+#[allow(dead_code, reason = "the rest is for tests/integration")]
+#[path = "../../integration/support/cluster.rs"]
+mod cluster;
+#[path = "../../integration/support/skip.rs"]
+mod skip;
+#[allow(dead_code, reason = "the rest is for tests/integration")]
+#[path = "../../integration/support/wait.rs"]
+mod wait;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::Cluster;
+use cluster::Cluster;
 use futures_util::{StreamExt, TryStreamExt};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::autoscaling::v1::ScaleSpec;
@@ -393,7 +399,7 @@ async fn operators_of_a_custom_type_survive_the_loss_of_the_leader() {
 
 /// Starts the operator in `widgets.py`, if `tests/tools.sh` has installed Kopf.
 fn start_kopf(cluster: &Cluster) -> Option<tokio::process::Child> {
-    let python = common::skip::tool("KUBERNETES_PYTHON")?;
+    let python = skip::tool("KUBERNETES_PYTHON")?;
     let mut command = tokio::process::Command::new(python);
     command.args(["-m", "kopf", "run", "--quiet", "--namespace", "default", "widgets.py"]);
     command.env("KUBECONFIG", &cluster.kubeconfig).env("PYTHONDONTWRITEBYTECODE", "1");

@@ -13,8 +13,8 @@ use kontiki::credentials::pki::ClusterPki;
 use kontiki::server::tls::read_pair;
 use serde_json::json;
 
-use crate::logged::{Replica, run};
-use crate::mocks::pair;
+use super::mocks::pair;
+use crate::support::logged::{Replica, run};
 
 /// The same text with other line ends, encodings and blank lines.
 fn as_saved(text: &str) -> Vec<Vec<u8>> {

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 const RECORDED: &str = concat!(
-    include_str!("../differential/credentials/table.jsonl"),
-    include_str!("../differential/credentials/found.jsonl")
+    include_str!("../../../differential/credentials/table.jsonl"),
+    include_str!("../../../differential/credentials/found.jsonl")
 );
 
 /// Runs `check` on the cases of a kind: the recorded ones, or new ones from `tests/differential/credentials/run`.

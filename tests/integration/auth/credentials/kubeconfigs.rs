@@ -8,8 +8,8 @@ use kontiki::credentials::client;
 use kontiki::credentials::kubeconfig::{Kubeconfig, Users};
 use serde_json::json;
 
-use crate::logged::{Replica, kontiki, run};
-use crate::mocks::{Mock, pair};
+use super::mocks::{Mock, pair};
+use crate::support::logged::{Replica, kontiki, run};
 
 /// Writes a kubeconfig with the fields of one cluster and one user.
 pub fn write(dir: &Path, cluster: &str, user: &str) -> PathBuf {

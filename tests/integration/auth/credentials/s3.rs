@@ -1,7 +1,8 @@
 //! Snapshots on servers that implement only a part of S3.
 
-use crate::logged::{Replica, wait_until};
-use crate::mocks::Mock;
+use super::mocks::Mock;
+use crate::support::logged::Replica;
+use crate::support::wait_until;
 
 #[test]
 fn old_snapshots_are_deleted_without_bulk_deletion() {

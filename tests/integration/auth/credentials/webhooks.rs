@@ -11,9 +11,10 @@ use kontiki::credentials::client;
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
-use crate::kubeconfigs::{issue, plugin, write};
-use crate::logged::{Replica, free_port, run, wait_until};
-use crate::mocks::{Mock, pair};
+use super::kubeconfigs::{issue, plugin, write};
+use super::mocks::{Mock, pair};
+use crate::support::logged::{Replica, run};
+use crate::support::{free_port, wait_until};
 
 #[tokio::main(flavor = "current_thread")]
 async fn post(replica: &Replica, path: &str, object: Value) -> Result<Value, String> {

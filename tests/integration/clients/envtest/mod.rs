@@ -1,15 +1,7 @@
 //! Kontiki in the place of kube-apiserver and etcd in test rigs, as in `docs/envtest.md`.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "../common/benchmark.rs"]
-mod benchmark;
 mod rig;
 mod serving;
-#[path = "../common/single.rs"]
-mod single;
-#[path = "../common/skip.rs"]
-mod skip;
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +12,8 @@ use regex::Regex;
 use rig::{Rig, connect, exchange, kontiki_assets, printed, real_assets};
 use serde_json::{Value, json};
 
-const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
+use crate::support::{KONTIKI, benchmark, skip, wait_until};
+
 const DEFAULT: &str = "/api/v1/namespaces/default";
 
 /// The error of a command that must fail.
@@ -38,7 +31,8 @@ fn pod() -> Value {
 fn documented_directory_serves_the_command_line_of_envtest() {
     let Some(kubectl) = skip::tool("KUBECTL") else { return };
     let dir = tempfile::tempdir().unwrap();
-    let line = include_str!("../../docs/envtest.md").lines().find(|line| line.contains("export KUBEBUILDER_ASSETS"));
+    let line =
+        include_str!("../../../../docs/envtest.md").lines().find(|line| line.contains("export KUBEBUILDER_ASSETS"));
     let path = std::env::join_paths([KONTIKI, &kubectl].map(|program| Path::new(program).parent().unwrap())).unwrap();
     let script = format!("{}; printf %s \"$KUBEBUILDER_ASSETS\"", line.unwrap());
     let assets = printed(Command::new("/bin/sh").args(["-ec", &script]).current_dir(dir.path()).env("PATH", path));
@@ -53,7 +47,7 @@ fn documented_directory_serves_the_command_line_of_envtest() {
         },
     });
     rig.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition);
-    rig::wait("discovery", || rig.status_of("/apis/example.com/v1") == 200);
+    wait_until("discovery", || rig.status_of("/apis/example.com/v1") == 200);
     let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "w"}});
     rig.create("/apis/example.com/v1/widgets", widget);
     rig.create(&format!("{DEFAULT}/pods"), pod());

@@ -20,17 +20,14 @@ use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::single::{Running, free_port};
-use crate::skip;
+use crate::support::{KONTIKI, Running, free_port, skip, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// envtest itself polls every 100 ms, which would hide how long Kontiki takes.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A directory from `kontiki envtest`.
 pub fn kontiki_assets() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    printed(Command::new(env!("CARGO_BIN_EXE_kontiki")).arg("envtest").arg(dir.path()));
+    printed(Command::new(KONTIKI).arg("envtest").arg(dir.path()));
     dir
 }
 
@@ -55,14 +52,6 @@ pub fn printed(command: &mut Command) -> String {
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.success(), "{command:?}: {text}");
     text
-}
-
-pub fn wait(what: &str, mut is_done: impl FnMut() -> bool) {
-    let end = Instant::now() + TIMEOUT;
-    while !is_done() {
-        assert!(Instant::now() < end, "timed out waiting for {what}");
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }
 
 pub struct Authority {
@@ -257,7 +246,7 @@ impl Rig {
 
     /// Repeats a request until its status is 200.
     fn until(&mut self, request: impl Fn(&Rig) -> io::Result<Response>) {
-        wait("the start", || {
+        wait_until("the start", || {
             let has_ended = self.processes.iter_mut().any(|process| process.0.try_wait().unwrap().is_some());
             assert!(!has_ended, "{}{}", self.log("etcd"), self.log("kube-apiserver"));
             request(self).is_ok_and(|response| response.status == 200)
@@ -272,7 +261,7 @@ impl Rig {
     pub fn stop(&mut self) {
         while let Some(mut process) = self.processes.pop() {
             kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();
-            wait("the end", || process.0.try_wait().unwrap().is_some());
+            wait_until("the end", || process.0.try_wait().unwrap().is_some());
             assert!(process.0.wait().unwrap().success());
         }
     }

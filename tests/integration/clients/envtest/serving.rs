@@ -10,7 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustls::ClientConnection;
 use serde_json::json;
 
-use crate::rig::{Authority, Rig, connect, kontiki_assets, real_assets, wait, write_pair};
+use super::rig::{Authority, Rig, connect, kontiki_assets, real_assets, write_pair};
+use crate::support::wait_until;
 
 /// The common name of the certificate for a client that wants `name`.
 fn shown(rig: &Rig, name: &'static str) -> String {
@@ -109,7 +110,7 @@ fn check_flags(assets: &Path) -> Rig {
         json!([toleration("not-ready", -5), toleration("unreachable", 16)])
     );
 
-    wait("the service", || rig.status_of("/api/v1/namespaces/default/services/kubernetes") == 200);
+    wait_until("the service", || rig.status_of("/api/v1/namespaces/default/services/kubernetes") == 200);
     // Kontiki would create the endpoints within a second.
     let watched = rig.send(true, "GET /api/v1/endpoints?watch=1&resourceVersion=0&timeoutSeconds=2", &[], "").unwrap();
     assert_eq!((watched.status, watched.body.as_str()), (200, ""));
@@ -132,7 +133,7 @@ fn flags_take_effect_and_certificates_are_reloaded() {
     write_pair(rig.dir.path(), "second", &Authority::new("sni").serving("renewed", &["new.test"]));
     std::fs::write(rig.dir.path().join("first.key"), "damaged").unwrap();
     kill_process(Pid::from_child(&rig.processes[1].0), Signal::HUP).unwrap();
-    wait("the new certificate", || shown(&rig, "new.test") == "renewed");
+    wait_until("the new certificate", || shown(&rig, "new.test") == "renewed");
     assert_eq!(["x.wild.test", "a.test"].map(|name| shown(&rig, name)), ["localhost", "first"]);
     assert!(rig.log("kube-apiserver").contains("the previous one stays in use"));
 }

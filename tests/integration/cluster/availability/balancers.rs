@@ -3,10 +3,10 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::client::{CONFIG_MAPS, Client, under_load};
-use crate::cluster::Cluster;
-use crate::logged::{Logged, free_port, kontiki, wait_until};
-use crate::{benchmark, skip};
+use super::client::{CONFIG_MAPS, Client, under_load};
+use super::cluster::Cluster;
+use crate::support::logged::{Logged, kontiki};
+use crate::support::{benchmark, free_port, kubectl_program, skip, wait_until};
 
 type Start = fn(&Cluster, u16) -> Command;
 
@@ -19,7 +19,8 @@ fn balancer(cluster: &Cluster, port: u16) -> Command {
 
 /// Only the addresses and the path of the CA differ from the example.
 fn haproxy(cluster: &Cluster, port: u16) -> Command {
-    let mut text = include_str!("../../deploy/haproxy.cfg").replace("bind :8443", &format!("bind 127.0.0.1:{port}"));
+    let mut text =
+        include_str!("../../../../deploy/haproxy.cfg").replace("bind :8443", &format!("bind 127.0.0.1:{port}"));
     for (number, replica) in (1..).zip(&cluster.replicas) {
         text = text.replace(&format!("192.168.10.{number}:6443"), &format!("127.0.0.1:{}", replica.port));
     }
@@ -51,7 +52,7 @@ fn start(how: Start) -> (Cluster, Logged, u16) {
 fn informer_leaves_an_isolated_replica(how: Start) {
     let (mut cluster, _balancer, port) = start(how);
     cluster.client(0).create("awaited").ok();
-    let mut command = Command::new(std::env::var("KUBECTL").unwrap_or_else(|_| "kubectl".into()));
+    let mut command = kubectl_program();
     command.env("HOME", cluster.dir.path()).env("KUBECONFIG", cluster.kubeconfig(port));
     command.args(["wait", "configmap/awaited", "--for=jsonpath={.data.state}=done", "--timeout=90s"]);
     let mut kubectl = Logged::start(&mut command, cluster.dir.path().join("kubectl.log"));

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio_rustls::client::TlsStream;
 
-use crate::logged::wait_until;
+use crate::support::wait_until;
 
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
 
-use crate::client::Client;
-use crate::logged::{Logged, Replica, free_port, kontiki, metric, run, wait_until};
-use crate::network::Network;
+use super::client::Client;
+use super::network::Network;
+use crate::support::logged::{Logged, Replica, kontiki, metric, run};
+use crate::support::{free_port, wait_until};
 
 pub const DISMISSALS: &str = "kontiki_client_dismissals_total";
 

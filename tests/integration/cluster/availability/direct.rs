@@ -3,9 +3,10 @@
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::client::{CONFIG_MAPS, block_on, dial, under_load};
-use crate::cluster::{Cluster, DISMISSALS};
-use crate::logged::{kontiki, run, wait_until};
+use super::client::{CONFIG_MAPS, block_on, dial, under_load};
+use super::cluster::{Cluster, DISMISSALS};
+use crate::support::logged::{kontiki, run};
+use crate::support::wait_until;
 
 #[test]
 fn isolated_replica_sends_its_clients_away_and_serves_those_who_return() {
@@ -114,12 +115,13 @@ fn goaway_chance_renews_connections_and_fails_no_request() {
     let cluster = Cluster::start(1, &["--goaway-chance=0.02"]);
     let mut client = cluster.client(0);
     let mut watch = client.watch();
-    // The probability of fewer than two GOAWAYs in so many requests is below 1e-15.
-    for _ in 0..2000 {
-        if client.connections < 3 {
+    // Limited by time and not by requests, because a new connection gets no GOAWAY in its first moments.
+    wait_until("two GOAWAYs", || {
+        (0..100).any(|_| {
             client.get("/version").ok();
-        }
-    }
+            client.connections >= 3
+        })
+    });
     assert_eq!(client.connections, 3);
     client.create("after").ok();
     assert!(watch.sees("after"));

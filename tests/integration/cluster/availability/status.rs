@@ -4,9 +4,10 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::client::under_load;
-use crate::cluster::Cluster;
-use crate::logged::{Replica, kontiki, wait_until};
+use super::client::under_load;
+use super::cluster::Cluster;
+use crate::support::logged::{Replica, kontiki};
+use crate::support::wait_until;
 
 #[derive(Debug)]
 struct Said {

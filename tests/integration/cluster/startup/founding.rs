@@ -3,7 +3,8 @@
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 
-use crate::machine::{Machine, assert_has, command, copy_files, free_port, initial_cluster, machines, run, wait};
+use super::machine::{Machine, command, copy_files, initial_cluster, machines, run};
+use crate::support::{assert_has, free_port, wait_until};
 
 const NEVER: &str = "does not found an empty cluster";
 
@@ -85,7 +86,7 @@ fn initial_members_start_in_any_order_but_found_only_once() {
     assert_has(&n2.refused(&other_list), &[NEVER]);
     n2.start(&flags);
     let record = dir.path().join("pki/member-n1.json");
-    wait("n1 knows that all have started", || fs::read_to_string(&record).unwrap().contains("\"awaited\": []"));
+    wait_until("n1 knows that all have started", || fs::read_to_string(&record).unwrap().contains("\"awaited\": []"));
 
     for machine in [&mut n1, &mut n2, &mut n3] {
         machine.lose_disk();
@@ -116,7 +117,7 @@ fn initial_cluster_is_ignored_once_there_is_data() {
         let before = std::mem::replace(&mut n3.peer, format!("127.0.0.1:{}", free_port()));
         let list = flags.rsplit_once("n3=").unwrap().0;
         n3.start(&format!("{list}n3={}", if updates_the_list { &n3.peer } else { &before }));
-        wait("the new address", || n1.members().contains(&n3.as_voter()));
+        wait_until("the new address", || n1.members().contains(&n3.as_voter()));
     }
 }
 

@@ -6,7 +6,8 @@ use std::process::Command;
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::machine::{Machine, assert_has, command, machines, run, wait};
+use super::machine::{Machine, command, machines, run};
+use crate::support::{assert_has, wait_until};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const AUTOSCALERS: &str = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers";
@@ -49,7 +50,7 @@ fn gates_are_inherited_and_change_with_a_rolling_restart() {
     restart(&mut n1, "");
     n2.wait_for(&format!("--feature-gates: the cluster has {both}; n1 has none"));
     restart(&mut n2, "--feature-gates=");
-    wait("the defaults", || n1.status()["settings"]["feature-gates"] == json!([]));
+    wait_until("the defaults", || n1.status()["settings"]["feature-gates"] == json!([]));
     let error = send(&n2, Method::POST, AUTOSCALERS, &idle_autoscaler("late")).unwrap_err();
     assert_has(&error, &["must be greater than or equal to 1"]);
 }

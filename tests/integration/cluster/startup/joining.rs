@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::machine::{Machine, assert_has, copy_files, free_port, machines, run, wait};
+use super::machine::{Machine, copy_files, machines, run};
+use crate::support::{assert_has, free_port, wait_until};
 
 /// The flags of an invitation, with a target that doesn't answer.
 fn unreachable(invitation: &str) -> String {
@@ -157,7 +158,7 @@ fn join_is_repeated_after_a_removal_or_with_another_cluster() {
     join_with_a_wrong_address(&n1, &mut n2, &join);
     n1.admin("member remove n2");
     n2.join(&join);
-    wait("the promotion", || n1.members() == [n1.as_voter(), n2.as_voter()]);
+    wait_until("the promotion", || n1.members() == [n1.as_voter(), n2.as_voter()]);
     // Keys are moved aside, not overwritten.
     let kept = fs::read(n2.data.join("pki/replaced-1/ca.key")).unwrap();
     assert!(kept == fs::read(n1.data.join("pki/ca.key")).unwrap());

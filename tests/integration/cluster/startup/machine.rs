@@ -4,37 +4,19 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::Method;
 use kontiki::credentials::client;
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
 
+use crate::support::{KONTIKI, eventually, free_port, wait_until};
+
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-pub fn free_port() -> u16 {
-    crate::ports::reserve().unwrap()
-}
-
-#[track_caller]
-pub fn wait(what: &str, mut reached: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !reached() {
-        assert!(began.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-#[track_caller]
-pub fn assert_has(text: &str, expected: &[&str]) {
-    for part in expected {
-        assert!(text.contains(part), "no {part:?} in: {text}");
-    }
-}
-
 pub fn command(dir: &Path, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    let mut command = Command::new(KONTIKI);
     command.args(line.split_whitespace()).current_dir(dir);
     command
 }
@@ -101,11 +83,15 @@ impl Machine {
 
     #[track_caller]
     pub fn wait_for(&mut self, text: &str) {
-        let began = Instant::now();
-        while !self.log().contains(text) {
-            assert!(!self.has_ended() && began.elapsed() < TIMEOUT, "{}: no {text:?} in {}", self.name, self.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        eventually(|| {
+            let (has_ended, log) = (self.has_ended(), self.log());
+            if log.contains(text) {
+                return Ok(());
+            }
+            let error = format!("{}: no {text:?} in {log}", self.name);
+            assert!(!has_ended, "{error}");
+            Err(error)
+        });
     }
 
     #[track_caller]
@@ -118,14 +104,14 @@ impl Machine {
     #[track_caller]
     pub fn join(&mut self, flags: &str) {
         self.start(flags);
-        wait("the end of the join", || !self.data.join("join.json").exists());
+        wait_until("the end of the join", || !self.data.join("join.json").exists());
     }
 
     /// Starts the replica and returns the error with which it ends, without having been ready.
     #[track_caller]
     pub fn refused(&mut self, flags: &str) -> String {
         self.spawn(flags);
-        wait("the end of the start", || self.has_ended() || self.log().contains("is ready"));
+        wait_until("the end of the start", || self.has_ended() || self.log().contains("is ready"));
         let log = self.log();
         assert!(!log.contains("is ready"), "{log}");
         assert_eq!(self.process.take().unwrap().wait().unwrap().code(), Some(1), "{log}");

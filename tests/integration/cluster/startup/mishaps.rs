@@ -6,7 +6,8 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::machine::{Machine, assert_has, copy_files, free_port, initial_cluster, machines, run, wait};
+use super::machine::{Machine, copy_files, initial_cluster, machines, run};
+use crate::support::{assert_has, free_port, wait_until};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -124,7 +125,7 @@ fn copy_of_a_running_replica_is_refused() {
     // Once the first has stopped, it is a move.
     n3.kill();
     clone.start("");
-    wait("the new address", || n1.members() == [&n1, &n2, &clone].map(Machine::as_voter));
+    wait_until("the new address", || n1.members() == [&n1, &n2, &clone].map(Machine::as_voter));
 }
 
 #[test]
@@ -147,7 +148,7 @@ fn backup_restored_beside_its_living_cluster_does_not_serve() {
     let [.., mut n4] = machines::<4>(dir.path());
     n1.admin("snapshot save backup");
     let record = n1.data.join("pki/member-n1.json");
-    wait("the record of all members", || fs::read_to_string(&record).unwrap().contains(&n3.peer));
+    wait_until("the record of all members", || fs::read_to_string(&record).unwrap().contains(&n3.peer));
     copy_files(&n1.data.join("pki"), &dir.path().join("backup-pki"));
     let living = n2.cluster();
     n1.lose_disk();
@@ -191,7 +192,7 @@ fn members_find_each_other_at_new_addresses() {
         start_all(&mut all, flags);
         assert!(all.iter().all(|machine| has(machine, "precious")));
         let expected = [&n1, &n2, &n3].map(Machine::as_voter);
-        wait("the new addresses", || [&n1, &n2, &n3].iter().all(|machine| machine.members() == expected));
+        wait_until("the new addresses", || [&n1, &n2, &n3].iter().all(|machine| machine.members() == expected));
     }
 }
 

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::joining::{back_up, restore};
-use crate::machine::{Machine, assert_has, initial_cluster, machines, run, wait};
+use super::joining::{back_up, restore};
+use super::machine::{Machine, initial_cluster, machines, run};
+use crate::support::{assert_has, wait_until};
 
 const TOLD: &str = "--service-cluster-ip-range 10.96.0.0/16 --service-node-port-range 20000-20009 \
     --service-account-issuer https://issuer.example --api-audiences a,b --authorization-mode RBAC \
@@ -117,7 +118,7 @@ fn rolling_change_shows_until_all_members_agree() {
     let [mut n1, mut n2] = machines(dir.path());
     let differing = |machine: &Machine, count: usize| {
         let series = format!("kontiki_setting_differing_members{{setting=\"{PORTS}\"}} {count}\n");
-        wait(&series, || machine.get("/metrics").unwrap().contains(&series));
+        wait_until(&series, || machine.get("/metrics").unwrap().contains(&series));
     };
     let restart = |machine: &mut Machine, flags: &str| {
         machine.kill();
@@ -157,5 +158,5 @@ fn initial_members_with_other_flags_and_reloaded_files_show() {
     n2.start(&format!("{flags} --authorization-config authorization.yaml"));
     n1.wait_for("differ in a setting that must agree: --authorization-mode");
     write_authorization(&file, &["Node", "RBAC"]);
-    wait("the agreement", || differences(&n1) == json!([]));
+    wait_until("the agreement", || differences(&n1) == json!([]));
 }

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::machine::{Machine, assert_has, machines, wait};
+use super::machine::{Machine, machines};
+use crate::support::{assert_has, wait_until};
 
 const ON: &str = "--runtime-config coordination.k8s.io/v1beta1=true,batch/v1=false --runtime-config batch/v1/jobs";
 const CANDIDATES: &str = "/apis/coordination.k8s.io/v1beta1/namespaces/default/leasecandidates";
@@ -20,7 +21,7 @@ fn assert_serves(machine: &Machine, is_on: bool) {
     machine.get("/apis/batch/v1/jobs").unwrap();
     let services = "/apis/apiregistration.k8s.io/v1/apiservices";
     assert_eq!(machine.get(services).unwrap().contains("v1beta1.coordination.k8s.io"), is_on);
-    wait("discovery", || machine.get("/apis").unwrap().contains("coordination.k8s.io/v1beta1") == is_on);
+    wait_until("discovery", || machine.get("/apis").unwrap().contains("coordination.k8s.io/v1beta1") == is_on);
     assert_eq!(machine.get("/apis/batch/v1").unwrap().contains("cronjobs"), !is_on);
     assert_eq!(machine.get("/openapi/v3").unwrap().contains("coordination.k8s.io/v1beta1"), is_on);
     assert_eq!(machine.get("/openapi/v3/apis/batch/v1").unwrap().contains("CronJob"), !is_on);
@@ -72,7 +73,7 @@ fn definition_keeps_its_objects_when_a_builtin_resource_of_its_name_is_switched_
     let [mut n1] = machines(dir.path());
     n1.start("");
     n1.post(DEFINITIONS, &definition());
-    wait("the definition", || n1.get(CUSTOM).is_ok());
+    wait_until("the definition", || n1.get(CUSTOM).is_ok());
     n1.post(CUSTOM, &json!({"apiVersion": "coordination.k8s.io/v9", "kind": "Candidate", "metadata": {"name": "a"}}));
     restart(&mut n1, ON);
     n1.get(&format!("{CUSTOM}/a")).unwrap();
@@ -91,7 +92,7 @@ fn definitions_with_the_names_of_gated_kinds_are_left_alone() {
     n1.post(DEFINITIONS, &unserved);
     let groups = definition().to_string().replace("leasecandidates", "podgroups").replace("coordination", "scheduling");
     n1.post(DEFINITIONS, &serde_json::from_str(&groups).unwrap());
-    wait("the definitions", || n1.get(GROUPS).is_ok());
+    wait_until("the definitions", || n1.get(GROUPS).is_ok());
     let group = json!({"apiVersion": "scheduling.k8s.io/v9", "kind": "Candidate", "metadata": {"name": "a"}});
     assert_eq!(n1.post(GROUPS, &group)["metadata"]["finalizers"], Value::Null);
     restart(&mut n1, ON);

@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::support::{eventually, wait_until};
+
 /// Starts a container in a control group `$0` of its own, in every hierarchy that systemd uses.
 const START: &str = r#"
 for hierarchy in /sys/fs/cgroup /sys/fs/cgroup/systemd /sys/fs/cgroup/unified; do
@@ -67,15 +67,11 @@ impl Network {
         let cable = [self.name.clone(), name.to_owned()];
         let mut machine = Machine { cable, namespace, container, init: String::new() };
         let children = format!("/proc/{0}/task/{0}/children", machine.container.id());
-        let began = Instant::now();
-        loop {
+        wait_until(&format!("the start of {name}"), || {
             machine.init = std::fs::read_to_string(&children).unwrap().trim().to_owned();
-            if !machine.init.is_empty() && machine.shell("systemctl is-system-running --wait").is_ok() {
-                return machine;
-            }
-            assert!(began.elapsed() < START_TIMEOUT, "{name} does not start");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            !machine.init.is_empty() && machine.shell("systemctl is-system-running --wait").is_ok()
+        });
+        machine
     }
 }
 
@@ -123,15 +119,14 @@ impl Machine {
 
     /// Repeats a command until its output contains the text.
     pub fn run_until(&self, script: &str, expected: &str) {
-        let began = Instant::now();
-        loop {
+        eventually(|| {
             let output = self.shell(script).unwrap_or_else(|error| error);
             if output.contains(expected) {
-                return;
+                Ok(())
+            } else {
+                Err(format!("{}: {script}: no {expected:?} in {output}", self.namespace))
             }
-            assert!(began.elapsed() < START_TIMEOUT, "{}: {script}: no {expected:?} in {output}", self.namespace);
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        });
     }
 }
 

@@ -2,10 +2,6 @@
 //!
 //! These tests need root and the Debian system that `tests/tools.sh` creates.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
-#[path = "../common/mod.rs"]
-mod common;
 mod machines;
 
 use std::collections::BTreeMap;
@@ -15,17 +11,15 @@ use std::process::Command;
 use machines::{Machine, Network};
 use serde_json::Value;
 
+use crate::support::{program, repository, skip};
+
 /// The longest way from fresh machines to a highly available API.
 const MAX_COMMANDS: usize = 12;
-
-fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
 
 /// Runs `deploy/package` or `deploy/image` with the binary under test, and returns the file that it has built.
 fn build(script: &str, out: &Path) -> PathBuf {
     let mut command = Command::new(repository().join("deploy").join(script));
-    let output = command.arg("--binary").arg(common::program("kontiki")).arg("--out").arg(out).output().unwrap();
+    let output = command.arg("--binary").arg(program("kontiki")).arg("--out").arg(out).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     std::fs::read_dir(out).unwrap().next().unwrap().unwrap().path()
 }
@@ -86,7 +80,7 @@ impl Runbook {
 #[test]
 fn runbook_works_on_fresh_machines() {
     if !rustix::process::geteuid().is_root() {
-        return common::skip::skip("containers need root");
+        return skip::skip("containers need root");
     }
     let dir = tempfile::tempdir().unwrap();
     let package = build("package", dir.path());
@@ -172,7 +166,7 @@ fn runbook_works_on_fresh_machines() {
 #[test]
 fn image_contains_all_that_the_binary_needs() {
     if !rustix::process::geteuid().is_root() {
-        return common::skip::skip("chroot needs root");
+        return skip::skip("chroot needs root");
     }
     let dir = tempfile::tempdir().unwrap();
     let archive = build("image", dir.path());

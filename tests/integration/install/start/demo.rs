@@ -5,10 +5,10 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::common::program;
-use crate::common::skip::{skip, tool};
-use crate::logged::{Replica, free_port, run, wait_until};
-use crate::{kubectl, repository};
+use super::kubectl;
+use crate::support::logged::{Replica, run};
+use crate::support::skip::{skip, tool};
+use crate::support::{free_port, program, repository, wait_until};
 
 /// The script in a process group of its own, like a command in a terminal.
 struct Demo {

@@ -8,8 +8,8 @@ use kontiki::credentials::pki::expires;
 use kontiki_api::time::unix_now;
 use serde_json::{Value, json};
 
-use crate::logged::{Replica, run};
-use crate::{kontiki, kubectl};
+use super::{kontiki, kubectl};
+use crate::support::logged::{Replica, run};
 
 #[test]
 fn holders_have_the_identities_that_kubeadm_gives() {

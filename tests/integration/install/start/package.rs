@@ -6,10 +6,9 @@ use std::process::Command;
 
 use regex::Regex;
 
-use crate::common::program;
-use crate::common::skip::skip;
-use crate::logged::run;
-use crate::repository;
+use crate::support::logged::run;
+use crate::support::skip::skip;
+use crate::support::{program, repository};
 
 #[test]
 fn package_passes_lintian_and_has_its_docs() {

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::common::program;
-use crate::logged::{Replica, run};
-use crate::{kontiki, repository};
+use super::kontiki;
+use crate::support::logged::{Replica, run};
+use crate::support::{program, repository};
 
 /// Runs a command with `-o json`. Returns whether it succeeds, its result, and its stderr.
 fn report(dir: &Path, line: &str) -> (bool, Value, String) {

@@ -5,7 +5,7 @@ use std::io;
 use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::task::JoinSet;
 
-use crate::client::{Client, Result};
+use super::client::{Client, Result};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const CONNECTIONS_PER_PORT: usize = 8;

@@ -6,8 +6,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink, split};
 use tokio::net::TcpSocket;
 use tokio::task::JoinSet;
 
-use crate::Target;
-use crate::client::{Client, Result};
+use super::Target;
+use super::client::{Client, Result};
 
 /// A masked WebSocket ping without payload (RFC 6455, section 5.2).
 pub const PING: &[u8] = b"\x89\x80mask";

@@ -4,14 +4,10 @@
 //! During an attack, `/livez` is requested on new connections, like a kubelet does, and another user reads and writes.
 //! All their requests must succeed, the leader must stay the same, no request may fail with status 500, and memory must
 //! be within limits. Latencies depend on the machine, so they only have limits with `KONTIKI_BENCHMARK=1`.
-//! `ATTACK=NAME cargo test --profile ci --test attacks -- --nocapture` prints the measurements of the attacks whose names
-//! contain `NAME`.
-
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
+//! `ATTACK=NAME cargo test --profile ci --test integration limits::attacks -- --nocapture` prints the measurements of
+//! the attacks whose names contain `NAME`.
 
 mod client;
-#[path = "../common/mod.rs"]
-mod common;
 mod frames;
 mod http1;
 mod table;
@@ -27,6 +23,8 @@ use serde_json::{Value, json};
 
 use client::{Call, Client, Connection, Result, get, in_time, post};
 use table::ATTACKS;
+
+use crate::support::{Cluster, benchmark, eventually_async};
 
 /// The aims are 50 ms and 256 MB. The limits leave room for noise, because the test shares two cores with the attackers and
 /// two more replicas. Unoptimized builds only have to survive.
@@ -91,7 +89,7 @@ fn attacks_of_one_user_do_not_affect_others() {
     assert!(ATTACKS.iter().any(|attack| attack.name.contains(&wanted)), "ATTACK={wanted} matches no attack");
     let tokens = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(tokens.path(), "admin,admin,1,system:masters\nmallory,mallory,2\nalice,alice,3\n").unwrap();
-    let cluster = common::Cluster::start(3, &[&format!("--token-auth-file={}", tokens.path().display())]);
+    let cluster = Cluster::start(3, &[&format!("--token-auth-file={}", tokens.path().display())]);
     // Real attackers use other machines, so these run with a low priority.
     let attackers = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -115,7 +113,7 @@ fn attacks_of_one_user_do_not_affect_others() {
         let over = AtomicBool::new(false);
         let noticed = std::thread::scope(|scope| {
             let observer = scope.spawn(|| observe(&attacked, &over));
-            let length = Duration::from_secs(attack.seconds);
+            let length = attack.length();
             let ended = attackers.block_on(async { tokio::time::timeout(length, (attack.run)(target.clone())).await });
             if let Ok(Err(error)) = ended {
                 failures.push(format!("{}: the attack itself: {error}", attack.name));
@@ -139,7 +137,7 @@ fn attacks_of_one_user_do_not_affect_others() {
             }
         };
         check(noticed.errors.is_empty(), format!("others were not served: {:?}", noticed.errors));
-        if common::benchmark::is_on() {
+        if benchmark::is_on() {
             check(livez.p99 <= MAX_LATENCY, format!("/livez took {:?}", livez.p99));
             check(gets.p99 <= MAX_LATENCY, format!("another user's get took {:?}", gets.p99));
             // Writes also wait for the disk.
@@ -161,7 +159,7 @@ fn attacks_of_one_user_do_not_affect_others() {
 }
 
 /// Creates the objects of the attacker and of other users, and finds the leader.
-async fn prepare(cluster: &common::Cluster) -> Result<Attacked> {
+async fn prepare(cluster: &Cluster) -> Result<Attacked> {
     let address: SocketAddr = cluster.server.trim_start_matches("https://").parse()?;
     let balancer = Client::new(address, &cluster.kubeconfig, "admin");
     let (_, leader) = leadership(&balancer).await?;
@@ -221,12 +219,7 @@ async fn status(admin: &Client) -> Result<Value> {
 
 /// Waits for a leader.
 async fn leader(admin: &Client) -> Result<(u64, String)> {
-    loop {
-        match leadership(admin).await {
-            Ok(leadership) => return Ok(leadership),
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-        }
-    }
+    Ok(eventually_async(async || leadership(admin).await).await)
 }
 
 /// Returns the term and the leader.

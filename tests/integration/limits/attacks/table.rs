@@ -1,7 +1,8 @@
-//! The attacks. Each lasts for the given number of seconds.
+//! The attacks, each with its length in seconds.
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::Method;
 use rand::distr::{Alphanumeric, SampleString};
@@ -9,14 +10,23 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::Target;
-use crate::client::{Call, Client, Connection, Result, get, in_time, post, send};
-use crate::{frames, http1};
+use super::Target;
+use super::client::{Call, Client, Connection, Result, get, in_time, post, send};
+use super::{frames, http1};
+use crate::support::benchmark;
 
 pub struct Attack {
     pub name: &'static str,
-    pub seconds: u64,
+    seconds: u64,
     pub run: fn(Arc<Target>) -> Running,
+}
+
+impl Attack {
+    /// Outside of benchmarks, short attacks take half their time. Those of more than 4 seconds need it to build up.
+    pub fn length(&self) -> Duration {
+        let full = Duration::from_secs(self.seconds);
+        if benchmark::is_on() || self.seconds > 4 { full } else { full / 2 }
+    }
 }
 
 type Running = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
@@ -47,7 +57,7 @@ pub const ATTACKS: &[Attack] = attacks![
         claim("1".to_owned() + &"<1".repeat(4_000)),
     ]),
     "JSON patch that doubles 45 times" 3 t => doubling_patch(t),
-    "object that nests deeper than readers go" 3 t => too_deep(t),
+    "object that nests deeper than readers go" 6 t => too_deep(t),
     "watch for longer than there is time" 1 t => flood(t, 1, 1, vec![
         get(format!("{MAPS}?watch=1&resourceVersion=1&timeoutSeconds={}", i64::MAX)),
     ]),
@@ -482,7 +492,7 @@ async fn table_sockets(target: Arc<Target>) -> Result<()> {
 /// Creates a ConfigMap of 1 MB once this many requests have been answered.
 async fn make_large_after(target: &Target, answers: usize, name: &str) -> Result<()> {
     while target.answers.lock().values().sum::<usize>() < answers {
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     target.make(name, json!({"a": "x".repeat(1 << 20)})).await
 }

@@ -15,8 +15,10 @@ use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 use serde_json::Value;
 
-use crate::shim::{Faults, Shim};
-use crate::{ENCRYPTION, ports};
+use kontiki_chaos::shim::{Faults, Shim};
+
+use super::ENCRYPTION;
+use crate::support::{KONTIKI, free_port};
 
 /// The age at which a fixture is opened: less than the lifetime of events.
 const INITIAL_AGE_SECONDS: i64 = 60;
@@ -94,7 +96,7 @@ impl Fixture {
     }
 
     fn command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+        let mut command = Command::new(KONTIKI);
         command.current_dir(self.dir.path()).envs(self.shim.environment(&self.faults));
         command
     }
@@ -105,7 +107,7 @@ impl Fixture {
     }
 
     pub fn spawn(&self, dir: &str, flags: &[&str]) -> Replica {
-        let port = ports::reserve().unwrap();
+        let port = free_port();
         let mut command = self.command();
         command.args(["serve", "--bind-address=127.0.0.1", "--secure-port", &port.to_string(), "--data-dir", dir]);
         Replica { process: command.args(flags).stdout(Stdio::piped()).spawn().unwrap(), dir: self.path(dir), port }
@@ -114,7 +116,7 @@ impl Fixture {
     /// Starts all members at new peer addresses, because the old ones may be in use on this machine.
     pub fn start_members(&self) -> Vec<Replica> {
         let names = self.members();
-        let addresses: Vec<String> = names.iter().map(|_| format!("127.0.0.1:{}", ports::reserve().unwrap())).collect();
+        let addresses: Vec<String> = names.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
         let spawn = |(index, name): (usize, &String)| {
             let hint = &addresses[(index + 1) % names.len()];
             self.spawn(name, &["--name", name, "--peer-address", &addresses[index], "--peer-hint", hint, ENCRYPTION])

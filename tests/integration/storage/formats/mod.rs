@@ -3,14 +3,7 @@
 //! Certificates, CAs, tokens and events expire. So all processes and clients here run with a clock that is set relative to
 //! the time at which the fixture was written, and today's date doesn't matter.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
-
 mod fixture;
-#[path = "../../chaos/src/ports.rs"]
-mod ports;
-#[allow(dead_code, reason = "the rest is for drills")]
-#[path = "../../chaos/src/rig/shim.rs"]
-mod shim;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,6 +13,8 @@ use fixture::{Client, Fixture};
 use http::Method;
 use serde_json::{Value, json};
 
+use crate::support::{KONTIKI, repository};
+
 const NAMESPACE: &str = "fixture";
 const CORE: &str = "/api/v1/namespaces/fixture";
 const ENCRYPTION: &str = "--encryption-provider-config=encryption.yaml";
@@ -27,7 +22,7 @@ const ENCRYPTION: &str = "--encryption-provider-config=encryption.yaml";
 const TWO_YEARS_SECONDS: i64 = 2 * 365 * 24 * 3600;
 
 fn here() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats")
+    repository().join("tests/formats")
 }
 
 fn archives(dir: &Path) -> Vec<PathBuf> {
@@ -52,7 +47,7 @@ fn snapshots_of_earlier_releases_are_restored_whole() {
 fn fixture_of_this_release_opens_whole() {
     let dir = tempfile::tempdir().unwrap();
     let mut generate = Command::new(here().join("generate.py"));
-    assert!(generate.args([env!("CARGO_BIN_EXE_kontiki"), "new", "--dir"]).arg(dir.path()).status().unwrap().success());
+    assert!(generate.args([KONTIKI, "new", "--dir"]).arg(dir.path()).status().unwrap().success());
     let archive = dir.path().join("new.tar.xz");
     open_members(&archive);
     restore_snapshots(&archive);

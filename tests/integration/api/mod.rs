@@ -1,0 +1,10 @@
+//! The Kubernetes API: recorded transcripts, admission, watches, streams and the servers behind it.
+
+mod admission;
+mod aggregation;
+mod differential;
+mod egress;
+mod golden;
+mod revisions;
+mod streams;
+mod webhooks;

@@ -1,0 +1,10 @@
+//! Who may do what: credentials, certificates, authentication, authorization and the audit log.
+
+mod audit;
+mod authentication;
+mod authorization;
+mod clocks;
+mod credentials;
+mod nodes;
+mod pki;
+mod requests;

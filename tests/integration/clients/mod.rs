@@ -1,0 +1,6 @@
+//! Real clients and controllers against a cluster.
+
+mod controllers;
+mod envtest;
+mod helm_and_python;
+mod kubectl;

@@ -1,0 +1,9 @@
+//! Several replicas: how they start, join and fail, and what clients see of it.
+
+mod availability;
+mod balancer;
+mod balancer_clusters;
+mod drills;
+mod failover;
+mod members;
+mod startup;

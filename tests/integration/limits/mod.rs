@@ -1,0 +1,5 @@
+//! What one client can cost the server and other clients.
+
+mod attacks;
+mod fairness;
+mod tunnels;

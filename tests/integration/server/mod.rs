@@ -1,0 +1,7 @@
+//! The process: its command line, its connections, its metrics and traces.
+
+mod cli;
+mod flags;
+mod monitoring;
+mod serve;
+mod tracing;

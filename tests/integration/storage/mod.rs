@@ -1,0 +1,9 @@
+//! Stored data: disks, encryption, snapshots, earlier formats and the exchange with etcd.
+
+mod encryption;
+mod etcd;
+mod formats;
+mod lost_log;
+mod snapshot_share;
+mod snapshots;
+mod store;
