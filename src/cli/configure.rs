@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -18,32 +19,13 @@ const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
     flags.bind_address = flags.bind_address.to_canonical();
-    if flags.request_timeout.is_zero() {
-        return Err(error("--request-timeout", "with 0, every request would time out", "use a duration like 1m"));
-    }
-    if flags.secure_port == 0 {
-        return Err(error("--secure-port", "0 is not a valid port", "choose one between 1 and 65535"));
-    }
-    if !is_name(&flags.name) {
-        let fix = "use at most 63 lower case letters, digits and dashes, for example n1";
-        return Err(error("--name", format!("{:?} is not a DNS label", flags.name), fix));
-    }
+    check_basics(&flags)?;
     let cluster = cluster(&flags)?;
     let join = join(&flags)?;
-    if !cluster.members.is_empty() && flags.pki_dir.is_none() {
-        let fix = "run `kontiki pki init --pki-dir DIR` once and copy the directory to every replica";
-        return Err(error("--pki-dir", "the replicas of a cluster must share their CAs", fix));
-    }
+    check_shared_pki(&flags, &cluster)?;
     let advertise = SocketAddr::new(advertise(&flags), flags.advertise_port.unwrap_or(flags.secure_port));
     check_ranges(&flags.service_cluster_ip_range)?;
-    let seats = flags.max_requests_inflight.checked_add(flags.max_mutating_requests_inflight);
-    if flags.enable_priority_and_fairness && matches!(seats, None | Some(0)) {
-        return Err(error(
-            "--max-requests-inflight",
-            "the sum with --max-mutating-requests-inflight must be positive, since priority and fairness divides it",
-            "raise one of them, or set --enable-priority-and-fairness=false",
-        ));
-    }
+    check_seats(&flags)?;
     let authorization = authorization(&flags)?;
     let allows_all = authorization.modes.contains(&AuthorizationMode::AlwaysAllow);
     let front_proxy_files =
@@ -54,27 +36,17 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
         let address = kontiki_outgoing::services::join(host, *port);
         flags.authentication.service_account_jwks_uri.get_or_insert(format!("https://{address}/openid/v1/jwks"));
     }
+    let settings = settings(&flags)?;
+    let kubelets = kubelets(&flags);
     Ok(Config {
         // `kontiki serve` adds them.
         flags: BTreeMap::new(),
         told: BTreeSet::new(),
-        settings: Settings {
-            service_ranges: flags.service_cluster_ip_range.iter().map(IpNet::trunc).collect(),
-            node_ports: flags.service_node_port_range,
-            runtime_config: super::runtime_config::read(&flags.runtime_config)?,
-            event_ttl: flags.event_ttl,
-            not_ready_toleration_seconds: flags.default_not_ready_toleration_seconds,
-            unreachable_toleration_seconds: flags.default_unreachable_toleration_seconds,
-            endpoint_reconciler: flags.endpoint_reconciler_type,
-            min_request_timeout: timeout(Duration::from_secs(flags.min_request_timeout)),
-            request_timeout: flags.request_timeout,
-            gates: gates(&flags.feature_gates)?,
-            ..Settings::default()
-        },
+        settings,
         name: flags.name,
         data_dir: flags.data_dir,
         storage_memory_budget: flags.storage_memory_budget,
-        encryption_file: flags.encryption_provider_config.filter(|path| !path.as_os_str().is_empty()),
+        encryption_file: non_empty(flags.encryption_provider_config),
         cluster,
         join,
         pki_dir: flags.pki_dir,
@@ -101,24 +73,83 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
         goaway_chance: flags.goaway_chance,
         allow_privileged: flags.allow_privileged,
         authentication: flags.authentication.configure(allows_all)?,
-        kubelets: KubeletClient {
-            files: flags.kubelet_client_certificate.zip(flags.kubelet_client_key),
-            authority_file: flags.kubelet_certificate_authority,
-            address_types: flags.kubelet_preferred_address_types,
-            port: flags.kubelet_port,
-            timeout: timeout(flags.kubelet_timeout),
-        },
+        kubelets,
         authorization,
         audit: flags.audit.configure()?,
         snapshots,
-        egress_file: flags.egress_selector_config_file.filter(|path| !path.as_os_str().is_empty()),
-        tracing_file: flags.tracing_config_file.filter(|path| !path.as_os_str().is_empty()),
+        egress_file: non_empty(flags.egress_selector_config_file),
+        tracing_file: non_empty(flags.tracing_config_file),
         admission: Admission {
             enable: names(flags.enable_admission_plugins),
             disable: names(flags.disable_admission_plugins),
-            configuration_file: flags.admission_control_config_file.filter(|path| !path.as_os_str().is_empty()),
+            configuration_file: non_empty(flags.admission_control_config_file),
         },
     })
+}
+
+fn check_basics(flags: &ServeFlags) -> Result<(), ConfigError> {
+    if flags.request_timeout.is_zero() {
+        return Err(error("--request-timeout", "with 0, every request would time out", "use a duration like 1m"));
+    }
+    if flags.secure_port == 0 {
+        return Err(error("--secure-port", "0 is not a valid port", "choose one between 1 and 65535"));
+    }
+    if !is_name(&flags.name) {
+        let fix = "use at most 63 lower case letters, digits and dashes, for example n1";
+        return Err(error("--name", format!("{:?} is not a DNS label", flags.name), fix));
+    }
+    Ok(())
+}
+
+fn check_shared_pki(flags: &ServeFlags, cluster: &Cluster) -> Result<(), ConfigError> {
+    if !cluster.members.is_empty() && flags.pki_dir.is_none() {
+        let fix = "run `kontiki pki init --pki-dir DIR` once and copy the directory to every replica";
+        return Err(error("--pki-dir", "the replicas of a cluster must share their CAs", fix));
+    }
+    Ok(())
+}
+
+fn check_seats(flags: &ServeFlags) -> Result<(), ConfigError> {
+    let seats = flags.max_requests_inflight.checked_add(flags.max_mutating_requests_inflight);
+    if flags.enable_priority_and_fairness && matches!(seats, None | Some(0)) {
+        return Err(error(
+            "--max-requests-inflight",
+            "the sum with --max-mutating-requests-inflight must be positive, since priority and fairness divides it",
+            "raise one of them, or set --enable-priority-and-fairness=false",
+        ));
+    }
+    Ok(())
+}
+
+fn settings(flags: &ServeFlags) -> Result<Settings, ConfigError> {
+    Ok(Settings {
+        service_ranges: flags.service_cluster_ip_range.iter().map(IpNet::trunc).collect(),
+        node_ports: flags.service_node_port_range.clone(),
+        runtime_config: super::runtime_config::read(&flags.runtime_config)?,
+        event_ttl: flags.event_ttl,
+        not_ready_toleration_seconds: flags.default_not_ready_toleration_seconds,
+        unreachable_toleration_seconds: flags.default_unreachable_toleration_seconds,
+        endpoint_reconciler: flags.endpoint_reconciler_type,
+        min_request_timeout: timeout(Duration::from_secs(flags.min_request_timeout)),
+        request_timeout: flags.request_timeout,
+        gates: gates(&flags.feature_gates)?,
+        ..Settings::default()
+    })
+}
+
+fn kubelets(flags: &ServeFlags) -> KubeletClient {
+    KubeletClient {
+        files: flags.kubelet_client_certificate.clone().zip(flags.kubelet_client_key.clone()),
+        authority_file: flags.kubelet_certificate_authority.clone(),
+        address_types: flags.kubelet_preferred_address_types.clone(),
+        port: flags.kubelet_port,
+        timeout: timeout(flags.kubelet_timeout),
+    }
+}
+
+/// As in kube-apiserver, an empty path is none.
+fn non_empty(path: Option<PathBuf>) -> Option<PathBuf> {
+    path.filter(|path| !path.as_os_str().is_empty())
 }
 
 fn gates(items: &[String]) -> Result<Gates, ConfigError> {
@@ -141,8 +172,8 @@ fn timeout(given: Duration) -> Duration {
 
 fn authorization(flags: &ServeFlags) -> Result<Authorization, ConfigError> {
     const WEBHOOK: &str = "--authorization-webhook-config-file";
-    let file = flags.authorization_config.clone().filter(|path| !path.as_os_str().is_empty());
-    let kubeconfig = flags.authorization_webhook_config_file.clone().filter(|path| !path.as_os_str().is_empty());
+    let file = non_empty(flags.authorization_config.clone());
+    let kubeconfig = non_empty(flags.authorization_webhook_config_file.clone());
     let others = !flags.authorization_mode.is_empty()
         || kubeconfig.is_some()
         || flags.authorization_webhook_version.is_some()

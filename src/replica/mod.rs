@@ -21,14 +21,17 @@ pub mod threads;
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kontiki_api::openapi::OpenApi;
 use kontiki_api::version;
+use kontiki_audit::Audit;
 use kontiki_auth::Authorizer;
 use kontiki_auth::impersonate::Remembered;
+use kontiki_auth::jwt::issuers::Configuration;
 use kontiki_auth::nodes::NodeAuthorizer;
 use kontiki_auth::rbac::Rbac;
 use kontiki_base::reload::{self, Failure};
@@ -36,12 +39,14 @@ use kontiki_base::traces;
 use kontiki_limits::connections::Connections;
 use kontiki_limits::descriptors::{Descriptors, raise_limit};
 use kontiki_limits::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
+use kontiki_limits::scheduler::Scheduler;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::egress;
 use kontiki_raft::{BarrierError, Replica, StartError, TransferError, lock};
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
+use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -63,7 +68,7 @@ use join::Joining;
 use keeper::Keeper;
 use loops::{Identity, legacy_tokens};
 use pki::{Pki, record_expiration};
-use start::{Prepared, Started};
+use start::{AuthorizationFile, Parts, Prepared, Started};
 use target::Target;
 use threads::Threads;
 
@@ -81,12 +86,82 @@ const START_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     threads.listener.register_metric("kontiki_listener_tasks_waiting");
     threads.serving.register_metric("kontiki_serving_tasks_waiting");
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut signals = StopSignals::listen()?;
+    let descriptors = divide_descriptors();
+    let _lock = lock(&config.data_dir).map_err(|error| no_directory(&config, error))?;
+    let identity = start_telemetry(&config)?;
+    // The next start continues an interrupted one.
+    let started = tokio::select! {
+        started = Box::pin(start::start(&config, &threads)) => started?,
+        _ = signals.next() => return Ok(()),
+    };
+    let Started { config, prepared, audit, data_keys, listener, replica, joining, notes } = started;
+    let Prepared { pki, parts, authentication, secrets_to_label, tls, authorization_file, in_force } = prepared;
+    replica.register_metrics(&kontiki_base::metrics::REGISTRY)?;
+
+    let stopping = CancellationToken::new();
+    if let Some(keys) = data_keys {
+        keys.delete_unused().await?;
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(keys.follow()));
+    }
+    let server = assemble(&config, &pki, &replica, parts, audit, &descriptors, &stopping)?;
+    tokio::spawn(stop_serving_on_divergence(server.clone()));
+    let labels = legacy_tokens::label(server.clone(), secrets_to_label);
+    tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(labels));
+    warn_without_kubelet_certificate(&config, &pki);
+    follow_authentication(&server, authentication);
+    if let Some(file) = authorization_file {
+        follow_authorization(&server, &config, file);
+    }
+    let connections = Connections::new(descriptors.clients, threads.listener.clone(), threads.serving);
+    accept(&server, &config, listener, tls, &threads.listener, &connections)?;
+
+    let keeper = Keeper::new(replica.clone(), config.clone(), in_force, notes);
+    let stopped = tokio::select! {
+        Err(error) = get_ready(&server, &config, &pki, &identity, joining, keeper) => Err(error),
+        reason = replica.failed() => Err(anyhow::anyhow!("the replicated store has failed: {reason}")),
+        signal = signals.next() => Ok(signal),
+    };
+    match stopped {
+        Ok(signal) => drain(&server, &config, &identity, &connections, signal).await,
+        Err(_) => drain_after_failure(&server, &connections).await,
+    }
+    server.audit.stop().await;
+    replica.shutdown().await;
+    traces::stop().await;
+    stopped.map(drop)
+}
+
+/// The signals that stop a replica.
+struct StopSignals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl StopSignals {
+    fn listen() -> io::Result<StopSignals> {
+        Ok(StopSignals { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+    }
+
+    /// Waits for a signal, and returns its name.
+    async fn next(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.terminate.recv() => "SIGTERM",
+            _ = self.interrupt.recv() => "SIGINT",
+        }
+    }
+}
+
+/// Raises the limit on file descriptors, and divides them between clients and backends.
+fn divide_descriptors() -> Descriptors {
     let limit = raise_limit();
     let descriptors = Descriptors::of(limit);
     tracing::info!(limit, clients = descriptors.clients, backends = descriptors.backends, "file descriptor limits");
-    let _lock = lock(&config.data_dir).map_err(|error| no_directory(&config, error))?;
+    descriptors
+}
+
+/// Starts metrics and traces, and returns the identity that they name.
+fn start_telemetry(config: &Config) -> anyhow::Result<Arc<Identity>> {
     let tracing = config.tracing_file.as_deref().map(traces::Configuration::read).transpose()?;
     let identity = Arc::new(Identity::new(&config.name, config.advertise));
     metrics::register();
@@ -94,36 +169,21 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     if let Some(tracing) = tracing {
         traces::start(&tracing, &identity.name).map_err(anyhow::Error::msg)?;
     }
-    // The next start continues an interrupted one.
-    let started = tokio::select! {
-        started = Box::pin(start::start(&config, &threads)) => started?,
-        _ = terminate.recv() => return Ok(()),
-        _ = interrupt.recv() => return Ok(()),
-    };
-    let Started { config, prepared, audit, data_keys, listener, replica, joining, notes } = started;
-    let Prepared {
-        pki,
-        front_proxy,
-        authentication,
-        authenticator,
-        secrets_to_label,
-        certificate,
-        tls,
-        authorization_file,
-        authorization,
-        authorizers,
-        admission,
-        in_force,
-    } = prepared;
-    replica.register_metrics(&kontiki_base::metrics::REGISTRY)?;
+    Ok(identity)
+}
 
-    let address = config.advertise;
-    let stopping = CancellationToken::new();
-    if let Some(keys) = data_keys {
-        keys.delete_unused().await?;
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(keys.follow()));
-    }
-    let rbac = Rbac::follow(replica.store(), &stopping);
+/// Builds the state of the verbs and of the server. Their informers run until `stopping` is cancelled.
+fn assemble(
+    config: &Config,
+    pki: &Pki,
+    replica: &Replica,
+    parts: Parts,
+    audit: Audit,
+    descriptors: &Descriptors,
+    stopping: &CancellationToken,
+) -> anyhow::Result<Arc<Server>> {
+    let Parts { front_proxy, authenticator, certificate, authorization, admission } = parts;
+    let rbac = Rbac::follow(replica.store(), stopping);
     let (store, until) = (replica.store().clone(), stopping.clone());
     let gates = config.settings.gates;
     let start_nodes =
@@ -132,7 +192,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     let context = Arc::new(Context {
         replica: replica.clone(),
         feeds: Feeds::new(replica.store().clone()),
-        types: Types::follow_with(&config.settings, replica.store(), &stopping),
+        types: Types::follow_with(&config.settings, replica.store(), stopping),
         watches: LongRunning::new(MAX_WATCHES_OF_SINGLE_USER),
         settings: config.settings.clone(),
         authenticator,
@@ -147,15 +207,15 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
             descriptors.backends,
             stopping.clone(),
         )?,
-        dismissal: Dismissal::new(&stopping, &serving),
+        dismissal: Dismissal::new(stopping, &serving),
         serving,
     });
-    let server = Arc::new(Server {
-        aggregator: Aggregator::new(context.clone(), front_proxy, &stopping),
+    Ok(Arc::new(Server {
+        aggregator: Aggregator::new(context.clone(), front_proxy, stopping),
         context,
         openapi: OpenApi::new(config.settings.gates),
         making_openapi: Default::default(),
-        address: address.to_string(),
+        address: config.advertise.to_string(),
         shared_pki: pki.cluster.dir.clone(),
         joining: Default::default(),
         allowed_faults: config.allowed_faults.clone(),
@@ -164,88 +224,92 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         pages: Pages::new(config.flags.clone()).with_gates(config.settings.gates),
         audit,
         fairness: match config.priority_and_fairness {
-            true => Fairness::follow(replica.store(), config.max_reading + config.max_writing, &stopping),
+            true => Fairness::follow(replica.store(), config.max_reading + config.max_writing, stopping),
             false => Fairness::read_and_write_limits(config.max_reading, config.max_writing),
         },
         goaway_chance: config.goaway_chance,
         browser_headers: BrowserHeaders::new(&config.cors_origins, &config.hsts_directives)?,
-        certificate: certificate.clone(),
+        certificate,
         stopping: stopping.clone(),
-    });
-    tokio::spawn(stop_serving_on_divergence(server.clone()));
-    let labels = legacy_tokens::label(server.clone(), secrets_to_label);
-    tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(labels));
+    }))
+}
+
+fn warn_without_kubelet_certificate(config: &Config, pki: &Pki) {
     if config.kubelets.files.is_none() && pki.replica.kubelet_client.is_none() {
         tracing::warn!(
             "no client certificate for kubelets: logs and exec will fail. The private key of the cluster's CA is missing, \
              so none can be issued; set --kubelet-client-certificate"
         );
     }
+}
+
+/// Fetches the keys of issuers, and reloads the file of `--authentication-config`.
+fn follow_authentication(server: &Server, configuration: Configuration) {
     let issuers = server.context.authenticator.issuers.clone();
-    let following = issuers.follow(authentication, Callouts::new(replica.store().clone()));
-    tokio::spawn(stopping.clone().run_until_cancelled_owned(following));
-    if let Some(file) = authorization_file {
-        let (server, config) = (server.clone(), config.authorization.clone());
-        let apply = move |content: Vec<u8>| {
-            let applied = server.context.authorizer.configure(&config, &content);
-            let names = applied.and_then(|()| settings::authorizers(&config, &content));
-            let applied = names.map(|names| drop(authorizers.send_replace(names)));
-            std::future::ready(applied.map_err(|error| Failure::Invalid(error.to_string())))
-        };
-        let following = reload::follow(file, authorization, "authorization", apply);
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(following));
-    }
-    let connections = Connections::new(descriptors.clients, threads.listener.clone(), threads.serving);
+    let following = issuers.follow(configuration, Callouts::new(server.context.replica.store().clone()));
+    tokio::spawn(server.stopping.clone().run_until_cancelled_owned(following));
+}
+
+/// Reloads the file of `--authorization-config`.
+fn follow_authorization(server: &Arc<Server>, config: &Config, authorization: AuthorizationFile) {
+    let AuthorizationFile { file, content, authorizers } = authorization;
+    let (stopping, server, config) = (server.stopping.clone(), server.clone(), config.authorization.clone());
+    let apply = move |content: Vec<u8>| {
+        let applied = server.context.authorizer.configure(&config, &content);
+        let names = applied.and_then(|()| settings::authorizers(&config, &content));
+        let applied = names.map(|names| drop(authorizers.send_replace(names)));
+        std::future::ready(applied.map_err(|error| Failure::Invalid(error.to_string())))
+    };
+    tokio::spawn(stopping.run_until_cancelled_owned(reload::follow(file, content, "authorization", apply)));
+}
+
+/// Accepts connections of clients and of this process, and keeps the certificates current.
+fn accept(
+    server: &Arc<Server>,
+    config: &Config,
+    listener: TcpListener,
+    tls: ServerConfig,
+    threads: &Scheduler,
+    connections: &Connections,
+) -> io::Result<()> {
     let tls = Arc::new(ArcSwap::from_pointee(tls));
     let accepting = listen::serve(server.clone(), listener, tls.clone(), config.http2_streams, connections.clone());
-    threads.listener.runtime().spawn(accepting);
+    threads.runtime().spawn(accepting);
     tokio::spawn(listen::serve_in_process(server.clone(), egress::in_process::listen(), connections.clone()));
-    tokio::spawn(renew(server.clone(), config.clone(), certificate, tls, signal(SignalKind::hangup())?));
+    tokio::spawn(renew(server.clone(), config.clone(), server.certificate.clone(), tls, signal(SignalKind::hangup())?));
     tracing::info!(address = %config.listen, "serving");
+    Ok(())
+}
 
-    let keeper = Keeper::new(replica.clone(), config.clone(), in_force, notes);
-    let stopped = tokio::select! {
-        Err(error) = get_ready(&server, &config, &pki, &identity, joining, keeper) => Err(error),
-        reason = replica.failed() => Err(anyhow::anyhow!("the replicated store has failed: {reason}")),
-        _ = terminate.recv() => Ok("SIGTERM"),
-        _ = interrupt.recv() => Ok("SIGINT"),
-    };
-    let reason = match stopped {
-        Ok(reason) => reason,
-        Err(error) => {
-            server.health.set_terminating();
-            stopping.cancel();
-            // Running reads can still finish. Writes are no longer possible here.
-            let _ = timeout(DRAIN_TIMEOUT_WITHOUT_WRITES, connections.closed()).await;
-            server.audit.stop().await;
-            replica.shutdown().await;
-            traces::stop().await;
-            return Err(error);
-        }
-    };
+/// Gives up the leadership and the endpoint, stops accepting, and lets running requests finish.
+async fn drain(server: &Arc<Server>, config: &Config, identity: &Identity, connections: &Connections, reason: &str) {
+    let replica = &server.context.replica;
     tracing::info!(reason, "stopping");
     service::notify(service::STOPPING);
     server.health.set_terminating();
     // Both happen while this replica still serves, so that peers and kube-proxy have the delay to follow.
     let leave = async {
-        hand_over(&replica).await;
-        identity.resign(&server).await;
+        hand_over(replica).await;
+        identity.resign(server).await;
     };
     tokio::join!(leave, tokio::time::sleep(config.shutdown_delay));
     if !config.shutdown_delay.is_zero() {
         // The leadership may have returned.
-        hand_over(&replica).await;
+        hand_over(replica).await;
     }
-    stopping.cancel();
+    server.stopping.cancel();
     let drain = if replica.has_quorum() { DRAIN_TIMEOUT } else { DRAIN_TIMEOUT_WITHOUT_WRITES };
     let closed = async { tokio::join!(connections.closed(), server.context.backends.closed()) };
     if timeout(drain, closed).await.is_err() {
         tracing::warn!(connections = connections.open(), "shutdown timeout: closing connections with running requests");
     }
-    server.audit.stop().await;
-    replica.shutdown().await;
-    traces::stop().await;
-    Ok(())
+}
+
+/// Running reads can still finish. Writes are no longer possible here.
+async fn drain_after_failure(server: &Server, connections: &Connections) {
+    server.health.set_terminating();
+    server.stopping.cancel();
+    let _ = timeout(DRAIN_TIMEOUT_WITHOUT_WRITES, connections.closed()).await;
 }
 
 /// Lets another replica take over, if this one leads. Writes in flight go to the new leader.

@@ -50,19 +50,30 @@ pub struct Started {
 /// What is made of the flags and their files.
 pub struct Prepared {
     pub pki: Pki,
-    pub front_proxy: Pair,
+    pub parts: Parts,
     pub authentication: Configuration,
-    pub authenticator: Authenticator,
     pub secrets_to_label: mpsc::Receiver<Key>,
-    pub certificate: Arc<tls::Certificate>,
     pub tls: ServerConfig,
-    pub authorization_file: Option<File>,
-    /// The content of that file.
+    pub authorization_file: Option<AuthorizationFile>,
+    pub in_force: InForce,
+}
+
+/// What the server is assembled from.
+pub struct Parts {
+    pub front_proxy: Pair,
+    pub authenticator: Authenticator,
+    pub certificate: Arc<tls::Certificate>,
+    /// The content of the file of `--authorization-config`, or nothing.
     pub authorization: Vec<u8>,
+    pub admission: Plugins,
+}
+
+/// The file of `--authorization-config`.
+pub struct AuthorizationFile {
+    pub file: File,
+    pub content: Vec<u8>,
     /// Takes the authorizers of a reloaded file.
     pub authorizers: watch::Sender<Vec<String>>,
-    pub admission: Plugins,
-    pub in_force: InForce,
 }
 
 impl Prepared {
@@ -87,20 +98,10 @@ impl Prepared {
         let providers = config.encryption_file.as_deref().map(Providers::read).transpose()?;
         let encrypted = providers.map(|providers| providers.encrypted()).unwrap_or_default();
         let in_force = InForce::new(config, &authenticator, &admission, authorizers.subscribe(), encrypted);
-        Ok(Prepared {
-            pki,
-            front_proxy,
-            authentication,
-            authenticator,
-            secrets_to_label,
-            certificate,
-            tls,
-            authorization_file,
-            authorization,
-            authorizers,
-            admission,
-            in_force,
-        })
+        let authorization_file =
+            authorization_file.map(|file| AuthorizationFile { file, content: authorization.clone(), authorizers });
+        let parts = Parts { front_proxy, authenticator, certificate, authorization, admission };
+        Ok(Prepared { pki, parts, authentication, secrets_to_label, tls, authorization_file, in_force })
     }
 }
 
