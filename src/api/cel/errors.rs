@@ -17,7 +17,7 @@ const MAX_SNIPPET_BYTES: usize = 16_384;
 pub const MAX_MALFORMED_DEPTH: usize = 2_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum Position {
     /// An offset in bytes.
     Offset(u32),
     /// Line and column in characters, starting with 1.
@@ -28,18 +28,18 @@ pub enum Place {
 #[derive(Debug, Default)]
 pub struct Failures {
     /// The errors and their positions. Errors about the whole expression have no position.
-    told: Vec<(Option<Place>, String)>,
+    told: Vec<(Option<Position>, String)>,
     omitted: usize,
 }
 
 impl Failures {
-    pub fn one(at: Option<Place>, message: impl Into<String>) -> Failures {
+    pub fn one(at: Option<Position>, message: impl Into<String>) -> Failures {
         Failures { told: vec![(at, message.into())], omitted: 0 }
     }
 
     pub fn add(&mut self, offset: u32, message: String) {
         if self.told.len() < MAX_ERRORS {
-            self.told.push((Some(Place::Offset(offset)), message));
+            self.told.push((Some(Position::Offset(offset)), message));
         } else {
             self.omitted += 1;
         }
@@ -48,7 +48,7 @@ impl Failures {
     /// Returns the errors sorted by position, or `None` if there are no errors.
     pub fn sorted(mut self) -> Option<Failures> {
         self.told.sort_by_key(|(place, _)| match place {
-            Some(Place::Offset(offset)) => *offset,
+            Some(Position::Offset(offset)) => *offset,
             _ => 0,
         });
         (!self.told.is_empty()).then_some(self)
@@ -103,11 +103,11 @@ fn place(expression: &str, offset: usize) -> (usize, usize) {
 }
 
 /// Formats an error with its source line and a pointer to the column.
-fn located(expression: &str, at: Option<Place>, message: &str) -> String {
+fn located(expression: &str, at: Option<Position>, message: &str) -> String {
     let (line, column) = match at {
         None => return format!("ERROR: <input>:-1:0: {message}"),
-        Some(Place::At(line, column)) => (line, column),
-        Some(Place::Offset(offset)) => place(expression, offset as usize),
+        Some(Position::At(line, column)) => (line, column),
+        Some(Position::Offset(offset)) => place(expression, offset as usize),
     };
     let mut text = format!("ERROR: <input>:{line}:{column}: {message}");
     let snippet = expression.split('\n').nth(line - 1);
@@ -139,10 +139,10 @@ pub fn of_malformed(expression: &str) -> Failures {
     };
     // For an empty text, cel-go reports the end before the first column.
     let least = isize::from(!expression.is_empty());
-    let at = |(line, column): (isize, isize)| Place::At(line.max(1) as usize, (column - 1 + least).max(0) as usize);
+    let at = |(line, column): (isize, isize)| Position::At(line.max(1) as usize, (column - 1 + least).max(0) as usize);
     // cel-go's parser stops after one error more than it reports.
     let omitted = usize::from(failed.errors.len() > MAX_ERRORS);
-    let mut told: Vec<(Option<Place>, String)> = Vec::new();
+    let mut told: Vec<(Option<Position>, String)> = Vec::new();
     for error in failed.errors.into_iter().take(MAX_ERRORS) {
         // The crate reports an incomplete condition a second time.
         if !error.msg.starts_with("Incomplete `") {
@@ -160,8 +160,8 @@ pub fn of_malformed(expression: &str) -> Failures {
     Failures { told, omitted }
 }
 
-fn text_before(expression: &str, at: Place) -> String {
-    let Place::At(line, column) = at else { return String::new() };
+fn text_before(expression: &str, at: Position) -> String {
+    let Position::At(line, column) = at else { return String::new() };
     let mut lines = expression.split_inclusive('\n');
     let mut text: String = lines.by_ref().take(line - 1).collect();
     text.extend(lines.next().unwrap_or_default().chars().take(column.saturating_sub(1)));

@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use super::errors::{Failures, Place};
+use super::errors::{Failures, Position};
 use super::literals;
 
 /// The maximum nesting depth of expressions in brackets and in the last part of `a ? b : c`.
@@ -166,7 +166,7 @@ pub enum Failure {
 
 impl Failure {
     fn told(at: u32, message: impl Into<String>) -> Failure {
-        Failure::Told(Failures::one(Some(Place::Offset(at)), message))
+        Failure::Told(Failures::one(Some(Position::Offset(at)), message))
     }
 }
 

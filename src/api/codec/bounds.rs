@@ -1,5 +1,6 @@
 //! Limits on the work and memory that one request body can cause. They are the same for all formats.
 
+use memchr::{memchr_iter, memmem};
 use serde_json::Value;
 
 use super::{Media, protobuf};
@@ -55,10 +56,10 @@ pub fn objects_in(value: &Value) -> usize {
 
 /// Estimates the memory that a body takes when it is decoded, in bytes. The estimate is rarely too low.
 pub fn decoded_size(media: Media, body: &[u8]) -> usize {
-    let count = |marks: &[u8]| body.iter().filter(|byte| marks.contains(byte)).count();
+    let count = |marks: &[u8]| marks.iter().map(|mark| memchr_iter(*mark, body).count()).sum::<usize>();
     let objects = match media {
         // A null in a list of objects is decoded as an object.
-        Media::Json => count(b"{") + body.windows(4).filter(|word| word == b"null").count(),
+        Media::Json => count(b"{") + memmem::find_iter(body, b"null").count(),
         Media::Yaml => count(b"{:-,"),
         Media::Protobuf => protobuf::count_messages(body),
     };

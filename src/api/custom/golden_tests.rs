@@ -29,7 +29,7 @@ struct State {
 }
 
 /// A path such as `/apis/GROUP/VERSION/namespaces/NAMESPACE/PLURAL/NAME/SUBRESOURCE`.
-struct Place<'p> {
+struct RequestPath<'p> {
     group: &'p str,
     version: &'p str,
     namespace: &'p str,
@@ -38,14 +38,14 @@ struct Place<'p> {
     subresource: &'p str,
 }
 
-impl Place<'_> {
-    fn of(path: &str) -> Option<Place<'_>> {
+impl RequestPath<'_> {
+    fn of(path: &str) -> Option<RequestPath<'_>> {
         let path = path.split('?').next()?.strip_prefix("/apis/")?;
         let mut steps = path.split('/');
         let (group, version, next) = (steps.next()?, steps.next()?, steps.next()?);
         let (namespace, plural) = if next == "namespaces" { (steps.next()?, steps.next()?) } else { ("", next) };
         let (name, subresource) = (steps.next().unwrap_or_default(), steps.next().unwrap_or_default());
-        Some(Place { group, version, namespace, plural, name, subresource })
+        Some(RequestPath { group, version, namespace, plural, name, subresource })
     }
 }
 
@@ -77,7 +77,7 @@ impl State {
 
     /// Returns the result of a write, or `None` if the write can't be replayed without a server.
     fn write(&self, request: &Value) -> Option<Result<(Value, Vec<String>), ApiError>> {
-        let place = Place::of(request.text_at(&["path"]))?;
+        let place = RequestPath::of(request.text_at(&["path"]))?;
         let definition = self.definitions.get(&format!("{}.{}", place.plural, place.group))?;
         let definition = Definition::compile(definition);
         let version = definition.version(place.version).filter(|version| version.served)?;
@@ -242,7 +242,7 @@ fn recorded_writes_match_kube_apiserver() {
                 }
             }
             let is_kept = code < 300 && !path.contains("dryRun") && request["method"] != "DELETE";
-            if let Some(place) = Place::of(path).filter(|_| is_kept) {
+            if let Some(place) = RequestPath::of(path).filter(|_| is_kept) {
                 let made = || state.write(request).and_then(Result::ok).map(|(object, _)| object);
                 let object = Some(body).filter(|body| body.get("metadata").is_some()).cloned().or_else(made);
                 let Some(object) = object.filter(|object| object["kind"] != "Scale") else { continue };

@@ -7,7 +7,7 @@ use super::validate::{NOWHERE, validate};
 use super::{Version, coerce, embedded, unique};
 use crate::codec::go::{go, go_type};
 use crate::field::{ErrorKind, Errors, Path, Raw, go_quote};
-use crate::kinds::meta::{self, MetaLooks};
+use crate::kinds::meta::{self, MetaPasses};
 use crate::kinds::{Facts, Kind, names};
 use crate::managed::reset;
 use crate::object::Fields;
@@ -21,7 +21,7 @@ impl Kind for Version {
             has_status: self.has_status,
             counts_generation: true,
             unconditional_update: false,
-            meta_looks: MetaLooks { finalizers: false, change: true, whole: 0 },
+            meta_looks: MetaPasses { finalizers: false, change: true, whole: 0 },
             reset: if self.has_status { reset::STATUS } else { reset::NOTHING },
             reset_by_status: reset::METADATA_AND_SPEC,
             ..Facts::new(&self.group, &self.kind)

@@ -154,7 +154,7 @@ impl Rules {
     /// Checks the rules for a value. Transition rules compare it with the old value, if there is one. `path` is the
     /// path of the value.
     pub fn check(&self, shape: &Shape, object: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
-        let same = old.map(|old| Place { shape, new: object, old });
+        let same = old.map(|old| Values { shape, new: object, old });
         let mut run = Run { errors, budget: cel::RUNTIME_BUDGET, is_over: false, unchanged: HashMap::new() };
         run.value(self, shape, object, old, Before { here: same, above: None }, path);
     }
@@ -162,7 +162,7 @@ impl Rules {
 
 /// A value and its old value.
 #[derive(Clone, Copy)]
-struct Place<'d> {
+struct Values<'d> {
     shape: &'d Shape,
     new: &'d Value,
     old: &'d Value,
@@ -172,19 +172,19 @@ struct Place<'d> {
 #[derive(Clone, Copy, Default)]
 struct Before<'d> {
     /// `None` if the value has no corresponding old value.
-    here: Option<Place<'d>>,
+    here: Option<Values<'d>>,
     /// The closest ancestor that has a corresponding old value.
-    above: Option<Place<'d>>,
+    above: Option<Values<'d>>,
 }
 
 impl<'d> Before<'d> {
     fn field(self, name: &str) -> Before<'d> {
-        let Some(Place { shape, new, old }) = self.here else { return self };
+        let Some(Values { shape, new, old }) = self.here else { return self };
         if self.above.is_none() && matches!(name, "apiVersion" | "kind") {
             // Both objects were converted to the same version, which hides changes of these fields.
             return Before::default();
         }
-        let inner = || Some(Place { shape: shape.field(name)?, new: new.get(name)?, old: old.get(name)? });
+        let inner = || Some(Values { shape: shape.field(name)?, new: new.get(name)?, old: old.get(name)? });
         Before { here: inner(), above: self.here }
     }
 
@@ -192,7 +192,7 @@ impl<'d> Before<'d> {
         if self.here.is_none() {
             return self;
         }
-        let inner = || Some(Place { shape: shape?, new, old: old? });
+        let inner = || Some(Values { shape: shape?, new, old: old? });
         Before { here: inner(), above: self.here }
     }
 }
@@ -387,7 +387,7 @@ impl Run<'_> {
         detail: String,
     ) {
         let is_same =
-            |Place { shape, new, old }| *self.unchanged.entry(new).or_insert_with(|| is_unchanged(shape, new, old));
+            |Values { shape, new, old }| *self.unchanged.entry(new).or_insert_with(|| is_unchanged(shape, new, old));
         if rule.uses_old || !before.here.or(before.above).is_some_and(is_same) {
             return self.fail(kind, path, value, detail);
         }

@@ -13,13 +13,13 @@ use super::shape::{Others, Shape};
 /// Whether an object stays as it is when it is pruned and defaulted. In rare cases returns false although it does.
 pub fn is_settled(shape: &Shape, json: &[u8]) -> bool {
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let object = Place { shape: Some(shape), resource: true, keeps: false, nullable: false };
+    let object = Expected { shape: Some(shape), resource: true, keeps: false, nullable: false };
     object.deserialize(&mut reader).is_ok() && reader.end().is_ok()
 }
 
 /// What the schema says about a value. Reading the value fails if it would change.
 #[derive(Clone, Copy)]
-struct Place<'s> {
+struct Expected<'s> {
     /// `None` if all fields in the value are unknown.
     shape: Option<&'s Shape>,
     /// The value is an object with metadata.
@@ -33,7 +33,7 @@ struct Place<'s> {
 enum Field<'s> {
     /// It stays as it is.
     Free,
-    In(Place<'s>, bool),
+    In(Expected<'s>, bool),
     /// The `apiVersion`, `kind` or `metadata` of an embedded resource.
     Embedded {
         schema: Option<&'s Shape>,
@@ -42,7 +42,7 @@ enum Field<'s> {
     Changes,
 }
 
-impl<'s> Place<'s> {
+impl<'s> Expected<'s> {
     fn of_field(self, shape: &'s Shape, name: &str) -> Field<'s> {
         if self.resource && is_meta(name) {
             return match shape.field(name) {
@@ -52,22 +52,22 @@ impl<'s> Place<'s> {
             };
         }
         match (shape.property(name), &shape.others) {
-            (Some(field), _) => Field::In(Place::known(field), field.default.is_some()),
-            (None, Others::As(field)) => Field::In(Place::known(field), false),
+            (Some(field), _) => Field::In(Expected::known(field), field.default.is_some()),
+            (None, Others::As(field)) => Field::In(Expected::known(field), false),
             (None, Others::Allowed(_)) => {
-                Field::In(Place { shape: None, resource: false, keeps: false, nullable: true }, false)
+                Field::In(Expected { shape: None, resource: false, keeps: false, nullable: true }, false)
             }
             (None, Others::Unsaid) if self.keeps || shape.preserve => Field::Free,
             (None, Others::Unsaid) => Field::Changes,
         }
     }
 
-    fn known(field: &'s Shape) -> Place<'s> {
-        Place { shape: Some(field), resource: field.embedded, keeps: false, nullable: field.nullable }
+    fn known(field: &'s Shape) -> Expected<'s> {
+        Expected { shape: Some(field), resource: field.embedded, keeps: false, nullable: field.nullable }
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Place<'_> {
+impl<'de> DeserializeSeed<'de> for Expected<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<(), D::Error> {
@@ -75,7 +75,7 @@ impl<'de> DeserializeSeed<'de> for Place<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Place<'_> {
+impl<'de> Visitor<'de> for Expected<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -113,7 +113,7 @@ impl<'de> Visitor<'de> for Place<'_> {
             while list.next_element::<IgnoredAny>()?.is_some() {}
             return Ok(());
         }
-        let item = Place {
+        let item = Expected {
             shape: items,
             resource: items.is_some_and(|items| items.embedded),
             keeps,
@@ -155,7 +155,7 @@ impl<'de> Visitor<'de> for Place<'_> {
 }
 
 /// The name of a field of the object at this place.
-struct Name<'s>(Place<'s>);
+struct Name<'s>(Expected<'s>);
 
 impl<'de, 's> DeserializeSeed<'de> for Name<'s> {
     type Value = Field<'s>;

@@ -51,26 +51,26 @@ pub struct Catalog {
 }
 
 /// A group version with its priorities.
-struct Place<'a> {
+struct RankedVersion<'a> {
     group: &'a Name,
     version: &'a Name,
     group_priority: i32,
     version_priority: i32,
 }
 
-impl<'a> Place<'a> {
-    fn announced(by: &'a Announcement) -> Place<'a> {
+impl<'a> RankedVersion<'a> {
+    fn announced(by: &'a Announcement) -> RankedVersion<'a> {
         let Announcement { group, version, group_priority, version_priority, .. } = by;
-        Place { group, version, group_priority: *group_priority, version_priority: *version_priority }
+        RankedVersion { group, version, group_priority: *group_priority, version_priority: *version_priority }
     }
 }
 
 impl Catalog {
     pub fn new(registry: Arc<Registry>, announcements: Vec<Announcement>) -> Catalog {
         let announced: HashSet<_> = announcements.iter().map(|by| (&by.group, &by.version)).collect();
-        let mut places: HashMap<&Name, Vec<Place<'_>>> = HashMap::new();
+        let mut places: HashMap<&Name, Vec<RankedVersion<'_>>> = HashMap::new();
         let others = local(&registry).filter(|place| !announced.contains(&(place.group, place.version)));
-        for place in others.chain(announcements.iter().map(Place::announced)) {
+        for place in others.chain(announcements.iter().map(RankedVersion::announced)) {
             if !place.group.is_empty() {
                 places.entry(place.group).or_default().push(place);
             }
@@ -129,8 +129,8 @@ impl Catalog {
     }
 
     fn aggregate(&self, has: impl Fn(&str) -> bool) -> Aggregated {
-        let remote = self.announcements.iter().filter_map(|by| Some((Place::announced(by), by.remote.as_ref()?)));
-        let mut served: Vec<(Place<'_>, Option<&Remote>)> =
+        let remote = self.announcements.iter().filter_map(|by| Some((RankedVersion::announced(by), by.remote.as_ref()?)));
+        let mut served: Vec<(RankedVersion<'_>, Option<&Remote>)> =
             remote.filter(|(place, _)| has(place.group)).map(|(place, remote)| (place, Some(remote))).collect();
         let taken: HashSet<_> = served.iter().map(|(place, _)| (place.group, place.version)).collect();
         let local: Vec<_> = local(&self.registry)
@@ -144,7 +144,7 @@ impl Catalog {
             let priority = priorities.entry(place.group).or_insert(place.group_priority);
             *priority = place.group_priority.max(*priority);
         }
-        let group_key = |place: &Place<'_>| Reverse(priorities[place.group]);
+        let group_key = |place: &RankedVersion<'_>| Reverse(priorities[place.group]);
         served.sort_by(|(a, _), (b, _)| {
             let groups = group_key(a).cmp(&group_key(b)).then_with(|| a.group.cmp(b.group));
             groups.then_with(|| version_order(a, b))
@@ -163,7 +163,7 @@ impl Catalog {
         Aggregated::new(&groups)
     }
 
-    fn version(&self, place: &Place<'_>, remote: Option<&Remote>) -> String {
+    fn version(&self, place: &RankedVersion<'_>, remote: Option<&Remote>) -> String {
         let resources = match remote {
             Some(remote) => remote.resources.iter().map(Value::to_string).collect::<Vec<_>>().join(","),
             None => {
@@ -179,9 +179,9 @@ impl Catalog {
     }
 }
 
-fn local(registry: &Registry) -> impl Iterator<Item = Place<'_>> {
+fn local(registry: &Registry) -> impl Iterator<Item = RankedVersion<'_>> {
     registry.groups().iter().flat_map(|group| {
-        group.versions.iter().map(|version| Place {
+        group.versions.iter().map(|version| RankedVersion {
             group: &group.name,
             version: &version.name,
             group_priority: group.priority,
@@ -191,12 +191,12 @@ fn local(registry: &Registry) -> impl Iterator<Item = Place<'_>> {
 }
 
 /// The sort key of a group: its highest priority, then the names of its APIServices, which start with the version.
-fn rank(places: &[Place<'_>]) -> (Reverse<i32>, String) {
-    let name = |place: &Place<'_>| (Reverse(place.group_priority), format!("{}.{}", place.version, place.group));
+fn rank(places: &[RankedVersion<'_>]) -> (Reverse<i32>, String) {
+    let name = |place: &RankedVersion<'_>| (Reverse(place.group_priority), format!("{}.{}", place.version, place.group));
     places.iter().map(name).min().unwrap_or_default()
 }
 
-fn version_order(a: &Place<'_>, b: &Place<'_>) -> Ordering {
+fn version_order(a: &RankedVersion<'_>, b: &RankedVersion<'_>) -> Ordering {
     b.version_priority.cmp(&a.version_priority).then_with(|| compare_versions(b.version, a.version))
 }
 

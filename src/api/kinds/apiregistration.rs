@@ -21,7 +21,7 @@ impl Kind for ApiService {
         Facts {
             name_form: NameForm::Own,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: false, change: true, whole: 1 },
+            meta_looks: meta::MetaPasses { finalizers: false, change: true, whole: 1 },
             reset_by_status: reset::METADATA_AND_SPEC,
             ..Facts::new("apiregistration.k8s.io", "APIService")
         }

@@ -19,7 +19,7 @@ impl Kind for StorageVersion {
         Facts {
             name_form: NameForm::Own,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: true, change: false, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: false, whole: 0 },
             reset_by_status: reset::METADATA_AND_SPEC,
             ..Facts::new("internal.apiserver.k8s.io", "StorageVersion")
         }

@@ -29,7 +29,7 @@ impl Kind for Lease {
             has_status: false,
             create_on_update: true,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: false, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: false, change: true, whole: 0 },
             ..Facts::new("coordination.k8s.io", "Lease")
         }
     }
@@ -90,7 +90,7 @@ impl Kind for RuntimeClass {
             has_status: false,
             create_on_update: true,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: false, change: true, whole: 1 },
+            meta_looks: meta::MetaPasses { finalizers: false, change: true, whole: 1 },
             ..Facts::new("node.k8s.io", "RuntimeClass")
         }
     }

@@ -16,7 +16,7 @@ const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 
 pub static KINDS: &[&dyn Kind] = &[&FlowSchema, &PriorityLevelConfiguration];
 
-const METADATA_CHECKS: meta::MetaLooks = meta::MetaLooks { finalizers: true, change: false, whole: 1 };
+const METADATA_CHECKS: meta::MetaPasses = meta::MetaPasses { finalizers: true, change: false, whole: 1 };
 
 /// The names of the mandatory flow schemas and their priority levels.
 pub const EXEMPT: &str = "exempt";

@@ -46,7 +46,7 @@ static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::builtin);
 
 /// The parts of an API request path.
 #[derive(Debug, Clone, Default)]
-struct Place {
+struct RequestPath {
     group: String,
     version: String,
     namespace: String,
@@ -58,8 +58,8 @@ struct Place {
     ignores_findings: bool,
 }
 
-impl Place {
-    fn read(path: &str) -> Option<Place> {
+impl RequestPath {
+    fn read(path: &str) -> Option<RequestPath> {
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         let mut parts = path.split('/').skip(1).peekable();
         let group = match parts.next()? {
@@ -67,7 +67,7 @@ impl Place {
             "apis" => parts.next()?,
             _ => return None,
         };
-        let mut place = Place { group: group.into(), version: parts.next()?.into(), ..Place::default() };
+        let mut place = RequestPath { group: group.into(), version: parts.next()?.into(), ..RequestPath::default() };
         place.ignores_findings = query.contains("fieldValidation=Ignore");
         let rest: Vec<&str> = parts.collect();
         let rest = match rest[..] {
@@ -131,7 +131,7 @@ impl Subject {
     }
 
     /// Decodes a request body, sets defaults and converts the object to the storage version.
-    fn read(&self, place: &Place, body: &Value) -> Answer {
+    fn read(&self, place: &RequestPath, body: &Value) -> Answer {
         let target = Target { group: &self.group, version: &self.version, kind: &self.kind };
         let (mut object, mut warnings) =
             decode_body(target, Media::Json, body.to_string().as_bytes(), place.validation())?;
@@ -165,7 +165,7 @@ impl Subject {
         Ok((object, warnings))
     }
 
-    fn create(&self, place: &Place, body: &Value) -> Answer {
+    fn create(&self, place: &RequestPath, body: &Value) -> Answer {
         let (mut object, mut warnings) = self.read(place, body)?;
         let prefix = object.text_at(&["metadata", "generateName"]).to_owned();
         if object.text_at(&["metadata", "name"]).is_empty() && !prefix.is_empty() {
@@ -200,7 +200,7 @@ impl Subject {
     }
 
     /// Updates an object. `given` is the original request body: the object itself or a patch.
-    fn update(&self, place: &Place, body: &Value, given: &Value, old: &Value) -> Answer {
+    fn update(&self, place: &RequestPath, body: &Value, given: &Value, old: &Value) -> Answer {
         let (mut object, mut warnings) = self.read(place, body)?;
         let mut old = old.clone();
         self.rules.to_storage(&mut old);
@@ -262,7 +262,7 @@ impl Scenario {
         let method = request.text_at(&["method"]);
         let recorded = &step["response"];
         let succeeded = recorded.int_at(&["status"]).is_some_and(|status| status < 300);
-        let Some(place) = Place::read(path.as_str().unwrap_or_default()) else { return (None, Outcome::NotLookedAt) };
+        let Some(place) = RequestPath::read(path.as_str().unwrap_or_default()) else { return (None, Outcome::NotLookedAt) };
         let body = self.body(request);
         let mut looked_at = (None, Outcome::NotLookedAt);
         let mut ours = None;
@@ -308,7 +308,7 @@ impl Scenario {
         looked_at
     }
 
-    fn answer(&self, method: &str, place: &Place, body: &Value, given: &Value) -> Option<(Subject, Answer)> {
+    fn answer(&self, method: &str, place: &RequestPath, body: &Value, given: &Value) -> Option<(Subject, Answer)> {
         let says = body.text_at(&["apiVersion"]);
         let expected =
             if place.group.is_empty() { place.version.clone() } else { format!("{}/{}", place.group, place.version) };
@@ -335,7 +335,7 @@ impl Scenario {
 
     /// Applies a patch to the current object. Returns the result decoded and as messages show it, or `None` if the patch
     /// can't be applied, which other tests cover.
-    fn patched(&self, place: &Place, request: &Value, body: &Value) -> Option<(Patched, Value)> {
+    fn patched(&self, place: &RequestPath, request: &Value, body: &Value) -> Option<(Patched, Value)> {
         let content_type = request.text_at(&["headers", "Content-Type"]);
         let patch = PatchKind::of(content_type, false).ok().filter(|patch| *patch != PatchKind::Apply)?;
         let old = self.objects.get(&place.object)?;
@@ -641,9 +641,9 @@ fn rules_match_recorded_writes() {
 
 #[test]
 fn parses_api_paths() {
-    let place = Place::read("/apis/apps/v1/namespaces/n/deployments/a/status?dryRun=All").expect("a place");
+    let place = RequestPath::read("/apis/apps/v1/namespaces/n/deployments/a/status?dryRun=All").expect("a place");
     assert_eq!((&*place.namespace, &*place.name, &*place.subresource), ("n", "a", "status"));
     assert_eq!(place.object, "/apis/apps/v1/namespaces/n/deployments/a");
-    assert!(!Place::read("/api/v1/namespaces/n").is_some_and(|place| place.namespaced()));
+    assert!(!RequestPath::read("/api/v1/namespaces/n").is_some_and(|place| place.namespaced()));
     assert_eq!(tokens("$.a.b[0][\"c.d\"].e"), ["a", "b", "0", "c.d", "e"]);
 }

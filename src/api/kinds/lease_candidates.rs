@@ -22,7 +22,7 @@ impl Kind for LeaseCandidate {
             has_status: false,
             create_on_update: true,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: false, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: false, change: true, whole: 0 },
             ..Facts::new("coordination.k8s.io", "LeaseCandidate")
         }
     }

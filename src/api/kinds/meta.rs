@@ -162,7 +162,7 @@ fn foreign_finalizer(errors: &mut Errors, path: &Path<'_>, name: &str) {
 /// How often upstream validates the metadata in one write. Each pass reports its errors again, so responses contain
 /// duplicates. The number of passes depends on the kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MetaLooks {
+pub struct MetaPasses {
     /// Whether finalizers without a domain must be standard Kubernetes finalizers.
     pub finalizers: bool,
     /// Whether the update is validated a second time.
@@ -171,8 +171,12 @@ pub struct MetaLooks {
     pub whole: usize,
 }
 
-impl MetaLooks {
-    pub const ALL: MetaLooks = MetaLooks { finalizers: true, change: true, whole: 1 };
+/// The name in the first release.
+#[doc(hidden)]
+pub type MetaLooks = MetaPasses;
+
+impl MetaPasses {
+    pub const ALL: MetaPasses = MetaPasses { finalizers: true, change: true, whole: 1 };
 }
 
 const METADATA: Path<'static> = Path::new("metadata");

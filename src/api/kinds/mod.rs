@@ -103,7 +103,7 @@ pub struct Facts<'a> {
     /// Whether upstream's stored objects have details that responses don't show: see [`crate::codec::verbatim`].
     pub keeps_texts: bool,
     /// Which of upstream's repeated metadata checks apply to this kind.
-    pub meta_looks: meta::MetaLooks,
+    pub meta_looks: meta::MetaPasses,
     /// The fields that a write to the main resource resets. Field managers don't become their owners.
     pub reset: Reset,
     /// The fields that a write to the status subresource resets.
@@ -124,7 +124,7 @@ impl<'a> Facts<'a> {
             orphans_by_default: false,
             generates_names: true,
             keeps_texts: false,
-            meta_looks: meta::MetaLooks::ALL,
+            meta_looks: meta::MetaPasses::ALL,
             reset: reset::STATUS,
             reset_by_status: reset::SPEC,
         }
@@ -320,7 +320,10 @@ pub fn reset_status(object: &mut Value) {
 
 /// Copies `field` from `old` to `object`, or removes it if `old` doesn't have it.
 pub fn copy_field(object: &mut Value, old: &Value, field: &str) {
-    object.put(&[field], old.get(field).cloned());
+    // Most status updates leave the spec as it is, and comparing is several times cheaper than copying.
+    if object.get(field) != old.get(field) {
+        object.put(&[field], old.get(field).cloned());
+    }
 }
 
 /// Restores the spec from `old`, and the metadata that upstream's `ResetObjectMetaForStatus` restores.

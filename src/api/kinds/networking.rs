@@ -290,7 +290,7 @@ impl Kind for NetworkPolicy {
         Facts {
             has_status: false,
             counts_generation: true,
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new(GROUP, "NetworkPolicy")
         }
     }
@@ -536,7 +536,7 @@ impl ServiceCidr {
 impl Kind for ServiceCidr {
     fn facts(&self) -> Facts<'_> {
         Facts {
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             reset_by_status: reset::METADATA_AND_SPEC,
             ..Facts::new(GROUP, "ServiceCIDR")
         }

@@ -19,7 +19,7 @@ const GROUP: &str = "scheduling.k8s.io";
 const SPEC: Path<'static> = Path::new("spec");
 const MAX_TEMPLATES: usize = 8;
 const MAX_CLAIMS: usize = 4;
-const METADATA_CHECKS: meta::MetaLooks = meta::MetaLooks { whole: 0, ..meta::MetaLooks::ALL };
+const METADATA_CHECKS: meta::MetaPasses = meta::MetaPasses { whole: 0, ..meta::MetaPasses::ALL };
 
 /// The fields of groups and their templates whose alpha gates can't be enabled.
 const ALPHA_FIELDS: [&str; 5] =

@@ -28,7 +28,7 @@ impl Kind for PodDisruptionBudget {
             name_form: NameForm::PathSegment,
             counts_generation: true,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: false, change: false, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: false, change: false, whole: 0 },
             ..Facts::new("policy", "PodDisruptionBudget")
         }
     }

@@ -39,7 +39,7 @@ impl Kind for PriorityClass {
         Facts {
             has_status: false,
             counts_generation: true,
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new("scheduling.k8s.io", "PriorityClass")
         }
     }

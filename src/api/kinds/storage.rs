@@ -60,7 +60,7 @@ impl Kind for StorageClass {
     fn facts(&self) -> Facts<'_> {
         Facts {
             has_status: false,
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new(GROUP, "StorageClass")
         }
     }
@@ -170,7 +170,7 @@ impl Kind for CsiDriver {
         Facts {
             has_status: false,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new(GROUP, "CSIDriver")
         }
     }
@@ -290,7 +290,7 @@ impl Kind for CsiNode {
         Facts {
             has_status: false,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: true, change: false, whole: 2 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: false, whole: 2 },
             ..Facts::new(GROUP, "CSINode")
         }
     }
@@ -442,7 +442,7 @@ impl Kind for VolumeAttachment {
     fn facts(&self) -> Facts<'_> {
         Facts {
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: true, change: false, whole: 1 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: false, whole: 1 },
             reset_by_status: reset::METADATA_AND_SPEC,
             ..Facts::new(GROUP, "VolumeAttachment")
         }

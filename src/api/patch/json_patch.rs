@@ -139,7 +139,7 @@ struct Run<'o> {
 }
 
 /// The location that a path refers to.
-struct Place<'o, 'p> {
+struct Location<'o, 'p> {
     /// The list or map that contains the last path segment.
     container: &'o mut Value,
     step: Cow<'p, str>,
@@ -222,7 +222,7 @@ impl Run<'_> {
             "test" => self.test(field("path")?, value.unwrap_or(&Value::Null)),
             "copy" => {
                 let from = field("from")?;
-                let Place { container, step, .. } = self.find(from).ok_or_else(|| missing("from path", from))?;
+                let Location { container, step, .. } = self.find(from).ok_or_else(|| missing("from path", from))?;
                 let found =
                     get(container, &step).map_err(|why| misfit(format!("error in copy for from: '{from}': {why}")));
                 let value = found?.unwrap_or(&Value::Null);
@@ -243,7 +243,7 @@ impl Run<'_> {
         }
     }
 
-    fn find<'p>(&mut self, path: &'p str) -> Option<Place<'_, 'p>> {
+    fn find<'p>(&mut self, path: &'p str) -> Option<Location<'_, 'p>> {
         find(self.object, path, self.trace)
     }
 
@@ -305,7 +305,7 @@ impl Run<'_> {
     }
 }
 
-fn put(place: Place<'_, '_>, value: Value, moved: &mut usize) -> Result<(), Obstacle> {
+fn put(place: Location<'_, '_>, value: Value, moved: &mut usize) -> Result<(), Obstacle> {
     match place.container {
         Value::Object(map) => drop(map.insert(place.step.into_owned(), value)),
         Value::Array(list) if place.step == "-" => list.push(value),
@@ -323,7 +323,7 @@ fn put(place: Place<'_, '_>, value: Value, moved: &mut usize) -> Result<(), Obst
     Ok(())
 }
 
-fn cut(place: Place<'_, '_>, moved: &mut usize) -> Result<(Value, usize), Obstacle> {
+fn cut(place: Location<'_, '_>, moved: &mut usize) -> Result<(Value, usize), Obstacle> {
     let key = &*place.step;
     let value = match place.container {
         Value::Object(map) => {
@@ -360,7 +360,7 @@ fn levels(path: &str) -> usize {
 }
 
 /// Resolves a path. Returns None if a list or map on the path is missing.
-fn find<'o, 'p>(object: &'o mut Value, path: &'p str, trace: bool) -> Option<Place<'o, 'p>> {
+fn find<'o, 'p>(object: &'o mut Value, path: &'p str, trace: bool) -> Option<Location<'o, 'p>> {
     let mut steps = steps(path).peekable();
     let mut at = object;
     let mut depth = 0;
@@ -368,7 +368,7 @@ fn find<'o, 'p>(object: &'o mut Value, path: &'p str, trace: bool) -> Option<Pla
         let step = unescape(step);
         depth += 1;
         if steps.peek().is_none() {
-            return Some(Place { container: at, step, depth });
+            return Some(Location { container: at, step, depth });
         }
         at = match at {
             Value::Object(map) => map.get_mut(&*step)?,

@@ -100,7 +100,7 @@ pub fn apply(
             settle(target, node, patched, findings, validation)
         }
         PatchKind::Strategic => strategic_merge(target, node, current, body, validation),
-        PatchKind::Apply => Err(ApiError::internal("an applied configuration is no patch")),
+        PatchKind::Apply => Err(ApiError::internal("server-side apply needs a field manager, and can't be run as a patch")),
     }
 }
 
@@ -145,7 +145,7 @@ pub fn apply_to_custom(
             findings
         }
         PatchKind::Strategic | PatchKind::Apply => {
-            return Err(ApiError::internal("custom resources have JSON patches and merge patches"));
+            return Err(ApiError::internal("custom resources support only JSON patches and merge patches here"));
         }
     };
     // Errors quote the patched object before pruning, so `conform` works on a copy.
@@ -306,7 +306,7 @@ fn strategic_merge(
         return Ok(Patched { object: current.clone(), warnings: Vec::new() });
     };
     let Value::Object(original) = current.clone() else {
-        return Err(ApiError::internal("an object to patch is a map"));
+        return Err(ApiError::internal("the object to patch is not a JSON object"));
     };
     let mut warnings = Report::of_findings();
     let mut object = Value::Object(strategic::merge(node, original, patch, &mut warnings)?);

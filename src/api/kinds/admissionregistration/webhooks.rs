@@ -23,7 +23,7 @@ pub static KINDS: &[&dyn Kind] = &[
 ];
 
 /// Validates only the metadata of the new object as a whole, and accepts any finalizer.
-pub const WHOLE_ONLY: meta::MetaLooks = meta::MetaLooks { finalizers: false, change: false, whole: 1 };
+pub const WHOLE_ONLY: meta::MetaPasses = meta::MetaPasses { finalizers: false, change: false, whole: 1 };
 
 const FAILURE_POLICIES: &[&str] = &["Fail", "Ignore"];
 const MATCH_POLICIES: &[&str] = &["Equivalent", "Exact"];
@@ -69,22 +69,22 @@ impl Kind for WebhookConfiguration {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        self.check(object, Looks { conditions: true, ..Looks::after(&Value::Null) }, errors);
+        self.check(object, ValidationOptions { conditions: true, ..ValidationOptions::after(&Value::Null) }, errors);
     }
 
     /// Skips unchanged match conditions: they were compiled when they were first written.
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        let looks = Looks::after(old);
+        let options = ValidationOptions::after(old);
         let (new, old) = (object.list_at(&["webhooks"]), old.list_at(&["webhooks"]));
         let same = |(a, b): (&Value, &Value)| a.get("matchConditions") == b.get("matchConditions");
         let conditions = new.len() != old.len() || !new.iter().zip(old).all(same);
-        self.check(object, Looks { conditions, ..looks }, errors);
+        self.check(object, ValidationOptions { conditions, ..options }, errors);
     }
 }
 
 /// What is checked. Configurations of old clusters may break some rules, and can still be updated.
 #[derive(Clone, Copy)]
-struct Looks {
+struct ValidationOptions {
     conditions: bool,
     side_effects: &'static [&'static str],
     /// Each webhook must support a known version of `AdmissionReview`.
@@ -93,15 +93,15 @@ struct Looks {
     names: bool,
 }
 
-impl Looks {
+impl ValidationOptions {
     /// The rules that the existing configuration keeps.
-    fn after(old: &Value) -> Looks {
+    fn after(old: &Value) -> ValidationOptions {
         let hooks = old.list_at(&["webhooks"]);
         let is_harmless = |hook: &Value| SIDE_EFFECTS.contains(&hook.text_at(&["sideEffects"]));
         let knows_version = |hook: &Value| hook.list_at(&["admissionReviewVersions"]).iter().any(is_known_version);
         let has_versions = |hook: &&Value| !hook.list_at(&["admissionReviewVersions"]).is_empty();
         let names: HashSet<&str> = hooks.iter().map(|hook| hook.text_at(&["name"])).collect();
-        Looks {
+        ValidationOptions {
             conditions: false,
             side_effects: if hooks.iter().all(is_harmless) { SIDE_EFFECTS } else { ALL_SIDE_EFFECTS },
             versions: hooks.iter().filter(has_versions).all(knows_version),
@@ -115,21 +115,21 @@ fn is_known_version(version: &Value) -> bool {
 }
 
 impl WebhookConfiguration {
-    fn check(&self, object: &Value, looks: Looks, errors: &mut Errors) {
+    fn check(&self, object: &Value, options: ValidationOptions, errors: &mut Errors) {
         let list = Path::new("webhooks");
         let mut seen = HashSet::new();
         for (i, hook) in object.list_at(&["webhooks"]).iter().enumerate() {
             let path = list.index(i);
             let name = hook.text_at(&["name"]);
-            self.check_hook(hook, looks, &path, errors);
-            check_review_versions(hook, looks.versions, &path.child("admissionReviewVersions"), errors);
-            if looks.names && !name.is_empty() && !seen.insert(name) {
+            self.check_hook(hook, options, &path, errors);
+            check_review_versions(hook, options.versions, &path.child("admissionReviewVersions"), errors);
+            if options.names && !name.is_empty() && !seen.insert(name) {
                 errors.duplicate(&path.child("name"), name);
             }
         }
     }
 
-    fn check_hook(&self, hook: &Value, looks: Looks, path: &Path<'_>, errors: &mut Errors) {
+    fn check_hook(&self, hook: &Value, options: ValidationOptions, path: &Path<'_>, errors: &mut Errors) {
         check_full_name(hook.text_at(&["name"]), &path.child("name"), errors);
         let rules = path.child("rules");
         for (i, rule) in hook.list_at(&["rules"]).iter().enumerate() {
@@ -138,10 +138,10 @@ impl WebhookConfiguration {
         check_choice(hook, "failurePolicy", FAILURE_POLICIES, path, errors);
         check_choice(hook, "matchPolicy", MATCH_POLICIES, path, errors);
         if hook.at(&["sideEffects"]).is_none() {
-            let detail = format!("must specify one of {}", looks.side_effects.join(", "));
+            let detail = format!("must specify one of {}", options.side_effects.join(", "));
             errors.required(&path.child("sideEffects"), detail);
         }
-        check_choice(hook, "sideEffects", looks.side_effects, path, errors);
+        check_choice(hook, "sideEffects", options.side_effects, path, errors);
         if let Some(seconds) = hook.int_at(&["timeoutSeconds"]).filter(|n| !(1..=30).contains(n)) {
             let detail = "the timeout value must be between 1 and 30 seconds";
             errors.invalid(&path.child("timeoutSeconds"), seconds, detail);
@@ -157,7 +157,7 @@ impl WebhookConfiguration {
         let config = path.child("clientConfig");
         let place = (hook.at(&["clientConfig", "url"]), hook.at(&["clientConfig", "service"]));
         check_place(place, "exactly one of url or service is required", &config, errors);
-        if looks.conditions {
+        if options.conditions {
             check_match_conditions(hook, &Scope::condition(false), path, errors);
         }
     }

@@ -86,7 +86,7 @@ impl Kind for CustomResourceDefinition {
             name_form: NameForm::Own,
             counts_generation: true,
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: false, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: false, change: true, whole: 0 },
             ..Facts::new("apiextensions.k8s.io", "CustomResourceDefinition")
         }
     }

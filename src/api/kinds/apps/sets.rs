@@ -22,7 +22,7 @@ use crate::object::Fields;
 
 pub static KINDS: &[&dyn Kind] = &[&DaemonSet, &StatefulSet];
 
-const LOOKS: meta::MetaLooks = meta::MetaLooks { finalizers: true, change: true, whole: 0 };
+const LOOKS: meta::MetaPasses = meta::MetaPasses { finalizers: true, change: true, whole: 0 };
 
 pub struct DaemonSet;
 

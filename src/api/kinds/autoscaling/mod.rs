@@ -297,7 +297,7 @@ pub fn default_metrics() -> Value {
 impl Kind for HorizontalPodAutoscaler {
     fn facts(&self) -> Facts<'_> {
         Facts {
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new("autoscaling", "HorizontalPodAutoscaler")
         }
     }

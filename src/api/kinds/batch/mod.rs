@@ -674,7 +674,7 @@ impl Kind for CronJob {
     fn facts(&self) -> Facts<'_> {
         Facts {
             counts_generation: true,
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new("batch", "CronJob")
         }
     }

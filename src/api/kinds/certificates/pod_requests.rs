@@ -34,7 +34,7 @@ impl Kind for PodCertificateRequest {
     fn facts(&self) -> Facts<'_> {
         Facts {
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { whole: 0, ..meta::MetaLooks::ALL },
+            meta_looks: meta::MetaPasses { whole: 0, ..meta::MetaPasses::ALL },
             reset: reset::NOTHING,
             ..Facts::new(GROUP, "PodCertificateRequest")
         }

@@ -156,7 +156,7 @@ impl Kind for EndpointSlice {
         Facts {
             has_status: false,
             counts_generation: true,
-            meta_looks: meta::MetaLooks { finalizers: true, change: false, whole: 1 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: false, whole: 1 },
             ..Facts::new("discovery.k8s.io", "EndpointSlice")
         }
     }

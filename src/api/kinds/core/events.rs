@@ -74,7 +74,7 @@ impl Kind for Event {
             name_form: if self.strict { NameForm::Subdomain } else { NameForm::PathSegment },
             has_status: false,
             create_on_update: true,
-            meta_looks: meta::MetaLooks { finalizers: self.strict, change: self.strict, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: self.strict, change: self.strict, whole: 0 },
             ..Facts::new(self.group, "Event")
         }
     }

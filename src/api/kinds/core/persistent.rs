@@ -147,7 +147,7 @@ impl PersistentVolume {
 impl Kind for PersistentVolume {
     fn facts(&self) -> Facts<'_> {
         Facts {
-            meta_looks: meta::MetaLooks { finalizers: true, change: false, whole: 2 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: false, whole: 2 },
             ..Facts::new("", "PersistentVolume")
         }
     }
@@ -387,7 +387,7 @@ fn settle_data_source(object: &mut Value, old: Option<&Value>) {
 impl Kind for PersistentVolumeClaim {
     fn facts(&self) -> Facts<'_> {
         Facts {
-            meta_looks: meta::MetaLooks { whole: 2, ..meta::MetaLooks::ALL },
+            meta_looks: meta::MetaPasses { whole: 2, ..meta::MetaPasses::ALL },
             ..Facts::new("", "PersistentVolumeClaim")
         }
     }

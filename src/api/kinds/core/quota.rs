@@ -155,7 +155,7 @@ impl ResourceQuota {
 impl Kind for ResourceQuota {
     fn facts(&self) -> Facts<'_> {
         Facts {
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new("", "ResourceQuota")
         }
     }
@@ -314,7 +314,7 @@ impl Kind for LimitRange {
         Facts {
             has_status: false,
             create_on_update: true,
-            meta_looks: meta::MetaLooks { finalizers: true, change: false, whole: 1 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: false, whole: 1 },
             ..Facts::new("", "LimitRange")
         }
     }

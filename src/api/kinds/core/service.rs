@@ -77,7 +77,7 @@ impl Kind for Service {
         Facts {
             name_form: NameForm::Label,
             create_on_update: true,
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new("", "Service")
         }
     }

@@ -23,7 +23,7 @@ impl Kind for ResourcePoolStatusRequest {
     fn facts(&self) -> Facts<'_> {
         Facts {
             unconditional_update: false,
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             reset_by_status: reset::METADATA_AND_SPEC,
             ..Facts::new(GROUP, "ResourcePoolStatusRequest")
         }

@@ -60,7 +60,7 @@ impl Kind for ResourceSlice {
         Facts {
             has_status: false,
             counts_generation: true,
-            meta_looks: meta::MetaLooks { finalizers: true, change: true, whole: 0 },
+            meta_looks: meta::MetaPasses { finalizers: true, change: true, whole: 0 },
             ..Facts::new(GROUP, "ResourceSlice")
         }
     }

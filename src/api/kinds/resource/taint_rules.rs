@@ -22,7 +22,7 @@ impl Kind for DeviceTaintRule {
     fn facts(&self) -> Facts<'_> {
         Facts {
             counts_generation: true,
-            meta_looks: meta::MetaLooks { whole: 0, ..meta::MetaLooks::ALL },
+            meta_looks: meta::MetaPasses { whole: 0, ..meta::MetaPasses::ALL },
             reset_by_status: reset::METADATA_AND_SPEC,
             ..Facts::new(GROUP, "DeviceTaintRule")
         }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::resources::{amounts, fits_whole_pod, is_huge_pages, is_sidecar, restarting_policies};
 use super::security::check_security_context;
 use super::volumes::{Volumes, descending_path};
-use super::{Latitude, probes};
+use super::{ValidationOptions, probes};
 use crate::features::{Gate, Gates};
 use crate::field::{ErrorKind, Errors, Lazy, MAX_ERRORS, Path};
 use crate::kinds::core::endpoints::PROTOCOLS;
@@ -22,13 +22,13 @@ pub struct Pod<'p> {
     pub volumes: Volumes<'p>,
     /// The names in `spec.resourceClaims`.
     claims: BTreeSet<&'p str>,
-    pub latitude: &'p Latitude,
+    pub options: &'p ValidationOptions,
 }
 
 impl<'p> Pod<'p> {
-    pub fn new(spec: &'p Value, volumes: Volumes<'p>, latitude: &'p Latitude) -> Pod<'p> {
+    pub fn new(spec: &'p Value, volumes: Volumes<'p>, options: &'p ValidationOptions) -> Pod<'p> {
         let claims = spec.list_at(&["resourceClaims"]).iter().map(|claim| claim.text_at(&["name"]));
-        Pod { spec, volumes, claims: claims.filter(|name| !name.is_empty()).collect(), latitude }
+        Pod { spec, volumes, claims: claims.filter(|name| !name.is_empty()).collect(), options }
     }
 
     pub fn grace_period(&self) -> Option<i64> {
@@ -58,7 +58,7 @@ pub fn check_containers(pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors) {
         check_common(container, pod, &at, errors);
         duplicate_name(&mut seen, container.text_at(&["name"]), &at, errors);
         probes::check_running(container, pod, &at, errors);
-        check_restart_policy(container, pod.latitude.gates, &at, errors);
+        check_restart_policy(container, pod.options.gates, &at, errors);
     }
     host_port_conflicts(containers, path, errors);
 }
@@ -68,7 +68,7 @@ pub fn check_init_containers(pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors
     for (i, container) in pod.spec.list_at(&["initContainers"]).iter().enumerate() {
         let at = path.index(i);
         check_common(container, pod, &at, errors);
-        let gates = pod.latitude.gates;
+        let gates = pod.options.gates;
         if is_sidecar(container) && !gates.is_on(Gate::RestartAllContainersOnContainerExits) {
             if !container.list_at(&["restartPolicyRules"]).is_empty() {
                 let detail = "restartPolicyRules are not allowed for init containers with restart policy Always";
@@ -93,7 +93,7 @@ pub fn check_init_containers(pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors
                 }
             }
             let list = at.child("resizePolicy");
-            for j in restarting_policies(container).filter(|_| !pod.latitude.any_resize_restart) {
+            for j in restarting_policies(container).filter(|_| !pod.options.any_resize_restart) {
                 let at = list.index(j);
                 let detail = "must not be set to 'RestartContainer' for non-sidecar initContainers";
                 errors.invalid(&at.child("restartPolicy"), "RestartContainer", detail);
@@ -174,7 +174,7 @@ fn check_common(container: &Value, pod: &Pod<'_>, path: &Path<'_>, errors: &mut 
         other => errors.not_supported(&policy, other, &["File", "FallbackToLogsOnError"]),
     }
     check_ports(container.list_at(&["ports"]), &path.child("ports"), errors);
-    check_env(container.list_at(&["env"]), pod.latitude.gates, &path.child("env"), errors);
+    check_env(container.list_at(&["env"]), pod.options.gates, &path.child("env"), errors);
     check_env_from(container.list_at(&["envFrom"]), &path.child("envFrom"), errors);
     check_mounts(container, pod, &path.child("volumeMounts"), errors);
     check_devices(container, pod, &path.child("volumeDevices"), errors);
@@ -587,7 +587,7 @@ pub fn check_resources(owner: &Value, pod: &Pod<'_>, whole: bool, path: &Path<'_
             }
             if is_huge_pages(name) {
                 pages = true;
-                if !pod.latitude.any_huge_pages && amount.is_some_and(|amount| !divides(name, amount)) {
+                if !pod.options.any_huge_pages && amount.is_some_and(|amount| !divides(name, amount)) {
                     let text = value.as_str().unwrap_or_default();
                     errors.invalid(&key, text, format!("{text} is not positive integer multiple of {name}"));
                 }

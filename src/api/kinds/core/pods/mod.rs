@@ -1,7 +1,7 @@
 //! Pods, and the pod templates that workloads carry.
 //!
 //! Validation is split into modules by subject. Checks take a part of the pod, its field path and the enclosing pod.
-//! [`Latitude`] tells them whether the spec belongs to a pod or a template, and which invalid values the old object
+//! [`ValidationOptions`] tells them whether the spec belongs to a pod or a template, and which invalid values the old object
 //! already had.
 
 use serde_json::Value;
@@ -39,9 +39,13 @@ pub(crate) use template::drop_stop_signals;
 pub use template::{drop_disabled_fields, validate_template, validate_template_metadata};
 pub use warnings::warnings;
 
+/// The name in the first release.
+#[doc(hidden)]
+pub type Latitude = ValidationOptions;
+
 /// Relaxed validation rules, for templates and for updates of objects that already have an invalid value.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Latitude {
+pub struct ValidationOptions {
     /// The spec belongs to a pod, not to a template.
     pod: bool,
     /// The gates that are on, and those whose features the old object uses.
@@ -59,16 +63,16 @@ pub struct Latitude {
     any_user_devices: bool,
 }
 
-impl Latitude {
+impl ValidationOptions {
     /// `old` is the existing pod or template on update, `None` on creation.
-    fn of(old: Option<&Value>, pod: bool, gates: Gates) -> Latitude {
+    fn of(old: Option<&Value>, pod: bool, gates: Gates) -> ValidationOptions {
         let Some(old) = old else {
             let merged_spread_keys = scheduling::merges_spread_keys(gates);
-            return Latitude { pod, gates, merged_spread_keys, ..Latitude::default() };
+            return ValidationOptions { pod, gates, merged_spread_keys, ..ValidationOptions::default() };
         };
         let empty = Value::Null;
         let spec = old.at(&["spec"]).unwrap_or(&empty);
-        Latitude {
+        ValidationOptions {
             pod,
             gates: with_used(gates, spec),
             merged_spread_keys: scheduling::has_merged_spread_keys(spec, gates),

@@ -10,7 +10,7 @@ use super::subresources::{self, grace_period};
 use super::template::{PodTemplate, drop_stop_signals};
 use super::update::{check_pod, check_update};
 use super::warnings::{app_armor_warning, warnings};
-use super::{Latitude, status};
+use super::{ValidationOptions, status};
 use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path};
 use crate::kinds::default_gates::prepare_with_default_gates;
@@ -102,7 +102,7 @@ impl Kind for Pod {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        check_pod(object, &Latitude::of(None, true, errors.gates()), errors);
+        check_pod(object, &ValidationOptions::of(None, true, errors.gates()), errors);
         let spec_path = Path::new("spec");
         let spec = object.at(&["spec"]).unwrap_or(&Value::Null);
         check_label_key_count(spec, &spec_path, errors);

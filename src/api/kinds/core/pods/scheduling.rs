@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Value, json};
 
-use super::Latitude;
+use super::ValidationOptions;
 use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path, abridged};
 use crate::kinds::core::pod_parts::{self, about_a_value, leniently};
@@ -63,11 +63,11 @@ pub fn has_odd_spread(spec: &Value) -> bool {
     !found.is_empty()
 }
 
-pub fn check_affinity(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+pub fn check_affinity(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let node = path.child("nodeAffinity");
     if let Some(selector) = spec.at(&["affinity", "nodeAffinity", REQUIRED]) {
         let at = node.child(REQUIRED);
-        leniently(latitude.any_node_values, errors, |errors| pod_parts::node_selector(errors, &at, selector));
+        leniently(options.any_node_values, errors, |errors| pod_parts::node_selector(errors, &at, selector));
     }
     let list = node.child(PREFERRED);
     for (i, term) in spec.list_at(&["affinity", "nodeAffinity", PREFERRED]).iter().enumerate() {
@@ -83,12 +83,12 @@ pub fn check_affinity(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors
             let list_path = path.child(list);
             let at = list_path.index(i);
             if list == REQUIRED {
-                check_pod_term(term, &at, latitude, errors);
+                check_pod_term(term, &at, options, errors);
             } else {
                 check_weight(term, &at, errors);
                 let empty = Value::Null;
                 let inner = term_of(term).unwrap_or(&empty);
-                check_pod_term(inner, &at.child("podAffinityTerm"), latitude, errors);
+                check_pod_term(inner, &at.child("podAffinityTerm"), options, errors);
             }
         }
     }
@@ -101,11 +101,11 @@ fn check_weight(term: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_pod_term(term: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+fn check_pod_term(term: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     for field in ["labelSelector", "namespaceSelector"] {
         if let Some(selector) = term.at(&[field]) {
             let at = path.child(field);
-            leniently(latitude.any_pod_values, errors, |errors| meta::label_selector(errors, &at, selector));
+            leniently(options.any_pod_values, errors, |errors| meta::label_selector(errors, &at, selector));
         }
     }
     for namespace in term.list_at(&["namespaces"]).iter().filter_map(Value::as_str) {
@@ -202,7 +202,7 @@ pub fn has_merged_spread_keys(spec: &Value, gates: Gates) -> bool {
 const ACTIONS: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];
 const POSITIVE: &str = "must be greater than zero";
 
-pub fn check_spread_constraints(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+pub fn check_spread_constraints(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let constraints = spec.list_at(&["topologySpreadConstraints"]);
     let pair =
         |constraint: &'_ Value| ["topologyKey", "whenUnsatisfiable"].map(|f| constraint.text_at(&[f]).to_owned());
@@ -240,12 +240,12 @@ pub fn check_spread_constraints(spec: &Value, path: &Path<'_>, latitude: &Latitu
                 errors.not_supported(&at.child(field), policy, &["Honor", "Ignore"]);
             }
         }
-        if latitude.merged_spread_keys {
+        if options.merged_spread_keys {
             check_label_keys(constraint, &at, errors);
         } else {
             check_unmerged_keys(constraint, &at, errors);
         }
-        if let Some(selector) = constraint.at(&["labelSelector"]).filter(|_| !latitude.any_spread_selector) {
+        if let Some(selector) = constraint.at(&["labelSelector"]).filter(|_| !options.any_spread_selector) {
             meta::label_selector(errors, &at.child("labelSelector"), selector);
         }
     }

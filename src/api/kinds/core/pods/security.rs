@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use serde_json::{Value, json};
 
-use super::Latitude;
+use super::ValidationOptions;
 use super::volumes::descending_path;
 use crate::features::Gate;
 use crate::field::{Errors, Lazy, Path, go_quote};
@@ -71,7 +71,7 @@ pub fn check_security_context(container: &Value, spec: &Value, path: &Path<'_>, 
 }
 
 /// Validates the pod-level security context.
-pub fn check_pod_security_context(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+pub fn check_pod_security_context(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let Some(context) = spec.at(&["securityContext"]) else { return };
     check_ids(context, &["fsGroup", "runAsUser", "runAsGroup"], path, errors);
     let groups = path.child("supplementalGroups");
@@ -82,14 +82,14 @@ pub fn check_pod_security_context(spec: &Value, path: &Path<'_>, latitude: &Lati
         let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
         errors.invalid(&path.child("shareProcessNamespace"), true, detail);
     }
-    check_sysctls(spec, &path.child("sysctls"), latitude, errors);
+    check_sysctls(spec, &path.child("sysctls"), options, errors);
     one_of(context, "fsGroupChangePolicy", &["Always", "OnRootMismatch"], path, errors);
     check_profile(context, "seccompProfile", "seccomp", path, errors);
     check_windows_options(context, path, errors);
     check_profile(context, "appArmorProfile", "AppArmor", path, errors);
     one_of(context, "supplementalGroupsPolicy", &["Merge", "Strict"], path, errors);
     let policies: &[&str] =
-        if latitude.gates.is_on(Gate::SELinuxMount) { &["MountOption", "Recursive"] } else { &["Recursive"] };
+        if options.gates.is_on(Gate::SELinuxMount) { &["MountOption", "Recursive"] } else { &["Recursive"] };
     one_of(context, "seLinuxChangePolicy", policies, path, errors);
 }
 
@@ -158,7 +158,7 @@ fn namespace_of(sysctl: &str) -> &'static str {
     }
 }
 
-fn check_sysctls(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+fn check_sysctls(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let mut seen = HashSet::new();
     for (i, sysctl) in spec.list_at(&["securityContext", "sysctls"]).iter().enumerate() {
         let at = path.index(i);
@@ -173,7 +173,7 @@ fn check_sysctls(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mu
         } else if repeated {
             errors.duplicate(&at, name);
         }
-        if let Some(field) = host_sysctl(spec, name).filter(|_| !latitude.any_host_sysctls) {
+        if let Some(field) = host_sysctl(spec, name).filter(|_| !options.any_host_sysctls) {
             errors.invalid(&at, name, format!("may not be specified when '{field}' is true"));
         }
     }

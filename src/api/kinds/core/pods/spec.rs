@@ -9,7 +9,7 @@ use super::resources::{aggregate, amounts, is_huge_pages};
 use super::scheduling::{check_affinity, check_spread_constraints};
 use super::security::{check_os, check_pod_security_context};
 use super::volumes::check_volumes;
-use super::{Latitude, security};
+use super::{ValidationOptions, security};
 use crate::features::Gate;
 use crate::field::{Errors, Path};
 use crate::kinds::core::pod_parts;
@@ -17,13 +17,13 @@ use crate::kinds::{go_struct, meta, names, quantity};
 use crate::object::Fields;
 
 /// Validates a pod spec. `pod` is the name of the pod, or `None` for a template.
-pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let text = |field: &str| spec.text_at(&[field]);
     if spec.at(&["terminationGracePeriodSeconds"]).is_none() {
         errors.required(&path.child("terminationGracePeriodSeconds"), "");
     }
-    let volumes = check_volumes(spec, pod, &path.child("volumes"), latitude, errors);
-    let whole = Pod::new(spec, volumes, latitude);
+    let volumes = check_volumes(spec, pod, &path.child("volumes"), options, errors);
+    let whole = Pod::new(spec, volumes, options);
     check_resource_claims(spec, &path.child("resourceClaims"), errors);
     check_containers(&whole, &path.child("containers"), errors);
     check_init_containers(&whole, &path.child("initContainers"), errors);
@@ -31,15 +31,15 @@ pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, latitude: &L
     if spec.at(&["resources"]).is_some() && errors.gates().is_on(Gate::PodLevelResources) {
         check_whole_resources(&whole, &path.child("resources"), errors);
     }
-    check_host_network(spec, path, latitude, errors);
+    check_host_network(spec, path, options, errors);
     enumerated(text("restartPolicy"), &["Always", "OnFailure", "Never"], &path.child("restartPolicy"), errors);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     enumerated(text("dnsPolicy"), &policies, &path.child("dnsPolicy"), errors);
     if let Some(selector) = spec.at(&["nodeSelector"]) {
         meta::labels(errors, &path.child("nodeSelector"), selector);
     }
-    check_pod_security_context(spec, &path.child("securityContext"), latitude, errors);
-    check_affinity(spec, &path.child("affinity"), latitude, errors);
+    check_pod_security_context(spec, &path.child("securityContext"), options, errors);
+    check_affinity(spec, &path.child("affinity"), options, errors);
     check_dns(spec, &path.child("dnsConfig"), errors);
     let gates = path.child("readinessGates");
     for (i, gate) in spec.list_at(&["readinessGates"]).iter().enumerate() {
@@ -48,9 +48,9 @@ pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, latitude: &L
         names::invalid_each(errors, &at.child("conditionType"), kind, names::qualified_name(kind));
     }
     check_scheduling_gates(spec, &path.child("schedulingGates"), errors);
-    check_spread_constraints(spec, &path.child("topologySpreadConstraints"), latitude, errors);
+    check_spread_constraints(spec, &path.child("topologySpreadConstraints"), options, errors);
     security::check_host_process(spec, path, errors);
-    check_host_users(spec, path, latitude, errors);
+    check_host_users(spec, path, options, errors);
     check_hostname_override(spec, path, errors);
     let form = |field: &str, check: names::Check, errors: &mut Errors| {
         if !text(field).is_empty() {
@@ -166,7 +166,7 @@ fn check_whole_resources(pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors) {
 }
 
 /// With `hostNetwork`, `hostPort` must match `containerPort`.
-fn check_host_network(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+fn check_host_network(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     if spec.bool_at(&["hostNetwork"]) != Some(true) {
         return;
     }
@@ -177,7 +177,7 @@ fn check_host_network(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors
         for (j, port) in container.list_at(&["ports"]).iter().enumerate() {
             let number = |field: &str| port.int_at(&[field]).unwrap_or_default();
             let (host, own) = (number("hostPort"), number("containerPort"));
-            if (latitude.pod || host != 0) && host != own {
+            if (options.pod || host != 0) && host != own {
                 let at = ports.index(j);
                 let detail = "must match `containerPort` when `hostNetwork` is true";
                 errors.invalid(&at.child("hostPort"), host, detail);
@@ -247,7 +247,7 @@ fn check_scheduling_gates(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
 }
 
 /// A pod with its own user namespace can't share the host's network, PID or IPC namespace, or use block devices.
-fn check_host_users(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+fn check_host_users(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     const DETAIL: &str = "when `hostUsers` is false";
     if spec.bool_at(&["hostUsers"]) != Some(false) {
         return;
@@ -257,7 +257,7 @@ fn check_host_users(spec: &Value, path: &Path<'_>, latitude: &Latitude, errors: 
             errors.forbidden(&path.child(shown), DETAIL);
         }
     }
-    for (list, i, container) in security::containers(spec).filter(|_| !latitude.any_user_devices) {
+    for (list, i, container) in security::containers(spec).filter(|_| !options.any_user_devices) {
         if !container.list_at(&["volumeDevices"]).is_empty() {
             let list = path.child(list);
             let at = list.index(i);

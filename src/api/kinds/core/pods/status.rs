@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::security::check_id;
 use super::update::check_annotation_change;
-use super::{Latitude, drop_stop_signals};
+use super::{ValidationOptions, drop_stop_signals};
 use crate::features::Gate;
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::{copy_field, meta, names, texts_of};
@@ -53,7 +53,7 @@ fn keep_observed_generations(status: &mut Value, before: &Value) {
 const OWN_CONDITIONS: &[&str] = &["PodScheduled", "Ready", "Initialized"];
 
 pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
-    check_annotation_change(pod, old, &Latitude::of(Some(old), true, errors.gates()), errors);
+    check_annotation_change(pod, old, &ValidationOptions::of(Some(old), true, errors.gates()), errors);
     let (status, before) = (&pod["status"], &old["status"]);
     check_observed_generation(status, &STATUS, errors);
     let conditions = STATUS.child("conditions");

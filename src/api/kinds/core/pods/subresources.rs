@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::admission::is_mirror;
 use super::resources::{Amounts, amounts, is_sidecar, qos_class, restarting_policies};
 use super::update::{check_annotation_change, check_pod};
-use super::{Latitude, drop_stop_signals};
+use super::{ValidationOptions, drop_stop_signals};
 use crate::error::ApiError;
 use crate::features::fields::has;
 use crate::features::{Gate, Gates};
@@ -47,9 +47,9 @@ pub fn validate_ephemeral_update(pod: &Value, old: &Value, errors: &mut Errors) 
         errors.clear();
         return errors.forbidden(&ROOT, "static pods do not support ephemeral containers");
     }
-    let latitude = Latitude::of(Some(old), true, errors.gates());
-    check_pod(pod, &latitude, errors);
-    check_annotation_change(pod, old, &latitude, errors);
+    let options = ValidationOptions::of(Some(old), true, errors.gates());
+    check_pod(pod, &options, errors);
+    check_annotation_change(pod, old, &options, errors);
     let path = SPEC.child("ephemeralContainers");
     let containers = pod.list_at(&["spec", "ephemeralContainers"]).iter().enumerate();
     let containers: HashMap<&str, (usize, &Value)> =
@@ -114,7 +114,7 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
         return errors.forbidden(&ROOT, why);
     }
     let start = errors.count();
-    check_pod(pod, &Latitude::of(Some(old), true, errors.gates()), errors);
+    check_pod(pod, &ValidationOptions::of(Some(old), true, errors.gates()), errors);
     let (spec, before) = (&pod["spec"], &old["spec"]);
     if qos_class(before) != qos_class(spec) {
         let class = pod.text_at(&["status", "qosClass"]);

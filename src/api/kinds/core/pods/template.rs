@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::Latitude;
+use super::ValidationOptions;
 use super::security::check_profile_annotations;
 use super::spec::check_spec;
 use super::update::check_pod_annotations;
@@ -17,13 +17,13 @@ use crate::object::Fields;
 /// Validates a template `{metadata, spec}`. On update, `old` is the existing template; some invalid values that it
 /// already has are still accepted.
 pub fn validate_template(template: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
-    let latitude = Latitude::of(old, false, errors.gates());
-    check_metadata(template, &latitude, path, errors);
+    let options = ValidationOptions::of(old, false, errors.gates());
+    check_metadata(template, &options, path, errors);
     let empty = Value::Null;
     let annotations = template.at(&["metadata", "annotations"]).unwrap_or(&empty);
     let spec = template.at(&["spec"]).unwrap_or(&empty);
     let spec_path = path.child("spec");
-    check_spec(spec, None, &spec_path, &latitude, errors);
+    check_spec(spec, None, &spec_path, &options, errors);
     check_profile_annotations(annotations, spec, &spec_path, errors);
     if !spec.list_at(&["ephemeralContainers"]).is_empty() {
         errors.forbidden(&spec_path.child("ephemeralContainers"), "ephemeral containers not allowed in pod template");
@@ -32,16 +32,16 @@ pub fn validate_template(template: &Value, old: Option<&Value>, path: &Path<'_>,
 
 /// Validates only the labels and annotations of a template.
 pub fn validate_template_metadata(template: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
-    check_metadata(template, &Latitude::of(old, false, errors.gates()), path, errors);
+    check_metadata(template, &ValidationOptions::of(old, false, errors.gates()), path, errors);
 }
 
-fn check_metadata(template: &Value, latitude: &Latitude, path: &Path<'_>, errors: &mut Errors) {
+fn check_metadata(template: &Value, options: &ValidationOptions, path: &Path<'_>, errors: &mut Errors) {
     if let Some(labels) = template.at(&["metadata", "labels"]) {
         meta::labels(errors, &path.child("labels"), labels);
     }
     let path = path.child("annotations");
     meta::annotations(errors, &path, template.at(&["metadata", "annotations"]).unwrap_or(&Value::Null));
-    check_pod_annotations(template, &path, latitude, errors);
+    check_pod_annotations(template, &path, options, errors);
 }
 
 /// Removes stop signals, whose gate can't be enabled, from a pod or template before it is written, unless `old` has one: it
@@ -72,7 +72,7 @@ impl Kind for PodTemplate {
         Facts {
             has_status: false,
             counts_generation: true,
-            meta_looks: meta::MetaLooks { whole: 0, ..meta::MetaLooks::ALL },
+            meta_looks: meta::MetaPasses { whole: 0, ..meta::MetaPasses::ALL },
             ..Facts::new("", "PodTemplate")
         }
     }

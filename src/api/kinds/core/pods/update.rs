@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::Latitude;
+use super::ValidationOptions;
 use super::containers::check_image_padding;
 use super::scheduling::REQUIRED;
 use super::security::{APP_ARMOR, check_security_annotations};
@@ -33,23 +33,23 @@ pub fn deletion_cost(pod: &Value) -> Result<i32, ()> {
 }
 
 /// Validates the pod-specific annotations of a pod or template.
-pub fn check_pod_annotations(pod: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+pub fn check_pod_annotations(pod: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let annotations = annotations(pod);
     let spec = pod.at(&["spec"]).unwrap_or(&Value::Null);
     if let Some(mirror) = annotations.get(MIRROR).filter(|_| spec.text_at(&["nodeName"]).is_empty()) {
         errors.invalid(&path.key(MIRROR), mirror, "must set spec.nodeName if mirror pod annotation is set");
     }
-    if deletion_cost(pod).is_err() && !latitude.any_deletion_cost && latitude.gates.is_on(Gate::PodDeletionCost) {
+    if deletion_cost(pod).is_err() && !options.any_deletion_cost && options.gates.is_on(Gate::PodDeletionCost) {
         errors.invalid(&path.key(DELETION_COST), &annotations[DELETION_COST], "must be a 32bit integer");
     }
     check_security_annotations(annotations, spec, path, errors);
 }
 
 /// Validates a pod, except for the metadata that all kinds have in common.
-pub fn check_pod(pod: &Value, latitude: &Latitude, errors: &mut Errors) {
+pub fn check_pod(pod: &Value, options: &ValidationOptions, errors: &mut Errors) {
     let spec = pod.at(&["spec"]).unwrap_or(&Value::Null);
-    check_pod_annotations(pod, &METADATA.child("annotations"), latitude, errors);
-    check_spec(spec, Some(pod.text_at(&["metadata", "name"])), &SPEC, latitude, errors);
+    check_pod_annotations(pod, &METADATA.child("annotations"), options, errors);
+    check_spec(spec, Some(pod.text_at(&["metadata", "name"])), &SPEC, options, errors);
     if spec.text_at(&["serviceAccountName"]).is_empty() {
         let volumes = SPEC.child("volumes");
         for (i, volume) in spec.list_at(&["volumes"]).iter().enumerate() {
@@ -74,7 +74,7 @@ pub fn check_pod(pod: &Value, latitude: &Latitude, errors: &mut Errors) {
 }
 
 /// Rejects changes of immutable annotations.
-pub fn check_annotation_change(pod: &Value, old: &Value, latitude: &Latitude, errors: &mut Errors) {
+pub fn check_annotation_change(pod: &Value, old: &Value, options: &ValidationOptions, errors: &mut Errors) {
     let path = METADATA.child("annotations");
     let (new, before) = (annotations(pod), annotations(old));
     let mut each = |key: &str, verb: &str| {
@@ -95,7 +95,7 @@ pub fn check_annotation_change(pod: &Value, old: &Value, latitude: &Latitude, er
             each(key, "add");
         }
     }
-    check_pod_annotations(pod, &path, latitude, errors);
+    check_pod_annotations(pod, &path, options, errors);
 }
 
 /// The mutable fields of a pod spec, as listed in the error message.
@@ -104,9 +104,9 @@ const MAY_CHANGE: &str = "`spec.containers[*].image`,`spec.initContainers[*].ima
                           `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
-    let latitude = Latitude::of(Some(old), true, errors.gates());
-    check_pod(pod, &latitude, errors);
-    check_annotation_change(pod, old, &latitude, errors);
+    let options = ValidationOptions::of(Some(old), true, errors.gates());
+    check_pod(pod, &options, errors);
+    check_annotation_change(pod, old, &options, errors);
     let (spec, before) = (&pod["spec"], &old["spec"]);
     for list in ["containers", "initContainers"] {
         if !check_container_change(spec, before, list, errors) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
-use super::Latitude;
+use super::ValidationOptions;
 use super::certificates::{check_pod_certificate, check_trust_bundle};
 use super::containers::{field_ref, pull_policy, resource_ref};
 use crate::field::{Errors, Path, abridged};
@@ -63,7 +63,7 @@ pub fn check_volumes<'v>(
     spec: &'v Value,
     pod: Option<&str>,
     path: &Path<'_>,
-    latitude: &Latitude,
+    options: &ValidationOptions,
     errors: &mut Errors,
 ) -> Volumes<'v> {
     let volumes = spec.list_at(&["volumes"]);
@@ -79,7 +79,7 @@ pub fn check_volumes<'v>(
     for (i, volume) in volumes.iter().enumerate() {
         let at = path.index(i);
         let before = errors.count();
-        check_type(volume, pod, &at, latitude, errors);
+        check_type(volume, pod, &at, options, errors);
         let name = volume.text_at(&["name"]);
         if name.is_empty() {
             errors.required(&at.child("name"), "");
@@ -102,14 +102,14 @@ pub fn check_volumes<'v>(
     usable
 }
 
-fn check_type(volume: &Value, pod: Option<&str>, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+fn check_type(volume: &Value, pod: Option<&str>, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let mut found = false;
     for (field, extra) in TYPES {
         let Some(source) = volume.at(&[field]) else { continue };
         if found {
             errors.forbidden(&path.child(extra), "may not specify more than 1 volume type");
         } else {
-            check_content(field, source, volume, pod, path, latitude, errors);
+            check_content(field, source, volume, pod, path, options, errors);
         }
         found = true;
         let name = volume.text_at(&["name"]);
@@ -131,7 +131,7 @@ fn check_content(
     volume: &Value,
     pod: Option<&str>,
     parent: &Path<'_>,
-    latitude: &Latitude,
+    options: &ValidationOptions,
     errors: &mut Errors,
 ) {
     if let Some((_, _, own, required)) = SOURCES.iter().find(|(field, ..)| *field == kind && kind != "csi") {
@@ -173,7 +173,7 @@ fn check_content(
         }
         "projected" => {
             file_mode(source, "defaultMode", &path, errors);
-            check_projections(source, &path, latitude, errors);
+            check_projections(source, &path, options, errors);
         }
         "csi" => {
             csi_driver_name(text("driver"), &path.child("driver"), errors);
@@ -196,7 +196,7 @@ fn check_content(
             }
         }
         "image" => {
-            if latitude.pod {
+            if options.pod {
                 require("reference", errors);
             }
             pull_policy(text("pullPolicy"), &path.child("pullPolicy"), errors);
@@ -293,7 +293,7 @@ fn downward_file(file: &Value, path: &Path<'_>, errors: &mut Errors) {
     file_mode(file, "mode", path, errors);
 }
 
-fn check_projections(projected: &Value, path: &Path<'_>, latitude: &Latitude, errors: &mut Errors) {
+fn check_projections(projected: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let mut taken = HashSet::new();
     let list = path.child("sources");
     for (i, source) in projected.list_at(&["sources"]).iter().enumerate() {
@@ -338,7 +338,7 @@ fn check_projections(projected: &Value, path: &Path<'_>, latitude: &Latitude, er
             }
             match token.text_at(&["path"]) {
                 "" => errors.required(&path.child("path"), ""),
-                text if !latitude.any_token_path => local_path(&path.child("path"), text, errors),
+                text if !options.any_token_path => local_path(&path.child("path"), text, errors),
                 _ => {}
             }
         }
