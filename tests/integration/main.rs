@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
 mod api;
+mod architecture;
 mod auth;
 mod clients;
 mod cluster;
