@@ -382,6 +382,7 @@ pub struct Errors {
     omitted: usize,
     warnings: Vec<String>,
     gates: Gates,
+    allows_privileged: Option<bool>,
 }
 
 /// The maximum number of errors that are kept.
@@ -396,9 +397,20 @@ impl Errors {
         Errors { gates, ..Errors::default() }
     }
 
-    /// Starts another validation under the same feature gates.
+    /// Decides whether containers may be privileged (`--allow-privileged`).
+    #[must_use]
+    pub fn allowing_privileged(self, allows: bool) -> Errors {
+        Errors { allows_privileged: Some(allows), ..self }
+    }
+
+    /// Starts another validation under the same settings.
     pub fn nested(&self) -> Errors {
-        Errors::under(self.gates)
+        Errors { allows_privileged: self.allows_privileged, ..Errors::under(self.gates) }
+    }
+
+    /// `None` if [`Errors::allowing_privileged`] has not decided it.
+    pub fn allows_privileged(&self) -> Option<bool> {
+        self.allows_privileged
     }
 
     /// The feature gates that decide what is valid.

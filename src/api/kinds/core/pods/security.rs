@@ -12,10 +12,10 @@ use crate::field::{Errors, Lazy, Path, go_quote};
 use crate::kinds::{go_struct, names};
 use crate::object::Fields;
 
-/// A setting of the process, as in kube-apiserver.
 static FORBIDS_PRIVILEGED: AtomicBool = AtomicBool::new(false);
 
-/// Refuses privileged containers from now on, in pods and templates.
+/// Refuses privileged containers from now on, in validations that don't decide it themselves. Those of a server do, with
+/// [`Errors::allowing_privileged`].
 pub fn forbid_privileged() {
     FORBIDS_PRIVILEGED.store(true, Relaxed);
 }
@@ -45,7 +45,8 @@ fn one_of(context: &Value, field: &str, known: &[&str], path: &Path<'_>, errors:
 
 pub fn check_security_context(container: &Value, spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     let Some(context) = container.at(&["securityContext"]) else { return };
-    if context.bool_at(&["privileged"]) == Some(true) && FORBIDS_PRIVILEGED.load(Relaxed) {
+    let allows_privileged = errors.allows_privileged().unwrap_or_else(|| !FORBIDS_PRIVILEGED.load(Relaxed));
+    if context.bool_at(&["privileged"]) == Some(true) && !allows_privileged {
         errors.forbidden(&path.child("privileged"), "disallowed by cluster policy");
     }
     check_ids(context, &["runAsUser", "runAsGroup"], path, errors);
