@@ -10,9 +10,8 @@ use kontiki_api::field::{aggregate, go_quote};
 use kontiki_base::config::ConfigError;
 use kontiki_base::request::RequestInfo;
 use kontiki_base::request::info::Selectors;
-use kontiki_limits::scheduler::{ByOwner, Owner};
+use kontiki_limits::{Budget, Owner};
 use kontiki_raft::Replica;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::authorization_config::{self, Member};
@@ -172,7 +171,7 @@ pub struct Authorizer {
     /// Started when the chain contains it for the first time.
     nodes: OnceLock<Arc<NodeAuthorizer>>,
     start_nodes: StartNodes,
-    confirmations: ByOwner<Semaphore>,
+    confirmations: Budget,
 }
 
 enum Link {
@@ -196,7 +195,7 @@ impl Authorizer {
             rbac,
             nodes: OnceLock::new(),
             start_nodes: Box::new(start_nodes),
-            confirmations: ByOwner::new(|| Semaphore::new(MAX_CONFIRMATIONS)),
+            confirmations: Budget::per_owner(MAX_CONFIRMATIONS),
         };
         authorizer.configure(config, content)?;
         Ok(authorizer)
@@ -257,7 +256,7 @@ impl Authorizer {
     pub async fn prepare_denial(&self, replica: &Replica) -> Result<(), ApiError> {
         let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
         let unconfirmed = || ApiError::unavailable("no quorum confirmed that the request is forbidden").retry_after(1);
-        let permit = timeout_at(deadline, self.confirmations.of(Owner::current()).acquire()).await;
+        let permit = timeout_at(deadline, self.confirmations.acquire(Owner::current(), 1)).await;
         let _permit = permit.map_err(|_| unconfirmed())?;
         let current = replica.read_barrier(deadline).await.map_err(|_| unconfirmed())?;
         // Events are published shortly after the state that they lead to.

@@ -2,22 +2,28 @@
 //!
 //! These threads have a lower scheduling priority, so small requests and Raft don't wait for them. Within the pool,
 //! each user gets up to half of the threads, and of the memory for decoded objects.
+//!
+//! A replica owns its [`Pool`]. The functions of this module find it as `tokio::spawn` finds its runtime: the threads of the
+//! replica [enter](Pool::enter) it. Other threads, such as those of commands, serve no clients and do the work themselves.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock};
+use std::io;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use kontiki_base::metrics::{Counted, add};
+use kontiki_base::metrics::Counted;
+use kontiki_base::user::User;
 use parking_lot::Mutex;
-use prometheus::IntGauge;
 use rustix::process::setpriority_process;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::scheduler::{ByOwner, Owner, Scheduler};
+use crate::budget::{Budget, Permit};
+use crate::metrics::METRICS;
+use crate::owner::Owner;
+use crate::scheduler::Scheduler;
 
 /// Minimum size of a large body or object, in bytes.
 pub const LARGE: usize = 32 << 10;
@@ -40,97 +46,113 @@ const LENGTHY: Duration = Duration::from_millis(5);
 /// How long the pool runs the writes to a table after a lengthy decision.
 const LENGTHY_MEMORY: Duration = Duration::from_secs(60);
 
-static POOL: LazyLock<Pool> = LazyLock::new(Pool::new);
+/// Clones share the same threads.
+#[derive(Clone)]
+pub struct Pool(Arc<Shared>);
 
-static WAITING: LazyLock<IntGauge> = LazyLock::new(|| {
-    let help = "Number of large requests that wait for memory for their decoded objects.";
-    add(IntGauge::new("kontiki_compute_requests_waiting", help))
-});
-
-/// The tables with lengthy decisions, and until when others are expected. Usually empty.
-static LENGTHY_TABLES: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
-
-struct Pool {
-    _threads: Runtime,
+struct Shared {
     scheduler: Scheduler,
-    /// The memory for decoded objects, and a permit for each kilobyte of it. An owner gets up to half.
-    kilobytes: usize,
-    memory: Semaphore,
-    memory_by_owner: ByOwner<Semaphore>,
+    /// For decoded objects, in kilobytes.
+    memory: Budget,
+    /// The tables with lengthy decisions, and until when others are expected. Usually empty.
+    lengthy_tables: Mutex<BTreeMap<String, Instant>>,
+}
+
+thread_local! {
+    static ENTERED: RefCell<Option<Pool>> = const { RefCell::new(None) };
 }
 
 impl Pool {
-    fn new() -> Pool {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    /// Starts the threads for a machine with this many cores. They end with the runtime.
+    pub fn start(cores: usize) -> io::Result<(Pool, Runtime)> {
+        // The threads exist before the pool that they enter.
+        let started = Arc::new(OnceLock::<Pool>::new());
+        let own = started.clone();
         let mut runtime = Builder::new_multi_thread();
-        runtime.worker_threads(THREADS_PER_CORE * cores).thread_name("compute").enable_time().on_thread_start(|| {
+        runtime.worker_threads(THREADS_PER_CORE * cores).thread_name("compute").enable_time();
+        runtime.on_thread_start(move || {
             // On Linux this applies to the current thread only. A failure affects only performance under load.
             let _ = setpriority_process(None, NICENESS);
+            own.wait().enter();
         });
-        // The server can't run without threads.
-        let threads = runtime.build().expect("threads for long computations");
-        let scheduler = Scheduler::new(threads.handle().clone(), THREADS_PER_CORE * cores / 2);
-        scheduler.register_metric("kontiki_compute_tasks_waiting");
+        let runtime = runtime.build()?;
         let kilobytes = (DECODED_BYTES_PER_TWO_CORES >> 10) * cores.div_ceil(2);
-        Pool {
-            _threads: threads,
-            scheduler,
-            kilobytes,
-            memory: Semaphore::new(kilobytes),
-            memory_by_owner: ByOwner::new(|| Semaphore::new(kilobytes / 2)),
-        }
+        let pool = Pool(Arc::new(Shared {
+            scheduler: Scheduler::new(runtime.handle().clone(), THREADS_PER_CORE * cores / 2),
+            memory: Budget::per_owner(kilobytes / 2).with_total(kilobytes),
+            lengthy_tables: Mutex::default(),
+        }));
+        Ok((started.get_or_init(|| pool).clone(), runtime))
+    }
+
+    /// Makes this the pool of the calling thread.
+    pub fn enter(&self) {
+        ENTERED.set(Some(self.clone()));
+    }
+
+    /// Undoes [`Pool::enter`].
+    pub fn exit(&self) {
+        ENTERED.with_borrow_mut(|entered| entered.take_if(|pool| Arc::ptr_eq(&pool.0, &self.0)));
+    }
+
+    /// The pool of the calling thread.
+    pub fn current() -> Option<Pool> {
+        ENTERED.with_borrow(Clone::clone)
+    }
+
+    pub fn scheduler(&self) -> &Scheduler {
+        &self.0.scheduler
+    }
+
+    /// Waits for this much memory, or for as much as there is.
+    async fn reserve(self, owner: Owner, kilobytes: usize) -> Reservation {
+        let _waiting = Counted::new(METRICS.compute_requests_waiting.clone());
+        let permit = self.0.memory.acquire(owner, kilobytes).await;
+        Reservation { pool: self, owner, kilobytes, _permit: permit }
     }
 }
 
 /// Runs a request on the pool, once its user has the memory for it. Its objects take `memory` bytes when they are decoded.
 pub async fn request<T: Send + 'static>(
-    user: &str,
+    user: &User,
     memory: usize,
     request: impl Future<Output = T> + Send + 'static,
 ) -> T {
-    // A part of a request that is on the pool already: requests that held memory and waited for more could deadlock.
-    if MEMORY.try_with(|_| ()).is_ok() {
-        return Box::pin(request).await;
-    }
-    let owner = Owner::new(user);
-    let memory = Memory::acquire(owner, memory >> 10).await;
+    // A part of a request that is on the pool already stays there: requests that held memory and waited for more could deadlock.
+    let Some(pool) = Pool::current().filter(|_| !is_in_request()) else { return Box::pin(request).await };
+    let owner = Owner::user(user);
+    let memory = pool.reserve(owner, memory >> 10).await;
     on_pool(owner, MEMORY.scope(RefCell::new(Some(memory)), request)).await
 }
 
 /// Waits for an external server, such as a webhook. A request on the pool releases its memory while it waits, so that a
 /// slow server doesn't block other requests. It decodes its objects again when it has the answer.
 pub async fn wait<T>(answer: impl Future<Output = T>) -> T {
-    let left = MEMORY.try_with(RefCell::take).ok().flatten().map(|memory| (memory.owner, memory.kilobytes));
+    let left =
+        MEMORY.try_with(RefCell::take).ok().flatten().map(|memory| (memory.pool, memory.owner, memory.kilobytes));
     let answer = answer.await;
-    if let Some((owner, kilobytes)) = left {
-        let memory = Memory::acquire(owner, kilobytes).await;
+    if let Some((pool, owner, kilobytes)) = left {
+        let memory = pool.reserve(owner, kilobytes).await;
         MEMORY.with(|own| own.replace(Some(memory)));
     }
     answer
 }
 
 /// The memory that a request on the pool has reserved for decoded objects.
-struct Memory {
+struct Reservation {
+    pool: Pool,
     owner: Owner,
     kilobytes: usize,
-    /// Those of the owner, and those of all.
-    _permits: [Option<SemaphorePermit<'static>>; 2],
+    _permit: Permit,
 }
 
 tokio::task_local! {
-    static MEMORY: RefCell<Option<Memory>>;
+    static MEMORY: RefCell<Option<Reservation>>;
 }
 
-impl Memory {
-    /// Waits for this much memory, or for as much as there is.
-    async fn acquire(owner: Owner, kilobytes: usize) -> Memory {
-        let _waiting = Counted::new(WAITING.clone());
-        let own = POOL.memory_by_owner.of(owner);
-        // The semaphores are never closed.
-        let own = own.acquire_many(kilobytes.min(POOL.kilobytes / 2) as u32).await.ok();
-        let all = POOL.memory.acquire_many(kilobytes.min(POOL.kilobytes) as u32).await.ok();
-        Memory { owner, kilobytes, _permits: [own, all] }
-    }
+/// Whether the calling task is a [`request`] on the pool.
+fn is_in_request() -> bool {
+    MEMORY.try_with(|_| ()).is_ok()
 }
 
 /// Runs a function on the pool, charged to the owner of the calling task.
@@ -146,10 +168,12 @@ pub async fn for_all<T: Send + 'static>(work: impl Future<Output = T> + Send + '
 /// Runs work on the pool. If the caller stops waiting, the work is dropped at once, and not when its turn comes: a client
 /// could otherwise fill the memory with requests that it has cancelled.
 async fn on_pool<T: Send + 'static>(owner: Owner, work: impl Future<Output = T> + Send + 'static) -> T {
-    let waiting = Waiting(Arc::new(Mutex::new(Some(Box::pin(work)))));
+    let work = Box::pin(work);
+    let Some(pool) = Pool::current() else { return work.await };
+    let waiting = Waiting(Arc::new(Mutex::new(Some(work))));
     let work = waiting.0.clone();
     let poll = move |cx: &mut Context<'_>| work.lock().as_mut().map_or(Poll::Pending, |work| work.as_mut().poll(cx));
-    POOL.scheduler.spawn(owner, std::future::poll_fn(poll)).await
+    pool.scheduler().spawn(owner, std::future::poll_fn(poll)).await
 }
 
 struct Waiting<F>(Arc<Mutex<Option<F>>>);
@@ -165,17 +189,18 @@ impl<F> Drop for Waiting<F> {
 /// cost can't be known before: it depends on the rules of a custom type, on admission policies and their parameters,
 /// and on the roles of the user.
 pub fn decide<T>(table: &str, decision: impl FnOnce() -> T) -> T {
-    // On the pool already.
-    if MEMORY.try_with(|_| ()).is_ok() {
+    if is_in_request() {
         return decision();
     }
     let begun = cpu_time();
     let outcome = decision();
     let took = cpu_time().saturating_sub(begun);
-    if took > LENGTHY {
+    if took > LENGTHY
+        && let Some(pool) = Pool::current()
+    {
         tracing::debug!(table, ?took, "a decision has taken long");
         let now = Instant::now();
-        let mut tables = LENGTHY_TABLES.lock();
+        let mut tables = pool.0.lengthy_tables.lock();
         tables.retain(|_, until| now < *until);
         tables.insert(table.to_owned(), now + LENGTHY_MEMORY);
     }
@@ -184,7 +209,8 @@ pub fn decide<T>(table: &str, decision: impl FnOnce() -> T) -> T {
 
 /// Whether the next decisions about objects of a table should run on the pool, because one has taken long recently.
 pub fn is_lengthy(table: &str) -> bool {
-    LENGTHY_TABLES.lock().get(table).is_some_and(|until| Instant::now() < *until)
+    let until = ENTERED.with_borrow(|pool| pool.as_ref()?.0.lengthy_tables.lock().get(table).copied());
+    until.is_some_and(|until| Instant::now() < until)
 }
 
 /// The CPU time of this thread.
@@ -201,21 +227,47 @@ mod tests {
     use super::*;
 
     /// The memory that one user can have.
-    fn half() -> usize {
-        POOL.kilobytes << 9
+    const HALF: usize = DECODED_BYTES_PER_TWO_CORES / 2;
+
+    /// A pool for two cores, which the thread of the test has entered.
+    struct Entered(Option<Runtime>);
+
+    fn enter() -> Entered {
+        let (pool, runtime) = Pool::start(2).unwrap();
+        pool.enter();
+        Entered(Some(runtime))
+    }
+
+    impl Drop for Entered {
+        fn drop(&mut self) {
+            self.0.take().unwrap().shutdown_background();
+        }
+    }
+
+    fn user(name: &str) -> User {
+        User { name: name.into(), ..User::default() }
+    }
+
+    async fn request<T: Send + 'static>(
+        name: &str,
+        memory: usize,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        super::request(&user(name), memory, work).await
     }
 
     #[tokio::test]
     async fn long_work_of_one_user_does_not_block_others() {
+        let _pool = enter();
         let (release, held) = std::sync::mpsc::channel::<()>();
         let held = Arc::new(std::sync::Mutex::new(held));
-        let work = (0..2 * POOL.scheduler.runtime().metrics().num_workers()).map(|_| {
+        let work = (0..4 * THREADS_PER_CORE).map(|_| {
             let held = held.clone();
             tokio::spawn(request("greedy", 0, async move { drop(held.lock().map(|held| held.recv())) }))
         });
         let work: Vec<_> = work.collect();
         tokio::task::yield_now().await;
-        let is_apart = |name: &String| Owner::new(name).index(2) != Owner::new("greedy").index(2);
+        let is_apart = |name: &String| Owner::user(&user(name)).index(2) != Owner::user(&user("greedy")).index(2);
         let modest = (0..).map(|n: u32| n.to_string()).find(is_apart).unwrap();
         assert_eq!(timeout(Duration::from_secs(10), request(&modest, 0, async { 1 })).await, Ok(1));
         // Cancelled work doesn't stay in the queue.
@@ -231,11 +283,12 @@ mod tests {
 
     #[tokio::test]
     async fn request_keeps_its_memory_unless_it_waits_for_an_external_server() {
+        let _pool = enter();
         let [(first, begins_to_wait), (second, answered)] = [(); 2].map(|()| tokio::sync::oneshot::channel::<()>());
-        let patient = tokio::spawn(request("patient", half(), async { (begins_to_wait.await, wait(answered).await) }));
+        let patient = tokio::spawn(request("patient", HALF, async { (begins_to_wait.await, wait(answered).await) }));
         tokio::task::yield_now().await;
-        let mut next = Box::pin(request("patient", half(), async { 1 }));
-        assert!((&mut next).now_or_never().is_none() && WAITING.get() > 0);
+        let mut next = Box::pin(request("patient", HALF, async { 1 }));
+        assert!((&mut next).now_or_never().is_none() && METRICS.compute_requests_waiting.get() > 0);
         first.send(()).unwrap();
         assert_eq!(timeout(Duration::from_secs(10), next).await, Ok(1));
         second.send(()).unwrap();
@@ -244,19 +297,22 @@ mod tests {
 
     #[tokio::test]
     async fn large_waiting_requests_do_not_deadlock() {
-        let one = || tokio::spawn(request("large", half(), async { wait(tokio::task::yield_now()).await }));
+        let _pool = enter();
+        let one = || tokio::spawn(request("large", HALF, async { wait(tokio::task::yield_now()).await }));
         let all = futures_util::future::join_all((0..20).map(|_| one()));
         assert!(timeout(Duration::from_secs(10), all).await.is_ok());
     }
 
     #[tokio::test]
     async fn parts_of_a_request_share_its_memory() {
-        let nested = request("nested", half(), request("nested", half(), async { 1 }));
+        let _pool = enter();
+        let nested = request("nested", HALF, request("nested", HALF, async { 1 }));
         assert_eq!(timeout(Duration::from_secs(10), nested).await, Ok(1));
     }
 
     #[tokio::test]
     async fn writes_like_a_lengthy_one_run_on_the_pool() {
+        let _pool = enter();
         let work = || {
             let begun = cpu_time();
             while cpu_time() - begun <= LENGTHY {}
@@ -268,7 +324,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn work_moves_only_from_threads_that_have_entered_the_pool() {
+        let thread = || std::thread::current().id();
+        let _pool = enter();
+        assert_ne!(run(thread).await, thread());
+        assert!(run(|| Pool::current().is_some()).await);
+        Pool::current().unwrap().exit();
+        assert_eq!(run(thread).await, thread());
+    }
+
+    #[tokio::test]
     async fn panics_propagate_to_the_caller() {
+        let _pool = enter();
         let panicked = std::panic::AssertUnwindSafe(run(|| panic!("planted"))).catch_unwind().await;
         assert_eq!(panicked.unwrap_err().downcast_ref(), Some(&"planted"));
     }

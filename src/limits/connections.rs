@@ -1,30 +1,38 @@
-//! Limits on client connections and on the memory that is held for clients.
+//! Limits on client connections.
 //!
-//! Connections and memory are first come, first served. When they run out, the client with most connections loses those
+//! Connections are first come, first served. When they run out, the client with most connections loses those
 //! that have been idle for longest, so no client can lock out another. A connection belongs to its IP address, and
-//! after authentication to its user. The CPU time of its tasks is charged to the same owner (`scheduler`).
+//! after authentication to its user. The CPU time of its tasks (`scheduler`) and its buffers (`memory`) are charged to the
+//! same owner.
 //!
 //! A connection begins on the listener threads, and stays there while it only asks for health checks, one at a time. Anything
 //! else moves it to the serving threads for good.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
 use kontiki_base::user::{ANONYMOUS, User};
 use parking_lot::Mutex;
-use prometheus::IntGauge;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use crate::memory::{Account, Charge, Memory};
 use crate::metrics::METRICS;
-use crate::scheduler::{self, Owner, Scheduler};
+use crate::owner::Owner;
+use crate::scheduler::{self, Scheduler};
+
+// The names and paths of the first release.
+#[doc(hidden)]
+pub use {
+    self::{InFlight as UnderWay, Slot as Place},
+    crate::memory::{Charge as Kept, Kind},
+};
 
 /// The maximum number of connections, independent of the limit of file descriptors.
 const MAX_CONNECTIONS: usize = 16_384;
@@ -37,11 +45,9 @@ const BATCH_DIVISOR: usize = 64;
 /// The minimum interval between two log messages about closed connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The limit in bytes for request bodies and unread responses of all clients. A client may hold as much as is free, so
-/// a single client gets half of it.
-const MAX_CLIENT_BYTES: usize = 256 << 20;
-/// The number of byte counters. Owners share a counter if their hashes have the same last bits.
-const OWNER_COUNTERS: usize = 4096;
+/// The number of long request lines of HTTP/1 at a time. All clients share them, because they are not authenticated yet.
+const MAX_LONG_LINES: usize = 64;
+
 /// The interval at which slow readers are checked while memory is short, and the number of checks without progress
 /// after which a connection is closed.
 const READ_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,35 +67,36 @@ struct Shared {
     listener: Scheduler,
     serving: Scheduler,
     began: Instant,
-    memory: Memory,
+    memory: Arc<Memory>,
+    long_lines: Arc<Semaphore>,
 }
 
 #[derive(Default)]
 struct Open {
     all: HashMap<u64, Entry>,
     next: u64,
-    /// Indexed by [`Standing`].
+    /// Indexed by [`State`].
     counts: [usize; 4],
     warned: Option<Instant>,
 }
 
 struct Entry {
     connection: Arc<Connection>,
-    standing: Standing,
-    /// [`Connection::read`] at the last check, and the number of checks since it has changed.
+    state: State,
+    /// [`Account::read`] at the last check, and the number of checks since it has changed.
     read: usize,
     missed: u8,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum State {
     /// Uses a connection of [`RESERVED_LOCAL`].
     Local,
     /// Not authenticated.
     Unauthenticated,
     Authenticated,
     /// Was told to close.
-    Leaving,
+    Closing,
 }
 
 /// A connection as its requests see it.
@@ -97,6 +104,7 @@ pub struct Connection {
     shared: Arc<Shared>,
     id: u64,
     address: Owner,
+    anonymous: Owner,
     /// The [`Owner`]: the address, then the user or the anonymous clients of the address.
     owner: AtomicU64,
     is_known: AtomicBool,
@@ -104,44 +112,19 @@ pub struct Connection {
     requests: AtomicUsize,
     /// The time of the last start or end of a request, in milliseconds since the start of the server.
     used: AtomicU64,
-    /// Response bytes that the client has not read yet, and all that it has read.
-    unread: AtomicUsize,
-    read: AtomicUsize,
-    /// Requests that wait for memory queue here, so that freed memory wakes only the first.
-    waiting: tokio::sync::Mutex<()>,
+    account: Arc<Account>,
     /// Cancelled when the connection has to close.
     pub leave: CancellationToken,
 }
 
 /// The slot of a connection. It is released on drop.
-pub struct Place {
+pub struct Slot {
     pub connection: Arc<Connection>,
     _socket: OwnedSemaphorePermit,
 }
 
 /// A running request, until its response has been sent to the connection.
-pub struct UnderWay(Arc<Connection>);
-
-struct Memory {
-    requests: IntGauge,
-    responses: IntGauge,
-    by_owner: Box<[AtomicUsize]>,
-    freed: Notify,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    Request,
-    Response,
-}
-
-/// Bytes that are held for a client until this is dropped.
-pub struct Kept {
-    connection: Arc<Connection>,
-    kind: Kind,
-    owner: usize,
-    bytes: usize,
-}
+pub struct InFlight(Arc<Connection>);
 
 impl Connections {
     /// `descriptors` is the number of file descriptors for clients.
@@ -149,7 +132,6 @@ impl Connections {
         let limit = (descriptors.saturating_sub(RESERVED_LOCAL) * 15 / 16).min(MAX_CONNECTIONS);
         // The remaining sockets are for closing connections.
         let max_sockets = limit + limit / 15 + RESERVED_LOCAL;
-        let bytes = |kind| METRICS.client_bytes.with_label_values(&[kind]);
         Connections(Arc::new(Shared {
             limit,
             sockets: Arc::new(Semaphore::new(max_sockets)),
@@ -158,12 +140,8 @@ impl Connections {
             listener,
             serving,
             began: Instant::now(),
-            memory: Memory {
-                requests: bytes("request"),
-                responses: bytes("response"),
-                by_owner: (0..OWNER_COUNTERS).map(|_| AtomicUsize::new(0)).collect(),
-                freed: Notify::new(),
-            },
+            memory: Arc::new(Memory::new()),
+            long_lines: Arc::new(Semaphore::new(MAX_LONG_LINES)),
         }))
     }
 
@@ -188,52 +166,43 @@ impl Connections {
     }
 
     /// Registers a new connection. If there are too many, others are told to close.
-    pub fn enter(&self, socket: OwnedSemaphorePermit, client: IpAddr, is_local: bool) -> Place {
+    pub fn enter(&self, socket: OwnedSemaphorePermit, client: IpAddr, is_local: bool) -> Slot {
         METRICS.connections.inc();
         let shared = &self.0;
         let mut open = shared.open.lock();
         let id = open.next;
         open.next += 1;
-        let address = Owner::new(network(client));
+        let address = Owner::address(client);
         let connection = Arc::new(Connection {
             shared: shared.clone(),
             id,
             address,
+            anonymous: Owner::anonymous(client),
             owner: AtomicU64::new(address.0),
             is_known: AtomicBool::new(false),
             has_left_listener: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             used: AtomicU64::new(shared.now()),
-            unread: AtomicUsize::new(0),
-            read: AtomicUsize::new(0),
-            waiting: Default::default(),
+            account: Arc::new(Account::new(shared.memory.clone())),
             leave: CancellationToken::new(),
         });
-        let has_local_place = is_local && open.counts[Standing::Local as usize] < RESERVED_LOCAL;
-        let standing = if has_local_place { Standing::Local } else { Standing::Unauthenticated };
-        open.counts[standing as usize] += 1;
-        open.all.insert(id, Entry { connection: connection.clone(), standing, read: 0, missed: 0 });
-        open.make_room(&[Standing::Unauthenticated], shared.limit / UNAUTHENTICATED_DIVISOR);
-        open.make_room(&[Standing::Unauthenticated, Standing::Authenticated], shared.limit);
+        let has_local_slot = is_local && open.counts[State::Local as usize] < RESERVED_LOCAL;
+        let state = if has_local_slot { State::Local } else { State::Unauthenticated };
+        open.counts[state as usize] += 1;
+        open.all.insert(id, Entry { connection: connection.clone(), state, read: 0, missed: 0 });
+        open.make_room(&[State::Unauthenticated], shared.limit / UNAUTHENTICATED_DIVISOR);
+        open.make_room(&[State::Unauthenticated, State::Authenticated], shared.limit);
         drop(open);
-        Place { connection, _socket: socket }
+        Slot { connection, _socket: socket }
     }
 
     /// While memory is short, closes connections whose clients don't read their responses.
     pub async fn end_unread(self) {
         loop {
             tokio::time::sleep(READ_CHECK_INTERVAL).await;
-            let excess = self.0.memory.used().saturating_sub(MAX_CLIENT_BYTES / 2);
+            let excess = self.0.memory.excess();
             self.0.open.lock().end_unread(excess);
         }
-    }
-}
-
-/// The part of an address that a client can't choose. Most IPv6 clients own a /64 network.
-fn network(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64))),
-        address => address,
     }
 }
 
@@ -245,13 +214,13 @@ impl Shared {
 }
 
 impl Open {
-    /// Closes connections until at most `limit` have one of these standings.
-    fn make_room(&mut self, standings: &[Standing], limit: usize) {
-        let count: usize = standings.iter().map(|standing| self.counts[*standing as usize]).sum();
+    /// Closes connections until at most `limit` have one of these states.
+    fn make_room(&mut self, states: &[State], limit: usize) {
+        let count: usize = states.iter().map(|state| self.counts[*state as usize]).sum();
         if count <= limit {
             return;
         }
-        let all = self.all.values().filter(|entry| standings.contains(&entry.standing));
+        let all = self.all.values().filter(|entry| states.contains(&entry.state));
         let all = all.map(|Entry { connection, .. }| Candidate {
             id: connection.id,
             owner: connection.owner.load(Relaxed),
@@ -270,9 +239,9 @@ impl Open {
 
     fn end_unread(&mut self, mut excess: usize) {
         let mut unread = Vec::new();
-        for entry in self.all.values_mut().filter(|entry| entry.standing != Standing::Leaving) {
-            let read = entry.connection.read.load(Relaxed);
-            let bytes = entry.connection.unread.load(Relaxed);
+        for entry in self.all.values_mut().filter(|entry| entry.state != State::Closing) {
+            let read = entry.connection.account.read();
+            let bytes = entry.connection.account.unread();
             entry.missed = if bytes > 0 && read == entry.read { entry.missed.saturating_add(1) } else { 0 };
             entry.read = read;
             if excess > 0 && entry.missed >= MAX_MISSED_CHECKS {
@@ -291,9 +260,9 @@ impl Open {
 
     fn end(&mut self, id: u64, reason: &str) {
         let Some(entry) = self.all.get_mut(&id) else { return };
-        self.counts[entry.standing as usize] -= 1;
-        entry.standing = Standing::Leaving;
-        self.counts[Standing::Leaving as usize] += 1;
+        self.counts[entry.state as usize] -= 1;
+        entry.state = State::Closing;
+        self.counts[State::Closing as usize] += 1;
         entry.connection.leave.cancel();
         METRICS.connections_ended.with_label_values(&[reason]).inc();
     }
@@ -328,20 +297,19 @@ impl Connection {
     /// Assigns the connection to a user, unless it already has one. `None`: the client has shown no valid credentials.
     pub fn belongs_to(&self, user: Option<&User>) {
         let Some(user) = user.filter(|user| user.name != ANONYMOUS) else {
-            // All clients of a load balancer have its address. New ones must not wait behind anonymous ones.
-            let _ = self.owner.compare_exchange(self.address.0, !self.address.0, Relaxed, Relaxed);
+            let _ = self.owner.compare_exchange(self.address.0, self.anonymous.0, Relaxed, Relaxed);
             return;
         };
         if self.is_known.swap(true, Relaxed) {
             return;
         }
-        self.owner.store(Owner::new(user.tenant()).0, Relaxed);
+        self.owner.store(Owner::user(user).0, Relaxed);
         let mut open = self.shared.open.lock();
         let Open { all, counts, .. } = &mut *open;
-        if let Some(entry) = all.get_mut(&self.id).filter(|entry| entry.standing == Standing::Unauthenticated) {
-            entry.standing = Standing::Authenticated;
-            counts[Standing::Unauthenticated as usize] -= 1;
-            counts[Standing::Authenticated as usize] += 1;
+        if let Some(entry) = all.get_mut(&self.id).filter(|entry| entry.state == State::Unauthenticated) {
+            entry.state = State::Authenticated;
+            counts[State::Unauthenticated as usize] -= 1;
+            counts[State::Authenticated as usize] += 1;
         }
     }
 
@@ -386,12 +354,12 @@ impl Connection {
     }
 
     /// Registers a request.
-    pub fn begin(self: &Arc<Self>, is_health_check: bool) -> UnderWay {
+    pub fn begin(self: &Arc<Self>, is_health_check: bool) -> InFlight {
         if self.requests.fetch_add(1, Relaxed) > 0 || !is_health_check {
             self.leave_listener();
         }
         self.used.store(self.shared.now(), Relaxed);
-        UnderWay(self.clone())
+        InFlight(self.clone())
     }
 
     /// Marks the connection as in use until it closes.
@@ -414,117 +382,49 @@ impl Connection {
 
     /// Whether more memory may be held for the client: as much as is free for others.
     pub fn has_room(&self) -> bool {
-        let Memory { by_owner, .. } = &self.shared.memory;
-        by_owner[self.counter()].load(Relaxed) <= MAX_CLIENT_BYTES.saturating_sub(self.shared.memory.used())
+        self.account.has_room(self.owner())
     }
 
     /// Waits until the client has read enough responses for more memory.
     pub async fn room(&self) {
-        if self.has_room() {
-            return;
-        }
-        let _first = self.waiting.lock().await;
-        let mut pause = Duration::from_millis(1);
-        loop {
-            let freed = self.shared.memory.freed.notified();
-            if self.has_room() {
-                return;
-            }
-            freed.await;
-            // Every response frees memory, and thousands of connections may wait.
-            if !self.has_room() {
-                tokio::time::sleep(pause).await;
-                pause = (2 * pause).min(READ_CHECK_INTERVAL);
-            }
-        }
+        self.account.room(|| self.owner()).await;
     }
 
+    /// Counts bytes as memory of the client.
+    pub fn charge(&self, kind: Kind, bytes: usize) -> Charge {
+        self.account.charge(self.owner(), kind, bytes)
+    }
+
+    /// The name of [`Connection::charge`] in the first release.
+    #[doc(hidden)]
     pub fn keep(self: &Arc<Self>, kind: Kind, bytes: usize) -> Kept {
-        let mut kept = Kept { connection: self.clone(), kind, owner: self.counter(), bytes: 0 };
-        kept.add(bytes);
-        kept
+        self.charge(kind, bytes)
     }
 
-    fn counter(&self) -> usize {
-        self.owner().index(OWNER_COUNTERS)
-    }
-}
-
-impl Memory {
-    fn used(&self) -> usize {
-        (self.requests.get() + self.responses.get()).max(0) as usize
-    }
-
-    fn of(&self, kind: Kind) -> &IntGauge {
-        match kind {
-            Kind::Request => &self.requests,
-            Kind::Response => &self.responses,
-        }
+    /// One permit for each long request line that the replica may still buffer.
+    pub fn long_lines(&self) -> Arc<Semaphore> {
+        self.shared.long_lines.clone()
     }
 }
 
-impl Kept {
-    pub fn add(&mut self, more: usize) {
-        let Connection { shared, unread, .. } = &*self.connection;
-        shared.memory.of(self.kind).add(more as i64);
-        shared.memory.by_owner[self.owner].fetch_add(more, Relaxed);
-        if self.kind == Kind::Response {
-            unread.fetch_add(more, Relaxed);
-        }
-        self.bytes += more;
-    }
-
-    /// Returns `bytes` as a value that counts until its last reference is dropped.
-    pub fn guard(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Guarded { bytes, _kept: self })
-    }
-}
-
-impl Drop for Kept {
-    fn drop(&mut self) {
-        let Connection { shared, unread, read, .. } = &*self.connection;
-        if self.kind == Kind::Response {
-            unread.fetch_sub(self.bytes, Relaxed);
-            read.fetch_add(self.bytes, Relaxed);
-        }
-        let was_short = shared.memory.used() > MAX_CLIENT_BYTES / 2;
-        shared.memory.of(self.kind).sub(self.bytes as i64);
-        shared.memory.by_owner[self.owner].fetch_sub(self.bytes, Relaxed);
-        if was_short {
-            shared.memory.freed.notify_waiters();
-        }
-    }
-}
-
-struct Guarded {
-    bytes: Bytes,
-    _kept: Kept,
-}
-
-impl AsRef<[u8]> for Guarded {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         METRICS.connections.dec();
         let mut open = self.connection.shared.open.lock();
         if let Some(entry) = open.all.remove(&self.connection.id) {
-            open.counts[entry.standing as usize] -= 1;
+            open.counts[entry.state as usize] -= 1;
         }
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.0.used.store(self.0.shared.now(), Relaxed);
         self.0.requests.fetch_sub(1, Relaxed);
     }
 }
 
-impl UnderWay {
+impl InFlight {
     pub fn connection(&self) -> &Arc<Connection> {
         &self.0
     }
@@ -542,7 +442,7 @@ mod tests {
         Connections::new(1_000, listener, serving)
     }
 
-    fn enter(connections: &Connections, address: &str) -> Place {
+    fn enter(connections: &Connections, address: &str) -> Slot {
         connections.enter(connections.try_socket().unwrap(), address.parse().unwrap(), false)
     }
 
@@ -573,21 +473,21 @@ mod tests {
     fn greedy_clients_do_not_displace_others() {
         let connections = connections();
         let limit = connections.0.limit;
-        let others: Vec<Place> = (0..100).map(|n| enter(&connections, &format!("10.0.0.{n}"))).collect();
-        others.iter().enumerate().for_each(|(n, place)| place.connection.belongs_to(Some(&user(&format!("u{n}")))));
+        let others: Vec<Slot> = (0..100).map(|n| enter(&connections, &format!("10.0.0.{n}"))).collect();
+        others.iter().enumerate().for_each(|(n, slot)| slot.connection.belongs_to(Some(&user(&format!("u{n}")))));
         let mut greedy = Vec::new();
         for n in 0..3 * limit {
-            let place = enter(&connections, "10.0.1.1");
+            let slot = enter(&connections, "10.0.1.1");
             if n % 2 == 0 {
-                place.connection.belongs_to(Some(&user("greedy")));
+                slot.connection.belongs_to(Some(&user("greedy")));
             }
-            greedy.push(place);
+            greedy.push(slot);
             // Connections that are told to close do so.
-            greedy.retain(|place| !place.connection.leave.is_cancelled());
+            greedy.retain(|slot| !slot.connection.leave.is_cancelled());
         }
-        assert!(others.iter().all(|place| !place.connection.leave.is_cancelled()));
+        assert!(others.iter().all(|slot| !slot.connection.leave.is_cancelled()));
         let open = connections.0.open.lock();
-        assert!(open.counts[Standing::Unauthenticated as usize] <= limit / UNAUTHENTICATED_DIVISOR);
+        assert!(open.counts[State::Unauthenticated as usize] <= limit / UNAUTHENTICATED_DIVISOR);
         assert!(open.all.len() <= limit && open.all.len() > limit / 2);
     }
 
@@ -623,43 +523,24 @@ mod tests {
         let mut others = Vec::new();
         for _ in 0..2_000 {
             others.push(enter(&connections, "127.0.0.1"));
-            others.retain(|place| !place.connection.leave.is_cancelled());
+            others.retain(|slot| !slot.connection.leave.is_cancelled());
         }
         assert!(!local.connection.leave.is_cancelled());
-    }
-
-    #[tokio::test]
-    async fn client_memory_is_limited_to_the_free_half() {
-        let connections = connections();
-        let [greedy, other] = ["10.0.0.1", "10.0.0.2"].map(|address| enter(&connections, address));
-        let half = greedy.connection.keep(Kind::Response, MAX_CLIENT_BYTES / 2);
-        assert!(greedy.connection.has_room());
-        let more = greedy.connection.keep(Kind::Request, 1);
-        assert!(!greedy.connection.has_room() && other.connection.has_room());
-        let waits = tokio::spawn({
-            let connection = greedy.connection.clone();
-            async move { connection.room().await }
-        });
-        tokio::task::yield_now().await;
-        drop(half.guard(Bytes::from_static(b"read")));
-        waits.await.unwrap();
-        drop(more);
-        assert_eq!(connections.0.memory.used(), 0);
     }
 
     #[test]
     fn slow_readers_are_closed_when_memory_is_short() {
         let connections = connections();
         let [stuck, slow, idle] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map(|address| enter(&connections, address));
-        let _unread = stuck.connection.keep(Kind::Response, 10);
-        let mut reading = slow.connection.keep(Kind::Response, 1_000);
+        let _unread = stuck.connection.charge(Kind::Response, 10);
+        let mut reading = slow.connection.charge(Kind::Response, 1_000);
         for _ in 0..=MAX_MISSED_CHECKS {
-            reading = slow.connection.keep(Kind::Response, 1_000);
+            reading = slow.connection.charge(Kind::Response, 1_000);
             connections.0.open.lock().end_unread(0);
         }
         assert!(!stuck.connection.leave.is_cancelled());
         connections.0.open.lock().end_unread(1);
-        let left = [&stuck, &slow, &idle].map(|place| place.connection.leave.is_cancelled());
+        let left = [&stuck, &slow, &idle].map(|slot| slot.connection.leave.is_cancelled());
         assert_eq!(left, [true, false, false]);
         drop(reading);
     }

@@ -1,9 +1,19 @@
 //! Divides CPU time, memory, connections and the Raft log among clients, so that one client's flood slows that client.
+//!
+//! Work is charged to an [`Owner`]. A [`Budget`] limits how much of a resource an owner holds, and makes it wait for more.
+//! Two limits are no budgets: `memory` counts bytes that are allocated already, and `long_running` refuses requests, which
+//! must never happen because two users share a bucket.
 
+pub mod budget;
 pub mod compute;
 pub mod connections;
 pub mod descriptors;
 pub mod long_running;
+pub mod memory;
 pub mod metrics;
+pub mod owner;
 pub mod scheduler;
 pub mod window;
+
+pub use budget::Budget;
+pub use owner::Owner;

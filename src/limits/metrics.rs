@@ -1,4 +1,4 @@
-//! Metrics of connections and their memory.
+//! Metrics of the limits.
 
 use std::sync::LazyLock;
 
@@ -13,6 +13,8 @@ pub struct Metrics {
     pub connections_ended: IntCounterVec,
     /// By kind: request or response.
     pub client_bytes: IntGaugeVec,
+    pub compute_requests_waiting: IntGauge,
+    pub writes_waiting: IntGauge,
 }
 
 impl Metrics {
@@ -32,6 +34,14 @@ impl Metrics {
                 "kontiki_client_bytes",
                 "Memory for request bodies and unread responses of clients in bytes.",
                 &["kind"],
+            ),
+            compute_requests_waiting: gauge(
+                "kontiki_compute_requests_waiting",
+                "Number of large requests that wait for memory for their decoded objects.",
+            ),
+            writes_waiting: gauge(
+                "kontiki_writes_waiting",
+                "Number of writes that wait for earlier writes of the same user, because these are large.",
             ),
         }
     }

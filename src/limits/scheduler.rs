@@ -5,13 +5,10 @@
 //! sees only the runners of the queues. A runner polls tasks for one [`TURN`], then yields to the other runners. A woken task
 //! thus waits for one turn of each busy owner, however many tasks and connections these have. A poll is never interrupted, so
 //! long work belongs on the threads of `compute`.
-//!
-//! Owners are hashed to a fixed number of queues (stochastic fairness queuing), so the scheduler keeps no state for an owner.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, Hash, RandomState};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -22,47 +19,19 @@ use prometheus::PullingGauge;
 use tokio::runtime::Handle;
 use tokio::task::coop::has_budget_remaining;
 
+// Public here since the first release.
+#[doc(hidden)]
+pub use crate::owner::{ByOwner, Owner};
+
 /// The time after which a runner yields. Tokio then looks for new I/O events, which takes a few microseconds.
 const TURN: Duration = Duration::from_micros(500);
-/// The number of values in a [`ByOwner`].
-const BUCKETS: usize = 1024;
 /// The number of tasks for which an empty queue keeps its memory.
 const IDLE_CAPACITY: usize = 64;
 
-/// A hash of the user or the address that work is charged to. Clients can't predict it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Owner(pub u64);
-
 impl Owner {
-    /// The owner of work that serves no single client.
-    pub const SERVER: Owner = Owner(0);
-
-    pub fn new(identity: impl Hash) -> Owner {
-        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Owner(HASHER.hash_one(identity))
-    }
-
     /// The owner of the calling task, or another one in the same bucket.
     pub fn current() -> Owner {
         CURRENT.with_borrow(|current| current.as_ref().map_or(Owner::SERVER, |current| current.owner))
-    }
-
-    /// The index of the owner in a table of this length.
-    pub fn index(self, length: usize) -> usize {
-        self.0 as usize % length
-    }
-}
-
-/// A value for each owner. Owners whose hashes fall into the same bucket share theirs.
-pub struct ByOwner<T>(Box<[T]>);
-
-impl<T> ByOwner<T> {
-    pub fn new(value: impl FnMut() -> T) -> ByOwner<T> {
-        ByOwner(std::iter::repeat_with(value).take(BUCKETS).collect())
-    }
-
-    pub fn of(&self, owner: Owner) -> &T {
-        &self.0[owner.index(BUCKETS)]
     }
 }
 
@@ -109,7 +78,7 @@ impl Scheduler {
     pub fn register_metric(&self, name: &str) {
         let help = "Number of tasks that are ready and wait for their turn on these threads.";
         let shared = self.0.clone();
-        let waiting = move || shared.queues.0.iter().map(|queue| queue.lock().ready.len()).sum::<usize>() as f64;
+        let waiting = move || shared.queues.values().map(|queue| queue.lock().ready.len()).sum::<usize>() as f64;
         metrics::add(PullingGauge::new(name, help, Box::new(waiting)));
     }
 
@@ -144,8 +113,9 @@ impl Scheduler {
 
     /// Whether the calling task came from this owner's queue.
     pub fn runs(&self, owner: Owner) -> bool {
+        let queues = &self.0.queues;
         let is_same = |current: &Current| {
-            Arc::ptr_eq(&current.scheduler.0, &self.0) && current.owner.index(BUCKETS) == owner.index(BUCKETS)
+            Arc::ptr_eq(&current.scheduler.0, &self.0) && queues.bucket(current.owner) == queues.bucket(owner)
         };
         // A task can be woken while its thread exits.
         CURRENT.try_with(|current| current.borrow().as_ref().is_some_and(is_same)).unwrap_or_default()
@@ -154,7 +124,7 @@ impl Scheduler {
     /// Drops the ready tasks, after the runtime has been shut down. Returns whether there were any.
     pub fn clear(&self) -> bool {
         // Dropping a task may wake others, so no queue is locked meanwhile.
-        let tasks: Vec<_> = self.0.queues.0.iter().flat_map(|queue| std::mem::take(&mut queue.lock().ready)).collect();
+        let tasks: Vec<_> = self.0.queues.values().flat_map(|queue| std::mem::take(&mut queue.lock().ready)).collect();
         !tasks.is_empty()
     }
 

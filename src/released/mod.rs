@@ -5,7 +5,7 @@ pub use kontiki_audit as audit;
 pub use kontiki_base::{reload, request, traces};
 pub use kontiki_limits::{connections, scheduler};
 pub use kontiki_outgoing::{self as remote, credentials};
-pub use kontiki_store::{self as store, backup, encryption};
+pub use kontiki_store::{backup, encryption};
 
 pub use crate::cli::{balancer, etcd};
 pub use crate::server::config;
@@ -16,3 +16,4 @@ pub mod auth {
 }
 
 pub mod metrics;
+pub mod store;

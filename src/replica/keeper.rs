@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kontiki_raft::Replica;
 use kontiki_storage::Outcome;
+use kontiki_store::Proposer;
 use tokio::time::{Instant, sleep};
 
 use super::records::{MemberRecord, Notes, Past, hex};
@@ -21,6 +22,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Keeper {
     replica: Replica,
+    proposer: Proposer,
     config: Config,
     in_force: InForce,
     notes: Notes,
@@ -34,11 +36,23 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    pub fn new(replica: Replica, config: Config, in_force: InForce, notes: Notes) -> Keeper {
+    pub fn new(proposer: Proposer, config: Config, in_force: InForce, notes: Notes) -> Keeper {
+        let replica = proposer.replica.clone();
         let former_addresses = MemberRecord::former_addresses(&MemberRecord::all(&config), replica.cluster());
         let (failures, differences) = Default::default();
         let alone_in = MemberRecord::alone_in(&config);
-        Keeper { replica, config, in_force, notes, former_addresses, alone_in, written: None, failures, differences }
+        Keeper {
+            replica,
+            proposer,
+            config,
+            in_force,
+            notes,
+            former_addresses,
+            alone_in,
+            written: None,
+            failures,
+            differences,
+        }
     }
 
     /// Before the first read barrier, members that have joined just before a crash may be missing.
@@ -80,7 +94,7 @@ impl Keeper {
             // With an outdated list of members, the values of a new one would be dropped.
             let view = kontiki_store::fresh_view(replica, deadline).await?;
             let Some((before, after)) = change(&view) else { break };
-            if let Outcome::Committed { .. } = kontiki_store::propose(replica, after.replace(&view)?, deadline).await? {
+            if let Outcome::Committed { .. } = self.proposer.propose(after.replace(&view)?, deadline).await? {
                 for (setting, old) in &before.agreed {
                     if let Some(new) = after.agreed.get(setting).filter(|new| *new != old) {
                         tracing::warn!(

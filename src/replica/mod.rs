@@ -36,6 +36,7 @@ use kontiki_auth::nodes::NodeAuthorizer;
 use kontiki_auth::rbac::Rbac;
 use kontiki_base::reload::{self, Failure};
 use kontiki_base::traces;
+use kontiki_limits::compute::Pool;
 use kontiki_limits::connections::Connections;
 use kontiki_limits::descriptors::{Descriptors, raise_limit};
 use kontiki_limits::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
@@ -44,6 +45,7 @@ use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::egress;
 use kontiki_raft::{BarrierError, Replica, StartError, TransferError, lock};
+use kontiki_store::Proposer;
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
 use tokio::net::TcpListener;
@@ -86,6 +88,9 @@ const START_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     threads.listener.register_metric("kontiki_listener_tasks_waiting");
     threads.serving.register_metric("kontiki_serving_tasks_waiting");
+    if let Some(pool) = Pool::current() {
+        pool.scheduler().register_metric("kontiki_compute_tasks_waiting");
+    }
     let mut signals = StopSignals::listen()?;
     let descriptors = divide_descriptors();
     let _lock = lock(&config.data_dir).map_err(|error| no_directory(&config, error))?;
@@ -116,7 +121,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     let connections = Connections::new(descriptors.clients, threads.listener.clone(), threads.serving);
     accept(&server, &config, listener, tls, &threads.listener, &connections)?;
 
-    let keeper = Keeper::new(replica.clone(), config.clone(), in_force, notes);
+    let keeper = Keeper::new(server.context.proposer.clone(), config.clone(), in_force, notes);
     let stopped = tokio::select! {
         Err(error) = get_ready(&server, &config, &pki, &identity, joining, keeper) => Err(error),
         reason = replica.failed() => Err(anyhow::anyhow!("the replicated store has failed: {reason}")),
@@ -191,6 +196,8 @@ fn assemble(
     let serving = stopping.child_token();
     let context = Arc::new(Context {
         replica: replica.clone(),
+        proposer: Proposer::new(replica.clone(), Arc::default()),
+        allow_privileged: config.allow_privileged,
         feeds: Feeds::new(replica.store().clone()),
         types: Types::follow_with(&config.settings, replica.store(), stopping),
         watches: LongRunning::new(MAX_WATCHES_OF_SINGLE_USER),

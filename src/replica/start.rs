@@ -6,7 +6,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use kontiki_api::kinds::core::pods::forbid_privileged;
 use kontiki_api::version;
 use kontiki_audit::Audit;
 use kontiki_auth::jwt::issuers::Configuration;
@@ -110,9 +109,6 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     let resident = resident(&told.data_dir).map_err(|error| no_start(told, error))?;
     addresses::check_peers(told, resident.is_some())?;
     told.egress_file.as_deref().map(egress::configure).transpose()?;
-    if !told.allow_privileged {
-        forbid_privileged();
-    }
     let told = &kubeadm::resolve(told, resident.is_some()).await?;
     let attempt = join::prepare(told, resident.as_ref()).await?;
     let permission = founding::decide(told, resident.as_ref(), attempt.is_some())?;

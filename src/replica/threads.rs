@@ -1,8 +1,9 @@
-//! The threads of a replica. `compute` has further ones.
+//! The threads of a replica.
 
 use std::io;
 use std::time::Duration;
 
+use kontiki_limits::compute::Pool;
 use kontiki_limits::scheduler::Scheduler;
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -25,25 +26,32 @@ pub struct Threads {
 /// Owns the threads. Dropping it ends all tasks, which closes the store.
 pub struct Runtimes {
     pub threads: Threads,
+    compute: Pool,
     all: Vec<Runtime>,
 }
 
 impl Runtimes {
     /// Without peers there are no heartbeats, so Raft shares the serving threads. That saves CPU time.
+    /// All threads, and the calling one, send their long work to the same compute pool.
     pub fn start(has_peers: bool) -> io::Result<Runtimes> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let mut all = Vec::new();
-        let mut start = |name: &str, threads: usize| {
-            let runtime = Builder::new_multi_thread().thread_name(name).worker_threads(threads).enable_all().build()?;
-            let handle = runtime.handle().clone();
-            all.push(runtime);
-            io::Result::Ok(handle)
+        let (compute, compute_runtime) = Pool::start(cores)?;
+        let start = |name: &str, threads: usize| {
+            let (mut builder, compute) = (Builder::new_multi_thread(), compute.clone());
+            builder.thread_name(name).worker_threads(threads).on_thread_start(move || compute.enter());
+            builder.enable_all().build()
         };
-        // They stop in this order. Connections keep timers of the listener threads.
-        let serving = Scheduler::new(start("serving", cores)?, cores);
-        let listener = Scheduler::new(start("listener", cores)?, cores);
-        let raft = if has_peers { start("raft", RAFT_THREADS)? } else { serving.runtime().clone() };
-        Ok(Runtimes { threads: Threads { listener, serving, raft }, all })
+        let (serving, listener) = (start("serving", cores)?, start("listener", cores)?);
+        let raft = has_peers.then(|| start("raft", RAFT_THREADS)).transpose()?;
+        let threads = Threads {
+            listener: Scheduler::new(listener.handle().clone(), cores),
+            serving: Scheduler::new(serving.handle().clone(), cores),
+            raft: raft.as_ref().unwrap_or(&serving).handle().clone(),
+        };
+        compute.enter();
+        // They stop in this order. Connections keep timers of the listener threads, and wait for the compute threads.
+        let all = [serving, listener, compute_runtime].into_iter().chain(raft).collect();
+        Ok(Runtimes { threads, compute, all })
     }
 }
 
@@ -51,6 +59,7 @@ impl Drop for Runtimes {
     fn drop(&mut self) {
         // This wakes the tasks that wait for sockets and timers.
         self.all.drain(..).for_each(|runtime| runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
-        while self.threads.listener.clear() || self.threads.serving.clear() {}
+        while self.threads.listener.clear() || self.threads.serving.clear() || self.compute.scheduler().clear() {}
+        self.compute.exit();
     }
 }

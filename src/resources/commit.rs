@@ -10,8 +10,7 @@ use bytes::Bytes;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_base::traces::Span;
-use kontiki_limits::compute;
-use kontiki_limits::scheduler::Owner;
+use kontiki_limits::{Owner, compute};
 use kontiki_storage::{Condition, Key, Outcome, Record, Revision, Transaction, View, Write};
 use kontiki_store::{TIMED_OUT, rules};
 use serde_json::Value;
@@ -122,14 +121,8 @@ pub async fn carry_out(
         drop(std::mem::take(&mut admission));
         let begun = Instant::now();
         let proposal = Span::begin(request.trace, "propose");
-        let outcome = kontiki_store::propose_for(
-            Owner::new(request.user.tenant()),
-            &replica,
-            plan.transaction,
-            request.deadline,
-            proposal.trace(),
-        )
-        .await;
+        let (proposer, owner) = (&request.context.proposer, Owner::user(&request.user));
+        let outcome = proposer.propose_for(owner, plan.transaction, request.deadline, proposal.trace()).await;
         drop(proposal);
         // The name that tools for audit logs of kube-apiserver know.
         request.trail.took("etcd", begun.elapsed());

@@ -100,7 +100,7 @@ async fn read_pod<T: Send + 'static>(
     let record = record.ok_or_else(|| ApiError::not_found("", "pods", name))?.clone();
     let is_large = record.value.len() >= compute::LARGE;
     let work = async move { read(&decode_stored(&record)?) };
-    if is_large { compute::request(request.user.tenant(), 0, work).await } else { work.await }
+    if is_large { compute::request(&request.user, 0, work).await } else { work.await }
 }
 
 /// Returns the node of the requested pod, and the container that the query selects.
@@ -298,7 +298,7 @@ async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body
             let [namespace, id, name, port] = [request.namespace(), id, name, port].map(str::to_owned);
             // This may decode every pod of the namespace.
             let find = async move { proxy::proxied(&view, &namespace, &id, &name, &port) };
-            (Via::Pod, scheme, compute::request(request.user.tenant(), 0, find).await?)
+            (Via::Pod, scheme, compute::request(&request.user, 0, find).await?)
         }
     };
     let query = client.uri.query().unwrap_or_default().to_owned();

@@ -2,7 +2,6 @@
 
 use kontiki_api::codec::{Texts, encode_for_store};
 use kontiki_api::error::{ApiError, Details, Result};
-use kontiki_api::field::Errors;
 use kontiki_api::kinds::{Kind, Requester, drop_disabled, meta};
 use kontiki_api::object::Fields;
 use kontiki_api::time::unix_now;
@@ -81,7 +80,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     }
     resource.canonicalize(&mut object);
     let name = object.text_at(&["metadata", "name"]).to_owned();
-    let mut errors = Errors::under(gates);
+    let mut errors = request.context.validation();
     meta::validate_create(rules, resource.namespaced, &object, &mut errors);
     rules.validate(&object, &mut errors);
     devices::check_new(request, view, &object, &mut errors);

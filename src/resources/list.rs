@@ -120,7 +120,7 @@ pub async fn select(
         };
         Ok((page(&resource, &view, &selection, from, limit), selection))
     };
-    compute::request(request.user.tenant(), 0, work).await
+    compute::request(&request.user, 0, work).await
 }
 
 /// Calls a webhook to convert the objects whose fields [`page`] compares, until the page is full. [`page`] finds the

@@ -59,7 +59,7 @@ use kontiki_limits::long_running::LongRunning;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
-use kontiki_store::place;
+use kontiki_store::{Proposer, place};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::Value;
@@ -80,11 +80,14 @@ use crate::resources::versions::Source;
 /// Shared state for resource requests.
 pub struct Context {
     pub replica: Replica,
+    pub proposer: Proposer,
     /// Event feeds for watches.
     pub feeds: Feeds,
     pub types: Types,
     pub watches: LongRunning,
     pub settings: Settings,
+    /// `--allow-privileged`.
+    pub allow_privileged: bool,
     pub authenticator: Authenticator,
     pub authorizer: Authorizer,
     pub admission: Plugins,
@@ -100,6 +103,11 @@ pub struct Context {
 }
 
 impl Context {
+    /// Starts the validation of an object under the settings of this server.
+    pub fn validation(&self) -> Errors {
+        Errors::under(self.settings.gates).allowing_privileged(self.allow_privileged)
+    }
+
     pub fn registry(&self) -> Arc<Registry> {
         self.types.registry()
     }

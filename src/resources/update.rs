@@ -112,7 +112,7 @@ pub fn decide(
         let generation = old.int_at(&["metadata", "generation"]).unwrap_or_default();
         object.set(&["metadata", "generation"], generation + 1);
     }
-    let mut errors = Errors::under(gates);
+    let mut errors = request.context.validation();
     if face.is_whole() {
         meta::validate_update(rules, resource.namespaced, &object, &old, &mut errors);
     } else {

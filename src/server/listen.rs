@@ -16,7 +16,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_auth::Peer;
-use kontiki_limits::connections::{Connection, Connections, Place};
+use kontiki_limits::connections::{Connection, Connections, Slot};
 use kontiki_limits::scheduler;
 use rustls::ServerConfig;
 use socket2::{SockRef, TcpKeepalive};
@@ -103,9 +103,9 @@ pub async fn serve(
         let local = stream.local_addr().ok().map(|own| own.ip());
         let is_local = local == Some(address.ip());
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        let place = connections.enter(socket, address.ip(), is_local);
+        let slot = connections.enter(socket, address.ip(), is_local);
         let (server, tls) = (server.clone(), TlsAcceptor::from(server.certificate.config_at(local, tls.load_full())));
-        place.connection.clone().spawn(connection(server, tls, stream, address, streams, place));
+        slot.connection.clone().spawn(connection(server, tls, stream, address, streams, slot));
     };
     loop {
         let Some(socket) = connections.socket().await else { return };
@@ -134,15 +134,15 @@ pub async fn serve(
 
 /// Serves connections of this process to itself, also while it stops: requests in progress may depend on them.
 pub async fn serve_in_process(server: Arc<Server>, mut streams: Receiver<DuplexStream>, connections: Connections) {
-    let places = Arc::new(Semaphore::new(MAX_OWN_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_OWN_CONNECTIONS));
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     while let Some(stream) = streams.recv().await {
-        let Ok(place) = places.clone().acquire_owned().await else { return };
-        let place = connections.enter(place, address.ip(), false);
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
+        let slot = connections.enter(permit, address.ip(), false);
         let peer = Arc::new(server.context.authenticator.in_process_peer(address));
-        let connection = place.connection.clone();
+        let connection = slot.connection.clone();
         connection.leave_listener();
-        connection.spawn(serve_http1(server.clone(), peer, stream, place, Ending::new(server.stopping.clone())));
+        connection.spawn(serve_http1(server.clone(), peer, stream, slot, Ending::new(server.stopping.clone())));
     }
 }
 
@@ -152,20 +152,20 @@ async fn connection(
     stream: TcpStream,
     address: SocketAddr,
     streams: u32,
-    place: Place,
+    slot: Slot,
 ) {
     let ending = Ending::new(server.context.dismissal.of_connection());
     let accepted = tokio::select! {
-        accepted = timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, &place.connection)) => accepted,
-        () = place.connection.leave.cancelled() => return,
+        accepted = timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, &slot.connection)) => accepted,
+        () = slot.connection.leave.cancelled() => return,
     };
     let error = match accepted {
         Ok(Ok(stream)) => {
             let session = stream.get_ref().1;
             let peer = Arc::new(server.context.authenticator.peer(address, session.peer_certificates()));
             let served = match session.alpn_protocol() {
-                Some(b"h2") => serve_http2(server, peer, stream, place, streams, ending).await,
-                _ => serve_http1(server, peer, stream, place, ending).await,
+                Some(b"h2") => serve_http2(server, peer, stream, slot, streams, ending).await,
+                _ => serve_http1(server, peer, stream, slot, ending).await,
             };
             if let Err(error) = served {
                 tracing::debug!(%address, %error, "a connection has failed");
@@ -200,11 +200,11 @@ async fn serve_http2(
     server: Arc<Server>,
     peer: Arc<Peer>,
     stream: TlsStream<Socket>,
-    place: Place,
+    slot: Slot,
     streams: u32,
     ending: Ending,
 ) -> hyper::Result<()> {
-    let mut builder = http2::Builder::new(Requests(place.connection.clone()));
+    let mut builder = http2::Builder::new(Requests(slot.connection.clone()));
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams)
@@ -215,7 +215,7 @@ async fn serve_http2(
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(15));
     let io = TokioIo::new(ConfirmedGoaway::new(stream));
-    let own = &place.connection;
+    let own = &slot.connection;
     let answers = service(server.clone(), peer, own.clone());
     let answers = service_fn(|request| {
         // As in kube-apiserver, any request counts. Those in progress continue, including watches.
@@ -246,14 +246,14 @@ async fn serve_http1(
     server: Arc<Server>,
     peer: Arc<Peer>,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    place: Place,
+    slot: Slot,
     ending: Ending,
 ) -> hyper::Result<()> {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
     // Scripts search responses for headers as Go spells them, such as `Audit-Id`.
     builder.max_buf_size(HEADER_BYTES).max_headers(MAX_HEADERS).title_case_headers(true);
-    let own = place.connection.clone();
+    let own = slot.connection.clone();
     let answers = service(server, peer, own.clone());
     let tickets = Tickets::default();
     let last = service_fn(|mut request| {
@@ -269,7 +269,7 @@ async fn serve_http1(
             Ok::<_, std::convert::Infallible>(response)
         }
     });
-    let io = TokioIo::new(Targets::new(SlottedStream::new(stream, place), tickets.clone()));
+    let io = TokioIo::new(Targets::new(SlottedStream::new(stream, slot), tickets.clone(), own.long_lines()));
     let mut connection = std::pin::pin!(builder.serve_connection(io, last).with_upgrades());
     tokio::select! {
         result = connection.as_mut() => return result,
@@ -305,12 +305,12 @@ type Answered = Pin<Box<dyn Future<Output = Result<Response<Outgoing>, std::conv
 
 fn service(server: Arc<Server>, peer: Arc<Peer>, own: Arc<Connection>) -> impl Fn(Request<Incoming>) -> Answered {
     move |request| {
-        let (server, peer, under_way) =
+        let (server, peer, in_flight) =
             (server.clone(), peer.clone(), own.begin(health::is_check(request.uri().path())));
         Box::pin(async move {
-            under_way.connection().follow().await;
-            let (response, sending) = handle(server, peer, under_way.connection(), request).await;
-            Ok(response.map(|body| Outgoing::new(body, under_way, sending)))
+            in_flight.connection().follow().await;
+            let (response, sending) = handle(server, peer, in_flight.connection(), request).await;
+            Ok(response.map(|body| Outgoing::new(body, in_flight, sending)))
         })
     }
 }
@@ -319,13 +319,13 @@ fn service(server: Arc<Server>, peer: Arc<Peer>, own: Arc<Connection>) -> impl F
 struct SlottedStream<S> {
     stream: S,
     leave: Pin<Box<WaitForCancellationFutureOwned>>,
-    _place: Place,
+    _slot: Slot,
 }
 
 impl<S> SlottedStream<S> {
-    fn new(stream: S, place: Place) -> SlottedStream<S> {
-        let leave = Box::pin(place.connection.leave.clone().cancelled_owned());
-        SlottedStream { stream, leave, _place: place }
+    fn new(stream: S, slot: Slot) -> SlottedStream<S> {
+        let leave = Box::pin(slot.connection.leave.clone().cancelled_owned());
+        SlottedStream { stream, leave, _slot: slot }
     }
 
     /// Pending reads and writes end when the connection is told to close.

@@ -182,7 +182,7 @@ async fn delete_token(server: &Server, id: &str) -> Result<()> {
     let view = kontiki_store::fresh_view(&server.context.replica, deadline).await?;
     let unknown = || ApiError::new(404, "NotFound", format!("token {id:?} not found"));
     let record = view.get(join_token::key(id).as_str()).ok_or_else(unknown)?;
-    match kontiki_store::propose(&server.context.replica, internal::delete(record), deadline).await? {
+    match server.context.proposer.propose(internal::delete(record), deadline).await? {
         Outcome::Committed { .. } => Ok(()),
         // The token has expired or was deleted concurrently.
         _ => Err(unknown()),

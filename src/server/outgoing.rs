@@ -8,7 +8,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use kontiki_limits::connections::{Kind, UnderWay};
+use kontiki_limits::connections::InFlight;
+use kontiki_limits::memory::Kind;
 
 use crate::resources::respond::{Body, BoxError};
 use crate::server::metrics::{METRICS, Sending};
@@ -20,12 +21,12 @@ pub struct Outgoing {
     body: Body,
     /// The rest of the current chunk.
     rest: Bytes,
-    request: UnderWay,
+    request: InFlight,
     sending: Sending,
 }
 
 impl Outgoing {
-    pub fn new(body: Body, request: UnderWay, sending: Sending) -> Outgoing {
+    pub fn new(body: Body, request: InFlight, sending: Sending) -> Outgoing {
         Outgoing { body, rest: Bytes::new(), request, sending }
     }
 }
@@ -46,8 +47,8 @@ impl http_body::Body for Outgoing {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             };
             self.sending.add(chunk.len());
-            let kept = self.request.connection().keep(Kind::Response, self.body.weight(chunk.len()));
-            self.rest = kept.guard(chunk);
+            let charge = self.request.connection().charge(Kind::Response, self.body.weight(chunk.len()));
+            self.rest = charge.guard(chunk);
         }
         let length = self.rest.len().min(CHUNK_BYTES);
         Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))

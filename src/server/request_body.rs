@@ -7,7 +7,8 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use kontiki_api::error::{ApiError, Result};
-use kontiki_limits::connections::{Connection, Kind};
+use kontiki_limits::connections::Connection;
+use kontiki_limits::memory::Kind;
 use kontiki_limits::scheduler;
 use kontiki_store::TOO_MANY;
 use tokio::time::timeout;
@@ -25,7 +26,7 @@ pub async fn read(body: &mut Incoming, limit: usize, connection: &Arc<Connection
     // Most bodies are a single chunk, which is not copied.
     let mut whole = Bytes::new();
     let mut pieces = BytesMut::new();
-    let mut kept = None;
+    let mut charge = None;
     let mut length = 0;
     while let Some(frame) = timeout(IDLE_TIMEOUT, body.frame()).await.map_err(|_| idle())? {
         let frame = frame.map_err(|e| ApiError::bad_request(format!("failed to read the request body: {e}")))?;
@@ -41,7 +42,7 @@ pub async fn read(body: &mut Incoming, limit: usize, connection: &Arc<Connection
             whole = data;
             continue;
         }
-        let kept = kept.get_or_insert_with(|| connection.keep(Kind::Request, 0));
+        let charge = charge.get_or_insert_with(|| connection.charge(Kind::Request, 0));
         if length > pieces.capacity() {
             // The buffer grows with the received data, so a large Content-Length alone allocates little memory.
             let rest = usize::try_from(body.size_hint().lower()).unwrap_or(limit);
@@ -49,7 +50,7 @@ pub async fn read(body: &mut Incoming, limit: usize, connection: &Arc<Connection
             if !connection.has_room() {
                 return Err(ApiError::too_many_requests(TOO_MANY));
             }
-            kept.add(capacity - pieces.capacity());
+            charge.add(capacity - pieces.capacity());
             pieces.reserve(capacity - pieces.len());
         }
         pieces.extend_from_slice(&std::mem::take(&mut whole));
@@ -58,8 +59,8 @@ pub async fn read(body: &mut Incoming, limit: usize, connection: &Arc<Connection
     if length > limit {
         return Err(ApiError::too_large(format!("Request entity too large: limit is {limit}")));
     }
-    Ok(match kept {
-        Some(kept) => kept.guard(pieces.freeze()),
+    Ok(match charge {
+        Some(charge) => charge.guard(pieces.freeze()),
         None => whole,
     })
 }

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
@@ -22,12 +22,8 @@ use crate::server::metrics::METRICS;
 /// A longer request line needs a slot until its request is answered.
 const SHORT_LINE_BYTES: usize = 32 << 10;
 const MAX_LINE_BYTES: usize = 256 << 10;
-/// Slots are shared by all clients, because they are not authenticated yet.
-const MAX_LONG_LINES: usize = 64;
 /// The beginning of a header that is enough to recognize those that frame a message.
 const HEADER_PREFIX_BYTES: usize = 64;
-
-static SLOTS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(MAX_LONG_LINES)));
 
 /// The long targets of a connection that hyper has not handed over yet, by their tickets.
 #[derive(Clone, Default)]
@@ -58,14 +54,22 @@ struct Rewriter {
     position: Position,
     /// The request line so far, or the beginning of the current header, which has been passed on already.
     line: Vec<u8>,
+    slots: Arc<Semaphore>,
     slot: Option<OwnedSemaphorePermit>,
     output: BytesMut,
     tickets: Tickets,
 }
 
 impl Rewriter {
-    fn new(tickets: Tickets) -> Rewriter {
-        Rewriter { position: Position::RequestLine, line: Vec::new(), slot: None, output: BytesMut::new(), tickets }
+    fn new(tickets: Tickets, slots: Arc<Semaphore>) -> Rewriter {
+        Rewriter {
+            position: Position::RequestLine,
+            line: Vec::new(),
+            slots,
+            slot: None,
+            output: BytesMut::new(),
+            tickets,
+        }
     }
 
     /// Whether the next bytes need no rewriting. If so, they count as read.
@@ -111,7 +115,7 @@ impl Rewriter {
     /// Whether a request line of this length may be kept.
     fn has_room(&mut self, bytes: usize) -> bool {
         if bytes > SHORT_LINE_BYTES && self.slot.is_none() {
-            self.slot = SLOTS.clone().try_acquire_owned().ok();
+            self.slot = self.slots.clone().try_acquire_owned().ok();
         }
         let has_room = bytes <= SHORT_LINE_BYTES || bytes <= MAX_LINE_BYTES && self.slot.is_some();
         if !has_room {
@@ -197,8 +201,9 @@ pub struct Targets<S> {
 }
 
 impl<S> Targets<S> {
-    pub fn new(stream: S, tickets: Tickets) -> Targets<S> {
-        Targets { stream, rewriter: Rewriter::new(tickets) }
+    /// `slots` limits the long request lines of all connections.
+    pub fn new(stream: S, tickets: Tickets, slots: Arc<Semaphore>) -> Targets<S> {
+        Targets { stream, rewriter: Rewriter::new(tickets, slots) }
     }
 }
 
@@ -270,7 +275,7 @@ mod tests {
             (post(&padded), raw),
         ] {
             for size in [1, 7, 1000] {
-                let mut rewriter = Rewriter::new(Tickets::default());
+                let mut rewriter = Rewriter::new(Tickets::default(), Arc::new(Semaphore::new(1)));
                 format!("{first}{raw}").as_bytes().chunks(size).for_each(|part| rewriter.push(part));
                 assert_eq!(String::from_utf8_lossy(&rewriter.output), format!("{first}{second}"));
             }

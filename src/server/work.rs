@@ -42,7 +42,7 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
             drop(open);
             (request, response)
         };
-        return compute::request(user.tenant(), memory, work).await;
+        return compute::request(&user, memory, work).await;
     }
     let answer = resources::run(&mut request).await;
     if !respond::takes_long(&request, &answer) {
@@ -56,7 +56,7 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
         let response = respond::answer(&request, answer, &connection);
         (request, response)
     };
-    compute::request(user.tenant(), 0, work).await
+    compute::request(&user, 0, work).await
 }
 
 /// Whether a write takes long. Returns a function that estimates the memory for its objects when they are decoded.

@@ -7,7 +7,7 @@ pub mod encryption;
 pub mod informer;
 pub mod rules;
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use kontiki_api::discovery::Resource;
@@ -15,8 +15,8 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::go_quote;
 use kontiki_base::metrics::counters;
 use kontiki_base::traces::Trace;
-use kontiki_limits::scheduler::Owner;
-use kontiki_limits::{compute, window};
+use kontiki_limits::window::Windows;
+use kontiki_limits::{Owner, compute};
 use kontiki_raft::{BarrierError, ProposeError, Replica};
 use kontiki_storage::{Key, Outcome, Transaction, View};
 use prometheus::IntCounterVec;
@@ -61,39 +61,54 @@ pub async fn fresh_view(replica: &Replica, deadline: Instant) -> Result<View> {
     })
 }
 
-/// Proposes a transaction. If the transaction was certainly not applied, the error asks clients to retry.
-pub async fn propose(replica: &Replica, transaction: Transaction, deadline: Instant) -> Result<Outcome> {
-    propose_for(Owner::SERVER, replica, transaction, deadline, None).await
+/// Proposes transactions to a replica, within the window of their owner. Clones share the windows.
+#[derive(Clone)]
+pub struct Proposer {
+    pub replica: Replica,
+    windows: Arc<Windows>,
 }
 
-/// [`propose`] for a client. The work of the replicas becomes children of the span `trace`.
-pub async fn propose_for(
-    owner: Owner,
-    replica: &Replica,
-    mut transaction: Transaction,
-    deadline: Instant,
-    trace: Option<Trace>,
-) -> Result<Outcome> {
-    rules::mark(&mut transaction);
-    let proposed = match timeout_at(deadline, window::take(owner, &transaction)).await {
-        Ok(Some(taken)) => {
-            let proposed = replica.propose_traced(transaction, deadline, trace).await;
-            taken.finish();
-            proposed
-        }
-        Ok(None) => Err(ProposeError::Overloaded),
-        Err(_) => Err(ProposeError::NotTaken),
-    };
-    proposed.map_err(|error| match error {
-        ProposeError::Unknown => ApiError::timeout(format!("{TIMED_OUT}, and may have been carried out or may be yet")),
-        ProposeError::NotTaken => ApiError::timeout(format!("{TIMED_OUT}, and was not carried out")).retry_after(1),
-        ProposeError::Overloaded => ApiError::too_many_requests(TOO_MANY),
-        ProposeError::NoQuorum
-        | ProposeError::NoSpace
-        | ProposeError::Unsupported { .. }
-        | ProposeError::ShuttingDown => ApiError::unavailable(error.to_string()).retry_after(1),
-        ProposeError::TooLarge { limit, .. } => too_large(limit),
-    })
+impl Proposer {
+    pub fn new(replica: Replica, windows: Arc<Windows>) -> Proposer {
+        Proposer { replica, windows }
+    }
+
+    /// Proposes a transaction. If the transaction was certainly not applied, the error asks clients to retry.
+    pub async fn propose(&self, transaction: Transaction, deadline: Instant) -> Result<Outcome> {
+        self.propose_for(Owner::SERVER, transaction, deadline, None).await
+    }
+
+    /// [`Proposer::propose`] for a client. The work of the replicas becomes children of the span `trace`.
+    pub async fn propose_for(
+        &self,
+        owner: Owner,
+        mut transaction: Transaction,
+        deadline: Instant,
+        trace: Option<Trace>,
+    ) -> Result<Outcome> {
+        rules::mark(&mut transaction);
+        let proposed = match timeout_at(deadline, self.windows.reserve(owner, &transaction)).await {
+            Ok(Some(reservation)) => {
+                let proposed = self.replica.propose_traced(transaction, deadline, trace).await;
+                reservation.finish();
+                proposed
+            }
+            Ok(None) => Err(ProposeError::Overloaded),
+            Err(_) => Err(ProposeError::NotTaken),
+        };
+        proposed.map_err(|error| match error {
+            ProposeError::Unknown => {
+                ApiError::timeout(format!("{TIMED_OUT}, and may have been carried out or may be yet"))
+            }
+            ProposeError::NotTaken => ApiError::timeout(format!("{TIMED_OUT}, and was not carried out")).retry_after(1),
+            ProposeError::Overloaded => ApiError::too_many_requests(TOO_MANY),
+            ProposeError::NoQuorum
+            | ProposeError::NoSpace
+            | ProposeError::Unsupported { .. }
+            | ProposeError::ShuttingDown => ApiError::unavailable(error.to_string()).retry_after(1),
+            ProposeError::TooLarge { limit, .. } => too_large(limit),
+        })
+    }
 }
 
 /// Refuses an object of `new` bytes that is too large, unless it is no larger than before.

@@ -129,7 +129,8 @@ impl Catalog {
     }
 
     fn aggregate(&self, has: impl Fn(&str) -> bool) -> Aggregated {
-        let remote = self.announcements.iter().filter_map(|by| Some((RankedVersion::announced(by), by.remote.as_ref()?)));
+        let remote =
+            self.announcements.iter().filter_map(|by| Some((RankedVersion::announced(by), by.remote.as_ref()?)));
         let mut served: Vec<(RankedVersion<'_>, Option<&Remote>)> =
             remote.filter(|(place, _)| has(place.group)).map(|(place, remote)| (place, Some(remote))).collect();
         let taken: HashSet<_> = served.iter().map(|(place, _)| (place.group, place.version)).collect();
@@ -192,7 +193,8 @@ fn local(registry: &Registry) -> impl Iterator<Item = RankedVersion<'_>> {
 
 /// The sort key of a group: its highest priority, then the names of its APIServices, which start with the version.
 fn rank(places: &[RankedVersion<'_>]) -> (Reverse<i32>, String) {
-    let name = |place: &RankedVersion<'_>| (Reverse(place.group_priority), format!("{}.{}", place.version, place.group));
+    let name =
+        |place: &RankedVersion<'_>| (Reverse(place.group_priority), format!("{}.{}", place.version, place.group));
     places.iter().map(name).min().unwrap_or_default()
 }
 

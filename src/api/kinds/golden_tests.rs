@@ -262,7 +262,9 @@ impl Scenario {
         let method = request.text_at(&["method"]);
         let recorded = &step["response"];
         let succeeded = recorded.int_at(&["status"]).is_some_and(|status| status < 300);
-        let Some(place) = RequestPath::read(path.as_str().unwrap_or_default()) else { return (None, Outcome::NotLookedAt) };
+        let Some(place) = RequestPath::read(path.as_str().unwrap_or_default()) else {
+            return (None, Outcome::NotLookedAt);
+        };
         let body = self.body(request);
         let mut looked_at = (None, Outcome::NotLookedAt);
         let mut ours = None;

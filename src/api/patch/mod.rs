@@ -100,7 +100,9 @@ pub fn apply(
             settle(target, node, patched, findings, validation)
         }
         PatchKind::Strategic => strategic_merge(target, node, current, body, validation),
-        PatchKind::Apply => Err(ApiError::internal("server-side apply needs a field manager, and can't be run as a patch")),
+        PatchKind::Apply => {
+            Err(ApiError::internal("server-side apply needs a field manager, and can't be run as a patch"))
+        }
     }
 }
 

@@ -68,7 +68,7 @@ pub async fn ensure(server: &Server, scope: Scope) -> Result<()> {
         }
     }
     // Every transaction has its own revision, but they are proposed together.
-    let propose = |transaction: Transaction| kontiki_store::propose(&server.context.replica, transaction, deadline);
+    let propose = |transaction: Transaction| server.context.proposer.propose(transaction, deadline);
     let mut written = 0;
     for outcome in join_all(transactions.into_iter().map(propose)).await {
         // In a conflict, another replica has already written the object.

@@ -21,7 +21,7 @@ pub async fn restore(server: &Server, checked: Revision) -> Result<Revision> {
     // After a conflict, an object is still missing, although no address changes. So the next round checks again.
     let checked = if transactions.is_empty() { changed } else { checked };
     for transaction in transactions {
-        kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
     }
     Ok(checked)
 }

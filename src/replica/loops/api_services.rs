@@ -118,7 +118,7 @@ async fn register(
         }
     }
     let deadline = Instant::now() + WRITE_TIMEOUT;
-    let propose = |transaction: Transaction| kontiki_store::propose(&server.context.replica, transaction, deadline);
+    let propose = |transaction: Transaction| server.context.proposer.propose(transaction, deadline);
     for outcome in join_all(transactions.into_iter().map(propose)).await {
         // After a conflict, the next round continues with the new state.
         outcome?;
@@ -195,7 +195,7 @@ async fn write(server: &Server, service: &ApiService, condition: &Condition) -> 
         }
         object.set(&["status", "conditions"], conditions);
     })?;
-    let outcome = kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+    let outcome = server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
     if !matches!(outcome, Outcome::Committed { .. }) {
         return Err(ApiError::internal("the API service has changed meanwhile"));
     }

@@ -164,7 +164,7 @@ impl Definitions {
 /// Writes the status and returns the revision. After a conflict, the event of the other write queues the definition again.
 async fn write(server: &Server, record: &Record, change: impl FnOnce(&mut Value)) -> Result<Revision> {
     let transaction = internal::update_status(&server.context.registry(), record, change)?;
-    match kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await? {
+    match server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await? {
         Outcome::Committed { revision } => Ok(revision),
         _ => Ok(0),
     }
@@ -200,7 +200,7 @@ async fn clean_up(server: &Server, key: &Key) -> Result<()> {
             })?
         };
         transaction.conditions.push(Condition::EmptyPrefix(prefix));
-        kontiki_store::propose(replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
         return Ok(());
     }
     let mut has_begun = false;
@@ -217,7 +217,7 @@ async fn clean_up(server: &Server, key: &Key) -> Result<()> {
         let (conditions, writes) = pending.into_iter().unzip();
         // Objects that changed meanwhile are deleted in the next round.
         let transaction = Transaction { conditions, writes };
-        kontiki_store::propose(replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
     }
     Ok(())
 }

@@ -121,10 +121,7 @@ async fn round(server: &Server) -> Result<()> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let batch = writes.split_off(writes.len().saturating_sub(MAX_CONCURRENT_WRITES));
         // After a conflict, the next round continues with the new state.
-        for outcome in
-            join_all(batch.into_iter().map(|write| kontiki_store::propose(&server.context.replica, write, deadline)))
-                .await
-        {
+        for outcome in join_all(batch.into_iter().map(|write| server.context.proposer.propose(write, deadline))).await {
             outcome?;
         }
     }

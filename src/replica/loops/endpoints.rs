@@ -47,7 +47,7 @@ impl Reconciler {
         }
         for transaction in transactions {
             // After a conflict, the next round continues with the new state.
-            kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+            server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -108,7 +108,7 @@ pub async fn ensure_service(server: &Server, identity: &Identity) -> Result<()> 
     service(server, &registry, &view, identity.address.port(), &mut transactions)?;
     for transaction in transactions {
         // In a conflict, another replica has created it.
-        kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
     }
     Ok(())
 }

@@ -73,7 +73,7 @@ async fn settle(server: &Server, view: &View) -> Result<()> {
         }
         let transaction = internal::update(&registry, record, |object| set(object, wanted))?;
         // After a conflict, the next round continues with the new state.
-        kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
     }
     Ok(())
 }

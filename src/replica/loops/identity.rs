@@ -76,7 +76,7 @@ impl Identity {
             })?,
         };
         // After a conflict, the next round continues with the new state.
-        kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl Identity {
                     transaction.writes.extend(change.writes);
                 }
             }
-            if let Outcome::Committed { .. } = kontiki_store::propose(replica, transaction, deadline).await? {
+            if let Outcome::Committed { .. } = server.context.proposer.propose(transaction, deadline).await? {
                 break;
             }
             view = kontiki_store::fresh_view(replica, deadline).await?;

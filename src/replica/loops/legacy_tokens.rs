@@ -37,6 +37,6 @@ async fn label_one(server: &Server, key: &Key) -> Result<()> {
     let label = |secret: &mut Value| secret.set(&["metadata", "labels", LAST_USED], day(&now));
     let transaction = internal::update(&server.context.registry(), record, label)?;
     // After a conflict, the next use of the token tries again.
-    kontiki_store::propose(&server.context.replica, transaction, Instant::now() + WRITE_TIMEOUT).await?;
+    server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
     Ok(())
 }

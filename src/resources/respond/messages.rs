@@ -9,7 +9,8 @@ use http::{HeaderMap, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use kontiki_api::error::Result;
-use kontiki_limits::connections::{Connection, Kind};
+use kontiki_limits::connections::Connection;
+use kontiki_limits::memory::Kind;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
@@ -47,7 +48,7 @@ fn events(watch: Body, is_text: bool, connection: Arc<Connection>) -> impl Strea
         loop {
             if let Some(frame) = events.take() {
                 // The socket has room for another frame when it asks for the next one.
-                let unsent = connection.keep(Kind::Response, 2 * frame.len() + watch.weight(events.chunk.len()));
+                let unsent = connection.charge(Kind::Response, 2 * frame.len() + watch.weight(events.chunk.len()));
                 return Some((Message::Frame(frame), (watch, events, connection, Some(unsent))));
             }
             events.chunk = watch.frame().await?.ok()?.into_data().unwrap_or_default();

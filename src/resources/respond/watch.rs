@@ -12,7 +12,8 @@ use kontiki_api::codec::protobuf::{self, ENVELOPE_END, length_with_prefix};
 use kontiki_api::error::Result;
 use kontiki_base::metrics::Counted;
 use kontiki_limits::compute;
-use kontiki_limits::connections::{Connection, Kept, Kind};
+use kontiki_limits::connections::Connection;
+use kontiki_limits::memory::{Charge, Kind};
 use kontiki_storage::{Event, Record, Revision};
 use serde_json::Value;
 
@@ -100,9 +101,9 @@ impl Frames {
     }
 
     /// Counts memory before it is used, because one event wakes all watches before the first has encoded it.
-    fn reserve(&self, bytes: usize) -> Kept {
+    fn reserve(&self, bytes: usize) -> Charge {
         // Not as a response: the client can't read it yet.
-        self.connection.keep(Kind::Request, bytes)
+        self.connection.charge(Kind::Request, bytes)
     }
 
     /// Returns the next notice if it is ready and has less than `max_bytes`.
@@ -259,7 +260,7 @@ impl Frames {
             0 => {}
             // These are counted when they are sent.
             1..=CHUNK => self.chunks.push_back(chunk),
-            length => self.chunks.push_back(self.connection.keep(Kind::Response, length).guard(chunk)),
+            length => self.chunks.push_back(self.connection.charge(Kind::Response, length).guard(chunk)),
         }
     }
 }

@@ -18,6 +18,7 @@ use http::{Method, Response};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::time::parse_duration;
 use kontiki_raft::Replica;
+use kontiki_store::Proposer;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
@@ -75,10 +76,10 @@ pub async fn answer(server: &Server, head: &Parts, rest: &str, query: &Query) ->
     if is_dry_run {
         return Ok(Some(pretty(&json!(order))));
     }
-    let Some(requested) = order.store(replica, previous.map(|stored| stored.revision)).await? else {
+    let Some(requested) = order.store(&server.context.proposer, previous.map(|stored| stored.revision)).await? else {
         return Err(conflict("another fault was requested at the same time".into()));
     };
-    Ok(Some(pretty(&json!(decision(replica, requested).await?))))
+    Ok(Some(pretty(&json!(decision(&server.context.proposer, requested).await?))))
 }
 
 fn conflict(why: String) -> ApiError {
@@ -127,13 +128,14 @@ fn permit(allowed: &BTreeSet<Fault>, fault: Fault, name: &str) -> std::result::R
 }
 
 /// Waits until the victim has accepted the order. Withdraws an order that it doesn't answer.
-async fn decision(replica: &Replica, requested: Stored) -> Result<Order> {
+async fn decision(proposer: &Proposer, requested: Stored) -> Result<Order> {
+    let replica = &proposer.replica;
     let changed = order::changed(replica, requested.revision);
     let latest = match timeout_at(Instant::now() + DECISION_TIMEOUT, changed).await {
         Ok(latest) => Some(latest),
         Err(_) => {
             let why = format!("{} didn't answer: it is starting, or runs an older release", requested.order.replica);
-            match requested.advance(replica, State::Refused, Some(why)).await? {
+            match requested.advance(proposer, State::Refused, Some(why)).await? {
                 Some(withdrawn) => Some(withdrawn),
                 None => Stored::read(&kontiki_store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?),
             }

@@ -6,6 +6,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::time::unix_now;
 use kontiki_raft::Replica;
 use kontiki_storage::{Condition, Outcome, Revision, Transaction, View, Write};
+use kontiki_store::Proposer;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -63,13 +64,13 @@ impl Order {
     }
 
     /// Replaces the record of this revision, or none. Returns `None` if the record has changed.
-    pub async fn store(self, replica: &Replica, previous: Option<Revision>) -> Result<Option<Stored>> {
+    pub async fn store(self, proposer: &Proposer, previous: Option<Revision>) -> Result<Option<Stored>> {
         let unchanged = previous.map_or(Condition::Absent(KEY.into()), |revision| Condition::At(KEY.into(), revision));
         let value = serde_json::to_vec(&self).map_err(ApiError::internal)?.into();
         let expires_at = Some(unix_now() + (self.duration() + LIFETIME).as_secs());
         let put = Write::Put { key: KEY.into(), value, revision_at: None, expires_at };
         let transaction = Transaction { conditions: vec![unchanged], writes: vec![put] };
-        Ok(match kontiki_store::propose(replica, transaction, Instant::now() + STORE_TIMEOUT).await? {
+        Ok(match proposer.propose(transaction, Instant::now() + STORE_TIMEOUT).await? {
             Outcome::Committed { revision } => Some(Stored { order: self, revision }),
             _ => None,
         })
@@ -83,8 +84,8 @@ impl Stored {
     }
 
     /// Stores the next state. Returns `None` if the record has changed.
-    pub async fn advance(&self, replica: &Replica, state: State, reason: Option<String>) -> Result<Option<Stored>> {
-        Order { state, reason, ..self.order.clone() }.store(replica, Some(self.revision)).await
+    pub async fn advance(&self, proposer: &Proposer, state: State, reason: Option<String>) -> Result<Option<Stored>> {
+        Order { state, reason, ..self.order.clone() }.store(proposer, Some(self.revision)).await
     }
 }
 

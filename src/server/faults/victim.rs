@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kontiki_api::error::ApiError;
 use kontiki_raft::{Replica, ReplicaStatus, Role};
+use kontiki_store::Proposer;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,15 +27,15 @@ const EXIT_KILLED: i32 = 137;
 
 /// Carries out the orders for this replica. The replica must be up to date.
 pub async fn carry_out_orders(server: Arc<Server>) {
-    let replica = &server.context.replica;
+    let (replica, proposer) = (&server.context.replica, &server.context.proposer);
     let view = replica.store().view();
     let mut seen = view.revision();
     // An order from before the start is never carried out. Usually it is the crash that caused the start.
     if let Some(earlier) = Stored::read(&view).filter(|stored| stored.order.replica == replica.name()) {
         match earlier.order.state {
-            State::Accepted => close(replica, &earlier.order, State::Ended, None).await,
+            State::Accepted => close(proposer, &earlier.order, State::Ended, None).await,
             State::Requested => {
-                close(replica, &earlier.order, State::Refused, Some(format!("{} is starting", replica.name()))).await;
+                close(proposer, &earlier.order, State::Refused, Some(format!("{} is starting", replica.name()))).await;
             }
             _ => {}
         }
@@ -47,7 +48,7 @@ pub async fn carry_out_orders(server: Arc<Server>) {
             let (state, reason) = carry_out(&server, &stored).await;
             let (Order { id, fault, .. }, why) = (&stored.order, reason.as_deref());
             tracing::warn!(id, %fault, ?state, reason = why, "a requested fault is over");
-            close(replica, &stored.order, state, reason).await;
+            close(proposer, &stored.order, state, reason).await;
         }
     }
 }
@@ -59,7 +60,10 @@ async fn carry_out(server: &Server, requested: &Stored) -> (State, Option<String
         permit(&server.allowed_faults, order.fault, replica.name())?;
         check_cluster(replica, order).await?;
         // The order may have been withdrawn or have expired.
-        let accepted = requested.advance(replica, State::Accepted, None).await.map_err(|error| error.to_string())?;
+        let accepted = requested
+            .advance(&server.context.proposer, State::Accepted, None)
+            .await
+            .map_err(|error| error.to_string())?;
         accepted.ok_or_else(|| "the order is no longer valid".to_owned())
     };
     if let Err(why) = accept.await {
@@ -95,16 +99,21 @@ async fn crash(server: &Server) -> ! {
 }
 
 /// Frees the lock, if this order still holds it. After an isolation, that needs several attempts.
-async fn close(replica: &Replica, order: &Order, state: State, reason: Option<String>) {
-    while try_to_close(replica, order, state, reason.clone()).await.is_err() {
+async fn close(proposer: &Proposer, order: &Order, state: State, reason: Option<String>) {
+    while try_to_close(proposer, order, state, reason.clone()).await.is_err() {
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn try_to_close(replica: &Replica, order: &Order, state: State, reason: Option<String>) -> Result<(), ApiError> {
-    let latest = Stored::read(&kontiki_store::fresh_view(replica, Instant::now() + STORE_TIMEOUT).await?);
+async fn try_to_close(
+    proposer: &Proposer,
+    order: &Order,
+    state: State,
+    reason: Option<String>,
+) -> Result<(), ApiError> {
+    let latest = Stored::read(&kontiki_store::fresh_view(&proposer.replica, Instant::now() + STORE_TIMEOUT).await?);
     match latest.filter(|stored| stored.order.id == order.id && stored.order.is_open()) {
-        Some(stored) => stored.advance(replica, state, reason).await.map(drop),
+        Some(stored) => stored.advance(proposer, state, reason).await.map(drop),
         None => Ok(()),
     }
 }

@@ -1,0 +1,189 @@
+//! The memory that is held for clients: request bodies and unread responses.
+//!
+//! A client may hold as much as is free for others. Bytes are charged when they are allocated already, so a charge never
+//! fails. Callers ask for room before they produce more.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prometheus::IntGauge;
+use tokio::sync::Notify;
+
+use crate::metrics::METRICS;
+use crate::owner::{ByOwner, Owner};
+
+/// The limit in bytes for all clients. A single client gets half of it.
+const MAX_CLIENT_BYTES: usize = 256 << 20;
+/// Above this, memory is short: an owner may be out of room.
+const SHORT_BYTES: usize = MAX_CLIENT_BYTES / 2;
+/// The number of byte counters of owners.
+const BUCKETS: usize = 4096;
+/// The longest time between two looks of a connection that waits for room.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Request,
+    Response,
+}
+
+/// The memory of all clients.
+pub(crate) struct Memory {
+    used: AtomicUsize,
+    by_owner: ByOwner<AtomicUsize>,
+    freed: Notify,
+    /// Indexed by [`Kind`].
+    gauges: [IntGauge; 2],
+}
+
+/// The memory of one connection.
+pub(crate) struct Account {
+    memory: Arc<Memory>,
+    /// Response bytes that the client has not read yet, and all that it has read.
+    unread: AtomicUsize,
+    read: AtomicUsize,
+    /// Requests that wait for memory queue here, so that freed memory wakes only the first.
+    waiting: tokio::sync::Mutex<()>,
+}
+
+/// Bytes that count as memory of a client until this is dropped.
+pub struct Charge {
+    account: Arc<Account>,
+    kind: Kind,
+    owner: Owner,
+    bytes: usize,
+}
+
+impl Memory {
+    pub fn new() -> Memory {
+        Memory {
+            used: AtomicUsize::new(0),
+            by_owner: ByOwner::with_buckets(BUCKETS, AtomicUsize::default),
+            freed: Notify::new(),
+            gauges: ["request", "response"].map(|kind| METRICS.client_bytes.with_label_values(&[kind])),
+        }
+    }
+
+    pub fn used(&self) -> usize {
+        self.used.load(Relaxed)
+    }
+
+    /// The bytes that have to be freed until memory is no longer short.
+    pub fn excess(&self) -> usize {
+        self.used().saturating_sub(SHORT_BYTES)
+    }
+}
+
+impl Account {
+    pub fn new(memory: Arc<Memory>) -> Account {
+        Account { memory, unread: AtomicUsize::new(0), read: AtomicUsize::new(0), waiting: Default::default() }
+    }
+
+    pub fn unread(&self) -> usize {
+        self.unread.load(Relaxed)
+    }
+
+    pub fn read(&self) -> usize {
+        self.read.load(Relaxed)
+    }
+
+    pub fn has_room(&self, owner: Owner) -> bool {
+        self.memory.by_owner.of(owner).load(Relaxed) <= MAX_CLIENT_BYTES.saturating_sub(self.memory.used())
+    }
+
+    /// Waits for room. The owner of a connection can change meanwhile.
+    pub async fn room(&self, owner: impl Fn() -> Owner) {
+        if self.has_room(owner()) {
+            return;
+        }
+        let _first = self.waiting.lock().await;
+        let mut pause = Duration::from_millis(1);
+        loop {
+            let freed = self.memory.freed.notified();
+            if self.has_room(owner()) {
+                return;
+            }
+            freed.await;
+            // Every response frees memory, and thousands of connections may wait.
+            if !self.has_room(owner()) {
+                tokio::time::sleep(pause).await;
+                pause = (2 * pause).min(MAX_PAUSE);
+            }
+        }
+    }
+
+    pub fn charge(self: &Arc<Self>, owner: Owner, kind: Kind, bytes: usize) -> Charge {
+        let mut charge = Charge { account: self.clone(), kind, owner, bytes: 0 };
+        charge.add(bytes);
+        charge
+    }
+}
+
+impl Charge {
+    pub fn add(&mut self, more: usize) {
+        let Account { memory, unread, .. } = &*self.account;
+        memory.used.fetch_add(more, Relaxed);
+        memory.by_owner.of(self.owner).fetch_add(more, Relaxed);
+        memory.gauges[self.kind as usize].add(more as i64);
+        if self.kind == Kind::Response {
+            unread.fetch_add(more, Relaxed);
+        }
+        self.bytes += more;
+    }
+
+    /// Returns `bytes` as a value that counts until its last reference is dropped.
+    pub fn guard(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Charged { bytes, _charge: self })
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        let Account { memory, unread, read, .. } = &*self.account;
+        if self.kind == Kind::Response {
+            unread.fetch_sub(self.bytes, Relaxed);
+            read.fetch_add(self.bytes, Relaxed);
+        }
+        let was_short = memory.used.fetch_sub(self.bytes, Relaxed) > SHORT_BYTES;
+        memory.by_owner.of(self.owner).fetch_sub(self.bytes, Relaxed);
+        memory.gauges[self.kind as usize].sub(self.bytes as i64);
+        if was_short {
+            memory.freed.notify_waiters();
+        }
+    }
+}
+
+struct Charged {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn client_memory_is_limited_to_the_free_half() {
+        let (greedy, other, memory) = (Owner(1), Owner(2), Arc::new(Memory::new()));
+        let account = Arc::new(Account::new(memory.clone()));
+        let half = account.charge(greedy, Kind::Response, MAX_CLIENT_BYTES / 2);
+        assert!(account.has_room(greedy));
+        let more = account.charge(greedy, Kind::Request, 1);
+        assert!(!account.has_room(greedy) && account.has_room(other));
+        let waits = tokio::spawn(async move { account.room(|| greedy).await });
+        tokio::task::yield_now().await;
+        assert!(!waits.is_finished());
+        drop(half.guard(Bytes::from_static(b"read")));
+        waits.await.unwrap();
+        drop(more);
+        assert_eq!(memory.used(), 0);
+    }
+}

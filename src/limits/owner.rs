@@ -1,0 +1,95 @@
+//! Who is charged for work, and a table with a value for each owner.
+//!
+//! Owners are hashed to a fixed number of buckets (stochastic fairness queuing), so no client can make a table grow.
+
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::LazyLock;
+
+use kontiki_base::user::User;
+
+/// The number of values in a [`ByOwner`], by default.
+const BUCKETS: usize = 1024;
+
+/// A hash of the user or the address that work is charged to. Clients can't predict it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Owner(pub u64);
+
+impl Owner {
+    /// The owner of work that serves no single client.
+    pub const SERVER: Owner = Owner(0);
+
+    /// A user. Those of one [tenant](User::tenant) are one owner, so that more service accounts get no larger share.
+    pub fn user(user: &User) -> Owner {
+        Owner::new(user.tenant())
+    }
+
+    /// The connections from an address that have sent no request yet.
+    pub fn address(client: IpAddr) -> Owner {
+        // Most IPv6 clients can choose any address of a /64 network.
+        Owner::new(match client.to_canonical() {
+            IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64))),
+            address => address,
+        })
+    }
+
+    /// The clients at an address that have shown no valid credentials. All clients of a load balancer have its address, and
+    /// new ones must not wait behind anonymous ones.
+    pub fn anonymous(client: IpAddr) -> Owner {
+        // Unlike a second hash, the complement is never in the bucket of the address.
+        Owner(!Owner::address(client).0)
+    }
+
+    /// The owner with any other identity.
+    pub fn new(identity: impl Hash) -> Owner {
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        Owner(HASHER.hash_one(identity))
+    }
+
+    /// The index of the owner in a table of this length.
+    pub fn index(self, length: usize) -> usize {
+        self.0 as usize % length
+    }
+}
+
+/// A value for each owner. Owners whose hashes fall into the same bucket share theirs.
+pub struct ByOwner<T>(Box<[T]>);
+
+impl<T> ByOwner<T> {
+    pub fn new(value: impl FnMut() -> T) -> ByOwner<T> {
+        ByOwner::with_buckets(BUCKETS, value)
+    }
+
+    /// The number is rounded up to a power of two, which saves a division in each lookup.
+    pub fn with_buckets(buckets: usize, value: impl FnMut() -> T) -> ByOwner<T> {
+        ByOwner(std::iter::repeat_with(value).take(buckets.next_power_of_two()).collect())
+    }
+
+    pub fn of(&self, owner: Owner) -> &T {
+        &self.0[self.bucket(owner)]
+    }
+
+    pub fn bucket(&self, owner: Owner) -> usize {
+        owner.0 as usize & (self.0.len() - 1)
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = &T> {
+        self.0.iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_gain_no_owners_from_accounts_or_addresses_of_their_own() {
+        let account = |namespace, name| Owner::user(&User::of_account(namespace, name));
+        assert_eq!(account("a", "first"), account("a", "second"));
+        assert_ne!(account("a", "first"), account("b", "first"));
+        let address = |text: &str| Owner::address(text.parse().unwrap());
+        assert_eq!(address("2001:db8::1"), address("2001:db8::2"));
+        assert_ne!(address("2001:db8::1"), address("2001:db8:0:1::1"));
+        assert_eq!(address("::ffff:10.0.0.1"), address("10.0.0.1"));
+    }
+}
