@@ -21,6 +21,9 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 /// The maximum number of attempts for a request.
 const MAX_ATTEMPTS: usize = 3;
@@ -32,6 +35,7 @@ pub static RETRIED: AtomicU64 = AtomicU64::new(0);
 pub struct Access {
     pub server: String,
     tls: rustls::ClientConfig,
+    roots: Arc<rustls::RootCertStore>,
     /// The name that the server's certificate must have, if it is not the host.
     server_name: Option<ServerName<'static>>,
     token: Option<String>,
@@ -118,7 +122,8 @@ impl Access {
         for certificate in CertificateDer::pem_slice_iter(&ca.context("the kubeconfig has no CA")?) {
             roots.add(certificate?)?;
         }
-        let tls = rustls::ClientConfig::builder().with_root_certificates(roots);
+        let roots = Arc::new(roots);
+        let tls = rustls::ClientConfig::builder().with_root_certificates(roots.clone());
         let certificate = content(dir, user.client_certificate_data.as_deref(), user.client_certificate.as_deref())?;
         let key = content(dir, user.client_key_data.as_deref(), user.client_key.as_deref())?;
         let token_file = content(dir, None, user.token_file.as_deref())?;
@@ -135,12 +140,39 @@ impl Access {
         };
         let server_name = cluster.tls_server_name.filter(|name| !name.is_empty()).map(ServerName::try_from);
         let server_name = server_name.transpose().context("tls-server-name")?;
-        Ok(Access { server: cluster.server.trim_end_matches('/').to_owned(), tls, server_name, token })
+        Ok(Access { server: cluster.server.trim_end_matches('/').to_owned(), tls, roots, server_name, token })
     }
 
     /// The same credentials for another server.
     pub fn at(&self, server: &str) -> Access {
         Access { server: server.to_owned(), ..self.clone() }
+    }
+
+    /// The same server for the user of a certificate.
+    pub fn with_certificate(
+        &self,
+        certificate: CertificateDer<'static>,
+        key: PrivateKeyDer<'static>,
+    ) -> anyhow::Result<Access> {
+        let tls = rustls::ClientConfig::builder().with_root_certificates(self.roots.clone());
+        Ok(Access { tls: tls.with_client_auth_cert(vec![certificate], key)?, token: None, ..self.clone() })
+    }
+
+    /// Opens a connection for HTTP/2. Like Go's clients, it doesn't resume a TLS session.
+    pub async fn connect(&self) -> anyhow::Result<TlsStream<TcpStream>> {
+        let url: http::Uri = self.server.parse()?;
+        let host = url.host().context("the URL has no host")?.trim_matches(['[', ']']).to_owned();
+        let stream = TcpStream::connect((host.as_str(), url.port_u16().unwrap_or(443))).await?;
+        stream.set_nodelay(true)?;
+        let mut tls = self.tls.clone();
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        tls.resumption = rustls::client::Resumption::disabled();
+        let name = self.server_name.clone().map_or_else(|| ServerName::try_from(host), Ok)?;
+        Ok(TlsConnector::from(Arc::new(tls)).connect(name, stream).await?)
+    }
+
+    pub fn token(&self) -> Option<&str> {
+        self.token.as_deref()
     }
 
     /// A client with its own connections.

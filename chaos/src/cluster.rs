@@ -112,7 +112,7 @@ pub struct Cluster {
     pub kubeconfig: PathBuf,
     /// Access through the load balancer.
     pub access: Access,
-    _balancer: Balancer,
+    balancer: Option<Balancer>,
     pub journal: Arc<Journal>,
     pub conditions: Conditions,
     disturbances: Disturbances,
@@ -173,7 +173,7 @@ impl Cluster {
             replicas: Vec::new(),
             kubeconfig,
             access,
-            _balancer: balancer,
+            balancer: Some(balancer),
             disturbances: conditions.start(&journal),
             journal,
             conditions,
@@ -297,6 +297,11 @@ impl Cluster {
 
     fn status_timeout(&self) -> Duration {
         STATUS_TIMEOUT + self.conditions.slack()
+    }
+
+    /// Stops the load balancer, whose health checks would count as load. Only the replicas' own addresses work after it.
+    pub fn stop_balancer(&mut self) {
+        self.balancer = None;
     }
 
     pub fn pids(&self) -> Vec<u32> {

@@ -14,10 +14,10 @@ use futures_util::future::try_join_all;
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy;
 use hyper_util::rt::TokioExecutor;
-use rcgen::{CertificateParams, Issuer, KeyPair};
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::authority::Authority;
 use crate::balancer::Balancer;
 use crate::client::Access;
 use crate::conditions::{Conditions, Disturbances};
@@ -34,6 +34,14 @@ pub struct Binaries<'a> {
     pub kube_apiserver: &'a Path,
     /// For the certificates and the load balancer.
     pub kontiki: &'a Path,
+}
+
+/// How the members of etcd talk to each other and to their kube-apiservers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    Plain,
+    /// With client certificates, as kubeadm sets it up.
+    Tls,
 }
 
 /// A process that can be started again. It is killed on drop.
@@ -87,7 +95,7 @@ pub struct Etcd {
     machines: Vec<Machine>,
     /// Access through the load balancer.
     pub access: Access,
-    _balancer: Balancer,
+    balancer: Option<Balancer>,
     _disturbances: Disturbances,
     rig: Rig,
 }
@@ -97,13 +105,14 @@ impl Etcd {
         binaries: &Binaries<'_>,
         size: usize,
         conditions: Conditions,
+        transport: Transport,
         dir: &Path,
     ) -> anyhow::Result<Etcd> {
         std::fs::create_dir_all(dir)?;
         let pki = dir.join("pki");
         let made = Command::new(binaries.kontiki).args(["pki", "init", "--pki-dir"]).arg(&pki).output()?;
         ensure!(made.status.success(), "kontiki pki init: {}", String::from_utf8_lossy(&made.stderr));
-        issue_serving_certificate(&pki)?;
+        Authority::read(&pki.join("ca.key"))?.write_loopback_certificate(&pki.join("serving"))?;
         let admin = pki.join("admin.kubeconfig");
         let access = Access::read(&admin)?;
         let mut rig = Rig::new(&BTreeSet::new(), conditions.links(), dir)?;
@@ -112,23 +121,33 @@ impl Etcd {
             let name = format!("n{}", index + 1);
             places.push((rig.place(index, &name, &dir.join(&name))?, name));
         }
-        let members: Vec<String> = places.iter().map(|(place, name)| format!("{name}=http://{}", place.peer)).collect();
+        let scheme = if transport == Transport::Tls { "https" } else { "http" };
+        let members: Vec<String> =
+            places.iter().map(|(place, name)| format!("{name}={scheme}://{}", place.peer)).collect();
         let (mut machines, pki) = (Vec::new(), pki.display());
         for (place, name) in &places {
             let etcd_url = format!("http://{}", SocketAddr::from((Ipv4Addr::LOCALHOST, ports::reserve()?)));
-            let etcd = [
+            // The plain URL remains for the status.
+            let (mut client_url, mut listen_urls) = (etcd_url.clone(), etcd_url.clone());
+            if transport == Transport::Tls {
+                client_url = format!("https://{}", SocketAddr::from((Ipv4Addr::LOCALHOST, ports::reserve()?)));
+                listen_urls = format!("{etcd_url},{client_url}");
+            }
+            let mut etcd = vec![
                 format!("--name={name}"),
                 format!("--data-dir={}", dir.join(name).join("etcd").display()),
-                format!("--listen-client-urls={etcd_url}"),
-                format!("--advertise-client-urls={etcd_url}"),
-                format!("--listen-peer-urls=http://{}", place.peer_listen.unwrap_or(place.peer)),
-                format!("--initial-advertise-peer-urls=http://{}", place.peer),
+                format!("--listen-client-urls={listen_urls}"),
+                format!("--advertise-client-urls={client_url}"),
+                format!("--listen-peer-urls={scheme}://{}", place.peer_listen.unwrap_or(place.peer)),
+                format!("--initial-advertise-peer-urls={scheme}://{}", place.peer),
                 format!("--initial-cluster={}", members.join(",")),
                 // The default since etcd 3.5. Without it, a member that returns causes another election.
                 "--pre-vote".into(),
+                // The largest that etcd recommends. The default of 2 GiB is too small for the largest clusters.
+                format!("--quota-backend-bytes={}", 8u64 << 30),
             ];
-            let apiserver = [
-                format!("--etcd-servers={etcd_url}"),
+            let mut apiserver = vec![
+                format!("--etcd-servers={client_url}"),
                 format!("--bind-address={}", place.ip),
                 format!("--advertise-address={}", place.ip),
                 format!("--secure-port={}", place.secure_port),
@@ -140,9 +159,25 @@ impl Etcd {
                 "--service-account-issuer=https://kubernetes.default.svc".into(),
                 "--service-cluster-ip-range=10.96.0.0/16".into(),
                 "--authorization-mode=Node,RBAC".into(),
+                "--enable-admission-plugins=NodeRestriction".into(),
                 // Endpoints can't have loopback addresses.
                 "--endpoint-reconciler-type=none".into(),
             ];
+            if transport == Transport::Tls {
+                for side in ["", "peer-"] {
+                    etcd.extend([
+                        format!("--{side}cert-file={pki}/serving.crt"),
+                        format!("--{side}key-file={pki}/serving.key"),
+                        format!("--{side}trusted-ca-file={pki}/ca.crt"),
+                        format!("--{side}client-cert-auth"),
+                    ]);
+                }
+                apiserver.extend([
+                    format!("--etcd-certfile={pki}/serving.crt"),
+                    format!("--etcd-keyfile={pki}/serving.key"),
+                    format!("--etcd-cafile={pki}/ca.crt"),
+                ]);
+            }
             machines.push(Machine {
                 etcd: Process::new(binaries.etcd, &etcd, dir, &format!("{name}-etcd.log")),
                 apiserver: Process::new(binaries.kube_apiserver, &apiserver, dir, &format!("{name}-apiserver.log")),
@@ -156,7 +191,7 @@ impl Etcd {
         let balancer = Balancer::start(binaries.kontiki, listen, &admin, &addresses, &dir.join("balancer.log")).await?;
         let access = access.at(&format!("https://{}", balancer.address));
         let _disturbances = conditions.start(&Default::default());
-        let mut cluster = Etcd { machines, access, _balancer: balancer, _disturbances, rig };
+        let mut cluster = Etcd { machines, access, balancer: Some(balancer), _disturbances, rig };
         (0..size).try_for_each(|index| cluster.start_member(index))?;
         cluster.leader().await?;
         for machine in &mut cluster.machines {
@@ -169,6 +204,17 @@ impl Etcd {
     /// The name of each machine, and the access to its kube-apiserver.
     pub fn apiservers(&self) -> Vec<(String, Access)> {
         self.machines.iter().map(|machine| (machine.name.clone(), machine.access.clone())).collect()
+    }
+
+    /// The process ids of a machine.
+    pub fn pids(&self, index: usize) -> Vec<u32> {
+        let Machine { etcd, apiserver, .. } = &self.machines[index];
+        [etcd, apiserver].iter().filter_map(|process| process.child.as_ref().map(Child::id)).collect()
+    }
+
+    /// Stops the load balancer, whose health checks would count as load.
+    pub fn stop_balancer(&mut self) {
+        self.balancer = None;
     }
 
     pub fn name(&self, index: usize) -> &str {
@@ -252,13 +298,4 @@ async fn status(url: &str) -> anyhow::Result<Value> {
     let response = tokio::time::timeout(STATUS_TIMEOUT, client.request(request)).await??;
     ensure!(response.status().is_success(), "{url}: {}", response.status());
     Ok(serde_json::from_slice(&response.into_body().collect().await?.to_bytes())?)
-}
-
-fn issue_serving_certificate(pki: &Path) -> anyhow::Result<()> {
-    let read = |name: &str| std::fs::read_to_string(pki.join(name));
-    let issuer = Issuer::from_ca_cert_pem(&read("ca.crt")?, KeyPair::from_pem(&read("ca.key")?)?)?;
-    let key = KeyPair::generate()?;
-    let certificate = CertificateParams::new([Ipv4Addr::LOCALHOST.to_string()])?.signed_by(&key, &issuer)?;
-    std::fs::write(pki.join("serving.crt"), certificate.pem())?;
-    Ok(std::fs::write(pki.join("serving.key"), key.serialize_pem())?)
 }

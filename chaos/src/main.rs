@@ -1,9 +1,11 @@
 //! `kontiki-chaos`: test clusters, load tests and failure drills.
 #![forbid(unsafe_code)]
 
+mod authority;
 mod balancer;
 mod client;
 mod cluster;
+mod compare;
 mod conditions;
 mod drill;
 mod etcd;
@@ -37,6 +39,8 @@ enum Command {
     Cluster(cluster::RunArgs),
     /// Measure rate, latency and server CPU time per operation. Works with any kube-apiserver
     Load(load::Args),
+    /// Start Kontiki and other servers, run the same load on each, and print their cost as Markdown tables
+    Compare(compare::Args),
     /// Measure restarts, memory and the transfer of a snapshot with a large state
     Measure(measure::Args),
     /// Inject faults under load and check consistency, on a test cluster or on your own (--kubeconfig).
@@ -63,6 +67,7 @@ fn main() -> anyhow::Result<ExitCode> {
         match cli.command {
             Command::Cluster(args) => cluster::run(args).await.map(|()| ExitCode::SUCCESS),
             Command::Load(args) => load::run(args).await.map(|()| ExitCode::SUCCESS),
+            Command::Compare(args) => compare::run(args).await.map(|()| ExitCode::SUCCESS),
             Command::Measure(args) => measure::run(args).await.map(|()| ExitCode::SUCCESS),
             Command::Drill(args) => drill::run(*args).await,
             Command::Check { file, output } => drill::check(&file, &output),

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{self, SignalKind};
 
@@ -16,6 +17,21 @@ pub async fn interrupted() -> io::Result<()> {
         result = ctrl_c() => result,
         _ = terminated.recv() => Ok(()),
     }
+}
+
+/// The first line that the program of a flag prints for `--version`.
+pub fn version(flag: &str, binary: &Path) -> anyhow::Result<String> {
+    let output = std::process::Command::new(binary).arg("--version").output();
+    let output = output.with_context(|| format!("{flag} {}", binary.display()))?;
+    ensure!(output.status.success(), "{flag}: `{} --version` has ended with {}", binary.display(), output.status);
+    Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
+}
+
+/// Raises the limit of open files as far as allowed, which must suffice for this number.
+pub fn allow_open_files(count: u64) -> anyhow::Result<()> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    ensure!(maximum.is_none_or(|limit| limit >= count), "{count} open files exceed the limit: raise `ulimit -Hn`");
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?)
 }
 
 /// The resource usage of one or several processes.

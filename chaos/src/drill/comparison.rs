@@ -13,7 +13,8 @@ use super::page::Events;
 use super::report::Report;
 use super::round::{self, Running};
 use super::{Args, Records};
-use crate::etcd::{Binaries, Etcd};
+use crate::etcd::{Binaries, Etcd, Transport};
+use crate::process;
 
 const FAULTS: [&str; 4] = ["kill-leader", "silent-leader", "stop-leader", "none"];
 
@@ -21,10 +22,7 @@ const FAULTS: [&str; 4] = ["kill-leader", "silent-leader", "stop-leader", "none"
 pub fn validate(args: &Args) -> anyhow::Result<()> {
     for (flag, binary) in [("--etcd", &args.etcd), ("--kube-apiserver", &args.kube_apiserver)] {
         let Some(binary) = binary else { return Ok(()) };
-        let output = std::process::Command::new(binary).arg("--version").output();
-        let output = output.with_context(|| format!("{flag} {}", binary.display()))?;
-        ensure!(output.status.success(), "{flag}: `{} --version` has ended with {}", binary.display(), output.status);
-        eprintln!("{}", String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default());
+        eprintln!("{}", process::version(flag, binary)?);
     }
     let is_supported = args.candidates().iter().all(|fault| FAULTS.contains(&fault.name));
     ensure!(is_supported, "--etcd works only with the faults {}", FAULTS.join(", "));
@@ -44,7 +42,8 @@ pub async fn drill(
     let binaries = Binaries { etcd, kube_apiserver, kontiki: &args.cluster.binary()? };
     let mut records = records.within("etcd");
     eprintln!("starting etcd and kube-apiserver; logs in {}", records.dir().display());
-    let mut cluster = Etcd::start(&binaries, args.cluster.replicas, args.conditions, records.dir()).await?;
+    let mut cluster =
+        Etcd::start(&binaries, args.cluster.replicas, args.conditions, Transport::Plain, records.dir()).await?;
     let (profile, admin) = (Profile { foreign: true, ..args.profile() }, cluster.access.client());
     clients::prepare(&profile, &admin).await?;
     let report = report.etcd.insert(Box::new(Report::new(report.seed)));

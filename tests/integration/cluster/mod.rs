@@ -6,4 +6,5 @@ mod balancer_clusters;
 mod drills;
 mod failover;
 mod members;
+mod performance;
 mod startup;

@@ -1,0 +1,148 @@
+//! Runs the same load on Kontiki and on other servers, and prints the tables of docs/performance.md.
+
+mod floors;
+mod servers;
+mod tables;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use clap::value_parser;
+
+use self::servers::{Contender, REPLICAS, Servers};
+use crate::authority::Authority;
+use crate::load::cluster::{self, Simulation};
+use crate::load::{Length, Operation, Scenario, Size};
+use crate::process;
+
+const DEFAULT_SCENARIOS: [Scenario; 15] = [
+    Scenario::CreateAlone,
+    Scenario::CreateConfigMap,
+    Scenario::CreatePod,
+    Scenario::UpdateLease,
+    Scenario::PatchPodStatus,
+    Scenario::GetPod,
+    Scenario::GetPodProtobuf,
+    Scenario::ListPods,
+    Scenario::ListPodsProtobuf,
+    Scenario::ListPodsTable,
+    Scenario::ListPodsByLabel,
+    Scenario::WatchAlone,
+    Scenario::WatchAloneProtobuf,
+    Scenario::Watch,
+    Scenario::WatchProtobuf,
+];
+const NAMESPACE: &str = "kontiki-load";
+/// Lists have a namespace of their own, because a faster server creates more objects in the other.
+const LIST_NAMESPACE: &str = "kontiki-load-lists";
+
+#[derive(clap::Args)]
+#[group(id = "compare")]
+pub struct Args {
+    /// Path to the `kontiki` binary. Default: the one next to this program
+    #[arg(long)]
+    binary: Option<PathBuf>,
+    /// Compare with this other `kontiki` binary
+    #[arg(long, value_name = "BINARY")]
+    baseline: Option<PathBuf>,
+    /// Compare with three kube-apiservers on three members of this etcd
+    #[arg(long, value_name = "BINARY", requires = "kube_apiserver")]
+    etcd: Option<PathBuf>,
+    /// The kube-apiserver for --etcd
+    #[arg(long, value_name = "BINARY", requires = "etcd")]
+    kube_apiserver: Option<PathBuf>,
+    /// Scenarios to run. Default: those with built-in kinds that clusters use most; cluster only with --nodes
+    #[arg(long = "scenario", value_enum, value_delimiter = ',')]
+    scenarios: Vec<Scenario>,
+    /// How often each scenario runs on each server. The table has the median
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Duration of one round on one server in milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 1_000, value_parser = value_parser!(u64).range(1..=600_000))]
+    round_time: u64,
+    #[command(flatten)]
+    size: Size,
+    /// Directory for the data and logs of the servers, which are kept. Default: a temporary one
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    #[command(flatten)]
+    shape: cluster::Shape,
+}
+
+pub async fn run(args: Args) -> anyhow::Result<()> {
+    let temporary = tempfile::tempdir()?;
+    tokio::select! {
+        result = compare(&args, args.dir.as_deref().unwrap_or(temporary.path())) => result,
+        _ = process::interrupted() => bail!("interrupted"),
+    }
+}
+
+async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
+    let scenarios = args.shape.other_scenarios(&args.scenarios, &DEFAULT_SCENARIOS)?;
+    let contenders = Contender::all(args)?;
+    std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
+    tables::print_versions(&contenders)?;
+    tables::print_floors(&floors::measure(dir)?);
+    if !scenarios.is_empty() {
+        operations(args, &contenders, &scenarios, &dir.join("operations")).await?;
+    }
+    if args.shape.nodes.is_some() {
+        // One at a time and from an empty state, because a cluster is busy all the time, and memory is measured.
+        let mut reports = Vec::new();
+        for contender in &contenders {
+            let report = simulate(args, contender, &dir.join("cluster")).await.context(contender.name)?;
+            eprintln!("{report}");
+            reports.push(report);
+        }
+        tables::print_cluster(&contenders, &reports);
+    }
+    Ok(())
+}
+
+/// All servers run from start to end, and take turns in each round. So a change in the machine's speed affects all.
+async fn operations(
+    args: &Args,
+    contenders: &[Contender],
+    scenarios: &[(Scenario, &str)],
+    dir: &Path,
+) -> anyhow::Result<()> {
+    let mut running = Vec::new();
+    for contender in contenders {
+        let servers = Servers::start(contender, dir).await?;
+        for namespace in [NAMESPACE, LIST_NAMESPACE] {
+            servers.target.set_up(namespace).await?;
+        }
+        running.push(servers);
+    }
+    tables::print_operations_header(contenders, args);
+    let length = Length::Time(Duration::from_millis(args.round_time));
+    for &(scenario, name) in scenarios {
+        let (namespace, size) = match scenario.parts() {
+            // More would take a slow server much longer than a round.
+            Some((_, Operation::List(..) | Operation::ListByLabel)) => {
+                (LIST_NAMESPACE, Size { clients: args.size.clients.min(REPLICAS), ..args.size })
+            }
+            _ => (NAMESPACE, args.size),
+        };
+        let mut samples = vec![Vec::new(); contenders.len()];
+        for _ in 0..args.rounds {
+            for ((contender, servers), samples) in contenders.iter().zip(&mut running).zip(&mut samples) {
+                let what = || format!("{name}, {}", contender.name);
+                let report = servers.target.measure(scenario, namespace, size, length).await.with_context(what)?;
+                if let Some(error) = &report.first_error {
+                    bail!("{}: {} requests have failed, the first with {error}", what(), report.errors);
+                }
+                samples.push(report.cpu_seconds_per_operation().context("no server process is known")? * 1e6);
+            }
+        }
+        tables::print_operation(name, samples);
+    }
+    Ok(())
+}
+
+async fn simulate(args: &Args, contender: &Contender, dir: &Path) -> anyhow::Result<cluster::Report> {
+    let mut servers = Servers::start(contender, dir).await?;
+    let simulation = Simulation::new(&servers.target, &Authority::read(&servers.ca_key)?, args.shape, NAMESPACE)?;
+    simulation.run(servers.leader()).await
+}

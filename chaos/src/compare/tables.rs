@@ -1,0 +1,117 @@
+//! Prints the results of a comparison as Markdown. A ratio is a column divided by Kontiki's.
+
+use std::collections::BTreeSet;
+
+use super::Args;
+use super::floors::Floor;
+use super::servers::Contender;
+use crate::load::cluster::Report;
+
+/// Rounds to three significant digits, and groups thousands.
+fn figure(value: f64) -> String {
+    if !value.is_normal() {
+        return if value == 0.0 { "0" } else { "-" }.into();
+    }
+    let magnitude = value.log10().floor() as i32;
+    if magnitude < 2 {
+        return format!("{value:.0$}", (2 - magnitude) as usize);
+    }
+    let unit = 10f64.powi(magnitude - 2);
+    count(((value / unit).round() * unit) as usize)
+}
+
+fn count(number: usize) -> String {
+    if number < 1000 { number.to_string() } else { format!("{},{:03}", count(number / 1000), number % 1000) }
+}
+
+fn print_header(first: &str, contenders: &[Contender], last: &[&str]) {
+    let others = contenders[1..].iter().flat_map(|contender| [contender.name, "ratio"]);
+    let cells: Vec<&str> = [first, contenders[0].name].into_iter().chain(others).chain(last.iter().copied()).collect();
+    println!("\n| {} |\n|---|{}", cells.join(" | "), "--:|".repeat(cells.len() - 1));
+}
+
+/// A row with ratios, without its end of line.
+fn compared(name: &str, values: &[f64]) -> String {
+    let others = values[1..].iter().map(|value| format!(" {} | {} |", figure(*value), figure(value / values[0])));
+    format!("| {name} | {} |{}", figure(values[0]), others.collect::<String>())
+}
+
+pub fn print_versions(contenders: &[Contender]) -> anyhow::Result<()> {
+    println!("Three replicas of each server and the clients share {} cores.\n", std::thread::available_parallelism()?);
+    for contender in contenders {
+        println!("- {}: {}", contender.name, contender.versions);
+    }
+    Ok(())
+}
+
+pub fn print_floors(floors: &[Floor]) {
+    println!("\n| floor | CPU µs | elapsed µs |\n|---|--:|--:|");
+    for Floor { name, cpu, elapsed } in floors {
+        println!("| {name} | {} | {} |", figure(cpu.as_secs_f64() * 1e6), figure(elapsed.as_secs_f64() * 1e6));
+    }
+}
+
+pub fn print_operations_header(contenders: &[Contender], args: &Args) {
+    let [clients, objects, watchers] = [args.size.clients, args.size.objects, args.size.watchers].map(count);
+    println!("\nµs of CPU time per operation, summed over all server processes. Rounds: {}.", args.rounds);
+    println!("{clients} clients, {objects} objects in lists, {watchers} watchers.");
+    print_header("work", contenders, &["spread"]);
+}
+
+/// `samples` has the rounds of each contender. The spread is the widest range of those, relative to its median.
+pub fn print_operation(name: &str, mut samples: Vec<Vec<f64>>) {
+    samples.iter_mut().for_each(|rounds| rounds.sort_by(f64::total_cmp));
+    let median = |rounds: &Vec<f64>| (rounds[(rounds.len() - 1) / 2] + rounds[rounds.len() / 2]) / 2.0;
+    let spreads = samples.iter().map(|rounds| (rounds[rounds.len() - 1] - rounds[0]) / median(rounds));
+    let medians: Vec<f64> = samples.iter().map(median).collect();
+    println!("{} {:.0} % |", compared(name, &medians), spreads.fold(0.0, f64::max) * 100.0);
+}
+
+pub fn print_cluster(contenders: &[Contender], reports: &[Report]) {
+    let first = &reports[0];
+    let [nodes, pods, watches] = [first.nodes, first.pods, first.watches].map(count);
+    println!("\n{nodes} nodes, {pods} pods and {watches} watches, for {:.0} s.", first.seconds);
+    print_header("cluster", contenders, &[]);
+    let cost = |name: &str, value: &dyn Fn(&Report) -> f64| {
+        println!("{}", compared(name, &reports.iter().map(value).collect::<Vec<_>>()));
+    };
+    let fact = |name: &str, text: &dyn Fn(&Report) -> String| {
+        let others: String = reports[1..].iter().map(|report| format!(" {} | |", text(report))).collect();
+        println!("| {name} | {} |{others}", text(first));
+    };
+    cost("cores, all servers", &|report| report.total(|server| server.cores));
+    cost("resident MB, all servers", &|report| report.total(|server| server.resident_bytes as f64 / 1e6));
+    cost("resident MB, largest process", &|report| {
+        report.servers.iter().map(|server| server.resident_bytes as f64 / 1e6).fold(0.0, f64::max)
+    });
+    cost("MB/s written, all servers", &|report| report.total(|server| server.disk_bytes_per_second / 1e6));
+    for name in reports.iter().flat_map(Report::latencies).map(|latency| &latency.name).collect::<BTreeSet<_>>() {
+        cost(&format!("p99 ms, {name}"), &|report| {
+            let latency = report.latencies().find(|latency| latency.name == *name);
+            latency.map_or(f64::NAN, |latency| latency.p99_seconds * 1e3)
+        });
+    }
+    let churn = format!("pods/s of churn, of {}", figure(first.wanted_pods_per_second));
+    fact(&churn, &|report| figure(report.pods_per_second));
+    fact("errors, and writes that reached no watch", &|report| count(report.errors + report.undelivered_writes));
+    fact("within the SLOs, without errors", &|report| if report.meets_objectives() { "yes" } else { "no" }.into());
+    fact("cores of the load generator", &|report| figure(report.generator_cores));
+    cost("leader killed: seconds until all nodes watch again", &|report| {
+        report.reconnection.as_ref().and_then(|after| after.seconds).unwrap_or(f64::NAN)
+    });
+    fact("leader killed: nodes that listed, of those that moved", &|report| {
+        let text = report.reconnection.as_ref().map(|after| [after.nodes_that_listed, after.nodes].map(count));
+        text.map_or("-".into(), |counts| counts.join(" of "))
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::figure;
+
+    #[test]
+    fn figures_have_three_significant_digits() {
+        let figures = [0.0, 0.04567, 1.234, 23.46, 308.4, 2_454.0, 1_043_210.0, f64::NAN].map(figure);
+        assert_eq!(figures, ["0", "0.0457", "1.23", "23.5", "308", "2,450", "1,040,000", "-"]);
+    }
+}

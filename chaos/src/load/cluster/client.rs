@@ -1,0 +1,297 @@
+//! A client as Kubernetes' components have it: one HTTP/2 connection for all requests and watches. When the connection
+//! breaks, the client opens one to another server, as it would through a load balancer.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, bail};
+use bytes::Bytes;
+use h2::RecvStream;
+use h2::client::SendRequest;
+use http::{Method, Request, Response, StatusCode, header};
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::objects::encode;
+use super::samples::Recorder;
+use crate::client::Access;
+use crate::load::wire::{self, Body, Events, Format, PROTOBUF, STRATEGIC_MERGE_PATCH};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A server ends requests after a minute.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
+const WATCH_START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The first backoff of client-go's reflector, in milliseconds.
+const BACKOFF_MILLISECONDS: std::ops::Range<u64> = 800..1_600;
+/// The time after which a reflector has its watch ended, in seconds.
+const WATCH_SECONDS: std::ops::Range<u64> = 300..600;
+/// The part of a response that is kept. It contains the revision, and all of a lease.
+const HEAD_BYTES: usize = 2048;
+/// The windows of Go's HTTP/2 client, and the streams that it opens before it knows the server's limit.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+const INITIAL_STREAMS: usize = 100;
+/// Writes that no watch sees, or whose response lacks their revision.
+const UNWATCHED: [&str; 3] = ["events", "pods/binding", "serviceaccounts/token"];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Verb {
+    Get,
+    List,
+    Create,
+    Update,
+    Patch,
+    Delete,
+}
+
+impl Verb {
+    fn method(self) -> Method {
+        match self {
+            Verb::Get | Verb::List => Method::GET,
+            Verb::Create => Method::POST,
+            Verb::Update => Method::PUT,
+            Verb::Patch => Method::PATCH,
+            Verb::Delete => Method::DELETE,
+        }
+    }
+}
+
+/// What has happened to a client so far.
+#[derive(Clone, Copy, Default)]
+pub struct State {
+    pub connections: usize,
+    pub lists: usize,
+    pub watches: usize,
+    /// The watches that have not started yet, or not again after a failure.
+    pub broken_watches: usize,
+    /// When the last of those started.
+    pub restored: Option<Instant>,
+}
+
+struct Link {
+    server: usize,
+    sender: Option<SendRequest<Bytes>>,
+}
+
+pub struct Client {
+    access: Access,
+    servers: Arc<[String]>,
+    link: tokio::sync::Mutex<Link>,
+    state: Mutex<State>,
+    pub recorder: Arc<Recorder>,
+}
+
+/// A list with the watch that follows it.
+struct Reflector {
+    /// Ends with `?` or `&`.
+    path: String,
+    /// Without one, the reflector must list.
+    revision: Option<u64>,
+    is_broken: bool,
+}
+
+impl Client {
+    /// Clients with consecutive numbers begin at different servers.
+    pub fn new(access: Access, servers: Arc<[String]>, number: usize, recorder: Arc<Recorder>) -> Arc<Client> {
+        let link = Link { server: number % servers.len(), sender: None }.into();
+        Arc::new(Client { access, servers, link, state: Mutex::default(), recorder })
+    }
+
+    pub fn state(&self) -> State {
+        *self.state.lock()
+    }
+
+    /// The connection, and the URL of its server.
+    async fn connection(&self) -> anyhow::Result<(SendRequest<Bytes>, &str)> {
+        let mut link = self.link.lock().await;
+        let count = self.servers.len();
+        if let Some(sender) = link.sender.clone() {
+            if let Ok(sender) = sender.ready().await {
+                return Ok((sender, &self.servers[link.server]));
+            }
+            *link = Link { server: (link.server + rand::random_range(1..count.max(2))) % count, sender: None };
+        }
+        let mut failure = anyhow!("there is no server");
+        for _ in 0..count {
+            let server = &self.servers[link.server];
+            // Boxed, because the state of a handshake would be part of every watch.
+            match timeout(CONNECT_TIMEOUT, Box::pin(self.connect(server))).await.unwrap_or_else(|e| Err(e.into())) {
+                Ok(sender) => {
+                    self.state.lock().connections += 1;
+                    return Ok((link.sender.insert(sender).clone(), server));
+                }
+                Err(error) => failure = error.context(format!("connecting to {server}")),
+            }
+            link.server = (link.server + 1) % count;
+        }
+        Err(failure)
+    }
+
+    async fn connect(&self, server: &str) -> anyhow::Result<SendRequest<Bytes>> {
+        let (sender, connection) = h2::client::Builder::new()
+            .initial_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_max_send_streams(INITIAL_STREAMS)
+            .handshake(self.access.at(server).connect().await?)
+            .await?;
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+
+    async fn open(&self, verb: Verb, path: &str, body: Vec<u8>) -> anyhow::Result<Response<RecvStream>> {
+        let (mut sender, server) = self.connection().await?;
+        let mut request = Request::builder().method(verb.method()).uri(format!("{server}{path}"));
+        request = request.header(header::ACCEPT, PROTOBUF).header(header::USER_AGENT, "kontiki-chaos");
+        if !body.is_empty() {
+            let media = if verb == Verb::Patch { STRATEGIC_MERGE_PATCH } else { PROTOBUF };
+            request = request.header(header::CONTENT_TYPE, media).header(header::CONTENT_LENGTH, body.len());
+        }
+        if let Some(token) = self.access.token() {
+            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let (response, mut stream) = sender.send_request(request.body(())?, body.is_empty())?;
+        if !body.is_empty() {
+            stream.send_data(body.into(), true)?;
+        }
+        Ok(response.await?)
+    }
+
+    async fn exchange(&self, verb: Verb, path: &str, body: Vec<u8>) -> anyhow::Result<(StatusCode, Vec<u8>)> {
+        let exchange = async {
+            let response = self.open(verb, path, body).await?;
+            Ok((response.status(), head(response.into_body()).await?))
+        };
+        timeout(REQUEST_TIMEOUT, exchange).await?
+    }
+
+    /// Sends a request, records its latency or its failure, and returns the start of the response.
+    pub async fn send(&self, verb: Verb, resource: &'static str, path: &str, body: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+        let began = Instant::now();
+        let answer = self.exchange(verb, path, body).await.and_then(|(status, head)| accepted(status, head));
+        let answer = answer.with_context(|| format!("{} {path}", verb.method()));
+        let is_watched = verb.method() != Method::GET && !UNWATCHED.contains(&resource);
+        let revision = answer.as_ref().ok().filter(|_| is_watched).and_then(|head| Body(head).revision());
+        self.recorder.request(verb, resource, began, revision);
+        answer.inspect_err(|error| self.recorder.error(error))
+    }
+
+    /// Creates objects in their collections, one after the other.
+    pub async fn create_all(&self, objects: Vec<(String, Value)>) -> anyhow::Result<()> {
+        for (path, object) in objects {
+            self.send(Verb::Create, "others", &path, encode(&object)?).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn delete_if_present(&self, path: &str) -> anyhow::Result<()> {
+        match self.exchange(Verb::Delete, path, Vec::new()).await? {
+            (StatusCode::NOT_FOUND, _) => Ok(()),
+            (status, head) => accepted(status, head).map(drop).with_context(|| path.to_owned()),
+        }
+    }
+
+    /// Lists and watches these collections while the returned tasks exist. Waits until all watches have started.
+    pub async fn watch(self: &Arc<Self>, paths: Vec<String>) -> anyhow::Result<JoinSet<()>> {
+        {
+            let mut state = self.state.lock();
+            state.watches += paths.len();
+            state.broken_watches += paths.len();
+        }
+        let tasks = paths.into_iter().map(|path| self.clone().reflect(path)).collect();
+        let began = Instant::now();
+        while self.state().broken_watches > 0 {
+            if began.elapsed() > WATCH_START_TIMEOUT {
+                let error = self.recorder.take().first_error.unwrap_or_else(|| "no response".into());
+                bail!("not all watches have started after {WATCH_START_TIMEOUT:?}: {error}");
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+        Ok(tasks)
+    }
+
+    async fn reflect(self: Arc<Self>, path: String) {
+        let path = format!("{path}{}", if path.contains('?') { '&' } else { '?' });
+        let mut reflector = Reflector { path, revision: None, is_broken: true };
+        // In a cluster that has run for long, each watch is at a random point of its life.
+        let mut seconds = rand::random_range(1..rand::random_range(WATCH_SECONDS));
+        let mut last_revision = 0;
+        loop {
+            if reflector.revision.is_none() {
+                self.state.lock().lists += 1;
+                let path = format!("{}resourceVersion={last_revision}", reflector.path);
+                let list = Box::pin(self.send(Verb::List, "for informers", &path, Vec::new())).await;
+                reflector.revision = list.ok().and_then(|head| Body(&head).list_revision());
+            }
+            let mut was_watching = false;
+            if let Some(revision) = reflector.revision {
+                last_revision = revision;
+                let Err(error) = self.follow(&mut reflector, revision, seconds).await else {
+                    seconds = rand::random_range(WATCH_SECONDS);
+                    continue;
+                };
+                self.recorder.error(&error.context(format!("watch {}", reflector.path)));
+                was_watching = !std::mem::replace(&mut reflector.is_broken, true);
+                self.state.lock().broken_watches += usize::from(was_watching);
+            }
+            // A watch that has lost its connection starts again at once.
+            if !was_watching || reflector.revision.is_none() {
+                sleep(Duration::from_millis(rand::random_range(BACKOFF_MILLISECONDS))).await;
+            }
+        }
+    }
+
+    /// Watches until the server ends the watch.
+    async fn follow(&self, reflector: &mut Reflector, revision: u64, seconds: u64) -> anyhow::Result<()> {
+        let query = format!("watch=true&allowWatchBookmarks=true&resourceVersion={revision}&timeoutSeconds={seconds}");
+        let response = Box::pin(self.open(Verb::Get, &format!("{}{query}", reflector.path), Vec::new())).await?;
+        let (status, mut body) = (response.status(), response.into_body());
+        if !status.is_success() {
+            if status != StatusCode::TOO_MANY_REQUESTS {
+                reflector.revision = None;
+            }
+            return accepted(status, head(body).await?).map(drop);
+        }
+        if std::mem::take(&mut reflector.is_broken) {
+            let mut state = self.state.lock();
+            state.broken_watches -= 1;
+            state.restored = Some(Instant::now());
+        }
+        let mut events = Events::new(Format::Protobuf);
+        while let Some(data) = next(&mut body).await? {
+            events.read(&data, |event| {
+                reflector.revision = None;
+                let (change, object) = wire::event(event).context("an event is not in protobuf")?;
+                if change == "ERROR" {
+                    bail!("{}", object.complaint());
+                }
+                let revision = *reflector.revision.insert(object.revision().context("an event has no revision")?);
+                if change != "BOOKMARK" {
+                    self.recorder.delivery(revision);
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+}
+
+async fn next(body: &mut RecvStream) -> anyhow::Result<Option<Bytes>> {
+    let data = body.data().await.transpose()?;
+    body.flow_control().release_capacity(data.as_ref().map_or(0, Bytes::len))?;
+    Ok(data)
+}
+
+/// Reads a body to its end, and returns its start.
+async fn head(mut body: RecvStream) -> anyhow::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    while let Some(data) = next(&mut body).await? {
+        head.extend_from_slice(&data[..data.len().min(HEAD_BYTES - head.len())]);
+    }
+    Ok(head)
+}
+
+fn accepted(status: StatusCode, head: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+    if status.is_success() { Ok(head) } else { bail!("{status}: {}", Body(&head).complaint()) }
+}

@@ -1,0 +1,275 @@
+//! The scenario `cluster`: the traffic of nodes, a scheduler and a controller manager, in protobuf. The requests are
+//! those of an audit log of real components (docs/performance.md).
+
+mod churn;
+mod client;
+mod informers;
+mod node;
+mod objects;
+mod report;
+mod samples;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use clap::value_parser;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rustix::process::Signal;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use self::churn::Controllers;
+use self::client::Client;
+use self::node::Node;
+use self::objects::{Objects, SERVICES};
+pub use self::report::Report;
+use self::report::{Reconnection, Server};
+use self::samples::Recorder;
+use super::{Scenario, Target};
+use crate::authority::Authority;
+use crate::process::{self, usage};
+
+/// The number of concurrent steps during the set-up.
+const CONCURRENCY: usize = 96;
+/// The default churn is 100 pods a second with 5,000 nodes.
+const NODES_PER_CHURNED_POD: f64 = 50.0;
+/// The longest time under load before the measurement.
+const MAX_WARM_UP: Duration = Duration::from_secs(10);
+/// How long the events of the last measured writes may take.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const RECONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
+/// A server can accept a watch and then end it with 410, so watches count as restored after they have lasted this long.
+const RESTORED_AFTER: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Open files besides the connections of the nodes.
+const SPARE_FILES: u64 = 200;
+
+#[derive(clap::Args, Clone, Copy)]
+#[command(next_help_heading = "The scenario cluster")]
+pub struct Shape {
+    /// Number of nodes
+    #[arg(long, value_parser = value_parser!(u32).range(1..=25_000))]
+    pub nodes: Option<u32>,
+    /// Number of pods that stay on each node
+    #[arg(long, value_name = "PODS", default_value_t = 30, requires = "nodes")]
+    #[arg(value_parser = value_parser!(u32).range(1..=250))]
+    pods_per_node: u32,
+    /// Pods per second that are created, started and deleted. Default: one for every 50 nodes
+    #[arg(long, value_name = "PODS", requires = "nodes", value_parser = value_parser!(u32).range(..=10_000))]
+    churn: Option<u32>,
+    /// Changes of endpoint slices per minute. Every node receives each
+    #[arg(long, value_name = "CHANGES", default_value_t = 6, requires = "nodes")]
+    #[arg(value_parser = value_parser!(u32).range(..=60_000))]
+    slice_changes: u32,
+    /// Duration of the measurement in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, requires = "nodes")]
+    #[arg(value_parser = value_parser!(u64).range(1..=3_600))]
+    duration: u64,
+}
+
+impl Shape {
+    /// The chosen scenarios, or else the defaults, with their names and without `cluster`, which runs if --nodes is set.
+    pub fn other_scenarios(
+        &self,
+        chosen: &[Scenario],
+        defaults: &[Scenario],
+    ) -> anyhow::Result<Vec<(Scenario, &'static str)>> {
+        let is_chosen = chosen.contains(&Scenario::Cluster);
+        ensure!(!is_chosen || self.nodes.is_some(), "the scenario cluster needs --nodes");
+        ensure!(is_chosen || chosen.is_empty() || self.nodes.is_none(), "--nodes needs --scenario cluster");
+        let scenarios = if chosen.is_empty() { defaults } else { chosen };
+        Ok(scenarios.iter().filter_map(|scenario| Some((*scenario, scenario.parts()?.0))).collect())
+    }
+}
+
+/// The simulated components of a cluster.
+pub struct Simulation {
+    shape: Shape,
+    pids: Vec<u32>,
+    objects: Arc<Objects>,
+    recorder: Arc<Recorder>,
+    /// An administrator for each server.
+    admins: Vec<Arc<Client>>,
+    manager: Arc<Client>,
+    controllers: Arc<Controllers>,
+    nodes: Arc<[Arc<Node>]>,
+}
+
+/// Runs steps of the set-up concurrently.
+async fn all<T>(steps: impl Iterator<Item = impl Future<Output = anyhow::Result<T>>>) -> anyhow::Result<Vec<T>> {
+    stream::iter(steps).buffer_unordered(CONCURRENCY).try_collect().await
+}
+
+impl Simulation {
+    /// Issues the certificates. The names of nodes and namespaces begin with `prefix`.
+    pub fn new(target: &Target, authority: &Authority, shape: Shape, prefix: &str) -> anyhow::Result<Simulation> {
+        let count = shape.nodes.context("the scenario cluster needs --nodes")?;
+        process::allow_open_files(u64::from(count) + SPARE_FILES)?;
+        let (objects, recorder) = (Arc::new(Objects::new(prefix)?), Arc::<Recorder>::default());
+        let servers: Arc<[String]> = target.endpoints.iter().map(|access| access.server.clone()).collect();
+        let admin = &target.endpoints[0];
+        let client = |access, number| Client::new(access, servers.clone(), number, recorder.clone());
+        let user = |name: &str, group, number| anyhow::Ok(client(authority.user(admin, name, group)?, number));
+        let node = |number| {
+            let name = format!("system:node:{}", objects.node_name(number));
+            let client = user(&name, Some("system:nodes"), number as usize)?;
+            anyhow::Ok(Arc::new(Node { number, pods: shape.pods_per_node, client, objects: objects.clone() }))
+        };
+        Ok(Simulation {
+            shape,
+            pids: target.pids.clone(),
+            admins: (0..servers.len()).map(|number| client(admin.clone(), number)).collect(),
+            manager: user("system:kube-controller-manager", None, 0)?,
+            controllers: Arc::new(Controllers {
+                replica_sets: user("system:serviceaccount:kube-system:replicaset-controller", None, 0)?,
+                scheduler: user("system:kube-scheduler", None, 1)?,
+            }),
+            nodes: (0..count).map(node).collect::<Result<_, _>>()?,
+            objects,
+            recorder,
+        })
+    }
+
+    fn admin(&self, number: u32) -> &Arc<Client> {
+        &self.admins[number as usize % self.admins.len()]
+    }
+
+    fn workloads(&self) -> BTreeSet<u32> {
+        self.nodes.iter().flat_map(|node| node.workloads()).collect()
+    }
+
+    fn namespaces(&self) -> BTreeSet<String> {
+        self.workloads().into_iter().map(|workload| self.objects.namespace(workload)).collect()
+    }
+
+    /// Sets the cluster up and measures it. Then it asks for the `victims`, and kills these processes.
+    pub async fn run(&self, victims: impl Future<Output = anyhow::Result<Vec<u32>>>) -> anyhow::Result<Report> {
+        let began = Instant::now();
+        self.create().await.context("creating the objects")?;
+        eprintln!("created {} nodes with their pods in {:.0?}", self.nodes.len(), began.elapsed());
+        // Dropping them stops the traffic.
+        let _tasks = self.start().await.context("starting the watches")?;
+        eprintln!("all nodes watch after {:.0?}", began.elapsed());
+        let mut report = self.measure().await?;
+        let victims = victims.await?;
+        if !victims.is_empty() {
+            report.reconnection = Some(self.kill(&victims).await?);
+        }
+        Ok(report)
+    }
+
+    async fn create(&self) -> anyhow::Result<()> {
+        let (objects, admin) = (&self.objects, self.admin(0));
+        admin.create_all(objects.proxy_permissions()).await?;
+        all(self.namespaces().iter().map(|name| admin.create_all(objects.for_namespace(name)))).await?;
+        all((0..SERVICES).map(|number| self.admin(number).create_all(objects.for_service(number)))).await?;
+        all(self.workloads().into_iter().map(|number| self.admin(number).create_all(objects.for_workload(number))))
+            .await?;
+        all(self.nodes.iter().map(|node| node.register(self.admin(node.number)))).await.map(drop)
+    }
+
+    async fn start(&self) -> anyhow::Result<Vec<JoinSet<()>>> {
+        let mut tasks = all(self.nodes.iter().map(Node::start)).await?;
+        tasks.push(self.manager.watch(informers::of_controller_manager()).await?);
+        tasks.push(self.controllers.scheduler.watch(informers::of_scheduler()).await?);
+        let mut changes = JoinSet::new();
+        if self.churn() > 0.0 {
+            changes.spawn(self.controllers.clone().churn(self.nodes.clone(), self.churn()));
+        }
+        if self.shape.slice_changes > 0 {
+            let interval = Duration::from_secs(60) / self.shape.slice_changes;
+            changes.spawn(churn::change_slices(self.admin(0).clone(), self.objects.clone(), interval));
+        }
+        tasks.push(changes);
+        Ok(tasks)
+    }
+
+    /// Pods per second.
+    fn churn(&self) -> f64 {
+        self.shape.churn.map_or(self.nodes.len() as f64 / NODES_PER_CHURNED_POD, f64::from)
+    }
+
+    async fn measure(&self) -> anyhow::Result<Report> {
+        let duration = Duration::from_secs(self.shape.duration);
+        sleep(duration.min(MAX_WARM_UP)).await;
+        let usages = || self.pids.iter().map(|pid| usage(&[*pid])).collect::<anyhow::Result<Vec<_>>>();
+        let own = || usage(&[std::process::id()]);
+        let (before, own_before, began) = (usages()?, own()?, Instant::now());
+        let earlier = self.recorder.take().deliveries;
+        sleep(duration).await;
+        let mut samples = self.recorder.take();
+        let (after, own_after, seconds) = (usages()?, own()?, began.elapsed().as_secs_f64());
+        let events = samples.deliveries.len();
+        // An event can arrive before the response to its write.
+        samples.deliveries.extend(earlier);
+        // At least one more look, because the first watcher of an event says nothing of the last.
+        let end = Instant::now() + DELIVERY_TIMEOUT;
+        loop {
+            sleep(5 * POLL_INTERVAL).await;
+            samples.deliveries.extend(self.recorder.take().deliveries);
+            if samples.undelivered() == 0 || Instant::now() > end {
+                break;
+            }
+        }
+        let servers = self.pids.iter().zip(before.iter().zip(after)).map(|(pid, (before, after))| Server {
+            pid: *pid,
+            cores: (after.cpu - before.cpu).as_secs_f64() / seconds,
+            resident_bytes: after.resident_bytes,
+            disk_bytes_per_second: (after.written_bytes - before.written_bytes) as f64 / seconds,
+        });
+        let watchers = self.nodes.iter().map(|node| &node.client).chain([&self.manager, &self.controllers.scheduler]);
+        Ok(Report {
+            scenario: "cluster",
+            nodes: self.nodes.len(),
+            pods: self.nodes.len() * self.shape.pods_per_node as usize,
+            watches: watchers.map(|client| client.state().watches).sum(),
+            seconds,
+            wanted_pods_per_second: self.churn(),
+            pods_per_second: samples.churned_pods as f64 / seconds,
+            events_per_second: events as f64 / seconds,
+            servers: servers.collect(),
+            generator_cores: (own_after.cpu - own_before.cpu).as_secs_f64() / seconds,
+            watch_lag: samples.watch_lag(),
+            undelivered_writes: samples.undelivered(),
+            requests: samples.latencies(),
+            errors: samples.errors,
+            first_error: samples.first_error,
+            reconnection: None,
+        })
+    }
+
+    /// Kills server processes, and waits until all nodes watch again.
+    async fn kill(&self, victims: &[u32]) -> anyhow::Result<Reconnection> {
+        let states = || self.nodes.iter().map(|node| node.client.state()).collect::<Vec<_>>();
+        let (before, began) = (states(), Instant::now());
+        victims.iter().try_for_each(|pid| process::signal(*pid, Signal::KILL))?;
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let after = states();
+            let waiting = after.iter().filter(|state| state.broken_watches > 0).count();
+            let last = after.iter().filter_map(|state| state.restored).fold(began, Instant::max);
+            if waiting == 0 && last.elapsed() > RESTORED_AFTER || began.elapsed() > RECONNECTION_TIMEOUT {
+                let pairs = || before.iter().zip(&after);
+                let nodes = pairs().filter(|(before, after)| after.connections > before.connections).count();
+                ensure!(nodes + waiting > 0, "no node was connected to the killed processes");
+                return Ok(Reconnection {
+                    nodes,
+                    seconds: (waiting == 0).then(|| (last - began).as_secs_f64()),
+                    nodes_without_watches: waiting,
+                    nodes_that_listed: pairs().filter(|(before, after)| after.lists > before.lists).count(),
+                    lists: pairs().map(|(before, after)| after.lists - before.lists).sum(),
+                });
+            }
+        }
+    }
+
+    /// Deletes the objects.
+    pub async fn remove(&self) -> anyhow::Result<()> {
+        for path in self.objects.deletions(&self.namespaces()) {
+            self.admin(0).delete_if_present(&path).await.context("deleting the objects")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,104 @@
+//! A node: it registers, runs pods, watches, renews its lease and reports its status.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+
+use super::client::{Client, Verb};
+use super::informers;
+use super::objects::{self, LEASES, NODES_PER_NAMESPACE, Objects, Pod, encode};
+use crate::load::wire::Body;
+
+const LEASE_INTERVAL: Duration = Duration::from_secs(10);
+const STATUS_INTERVAL: Duration = Duration::from_secs(300);
+/// With this number, a node has 18 watches.
+const WORKLOADS_PER_NODE: u32 = 4;
+
+pub struct Node {
+    pub number: u32,
+    /// The number of pods that stay.
+    pub pods: u32,
+    pub client: Arc<Client>,
+    pub objects: Arc<Objects>,
+}
+
+/// Ticks that begin at a random point of the period, so that nodes are not in step.
+fn ticks(period: Duration) -> Interval {
+    let mut ticks = interval_at(Instant::now() + period.mul_f64(rand::random()), period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
+impl Node {
+    pub fn name(&self) -> String {
+        self.objects.node_name(self.number)
+    }
+
+    /// The workloads with pods on this node. They are in one namespace, and shared with neighbouring nodes.
+    pub fn workloads(&self) -> impl Iterator<Item = u32> + use<> {
+        let (number, first) = (self.number, self.number - self.number % NODES_PER_NAMESPACE);
+        (0..WORKLOADS_PER_NODE.min(self.pods)).map(move |offset| first + (number + offset) % NODES_PER_NAMESPACE)
+    }
+
+    /// A pod for this node. Consecutive numbers belong to different workloads.
+    pub fn pod(&self, number: u32) -> Pod {
+        let workload = self.workloads().nth((number % WORKLOADS_PER_NODE.min(self.pods)) as usize);
+        self.objects.pod(self.number, workload.unwrap_or(self.number), number)
+    }
+
+    /// Creates the node, its lease and its running pods.
+    pub async fn register(&self, admin: &Client) -> anyhow::Result<()> {
+        let (client, objects) = (&self.client, &self.objects);
+        let node = client.send(Verb::Create, "nodes", "/api/v1/nodes", encode(&objects.node(self.number))?).await?;
+        let lease = objects.lease(self.number, Body(&node).uid().context("the node has no uid")?);
+        client.send(Verb::Create, "leases", LEASES, encode(&lease)?).await?;
+        for number in self.number * self.pods..(self.number + 1) * self.pods {
+            let mut pod = self.pod(number);
+            let created = admin.send(Verb::Create, "pods", &pod.collection(), objects.bound_pod.fill(&pod)).await?;
+            pod.set_uid(Body(&created).uid())?;
+            client.send(Verb::Patch, "pods/status", &pod.path("/status"), objects.whole_status.fill(&pod)).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts the watches and the heartbeats, which last while the returned tasks exist.
+    pub async fn start(self: &Arc<Self>) -> anyhow::Result<JoinSet<()>> {
+        let workloads = self.workloads().map(objects::workload_name);
+        let paths = informers::of_node(&self.name(), &self.objects.namespace(self.number), workloads);
+        let mut tasks = self.client.watch(paths).await?;
+        let lease = self.get_lease().await?;
+        tasks.spawn(self.clone().renew_lease(lease));
+        tasks.spawn(self.clone().report_status());
+        Ok(tasks)
+    }
+
+    async fn get_lease(&self) -> anyhow::Result<Vec<u8>> {
+        self.client.send(Verb::Get, "leases", &format!("{LEASES}/{}", self.name()), Vec::new()).await
+    }
+
+    /// Like a kubelet, it sends back the lease that it has last received, and gets it anew after a failure.
+    async fn renew_lease(self: Arc<Self>, lease: Vec<u8>) {
+        let (name, mut lease, mut ticks) = (self.name(), Some(lease), ticks(LEASE_INTERVAL));
+        let path = format!("{LEASES}/{name}?timeout=10s");
+        loop {
+            ticks.tick().await;
+            if lease.is_none() {
+                lease = self.get_lease().await.ok();
+            }
+            let Some(renewed) = lease.take().and_then(|lease| objects::renewed(Body(&lease), &name)) else { continue };
+            lease = self.client.send(Verb::Update, "leases", &path, renewed).await.ok();
+        }
+    }
+
+    async fn report_status(self: Arc<Self>) {
+        let (path, mut ticks) = (format!("/api/v1/nodes/{}/status?timeout=10s", self.name()), ticks(STATUS_INTERVAL));
+        loop {
+            ticks.tick().await;
+            // The client records a failure.
+            let _ = self.client.send(Verb::Patch, "nodes/status", &path, objects::heartbeat()).await;
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Scenarios in which each client repeats one request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use http::Method;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use super::objects::{Kind, definition, definition_path, lease};
+use super::wire::{Format, STRATEGIC_MERGE_PATCH};
+use super::{Length, Operation, Report, Size, Target, resource_version};
+use crate::client::{Answer, Client};
+
+const MAX_DEFINITIONS: usize = 1_000;
+/// The number of objects that are read in turn, and of those with the same label `shard`.
+const SHARD_OBJECTS: usize = 100;
+const PREPARING_CLIENTS: usize = 32;
+
+/// What the clients of a scenario share.
+struct Work {
+    operation: Operation,
+    namespace: String,
+    /// Part of the names of new objects, because some scenarios create objects of the same kind.
+    run: u32,
+    shards: usize,
+    next: AtomicUsize,
+    total: usize,
+    end: Option<Instant>,
+}
+
+pub async fn measure(
+    target: &mut Target,
+    namespace: &str,
+    operation: Operation,
+    size: Size,
+    length: Length,
+) -> anyhow::Result<Report> {
+    match operation {
+        Operation::List(kind, _) => prepare(target, namespace, kind, "list", size.objects).await?,
+        Operation::ListByLabel => prepare(target, namespace, Kind::Pod, "list", size.objects).await?,
+        Operation::Get(kind, _) => prepare(target, namespace, kind, "get", SHARD_OBJECTS).await?,
+        Operation::PatchPodStatus => prepare(target, namespace, Kind::Pod, "patch", size.clients).await?,
+        _ => {}
+    }
+    let workers = target.connect(size.clients).await?;
+    let mut revisions = vec![Value::Null; workers.len()];
+    if operation == Operation::UpdateLease {
+        let held = workers.iter().enumerate().map(|(worker, clients)| hold_lease(&clients[0], namespace, worker));
+        revisions = try_join_all(held).await?;
+    }
+    let total = match (operation, length) {
+        (Operation::ApplyDefinition, Length::Time(_)) => MAX_DEFINITIONS,
+        (_, Length::Time(_)) => usize::MAX,
+        (Operation::List(..) | Operation::ListByLabel | Operation::Discover, _) => 50,
+        (Operation::ApplyDefinition, Length::Operations(count)) => count.min(MAX_DEFINITIONS),
+        (_, Length::Operations(count)) if size.clients == 1 => count.min(2_000),
+        (_, Length::Operations(count)) => count,
+    };
+    let before = target.usage()?;
+    let began = Instant::now();
+    let work = Arc::new(Work {
+        operation,
+        namespace: namespace.to_owned(),
+        run: rand::random(),
+        shards: (size.objects / SHARD_OBJECTS).max(1),
+        next: AtomicUsize::new(0),
+        total,
+        end: if let Length::Time(time) = length { Some(began + time) } else { None },
+    });
+    let mut tasks = JoinSet::new();
+    for (worker, (clients, revision)) in workers.into_iter().zip(revisions).enumerate() {
+        tasks.spawn(work.clone().repeat(worker, clients, revision));
+    }
+    let mut report = Report::default();
+    while let Some(done) = tasks.join_next().await {
+        let done = done?;
+        report.times.extend(done.times);
+        report.errors += done.errors;
+        report.first_error = report.first_error.or(done.first_error);
+    }
+    report.elapsed = began.elapsed();
+    report.used = before.zip(target.usage()?);
+    Ok(report)
+}
+
+impl Work {
+    /// `revision` is that of the lease which this worker updates.
+    async fn repeat(self: Arc<Self>, worker: usize, clients: Vec<Client>, mut revision: Value) -> Report {
+        let mut report = Report::default();
+        loop {
+            let index = self.next.fetch_add(1, Ordering::Relaxed);
+            if index >= self.total || index > 0 && self.end.is_some_and(|end| Instant::now() > end) {
+                return report;
+            }
+            let client = &clients[index % clients.len()];
+            let timed = async {
+                if self.operation == Operation::Discover {
+                    let mut changed = definition(0);
+                    changed["spec"]["names"]["shortNames"] = json!([format!("w{index}")]);
+                    client.apply(&definition_path(0), &changed).await?;
+                }
+                let began = Instant::now();
+                let answer = self.request(client, worker, index, &revision).await?.ok()?;
+                anyhow::Ok((began.elapsed(), answer))
+            };
+            match timed.await {
+                Ok((time, answer)) => {
+                    report.times.push(time);
+                    if self.operation == Operation::UpdateLease {
+                        revision = resource_version(&answer);
+                    }
+                }
+                Err(error) => {
+                    report.errors += 1;
+                    report.first_error.get_or_insert_with(|| error.to_string());
+                }
+            }
+        }
+    }
+
+    async fn request(&self, client: &Client, worker: usize, index: usize, revision: &Value) -> anyhow::Result<Answer> {
+        let collection = |kind: Kind| kind.collection(&self.namespace);
+        let get = |path: String, format: Format| async move {
+            client.send(Method::GET, &path, format.media(), Bytes::new()).await
+        };
+        match self.operation {
+            Operation::Create(kind) => {
+                client.post(&collection(kind), &kind.object(&format!("new-{:x}-{index}", self.run))).await
+            }
+            Operation::Get(kind, format) => {
+                get(format!("{}/get-{}", collection(kind), index % SHARD_OBJECTS), format).await
+            }
+            Operation::List(kind, format) => {
+                get(format!("{}?labelSelector=run%3Dlist", collection(kind)), format).await
+            }
+            Operation::ListByLabel => {
+                let path = format!("{}?labelSelector=shard%3Dlist-{}", collection(Kind::Pod), index % self.shards);
+                get(path, Format::Json).await
+            }
+            Operation::UpdateLease => {
+                let name = format!("lease-{worker}");
+                let mut renewed = lease(&name, index);
+                renewed["metadata"]["resourceVersion"] = revision.clone();
+                client.put(&format!("{}/{name}", leases(&self.namespace)), &renewed).await
+            }
+            Operation::PatchPodStatus => {
+                let path = format!("{}/patch-{worker}/status", collection(Kind::Pod));
+                let patch = json!({"status": {
+                    "conditions": [{"type": "Ready", "status": if index.is_multiple_of(2) { "True" } else { "False" },
+                        "lastTransitionTime": null, "message": format!("number {index}")}],
+                    "message": format!("{index}"),
+                }});
+                client.send(Method::PATCH, &path, STRATEGIC_MERGE_PATCH, patch.to_string().into()).await
+            }
+            Operation::ApplyDefinition => client.apply(&definition_path(index), &definition(index)).await,
+            Operation::Discover => client.discover().await,
+            Operation::Watch(..) => anyhow::bail!("a watch is not repeated"),
+        }
+    }
+}
+
+fn leases(namespace: &str) -> String {
+    format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases")
+}
+
+/// Creates the lease of a worker unless it exists, and returns its revision.
+async fn hold_lease(client: &Client, namespace: &str, worker: usize) -> anyhow::Result<Value> {
+    let name = format!("lease-{worker}");
+    client.post(&leases(namespace), &lease(&name, 0)).await?;
+    Ok(resource_version(&client.get(&format!("{}/{name}", leases(namespace))).await?.ok()?))
+}
+
+/// Creates objects with the labels `run` and `shard`.
+async fn prepare(target: &mut Target, namespace: &str, kind: Kind, run: &str, count: usize) -> anyhow::Result<()> {
+    let collection = &kind.collection(namespace);
+    if !target.prepared.insert(format!("{collection}/{run}")) {
+        return Ok(());
+    }
+    let create = |first: usize| {
+        let client = target.client(first);
+        async move {
+            for index in (first..count).step_by(PREPARING_CLIENTS) {
+                let mut object = kind.object(&format!("{run}-{index}"));
+                object["metadata"]["labels"]["run"] = run.into();
+                object["metadata"]["labels"]["shard"] = format!("{run}-{}", index / SHARD_OBJECTS).into();
+                let made = client.post(collection, &object).await?;
+                if made.status != 409 {
+                    made.ok()?;
+                }
+            }
+            anyhow::Ok(())
+        }
+    };
+    try_join_all((0..PREPARING_CLIENTS).map(create)).await.map(drop)
+}

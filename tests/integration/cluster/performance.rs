@@ -1,0 +1,75 @@
+//! The commands of docs/performance.md, at a tiny size. `tests/nightly` runs the comparison with kube-apiserver.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::support::{Cluster, KONTIKI, assert_has, port_of, program};
+
+const DOCUMENT: &str = include_str!("../../../docs/performance.md");
+const TINY_ROUNDS: &str = "--rounds 1 --round-time 20 --clients 4 --objects 120 --watchers 6";
+const TINY_CLUSTER: &str = "--nodes 9 --pods-per-node 4 --churn 5 --slice-changes 120 --duration 2";
+
+/// The documented command with this name, without kube-apiserver and with more flags.
+fn documented(name: &str, flags: &str, dir: &Path) -> Command {
+    let (_, rest) = DOCUMENT.split_once(&format!("```sh {name}\n")).unwrap();
+    let line = rest.split_once("\n```").unwrap().0.replace("--etcd etcd --kube-apiserver kube-apiserver", "");
+    let line = line.replace("--nodes 500", TINY_CLUSTER).replace("old/kontiki", KONTIKI);
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", &format!("exec {line} {flags}")]).current_dir(dir).env("TMPDIR", dir);
+    shell.env("PATH", program("kontiki-chaos").parent().unwrap());
+    shell
+}
+
+fn output_of(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    text
+}
+
+fn compare(name: &str, flags: &str) -> String {
+    output_of(&mut documented(name, flags, tempfile::tempdir().unwrap().path()))
+}
+
+/// The number of cells in each row of the table of operations.
+fn cells(text: &str) -> Vec<usize> {
+    let (_, table) = text.split_once("| work |").unwrap();
+    table.lines().skip(2).map(|row| row.split(" | ").count()).collect()
+}
+
+#[test]
+fn comparison_has_a_row_for_each_operation() {
+    let text = compare("operations", TINY_ROUNDS);
+    assert_has(&text, &["- Kontiki: kontiki ", "| floor |", "| list pods, table |", "| deliver protobuf to watcher |"]);
+    assert_eq!(cells(&text), [3; 15], "{text}");
+}
+
+#[test]
+fn baseline_is_another_column() {
+    let text = compare("baseline", TINY_ROUNDS);
+    assert_has(&text, &["| work | Kontiki | baseline | ratio |", "| create pod (4 KB) |", "| update lease |"]);
+    assert_eq!(cells(&text), [5; 2], "{text}");
+}
+
+#[test]
+fn nodes_of_a_killed_leader_watch_again_without_listing() {
+    let expected =
+        ["9 nodes, 36 pods and 236 watches", "writes that reached no watch | 0 |", "of those that moved | 0 of 3 |"];
+    assert_has(&compare("cluster", ""), &expected);
+}
+
+#[test]
+fn simulated_cluster_runs_on_given_servers_and_is_removed() {
+    let cluster = Cluster::start(3, &[]);
+    let list = |word: fn(u32) -> String| cluster.pids.iter().copied().map(word).collect::<Vec<_>>().join(",");
+    let mut load = documented("load", "--output json", &cluster.dir.path().join("cluster"));
+    load.env("KUBECONFIG", &cluster.kubeconfig).env("URLS", list(|pid| format!("https://127.0.0.1:{}", port_of(pid))));
+    load.env("PIDS", list(|pid| pid.to_string())).env("PID", cluster.pids[0].to_string());
+    let report: Value = serde_json::from_str(&output_of(&mut load)).unwrap();
+    assert!(report["errors"] == 0 && report["undeliveredWrites"] == 0 && report["watchLag"]["count"] != 0, "{report}");
+    assert_eq!(report["servers"].as_array().unwrap().len(), 3);
+    assert!(report["reconnection"]["nodes"] == 3 && report["reconnection"]["seconds"].is_f64(), "{report}");
+    assert_eq!(cluster.kubectl(&["get", "nodes,pods,secrets", "--all-namespaces", "--output", "name"]), "");
+}
