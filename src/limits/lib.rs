@@ -4,6 +4,7 @@
 //! Two limits are no budgets: `memory` counts bytes that are allocated already, and `long_running` refuses requests, which
 //! must never happen because two users share a bucket.
 
+pub mod body;
 pub mod budget;
 pub mod compute;
 pub mod connections;

@@ -47,10 +47,10 @@ pub enum Via {
 pub struct Backends {
     clients: ArcSwap<Clients>,
     pub config: KubeletClient,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// The requests of clients. One user alone can have half of [`MAX_REQUESTS`].
     pub requests: LongRunning,
-    /// The number of permits in `places`.
+    /// The number of permits in `permits`.
     max_requests: u32,
     /// Cancelled when the replica stops.
     pub(super) stopping: CancellationToken,
@@ -66,11 +66,14 @@ pub(super) struct Clients {
 }
 
 /// A permit for one of the [`MAX_REQUESTS`] concurrent requests. It is held until the response or the tunnel has ended.
-pub struct Place {
+pub struct Permit {
     _permit: OwnedSemaphorePermit,
     _requests: Counted,
     _long_running: Option<Running>,
 }
+
+/// The name in the first release.
+type Place = Permit;
 
 impl Backends {
     /// `issued` is the kubelet client certificate that this replica has issued for itself; certificates given by flags
@@ -86,7 +89,7 @@ impl Backends {
         Ok(Backends {
             clients: ArcSwap::from_pointee(Clients::new(cluster, config, material(config, issued)?)?),
             config: config.clone(),
-            places: Arc::new(Semaphore::new(max_requests as usize)),
+            permits: Arc::new(Semaphore::new(max_requests as usize)),
             requests: LongRunning::new(max_requests as usize / 2),
             max_requests,
             stopping,
@@ -103,15 +106,21 @@ impl Backends {
         Ok(changed)
     }
 
-    pub fn place(&self, long_running: Option<Running>) -> Result<Place> {
-        let permit = self.places.clone().try_acquire_owned();
+    /// Fails with 429 if too many requests are in progress.
+    pub fn permit(&self, long_running: Option<Running>) -> Result<Permit> {
+        let permit = self.permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| ApiError::too_many_requests(TOO_MANY))?;
-        Ok(Place { _permit: permit, _requests: Counted::new(BACKENDS.requests.clone()), _long_running: long_running })
+        Ok(Permit { _permit: permit, _requests: Counted::new(BACKENDS.requests.clone()), _long_running: long_running })
+    }
+
+    #[doc(hidden)]
+    pub fn place(&self, long_running: Option<Running>) -> Result<Place> {
+        self.permit(long_running)
     }
 
     /// Waits until all requests have ended. No request can start after that.
     pub async fn closed(&self) {
-        if let Ok(all) = self.places.acquire_many(self.max_requests).await {
+        if let Ok(all) = self.permits.acquire_many(self.max_requests).await {
             all.forget();
         }
     }

@@ -6,6 +6,7 @@ use http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCAT
 use http::{Method, Response, StatusCode};
 use http_body_util::Either;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::body::Body;
 use kontiki_outgoing::callouts::Client;
 
 use super::client::Backends;
@@ -13,7 +14,6 @@ use super::forward::{FORWARDED_URI, add_forwarded_for, passed_on};
 use super::links::Links;
 use super::tunnel::{is_upgrade, no_upgrade};
 use super::{ClientRequest, Target, Via};
-use crate::resources::respond::Body;
 
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -39,7 +39,7 @@ impl Backends {
         user: HeaderMap,
     ) -> Result<Response<Body>> {
         let is_long_running = client.long_running.is_some();
-        let place = self.place(client.long_running.take())?;
+        let permit = self.permit(client.long_running.take())?;
         let target = Target { via: Via::Pod, scheme: "https", authority: server.host.clone(), path, query };
         let upgrade = client.upgrade.take().filter(|_| is_upgrade(&client.headers));
         let mut headers = match upgrade {
@@ -64,7 +64,7 @@ impl Backends {
         let request = target.with_body(client.method, headers, Either::Left(client.body))?;
         let response = server.client.send(request).await;
         if let Some(upgrade) = upgrade {
-            return self.switch(upgrade, response.map_err(|error| no_upgrade(&error))?, place);
+            return self.switch(upgrade, response.map_err(|error| no_upgrade(&error))?, permit);
         }
         let response =
             response.map_err(|error| ApiError::unavailable(format!("error trying to reach service: {error}")))?;
@@ -77,6 +77,6 @@ impl Backends {
         // The server's links to its own paths contain its endpoint.
         let prefix = format!("https://{}", server.endpoint);
         let links = Links { prefix, backend: server.endpoint.clone(), host: String::new() };
-        Ok(self.passed_back(response, links, is_head, is_long_running, place))
+        Ok(self.passed_back(response, links, is_head, is_long_running, permit))
     }
 }

@@ -14,12 +14,12 @@ use http::{HeaderMap, Method, Response, StatusCode};
 use http_body_util::Either;
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::body::Body;
 
-use super::client::{Backends, Place};
+use super::client::{Backends, Permit};
 use super::links::{Html, Links};
 use super::tunnel::is_upgrade;
 use super::{ClientRequest, Relay, Target, relay};
-use crate::resources::respond::Body;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(super) const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
@@ -83,7 +83,7 @@ impl Backends {
             return Ok(to_root(&client));
         }
         let mut headers = passed_on(&client);
-        let place = self.place(client.long_running)?;
+        let permit = self.permit(client.long_running)?;
         if let Ok(value) = HeaderValue::from_str(&format!("{prefix}{}", target.encoded_path())) {
             headers.insert(FORWARDED_URI, value);
         }
@@ -94,7 +94,7 @@ impl Backends {
         let response =
             response.map_err(|error| ApiError::unavailable(format!("error trying to reach service: {error}")))?;
         let links = Links { prefix: prefix.to_owned(), backend: target.authority, host };
-        Ok(self.passed_back(response, links, is_head, false, place))
+        Ok(self.passed_back(response, links, is_head, false, permit))
     }
 
     /// Converts a backend's response for the client. Streaming responses (`endless`) end when the replica stops.
@@ -104,7 +104,7 @@ impl Backends {
         links: Links,
         is_head: bool,
         endless: bool,
-        place: Place,
+        permit: Permit,
     ) -> Response<Body> {
         let (mut head, body) = response.into_parts();
         let mut headers = without_hops(&head.headers);
@@ -128,9 +128,9 @@ impl Backends {
             Some(decoder) => {
                 headers.remove(CONTENT_LENGTH);
                 headers.remove(CONTENT_ENCODING);
-                Body::Remote(Box::pin(Html::new(Relay::new(body, place, &self.stopping, endless), links, decoder)))
+                Body::Remote(Box::pin(Html::new(Relay::new(body, permit, &self.stopping, endless), links, decoder)))
             }
-            None => relay(body, place, &self.stopping, endless),
+            None => relay(body, permit, &self.stopping, endless),
         };
         head.headers = headers;
         Response::from_parts(head, body)

@@ -9,9 +9,9 @@ use flate2::write::{DeflateDecoder, MultiGzDecoder};
 use http::HeaderMap;
 use http::header::CONTENT_ENCODING;
 use http_body::Frame;
+use kontiki_limits::body::BoxError;
 
 use super::Relay;
-use crate::resources::respond::BoxError;
 
 /// Attributes that contain links, by element: those that kube-apiserver's proxy rewrites.
 const ATTRIBUTES: &[(&str, &[&str])] = &[

@@ -10,13 +10,13 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Details, Result};
 use kontiki_api::field::go_quote;
+use kontiki_limits::body::Body;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::client::{Backends, Via};
 use super::metrics::BACKENDS;
 use super::websocket;
 use super::{ClientRequest, Relay, Target};
-use crate::resources::respond::Body;
 
 /// Maximum number of bytes that are read of a kubelet's error.
 const MAX_ERROR_BYTES: usize = 50_000;
@@ -37,7 +37,7 @@ impl Backends {
         let usage = if target.via == Via::Kubelet { "enforce_tls" } else { "skip_tls_allowed" };
         BACKENDS.log_requests.with_label_values(&[usage]).inc();
         let offered = websocket::offered(&client.headers).zip(client.upgrade.take());
-        let place = self.place(client.long_running)?;
+        let permit = self.permit(client.long_running)?;
         let request = target.request(Method::GET, HeaderMap::new())?;
         let response = self.send(target.via, request).await.map_err(|error| {
             if error.tls {
@@ -46,7 +46,7 @@ impl Backends {
             failed(&target.url(), &error)
         })?;
         let response = check(response, name).await?;
-        let body = Relay::new(response.into_body(), place, &self.stopping, follow);
+        let body = Relay::new(response.into_body(), permit, &self.stopping, follow);
         let Some((protocols, upgrade)) = offered else {
             let mut response =
                 Response::new(if follow { Body::stream(until_lost(body)) } else { Body::Remote(Box::pin(body)) });

@@ -1,4 +1,6 @@
-//! Connections to backends in the cluster: kubelets, pods, and service endpoints.
+//! Forwards the requests of clients to backends in the cluster: logs, exec, attach and port forwarding to kubelets, the
+//! `proxy` subresources to nodes, pods and services, and aggregated APIs to their servers. Callers have authorized and admitted
+//! the request. The client's credentials never reach a backend.
 //!
 //! `client` sends requests and limits their concurrency; `nodes` and `services` find the address. A client's request is
 //! forwarded in one of three ways: by a reverse proxy (`forward`, `links`), as a tunnel after a protocol upgrade
@@ -33,6 +35,10 @@ use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_base::request::query::LongTarget;
+use kontiki_limits::body::{Body, BoxError};
+use kontiki_limits::long_running::Running;
+use kontiki_outgoing::client::Outgoing;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio_util::sync::CancellationToken;
 
@@ -42,11 +48,7 @@ pub use nodes::{Kubelet, check_address, check_host};
 pub use services::proxied;
 pub use translate::Streams;
 
-use crate::resources::respond::{Body, BoxError};
-use client::Place;
-use kontiki_base::request::query::LongTarget;
-use kontiki_limits::long_running::Running;
-use kontiki_outgoing::client::Outgoing;
+use client::Permit;
 
 /// A client's request to be forwarded. Its body has not been read.
 pub struct ClientRequest {
@@ -188,11 +190,11 @@ struct Relay {
     body: Incoming,
     stop: Pin<Box<dyn Future<Output = ()> + Send>>,
     endless: bool,
-    _place: Place,
+    _permit: Permit,
 }
 
 impl Relay {
-    fn new(body: Incoming, place: Place, stopping: &CancellationToken, endless: bool) -> Relay {
+    fn new(body: Incoming, permit: Permit, stopping: &CancellationToken, endless: bool) -> Relay {
         let stopping = stopping.clone();
         let stop = async move {
             stopping.cancelled().await;
@@ -200,7 +202,7 @@ impl Relay {
                 tokio::time::sleep(DRAIN_TIMEOUT).await;
             }
         };
-        Relay { body, stop: Box::pin(stop), endless, _place: place }
+        Relay { body, stop: Box::pin(stop), endless, _permit: permit }
     }
 }
 
@@ -228,8 +230,8 @@ impl http_body::Body for Relay {
     }
 }
 
-fn relay(body: Incoming, place: Place, stopping: &CancellationToken, endless: bool) -> Body {
-    Body::Remote(Box::pin(Relay::new(body, place, stopping, endless)))
+fn relay(body: Incoming, permit: Permit, stopping: &CancellationToken, endless: bool) -> Body {
+    Body::Remote(Box::pin(Relay::new(body, permit, stopping, endless)))
 }
 
 #[cfg(test)]

@@ -22,20 +22,20 @@ use hyper_util::rt::TokioIo;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_limits::body::Body;
 use kontiki_limits::scheduler;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, split};
 use tokio::sync::{Mutex, oneshot};
 use tokio_tungstenite::tungstenite::{self, Message};
 
-use super::client::{Backends, Place};
+use super::client::{Backends, Permit};
 use super::forward::{add_forwarded_for, without_hops};
 use super::metrics::BACKENDS;
 use super::spdy::{self, Frame, Writer};
 use super::tunnel::no_upgrade;
 use super::websocket::{self, Receiver, Sender, Socket};
 use super::{ClientRequest, Target, relay};
-use crate::resources::respond::Body;
 
 const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
 const PROTOCOL_VERSION: HeaderName = HeaderName::from_static("x-stream-protocol-version");
@@ -136,7 +136,7 @@ impl Backends {
         let Some(upgrade) = client.upgrade.take() else {
             return Err(ApiError::bad_request("Upgrade request required"));
         };
-        let place = self.place(client.long_running)?;
+        let permit = self.permit(client.long_running)?;
         let mut headers = spdy_headers(client.headers.clone(), &tunneled(&offered));
         add_forwarded_for(&mut headers, client.address);
         let mut response = self.send(target.via, target.request(Method::POST, headers)?).await.map_err(|error| {
@@ -146,7 +146,7 @@ impl Backends {
         count(response.status().as_u16());
         if !speaks_spdy(&response) {
             *response.headers_mut() = without_hops(response.headers());
-            return Ok(response.map(|body| relay(body, place, &self.stopping, false)));
+            return Ok(response.map(|body| relay(body, permit, &self.stopping, false)));
         }
         let chosen = response.headers().get(PROTOCOL_VERSION).and_then(|name| name.to_str().ok()).unwrap_or_default();
         let accepted = websocket::accept(&client.headers, &format!("{TUNNEL_PREFIX}{chosen}"))?;
@@ -159,7 +159,7 @@ impl Backends {
                     () = stopping.cancelled() => {}
                 }
             }
-            drop::<Place>(place);
+            drop::<Permit>(permit);
         });
         Ok(accepted)
     }
@@ -171,7 +171,7 @@ impl Backends {
             return Err(ApiError::bad_request("Upgrade request required"));
         };
         let accepted = websocket::accept(&client.headers, V5)?;
-        let place = self.place(client.long_running)?;
+        let permit = self.permit(client.long_running)?;
         let request = target.request(Method::POST, spdy_headers(HeaderMap::new(), &OFFERED))?;
         let clients = self.clients();
         let stopping = self.stopping.clone();
@@ -222,7 +222,7 @@ impl Backends {
             message.extend(status.to_string().into_bytes());
             let _ = to_client.send(Message::Binary(message.into())).await;
             websocket::close(to_client, from_client.into_inner()).await;
-            drop::<Place>(place);
+            drop::<Permit>(permit);
         });
         Ok(accepted)
     }

@@ -14,15 +14,15 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::body::Body;
 use kontiki_limits::scheduler;
 use kontiki_outgoing::client::SendError;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
-use super::client::{Backends, Place};
+use super::client::{Backends, Permit};
 use super::forward::{add_forwarded_for, without_hops};
 use super::{ClientRequest, Target, relay};
-use crate::resources::respond::Body;
 
 /// Maximum number of bytes copied in one step: two TLS records.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -45,11 +45,11 @@ impl Backends {
         let Some(upgrade) = client.upgrade.take().filter(|_| is_upgrade(&client.headers)) else {
             return Err(ApiError::bad_request("Upgrade request required"));
         };
-        let place = self.place(client.long_running)?;
+        let permit = self.permit(client.long_running)?;
         add_forwarded_for(&mut client.headers, client.address);
         let request = target.with_body(client.method, client.headers, Either::Left(client.body))?;
         let response = self.send(target.via, request).await.map_err(|error| no_upgrade(&error))?;
-        self.switch(upgrade, response, place)
+        self.switch(upgrade, response, permit)
     }
 
     /// Connects the client's and the backend's connection as a tunnel, if the backend accepted the upgrade.
@@ -57,7 +57,7 @@ impl Backends {
         &self,
         upgrade: OnUpgrade,
         mut response: Response<Incoming>,
-        place: Place,
+        permit: Permit,
     ) -> Result<Response<Body>> {
         match response.status() {
             StatusCode::SWITCHING_PROTOCOLS => {}
@@ -67,7 +67,7 @@ impl Backends {
             }
             _ => {
                 *response.headers_mut() = without_hops(response.headers());
-                return Ok(response.map(|body| relay(body, place, &self.stopping, false)));
+                return Ok(response.map(|body| relay(body, permit, &self.stopping, false)));
             }
         }
         let backend = hyper::upgrade::on(&mut response);
@@ -76,7 +76,7 @@ impl Backends {
             if let (Ok(client), Ok(backend)) = tokio::join!(upgrade, backend) {
                 join(TokioIo::new(client), TokioIo::new(backend), &stopping).await;
             }
-            drop(place);
+            drop(permit);
         });
         Ok(response.map(|_| Body::full(Bytes::new())))
     }

@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::body::Body;
 use kontiki_limits::scheduler;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_tungstenite::WebSocketStream;
@@ -21,7 +22,6 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 use super::tunnel::{CLOSE_TIMEOUT, is_upgrade};
-use crate::resources::respond::Body;
 
 pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
 pub type Sender = SplitSink<Socket, Message>;

@@ -1,6 +1,5 @@
-//! Response bodies: complete bodies, lists that are encoded as they are sent, and watches.
+//! Lists that are encoded and compressed as they are sent.
 
-use std::collections::VecDeque;
 use std::io::Write;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,110 +8,16 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures_util::{Stream, StreamExt};
 use http_body::{Frame, SizeHint};
 use kontiki_api::codec::{Indent, decode_untyped, to_yaml, to_yaml_item};
+use kontiki_limits::body::{Body, BoxError};
 use kontiki_limits::compute;
-use kontiki_limits::long_running::Running;
 use serde_json::{Map, Value};
 
-use super::watch;
 use crate::resources::versions::Derived;
 
 /// Target size of a list chunk, in bytes.
 const CHUNK: usize = 128 << 10;
-/// Maximum that a chunk of shared bytes counts towards a client's memory limit.
-const SHARED_WEIGHT: usize = 4 << 10;
-
-type Chunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
-
-#[allow(clippy::large_enum_variant, reason = "one for each response, and most responses are the small ones")]
-pub enum Body {
-    Full(Option<Bytes>),
-    /// Bytes that are already in memory: stored objects and documents.
-    Shared(VecDeque<Bytes>),
-    List(List),
-    Watch(Chunks),
-    Stream(Chunks),
-    /// Body from a backend, which can fail.
-    Remote(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BoxError> + Send>>),
-}
-
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-impl Body {
-    pub fn full(bytes: impl Into<Bytes>) -> Body {
-        Body::Full(Some(bytes.into()).filter(|bytes| !bytes.is_empty()))
-    }
-
-    pub fn shared(parts: impl IntoIterator<Item = Bytes>) -> Body {
-        Body::Shared(parts.into_iter().filter(|part| !part.is_empty()).collect())
-    }
-
-    pub fn stream(stream: impl Stream<Item = Bytes> + Send + 'static) -> Body {
-        Body::Stream(Box::pin(stream))
-    }
-
-    /// Keeps `running` until a streamed response ends.
-    pub fn keeping(self, running: Running) -> Body {
-        let until_end = |chunks: Chunks| -> Chunks {
-            Box::pin(chunks.map(move |chunk| {
-                let _ = &running;
-                chunk
-            }))
-        };
-        match self {
-            Body::Watch(chunks) => Body::Watch(until_end(chunks)),
-            Body::Stream(chunks) => Body::Stream(until_end(chunks)),
-            other => other,
-        }
-    }
-
-    /// Returns how much a chunk of this length counts towards the client's memory limit.
-    pub fn weight(&self, length: usize) -> usize {
-        match self {
-            Body::Shared(_) => length.min(SHARED_WEIGHT),
-            // Larger chunks are shared between watches, or have been counted by the watch.
-            Body::Watch(_) if length > watch::CHUNK => SHARED_WEIGHT,
-            _ => length,
-        }
-    }
-}
-
-impl http_body::Body for Body {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let next = match self.get_mut() {
-            Body::Full(bytes) => bytes.take(),
-            Body::Shared(parts) => parts.pop_front(),
-            Body::List(list) => list.chunk().map(Bytes::from),
-            Body::Watch(chunks) | Body::Stream(chunks) => std::task::ready!(chunks.as_mut().poll_next(cx)),
-            Body::Remote(body) => return body.as_mut().poll_frame(cx),
-        };
-        Poll::Ready(next.map(|bytes| Ok(Frame::data(bytes))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match self {
-            Body::Full(bytes) => bytes.is_none(),
-            Body::Shared(parts) => parts.is_empty(),
-            Body::Remote(body) => body.is_end_stream(),
-            Body::List(_) | Body::Watch(_) | Body::Stream(_) => false,
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            Body::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
-            Body::Shared(parts) => SizeHint::with_exact(parts.iter().map(|part| part.len() as u64).sum()),
-            Body::List(list) => list.left.map_or_else(SizeHint::default, |left| SizeHint::with_exact(left as u64)),
-            Body::Watch(_) | Body::Stream(_) => SizeHint::default(),
-            Body::Remote(body) => body.size_hint(),
-        }
-    }
-}
 
 /// Appends the next item of a list. Returns false after the last one.
 type Next = Box<dyn FnMut(&mut Vec<u8>) -> bool + Send>;
@@ -217,7 +122,7 @@ impl List {
 
     pub(super) fn into_body(self) -> Body {
         if self.left.is_some() {
-            return Body::List(self);
+            return Body::List(Box::pin(self));
         }
         Body::stream(futures_util::stream::unfold(self, |mut list| async {
             let (chunk, list) = compute::run(move || (list.chunk(), list)).await;
@@ -249,6 +154,19 @@ impl List {
         }
         self.left = self.left.map(|left| left.saturating_sub(chunk.len()));
         Some(chunk)
+    }
+}
+
+impl http_body::Body for List {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        Poll::Ready(self.get_mut().chunk().map(|chunk| Ok(Frame::data(chunk.into()))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.left.map_or_else(SizeHint::default, |left| SizeHint::with_exact(left as u64))
     }
 }
 

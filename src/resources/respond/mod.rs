@@ -20,7 +20,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
-pub use body::{Body, BoxError};
+pub use kontiki_limits::body::{Body, BoxError};
 pub use messages::in_messages;
 pub use represent::Representation;
 

@@ -28,7 +28,7 @@ use crate::resources::watch::{Notice, Watch};
 const CONVERSION_BATCH_SIZE: usize = 100;
 const CONVERSION_BATCH_BYTES: usize = 2 << 20;
 /// Target size of a chunk of notices, in bytes.
-pub(super) const CHUNK: usize = 32 << 10;
+const CHUNK: usize = kontiki_limits::body::WATCH_CHUNK;
 
 pub(super) fn stream(
     representation: Arc<Representation>,

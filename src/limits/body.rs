@@ -1,0 +1,105 @@
+//! The body of a response, and how much of it counts towards the client's memory limit.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+use http_body::{Frame, SizeHint};
+
+use crate::long_running::Running;
+
+/// Target size of the chunks into which a watch copies its events, in bytes.
+pub const WATCH_CHUNK: usize = 32 << 10;
+/// Maximum that a chunk of shared bytes counts towards a client's memory limit.
+const SHARED_WEIGHT: usize = 4 << 10;
+
+type Chunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
+type Frames = Pin<Box<dyn http_body::Body<Data = Bytes, Error = BoxError> + Send>>;
+
+pub enum Body {
+    Full(Option<Bytes>),
+    /// Bytes that are already in memory: stored objects and documents.
+    Shared(VecDeque<Bytes>),
+    /// A list of known length that is encoded as the client reads it.
+    List(Frames),
+    Watch(Chunks),
+    Stream(Chunks),
+    /// Body from a backend, which can fail.
+    Remote(Frames),
+}
+
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+impl Body {
+    pub fn full(bytes: impl Into<Bytes>) -> Body {
+        Body::Full(Some(bytes.into()).filter(|bytes| !bytes.is_empty()))
+    }
+
+    pub fn shared(parts: impl IntoIterator<Item = Bytes>) -> Body {
+        Body::Shared(parts.into_iter().filter(|part| !part.is_empty()).collect())
+    }
+
+    pub fn stream(stream: impl Stream<Item = Bytes> + Send + 'static) -> Body {
+        Body::Stream(Box::pin(stream))
+    }
+
+    /// Keeps `running` until a streamed response ends.
+    pub fn keeping(self, running: Running) -> Body {
+        let until_end = |chunks: Chunks| -> Chunks {
+            Box::pin(chunks.map(move |chunk| {
+                let _ = &running;
+                chunk
+            }))
+        };
+        match self {
+            Body::Watch(chunks) => Body::Watch(until_end(chunks)),
+            Body::Stream(chunks) => Body::Stream(until_end(chunks)),
+            other => other,
+        }
+    }
+
+    /// Returns how much a chunk of this length counts towards the client's memory limit.
+    pub fn weight(&self, length: usize) -> usize {
+        match self {
+            Body::Shared(_) => length.min(SHARED_WEIGHT),
+            // Larger chunks are shared between watches, or have been counted by the watch.
+            Body::Watch(_) if length > WATCH_CHUNK => SHARED_WEIGHT,
+            _ => length,
+        }
+    }
+}
+
+impl http_body::Body for Body {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let next = match self.get_mut() {
+            Body::Full(bytes) => bytes.take(),
+            Body::Shared(parts) => parts.pop_front(),
+            Body::Watch(chunks) | Body::Stream(chunks) => std::task::ready!(chunks.as_mut().poll_next(cx)),
+            Body::List(body) | Body::Remote(body) => return body.as_mut().poll_frame(cx),
+        };
+        Poll::Ready(next.map(|bytes| Ok(Frame::data(bytes))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Body::Full(bytes) => bytes.is_none(),
+            Body::Shared(parts) => parts.is_empty(),
+            Body::List(body) | Body::Remote(body) => body.is_end_stream(),
+            Body::Watch(_) | Body::Stream(_) => false,
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Body::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
+            Body::Shared(parts) => SizeHint::with_exact(parts.iter().map(|part| part.len() as u64).sum()),
+            Body::Watch(_) | Body::Stream(_) => SizeHint::default(),
+            Body::List(body) | Body::Remote(body) => body.size_hint(),
+        }
+    }
+}
