@@ -26,6 +26,8 @@ use futures_util::FutureExt;
 use http::HeaderValue;
 use http::request::Parts;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_outgoing::egress::Egress;
+use kontiki_outgoing::released::EGRESS;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -79,7 +81,7 @@ pub struct Received<'a> {
 
 impl Audit {
     /// Must be called within the runtime that does the server's I/O.
-    pub fn start(config: &config::Audit) -> std::result::Result<Audit, ConfigError> {
+    pub fn through(egress: &Egress, config: &config::Audit) -> std::result::Result<Audit, ConfigError> {
         let mut audit = Audit {
             policy: None,
             sinks: Arc::default(),
@@ -108,7 +110,7 @@ impl Audit {
             *audit.log.lock() = Some(tokio::task::spawn_blocking(move || runtime.block_on(work)));
         }
         if let Some(webhook) = &config.webhook {
-            let receiver = webhook::Receiver::new(webhook)?;
+            let receiver = webhook::Receiver::new(egress, webhook)?;
             let (sink, entries) = sink("webhook", &webhook.delivery, AuditFormat::Json);
             sinks.push(sink);
             let stopping = audit.stopping.child_token();
@@ -117,6 +119,11 @@ impl Audit {
             *audit.webhook.lock() = Some((stopping, tokio::spawn(work)));
         }
         Ok(Audit { sinks: Arc::new(sinks), ..audit })
+    }
+
+    #[doc(hidden)]
+    pub fn start(config: &config::Audit) -> std::result::Result<Audit, ConfigError> {
+        Audit::through(&EGRESS, config)
     }
 
     /// Begins the record of a request. If nothing is recorded, the trail ignores everything.

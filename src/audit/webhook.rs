@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kontiki_base::config::ConfigError;
 use kontiki_outgoing::callouts::{CallError, Webhook};
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::egress::Egress;
 use rand::Rng;
 use tokio::time::sleep;
 
@@ -28,14 +29,14 @@ pub struct Receiver {
 
 impl Receiver {
     /// Must be called within the runtime that does the server's I/O.
-    pub fn new(config: &AuditWebhook) -> Result<Receiver, ConfigError> {
+    pub fn new(egress: &Egress, config: &AuditWebhook) -> Result<Receiver, ConfigError> {
         let error = |problem: String| ConfigError {
             flag: "--audit-webhook-config-file",
             problem,
             fix: "use a kubeconfig whose cluster is the webhook".to_owned(),
         };
         let kubeconfig = Kubeconfig::read(&config.kubeconfig).map_err(|why| error(why.to_string()))?;
-        let webhook = Webhook::of_kubeconfig(&kubeconfig)
+        let webhook = Webhook::through(egress, &kubeconfig)
             .map_err(|why| error(format!("{}: {why}", config.kubeconfig.display())))?;
         let truncation = config.delivery.truncation;
         let max_batch_bytes = truncation.map_or(usize::MAX, |truncation| truncation.max_batch_bytes);

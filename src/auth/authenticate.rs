@@ -17,6 +17,8 @@ use kontiki_api::field::aggregate;
 use kontiki_base::config::ConfigError;
 use kontiki_outgoing::credentials::pki::KUBELET_CLIENT;
 use kontiki_outgoing::credentials::{pem, text};
+use kontiki_outgoing::egress::Egress;
+use kontiki_outgoing::released::EGRESS;
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -177,7 +179,8 @@ const INVALID: &str = "invalid bearer token";
 
 impl Authenticator {
     /// `service_account_key` is the cluster's own key in PEM. `configuration` was read from the same `config`.
-    pub async fn new(
+    pub async fn through(
+        egress: &Egress,
         config: &Authentication,
         configuration: &Configuration,
         own: OwnAuthorities<'_>,
@@ -186,7 +189,7 @@ impl Authenticator {
     ) -> std::result::Result<Authenticator, ConfigError> {
         let anonymous = User { name: ANONYMOUS.into(), groups: vec![UNAUTHENTICATED.into()], ..User::default() };
         let audiences = &config.service_accounts.audiences;
-        let webhook = config.token_webhook.as_ref().map(|webhook| TokenWebhook::new(webhook, audiences));
+        let webhook = config.token_webhook.as_ref().map(|webhook| TokenWebhook::new(egress, webhook, audiences));
         Ok(Authenticator {
             anonymous: configuration.anonymous.clone(),
             anonymous_user: Arc::new(anonymous),
@@ -200,6 +203,17 @@ impl Authenticator {
             used_secrets,
             gates: Gates::default(),
         })
+    }
+
+    #[doc(hidden)]
+    pub async fn new(
+        config: &Authentication,
+        configuration: &Configuration,
+        own: OwnAuthorities<'_>,
+        service_account_key: &str,
+        used_secrets: mpsc::Sender<Key>,
+    ) -> std::result::Result<Authenticator, ConfigError> {
+        Authenticator::through(&EGRESS, config, configuration, own, service_account_key, used_secrets).await
     }
 
     /// Applies the feature gates, or refuses flags that need a gate that is off.

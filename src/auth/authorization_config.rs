@@ -14,6 +14,8 @@ use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::{ALL_VERSIONS, File};
 use kontiki_outgoing::callouts::Webhook;
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::egress::Egress;
+use kontiki_outgoing::released::EGRESS;
 use serde::Deserialize;
 
 use super::webhook::{Authority, ReviewVersion};
@@ -109,20 +111,25 @@ pub fn file(path: &Path) -> File {
 
 /// Reads the chain from the content of the file, or from the flags if there is no file. Must be called within the runtime
 /// that does the server's I/O.
-pub fn read(config: &Authorization, content: &[u8]) -> Result<Vec<Member>, ConfigError> {
+pub fn read_with(egress: &Egress, config: &Authorization, content: &[u8]) -> Result<Vec<Member>, ConfigError> {
     if let Some(path) = &config.file {
         let file = file(path);
         let configuration: Configuration = file.decode(content, (ALL_VERSIONS, "AuthorizationConfiguration"))?;
-        return members(configuration).map_err(|errors| file.error(aggregate(errors.kept())));
+        return members(egress, configuration).map_err(|errors| file.error(aggregate(errors.kept())));
     }
     let member = |mode: &AuthorizationMode| match (mode, &config.webhook) {
-        (AuthorizationMode::Webhook, Some(webhook)) => of_flags(webhook).map(Box::new).map(Member::Webhook),
+        (AuthorizationMode::Webhook, Some(webhook)) => of_flags(egress, webhook).map(Box::new).map(Member::Webhook),
         (mode, _) => Ok(Member::Builtin(*mode)),
     };
     config.modes.iter().map(member).collect()
 }
 
-fn of_flags(webhook: &AuthorizationWebhook) -> Result<Authority, ConfigError> {
+#[doc(hidden)]
+pub fn read(config: &Authorization, content: &[u8]) -> Result<Vec<Member>, ConfigError> {
+    read_with(&EGRESS, config, content)
+}
+
+fn of_flags(egress: &Egress, webhook: &AuthorizationWebhook) -> Result<Authority, ConfigError> {
     let error = |problem: String| ConfigError {
         flag: WEBHOOK_FLAG,
         problem,
@@ -137,7 +144,7 @@ fn of_flags(webhook: &AuthorizationWebhook) -> Result<Authority, ConfigError> {
     let kubeconfig = Kubeconfig::read(&webhook.kubeconfig).map_err(|e| error(e.to_string()))?;
     Ok(Authority {
         name: "webhook".into(),
-        webhook: Webhook::of_kubeconfig(&kubeconfig).map_err(|e| error(e.message))?,
+        webhook: Webhook::through(egress, &kubeconfig).map_err(|e| error(e.message))?,
         version: *version,
         timeout: MAX_TIMEOUT,
         authorized_ttl: webhook.authorized_ttl,
@@ -148,7 +155,7 @@ fn of_flags(webhook: &AuthorizationWebhook) -> Result<Authority, ConfigError> {
     })
 }
 
-fn members(configuration: Configuration) -> Result<Vec<Member>, Errors> {
+fn members(egress: &Egress, configuration: Configuration) -> Result<Vec<Member>, Errors> {
     let (mut errors, mut members) = (Errors::default(), Vec::new());
     let (mut types, mut names_seen) = (HashSet::new(), HashSet::new());
     let list = Field::new("authorizers");
@@ -181,7 +188,9 @@ fn members(configuration: Configuration) -> Result<Vec<Member>, Errors> {
         match (*mode, entry.webhook) {
             (AuthorizationMode::Webhook, None) => errors.required(&at, "required when type=Webhook"),
             (AuthorizationMode::Webhook, Some(webhook)) => {
-                members.extend(authority(entry.name, webhook, &path, &mut errors).map(Box::new).map(Member::Webhook));
+                members.extend(
+                    authority(egress, entry.name, webhook, &path, &mut errors).map(Box::new).map(Member::Webhook),
+                );
             }
             (_, Some(_)) => errors.invalid(&at, "non-null", "may only be specified when type=Webhook"),
             (mode, None) => members.push(Member::Builtin(mode)),
@@ -191,7 +200,13 @@ fn members(configuration: Configuration) -> Result<Vec<Member>, Errors> {
 }
 
 /// Validates a webhook. Upstream reports its fields beside `webhook`, not within. Returns `None` if there are errors.
-fn authority(name: String, entry: WebhookEntry, path: &Field<'_>, errors: &mut Errors) -> Option<Authority> {
+fn authority(
+    egress: &Egress,
+    name: String,
+    entry: WebhookEntry,
+    path: &Field<'_>,
+    errors: &mut Errors,
+) -> Option<Authority> {
     let before = errors.count();
     let mut duration = |field: &str, text: &str, default: Option<Duration>, most: Option<Duration>| {
         let at = path.child(field);
@@ -238,7 +253,7 @@ fn authority(name: String, entry: WebhookEntry, path: &Field<'_>, errors: &mut E
         "NoOpinion" | "Deny" => {}
         other => errors.not_supported(&at, other, &["Deny", "NoOpinion"]),
     }
-    let webhook = connection(&entry.connection_info, &path.child("connectionInfo"), errors);
+    let webhook = connection(egress, &entry.connection_info, &path.child("connectionInfo"), errors);
     let conditions = conditions(&entry.match_conditions, &path.child("matchConditions"), errors);
     if errors.count() > before {
         return None;
@@ -256,7 +271,7 @@ fn authority(name: String, entry: WebhookEntry, path: &Field<'_>, errors: &mut E
     })
 }
 
-fn connection(info: &ConnectionInfo, path: &Field<'_>, errors: &mut Errors) -> Option<Webhook> {
+fn connection(egress: &Egress, info: &ConnectionInfo, path: &Field<'_>, errors: &mut Errors) -> Option<Webhook> {
     let at = path.child("kubeConfigFile");
     let shown = |file: &Path| file.display().to_string();
     match (info.r#type.as_str(), &info.kube_config_file) {
@@ -267,7 +282,7 @@ fn connection(info: &ConnectionInfo, path: &Field<'_>, errors: &mut Errors) -> O
                 return None;
             }
             let webhook = Kubeconfig::read(file).map_err(|error| error.problem);
-            match webhook.and_then(|kubeconfig| Webhook::of_kubeconfig(&kubeconfig).map_err(|error| error.message)) {
+            match webhook.and_then(|kubeconfig| Webhook::through(egress, &kubeconfig).map_err(|error| error.message)) {
                 Ok(webhook) => return Some(webhook),
                 Err(problem) => errors.invalid(&at, shown(file), format!("error loading file: {problem}")),
             }
@@ -310,7 +325,7 @@ mod tests {
 
     fn errors(authorizers: serde_json::Value) -> Vec<String> {
         let configuration = serde_json::from_value(json!({ "authorizers": authorizers })).unwrap();
-        let errors = members(configuration).err().unwrap_or_default();
+        let errors = members(&Egress::default(), configuration).err().unwrap_or_default();
         errors.kept().iter().map(ToString::to_string).collect()
     }
 

@@ -11,6 +11,8 @@ use kontiki_base::config::ConfigError;
 use kontiki_base::request::RequestInfo;
 use kontiki_base::request::info::Selectors;
 use kontiki_limits::{Budget, Owner};
+use kontiki_outgoing::egress::Egress;
+use kontiki_outgoing::released::EGRESS;
 use kontiki_raft::Replica;
 use tokio::time::{Instant, timeout_at};
 
@@ -167,6 +169,7 @@ type StartNodes = Box<dyn Fn() -> Arc<NodeAuthorizer> + Send + Sync>;
 
 pub struct Authorizer {
     chain: ArcSwap<Vec<Link>>,
+    egress: Egress,
     rbac: Arc<Rbac>,
     /// Started when the chain contains it for the first time.
     nodes: OnceLock<Arc<NodeAuthorizer>>,
@@ -184,7 +187,8 @@ enum Link {
 
 impl Authorizer {
     /// `start_nodes` starts the Node authorizer. Must be called within the runtime that does the server's I/O.
-    pub fn new(
+    pub fn through(
+        egress: &Egress,
         config: &Authorization,
         content: &[u8],
         rbac: Arc<Rbac>,
@@ -192,6 +196,7 @@ impl Authorizer {
     ) -> Result<Authorizer, ConfigError> {
         let authorizer = Authorizer {
             chain: ArcSwap::default(),
+            egress: egress.clone(),
             rbac,
             nodes: OnceLock::new(),
             start_nodes: Box::new(start_nodes),
@@ -199,6 +204,16 @@ impl Authorizer {
         };
         authorizer.configure(config, content)?;
         Ok(authorizer)
+    }
+
+    #[doc(hidden)]
+    pub fn new(
+        config: &Authorization,
+        content: &[u8],
+        rbac: Arc<Rbac>,
+        start_nodes: impl Fn() -> Arc<NodeAuthorizer> + Send + Sync + 'static,
+    ) -> Result<Authorizer, ConfigError> {
+        Authorizer::through(&EGRESS, config, content, rbac, start_nodes)
     }
 
     /// Replaces the chain. `content` is that of the configuration file, if there is one. An invalid file changes nothing.
@@ -212,7 +227,7 @@ impl Authorizer {
             Member::Builtin(AuthorizationMode::AlwaysDeny | AuthorizationMode::Webhook) => Link::AlwaysDeny,
             Member::Webhook(authority) => Link::Webhook(authority.into()),
         };
-        let members = authorization_config::read(config, content)?;
+        let members = authorization_config::read_with(&self.egress, config, content)?;
         self.chain.store(Arc::new(members.into_iter().map(link).collect()));
         Ok(())
     }

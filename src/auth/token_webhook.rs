@@ -8,6 +8,7 @@ use kontiki_api::object::Fields;
 use kontiki_base::config::ConfigError;
 use kontiki_outgoing::callouts::{ATTEMPTS, Webhook};
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::egress::Egress;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
@@ -40,14 +41,18 @@ struct Server {
 
 impl TokenWebhook {
     /// Must be called within the runtime that does the server's I/O.
-    pub fn new(flags: &config::TokenWebhook, own_audiences: &[String]) -> Result<TokenWebhook, ConfigError> {
+    pub fn new(
+        egress: &Egress,
+        flags: &config::TokenWebhook,
+        own_audiences: &[String],
+    ) -> Result<TokenWebhook, ConfigError> {
         let failed = |problem: String| ConfigError {
             flag: FLAG,
             problem,
             fix: "use a kubeconfig whose current context is the webhook".into(),
         };
         let kubeconfig = Kubeconfig::read(&flags.kubeconfig).map_err(|error| failed(error.to_string()))?;
-        let webhook = Webhook::of_kubeconfig(&kubeconfig)
+        let webhook = Webhook::through(egress, &kubeconfig)
             .map_err(|error| failed(format!("{}: {error}", flags.kubeconfig.display())))?;
         let version = if flags.version == "v1" { "v1" } else { "v1beta1" };
         let kind = Target { group: GROUP, version, kind: "TokenReview" };

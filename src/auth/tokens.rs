@@ -2,6 +2,9 @@
 //!
 //! The rules are those of Go's encoding/csv and kube-apiserver: nothing is trimmed, and there are no comments. Lines that
 //! probably don't mean what they seem to cause warnings. No message quotes the file, which is secret.
+//!
+//! The crates csv and csv-core accept any input. With them, a missing quote would make the following tokens part of a name,
+//! where Go refuses the file.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -25,19 +28,19 @@ pub fn read(path: &Path) -> Result<Tokens, ConfigError> {
             (rest, line) = (next, line + 1);
             continue;
         }
-        let place = format!("{}, line {line}", path.display());
+        let location = format!("{}, line {line}", path.display());
         let (fields, next) = record(rest).map_err(|why| {
-            error(format!("{place}: {why}"), "put quotes around whole columns, directly between the commas")
+            error(format!("{location}: {why}"), "put quotes around whole columns, directly between the commas")
         })?;
         line += rest[..rest.len() - next.len()].matches('\n').count();
         rest = next;
         let [token, name, uid, more @ ..] = fields.as_slice() else {
             let fix = "write at least three, separated by commas: token, user name, user uid. Comments are not allowed";
-            return Err(error(format!("{place}: {} columns", fields.len()), fix));
+            return Err(error(format!("{location}: {} columns", fields.len()), fix));
         };
         // Each byte that isn't UTF-8 has become the same character, so such a token could be guessed.
         if token.is_empty() || token.contains(char::REPLACEMENT_CHARACTER) {
-            tracing::warn!("{place}: ignored a token that is empty or not UTF-8");
+            tracing::warn!("{location}: ignored a token that is empty or not UTF-8");
             continue;
         }
         let groups: Vec<_> = more.iter().take(1).flat_map(|groups| groups.split(',')).map(str::to_owned).collect();
@@ -60,7 +63,7 @@ pub fn read(path: &Path) -> Result<Tokens, ConfigError> {
         .into_iter()
         .filter(|(applies, _)| *applies)
         {
-            tracing::warn!("{place}: {warning}");
+            tracing::warn!("{location}: {warning}");
         }
         let user = User { name: name.clone(), uid: uid.clone(), groups, ..User::default() };
         tokens.insert(token.clone(), Arc::new(user.authenticated()));

@@ -6,7 +6,6 @@ use anyhow::{Context, bail};
 use clap::{ArgGroup, Args};
 use kontiki_api::etcd::ENCRYPTED;
 use kontiki_api::time::unix_now;
-use kontiki_outgoing::credentials::tls::Trust;
 use kontiki_raft::{create_from, reserve};
 use kontiki_store::encryption::Providers;
 use serde_json::{Value, json};
@@ -19,7 +18,6 @@ use super::table;
 use crate::cli::etcd::client::{Access, Etcd};
 use crate::cli::etcd::import::{Import, convert_with_progress};
 use crate::cli::etcd::{Contents, PREFIX, snapshot};
-use crate::server::tls::read_pair;
 
 const KEYS: Unit = Unit::Items("keys");
 
@@ -50,16 +48,12 @@ impl EtcdFlags {
     }
 
     pub async fn connect(&self) -> anyhow::Result<Etcd> {
-        let trust = match &self.etcd_cacert {
-            Some(path) => {
-                let read = kontiki_outgoing::credentials::text::read(path);
-                Trust::Bundle(read.with_context(|| format!("--etcd-cacert: {}", path.display()))?)
-            }
-            None => Trust::System,
-        };
-        let files = self.etcd_cert.as_deref().zip(self.etcd_key.as_deref());
-        let identity = files.map(|(certificate, key)| read_pair(("--etcd-cert", certificate), ("--etcd-key", key)));
-        let access = Access { endpoints: self.etcd_endpoints.clone(), trust, identity: identity.transpose()? };
+        let access = Access::read(
+            self.etcd_endpoints.clone(),
+            ("--etcd-cacert", &self.etcd_cacert),
+            ("--etcd-cert", &self.etcd_cert),
+            ("--etcd-key", &self.etcd_key),
+        )?;
         Etcd::connect(&access).await
     }
 }

@@ -13,7 +13,6 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kontiki_api::discovery::documents;
 use kontiki_api::object::Fields;
 use kontiki_api::version;
-use kontiki_outgoing::credentials::tls::Trust;
 
 use super::container::{is_in_root_mount, root_is_overlay};
 use super::pflag::{self, Notes};
@@ -22,7 +21,6 @@ use crate::cli::etcd::PREFIX;
 use crate::cli::etcd::client::Access;
 use crate::cli::etcd::probe::{self, Finding};
 use crate::server::config::{Config, Kubeadm, hostname, is_name};
-use crate::server::tls::read_pair;
 
 const NAME: &str = "kube-apiserver";
 /// The heading of the flags that `kontiki serve` ignores or refuses.
@@ -227,18 +225,15 @@ impl Flags {
     }
 
     fn access(&self, endpoints: &[String]) -> anyhow::Result<Access> {
-        let trust = match &self.etcd_cafile {
-            Some(path) => {
-                let read = kontiki_outgoing::credentials::text::read(path);
-                Trust::Bundle(read.with_context(|| format!("--etcd-cafile: {}", path.display()))?)
-            }
-            None => Trust::System,
-        };
-        let files = self.etcd_certfile.as_deref().zip(self.etcd_keyfile.as_deref());
-        let identity = files.map(|(chain, key)| read_pair(("--etcd-certfile", chain), ("--etcd-keyfile", key)));
-        let scheme = if self.etcd_cafile.is_some() || files.is_some() { "https" } else { "http" };
+        let has_tls = self.etcd_cafile.is_some() || self.etcd_certfile.is_some() && self.etcd_keyfile.is_some();
+        let scheme = if has_tls { "https" } else { "http" };
         let url = |url: &String| if url.contains("://") { url.clone() } else { format!("{scheme}://{url}") };
-        Ok(Access { endpoints: endpoints.iter().map(url).collect(), trust, identity: identity.transpose()? })
+        Access::read(
+            endpoints.iter().map(url).collect(),
+            ("--etcd-cafile", &self.etcd_cafile),
+            ("--etcd-certfile", &self.etcd_certfile),
+            ("--etcd-keyfile", &self.etcd_keyfile),
+        )
     }
 }
 

@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::{Outgoing, PooledClient, Route, SendError};
-use super::egress::Network;
+use super::egress::{Egress, Network};
 use super::session::Session;
 use crate::credentials::kubeconfig::{Kubeconfig, Users};
 use crate::credentials::pki::Pair;
@@ -81,6 +81,7 @@ static WAITING_RESPONSES: LazyLock<IntGauge> = LazyLock::new(|| {
 });
 
 pub struct Callouts {
+    egress: Egress,
     /// For resolving services.
     store: Store,
     /// The permits of webhooks that are in use, by URL.
@@ -149,8 +150,14 @@ impl CallError {
 
 impl Callouts {
     /// Must be called within the runtime that does the server's I/O.
-    pub fn new(store: Store) -> Callouts {
-        Callouts { store, permits: Mutex::default(), clients: Mutex::default(), runtime: Handle::current() }
+    pub fn through(egress: &Egress, store: Store) -> Callouts {
+        Callouts {
+            egress: egress.clone(),
+            store,
+            permits: Mutex::default(),
+            clients: Mutex::default(),
+            runtime: Handle::current(),
+        }
     }
 
     /// Returns the client for these settings. Fails if the certificates can't be parsed.
@@ -174,7 +181,7 @@ impl Callouts {
     }
 
     fn route(&self, network: Network) -> Route {
-        Route { services: Some(self.store.clone()), ..Route::to(network) }
+        Route { services: Some(self.store.clone()), ..Route::to(&self.egress, network) }
     }
 
     /// The server that a webhook's `clientConfig` refers to.
@@ -283,7 +290,7 @@ impl Client {
             }
             (*request.method_mut(), *request.uri_mut()) = (method.clone(), uri.clone());
             let response = self.send(request).await.map_err(|why| failed(&why))?;
-            let Some(place) = redirection(&response, &uri) else { return Ok(response) };
+            let Some(location) = redirection(&response, &uri) else { return Ok(response) };
             redirects += 1;
             if redirects > MAX_REDIRECTS {
                 return Err(failed(&"stopped after 10 redirects"));
@@ -292,10 +299,10 @@ impl Client {
                 (method, body) = (Method::GET, Bytes::new());
             }
             // Like in Go, another host doesn't receive the credentials.
-            if place.parse::<Uri>().ok().as_ref().and_then(Uri::authority) != uri.authority() {
+            if location.parse::<Uri>().ok().as_ref().and_then(Uri::authority) != uri.authority() {
                 headers.remove(AUTHORIZATION);
             }
-            url = place;
+            url = location;
         }
     }
 }
@@ -319,10 +326,10 @@ enum Access {
 
 impl Webhook {
     /// The server of a kubeconfig. Must be called within the runtime that does the server's I/O.
-    pub fn of_kubeconfig(kubeconfig: &Kubeconfig) -> Result<Webhook, CallError> {
+    pub fn through(egress: &Egress, kubeconfig: &Kubeconfig) -> Result<Webhook, CallError> {
         kubeconfig.log_warnings();
         let (proxy, server_name) = (kubeconfig.options.proxy.clone(), kubeconfig.options.server_name.clone());
-        let route = Route { proxy, server_name, ..Route::to(Network::ControlPlane) };
+        let route = Route { proxy, server_name, ..Route::to(egress, Network::ControlPlane) };
         let session = Session::new(kubeconfig.clone(), route).map_err(|why| CallError::new(500, why))?;
         // client-go cleans the path.
         let server = kubeconfig.server.trim_end_matches('/');

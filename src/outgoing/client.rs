@@ -1,4 +1,4 @@
-//! HTTP client with a connection pool. Its error messages are worded like those of Go's HTTP client, which kubectl's users
+//! The HTTP client: pools of connections, and single ones. Its error messages are worded like those of Go's HTTP client, which kubectl's users
 //! search for.
 
 use std::error::Error;
@@ -13,21 +13,26 @@ use http::header::PROXY_AUTHORIZATION;
 use http::{Request, Uri};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
+use hyper::client::conn::http1::{self, SendRequest};
 use hyper::rt::{Executor, ReadBufCursor};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connected, Connection};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kontiki_api::time::Time;
 use kontiki_limits::scheduler;
 use kontiki_storage::Store;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{AlertDescription, CertificateError, ClientConfig};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::egress::{Network, Stream, dial, io_words};
+pub use super::egress::ConnectError;
+use super::egress::{Duplex, Egress, Network, Stream, io_words};
 use super::services::resolve;
 use crate::credentials::proxy::{Origin, Proxy};
+#[doc(hidden)]
+pub use crate::released::pooled;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of bytes that are buffered ahead of the reader.
@@ -37,39 +42,43 @@ const READ_BUFFER_BYTES: usize = 64 << 10;
 pub type Outgoing = Either<Incoming, Full<Bytes>>;
 /// Pools connections by scheme, host and port.
 pub type PooledClient = Client<Connector, Outgoing>;
+pub type GrpcClient = Client<Connector, tonic::body::Body>;
 
-/// `network` decides whether connections lead through a proxy. `timeout` applies to the connection and the TLS handshake
-/// separately. Up to `idle` idle connections are kept per host. With `services`, service names (`NAME.NAMESPACE.svc`) are
-/// resolved from that store. `executor` runs the connections.
-pub fn pooled(
-    executor: impl Executor<Pin<Box<dyn Future<Output = ()> + Send>>> + Clone + Send + Sync + 'static,
-    network: Network,
-    tls: ClientConfig,
-    timeout: Duration,
-    idle: usize,
-    services: Option<Store>,
-) -> PooledClient {
-    Route { services, ..Route::to(network) }.pooled(executor, tls, timeout, idle)
+/// Speaks HTTP/1.1 on a single connection. The task ends with the connection.
+pub async fn speak_http1(
+    stream: impl Duplex + 'static,
+) -> hyper::Result<(SendRequest<Full<Bytes>>, JoinHandle<hyper::Result<()>>)> {
+    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    Ok((sender, tokio::spawn(connection.with_upgrades())))
 }
 
 /// How connections reach servers.
 #[derive(Clone)]
 pub struct Route {
+    pub egress: Egress,
     pub network: Network,
     /// Resolves the names of services.
     pub services: Option<Store>,
     /// Replaces the proxy of the environment.
     pub proxy: Option<Proxy>,
+    /// Whether no HTTP or SOCKS proxy is used, whatever the environment says.
+    pub is_direct: bool,
     /// Replaces the host as the name that certificates must have.
     pub server_name: Option<String>,
 }
 
 impl Route {
-    pub fn to(network: Network) -> Route {
-        Route { network, services: None, proxy: None, server_name: None }
+    pub fn to(egress: &Egress, network: Network) -> Route {
+        Route { egress: egress.clone(), network, services: None, proxy: None, is_direct: false, server_name: None }
     }
 
-    /// See [`pooled`].
+    /// Without any proxy.
+    pub fn direct() -> Route {
+        Route { is_direct: true, ..Route::to(&Egress::default(), Network::Other) }
+    }
+
+    /// A client for HTTP/1.1, whose connections `executor` runs. `timeout` applies to the connection and the TLS handshake
+    /// separately. Up to `idle` idle connections are kept per host.
     pub fn pooled(
         self,
         executor: impl Executor<Pin<Box<dyn Future<Output = ()> + Send>>> + Clone + Send + Sync + 'static,
@@ -83,6 +92,13 @@ impl Route {
             .pool_max_idle_per_host(idle)
             .http1_max_buf_size(READ_BUFFER_BYTES)
             .build(Connector { route: self, tls: Arc::new(tls).into(), timeout })
+    }
+
+    /// A client for HTTP/2, which gRPC needs.
+    pub fn pooled_http2(self, mut tls: ClientConfig, timeout: Duration) -> GrpcClient {
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        let connector = Connector { route: self, tls: Arc::new(tls).into(), timeout };
+        Client::builder(TokioExecutor::new()).http2_only(true).build(connector)
     }
 
     /// Adds the credentials for a proxy that forwards this request.
@@ -100,8 +116,8 @@ impl Route {
     }
 
     /// Services are reached without a proxy, which could not resolve their names.
-    fn proxy(&self, server: Origin<'_>) -> Result<Option<&Proxy>, String> {
-        match self.network == Network::InProcess || self.service(server.host).is_some() {
+    pub(crate) fn proxy(&self, server: Origin<'_>) -> Result<Option<&Proxy>, String> {
+        match self.is_direct || self.network == Network::InProcess || self.service(server.host).is_some() {
             true => Ok(None),
             false => Proxy::select(self.proxy.as_ref(), server),
         }
@@ -117,6 +133,22 @@ impl Route {
             None => Ok(server.authority()),
         }
     }
+
+    /// Returns a connection to the server that has no TLS yet, or to a proxy that forwards requests. `tls` is for proxies.
+    pub(crate) async fn dial(
+        &self,
+        server: Origin<'_>,
+        tls: &TlsConnector,
+        limit: Duration,
+    ) -> Result<Stream, ConnectError> {
+        let Some(proxy) = self.proxy(server)? else {
+            return self.egress.dial(self.network, &self.endpoint(server)?, limit).await;
+        };
+        let stream = self.egress.dial(self.network, &proxy.authority(), limit).await;
+        let stream = stream.map_err(|error| ConnectError { message: format!("proxyconnect tcp: {error}"), ..error })?;
+        let opened = timeout(limit, proxy.open(stream, tls, server)).await;
+        Ok(opened.unwrap_or_else(|_| Err("proxyconnect tcp: i/o timeout".into()))?)
+    }
 }
 
 /// Opens connections for the pool.
@@ -129,30 +161,24 @@ pub struct Connector {
 
 impl Connector {
     async fn connect(&self, uri: &Uri) -> Result<BackendStream, ConnectError> {
+        // A misspelled `https` must not turn TLS off.
+        if let Some(scheme) = uri.scheme_str().filter(|scheme| !matches!(*scheme, "http" | "https")) {
+            return Err(format!("unsupported scheme {scheme}").into());
+        }
         let server = Origin::of(uri);
-        let proxy = self.route.proxy(server).map_err(ConnectError::dial)?;
-        let stream = self.dial(server, proxy).await.map_err(ConnectError::dial)?;
+        let stream = self.route.dial(server, &self.tls, self.timeout).await?;
         if !server.is_secure || self.route.network == Network::InProcess {
-            let is_forwarded = proxy.is_some_and(|proxy| proxy.forwards(server));
+            let is_forwarded = self.route.proxy(server)?.is_some_and(|proxy| proxy.forwards(server));
             return Ok(BackendStream { io: TokioIo::new(stream), is_forwarded });
         }
         let host = self.route.server_name.as_deref().unwrap_or(server.host);
         let name = ServerName::try_from(host.to_owned());
-        let name = name.map_err(|_| ConnectError::dial(format!("tls: {host} is not a valid server name")))?;
+        let name = name.map_err(|_| format!("tls: {host} is not a valid server name"))?;
         match timeout(self.timeout, self.tls.connect(name, stream)).await {
             Ok(Ok(stream)) => Ok(BackendStream { io: TokioIo::new(Box::new(stream)), is_forwarded: false }),
-            Ok(Err(error)) => Err(ConnectError { message: tls_words(&error), tls: true }),
-            Err(_) => Err(ConnectError::dial("net/http: TLS handshake timeout".into())),
+            Ok(Err(error)) => Err(ConnectError { message: tls_words(&error), tls: true, cause: Some(error) }),
+            Err(_) => Err("net/http: TLS handshake timeout".to_owned().into()),
         }
-    }
-
-    async fn dial(&self, server: Origin<'_>, proxy: Option<&Proxy>) -> Result<Stream, String> {
-        let Some(proxy) = proxy else {
-            return dial(self.route.network, &self.route.endpoint(server)?, self.timeout).await;
-        };
-        let stream = dial(self.route.network, &proxy.authority(), self.timeout).await;
-        let opening = proxy.open(stream.map_err(|why| format!("proxyconnect tcp: {why}"))?, &self.tls, server);
-        timeout(self.timeout, opening).await.unwrap_or_else(|_| Err("proxyconnect tcp: i/o timeout".into()))
     }
 }
 
@@ -220,22 +246,6 @@ impl hyper::rt::Write for BackendStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io).poll_shutdown(cx)
-    }
-}
-
-/// The reason for a failed connection.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub struct ConnectError {
-    message: String,
-    /// The backend was reached, but the TLS handshake failed, for example because one side rejected the other's
-    /// certificate.
-    tls: bool,
-}
-
-impl ConnectError {
-    fn dial(message: String) -> ConnectError {
-        ConnectError { message, tls: false }
     }
 }
 

@@ -1,13 +1,15 @@
-//! HTTPS connections to other servers: webhooks, other API servers, and whatever else users configure.
+//! Connections to other servers: webhooks, kubelets, other API servers, etcd, and the cluster that a command talks to.
 //!
-//! `egress` connects, directly or through proxies. `client` pools connections, and `services` finds the endpoints of
-//! services in the store. `callouts` sends reviews to webhooks, `session` keeps their credentials current, and `grpc` calls
-//! plugins on this machine.
+//! `egress` opens sockets, directly or through the proxies of a replica's configuration. `client` is the HTTP client on top of
+//! it, and `credentials::tls` its TLS setup. `services` finds the endpoints of services in the store. `callouts` sends reviews to
+//! webhooks, `session` keeps their credentials current, and `grpc` calls plugins on this machine.
 
 pub mod callouts;
 pub mod client;
 pub mod credentials;
 pub mod egress;
 pub mod grpc;
+#[doc(hidden)]
+pub mod released;
 pub mod services;
 mod session;

@@ -13,11 +13,11 @@ use kontiki_base::config::ConfigError;
 use kontiki_base::metrics::Counted;
 use kontiki_limits::long_running::{LongRunning, Running};
 use kontiki_limits::scheduler;
-use kontiki_outgoing::client::{Outgoing, PooledClient, Route, SendError, pooled};
+use kontiki_outgoing::client::{Outgoing, PooledClient, Route, SendError};
 use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::credentials::tls::{Trust, client_config};
 use kontiki_outgoing::credentials::{pem, text};
-use kontiki_outgoing::egress::Network;
+use kontiki_outgoing::egress::{Egress, Network};
 use kontiki_store::TOO_MANY;
 use rustls::ClientConfig;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -46,6 +46,7 @@ pub enum Via {
 
 pub struct Backends {
     clients: ArcSwap<Clients>,
+    pub egress: Egress,
     pub config: KubeletClient,
     permits: Arc<Semaphore>,
     /// The requests of clients. One user alone can have half of [`MAX_REQUESTS`].
@@ -58,6 +59,7 @@ pub struct Backends {
 
 pub(super) struct Clients {
     cluster: u64,
+    route: Route,
     /// The PEM files that the clients were created from: client certificate and key, and certificate authorities.
     material: (Option<Pair>, Option<String>),
     kubelets: PooledClient,
@@ -72,13 +74,11 @@ pub struct Permit {
     _long_running: Option<Running>,
 }
 
-/// The name in the first release.
-type Place = Permit;
-
 impl Backends {
     /// `issued` is the kubelet client certificate that this replica has issued for itself; certificates given by flags
     /// take precedence. `descriptors` is the number of file descriptors available for backend connections.
-    pub fn new(
+    pub fn through(
+        egress: &Egress,
         cluster: u64,
         config: &KubeletClient,
         issued: Option<&Pair>,
@@ -87,7 +87,8 @@ impl Backends {
     ) -> std::result::Result<Backends, ConfigError> {
         let max_requests = u32::try_from(descriptors).unwrap_or(u32::MAX).min(MAX_REQUESTS);
         Ok(Backends {
-            clients: ArcSwap::from_pointee(Clients::new(cluster, config, material(config, issued)?)?),
+            clients: ArcSwap::from_pointee(Clients::new(egress, cluster, config, material(config, issued)?)?),
+            egress: egress.clone(),
             config: config.clone(),
             permits: Arc::new(Semaphore::new(max_requests as usize)),
             requests: LongRunning::new(max_requests as usize / 2),
@@ -101,7 +102,12 @@ impl Backends {
         let material = material(&self.config, issued)?;
         let changed = material != self.clients.load().material;
         if changed {
-            self.clients.store(Arc::new(Clients::new(self.clients.load().cluster, &self.config, material)?));
+            self.clients.store(Arc::new(Clients::new(
+                &self.egress,
+                self.clients.load().cluster,
+                &self.config,
+                material,
+            )?));
         }
         Ok(changed)
     }
@@ -111,11 +117,6 @@ impl Backends {
         let permit = self.permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| ApiError::too_many_requests(TOO_MANY))?;
         Ok(Permit { _permit: permit, _requests: Counted::new(BACKENDS.requests.clone()), _long_running: long_running })
-    }
-
-    #[doc(hidden)]
-    pub fn place(&self, long_running: Option<Running>) -> Result<Place> {
-        self.permit(long_running)
     }
 
     /// Waits until all requests have ended. No request can start after that.
@@ -147,7 +148,7 @@ impl Clients {
         if let Some(pair) = self.material.0.as_ref().filter(|_| via != Via::Pod) {
             relayed::mark(request.headers_mut(), self.cluster, pair);
         }
-        Route::to(Network::Cluster).authorize(&mut request);
+        self.route.authorize(&mut request);
         let client = match via {
             Via::Kubelet => &self.kubelets,
             Via::UnverifiedKubelet => &self.unverified_kubelets,
@@ -163,26 +164,21 @@ impl Clients {
     }
 
     fn new(
+        egress: &Egress,
         cluster: u64,
         config: &KubeletClient,
         material: (Option<Pair>, Option<String>),
     ) -> std::result::Result<Clients, ConfigError> {
         let (pair, authority) = (material.0.as_ref(), material.1.as_deref());
-        let client =
-            |tls| pooled(TokioExecutor::new(), Network::Cluster, tls, config.timeout, MAX_IDLE_CONNECTIONS, None);
+        let route = Route::to(egress, Network::Cluster);
+        let client = |tls| route.clone().pooled(TokioExecutor::new(), tls, config.timeout, MAX_IDLE_CONNECTIONS);
         Ok(Clients {
             cluster,
             kubelets: client(tls(authority, pair)?),
             unverified_kubelets: client(tls(None, pair)?),
             // Users decide what their pods send, so the connections are charged to them. Those to kubelets are shared.
-            pods: pooled(
-                scheduler::Inherited,
-                Network::Cluster,
-                tls(None, None)?,
-                config.timeout,
-                MAX_IDLE_CONNECTIONS,
-                None,
-            ),
+            pods: route.clone().pooled(scheduler::Inherited, tls(None, None)?, config.timeout, MAX_IDLE_CONNECTIONS),
+            route,
             material,
         })
     }

@@ -1,4 +1,7 @@
 //! Rewrites links in proxied HTML pages: links to the backend's own paths lead through the proxy, as in kube-apiserver.
+//!
+//! The scanner is our own because pages arrive in chunks: html5gum pulls its input from a blocking reader, and lol_html brings
+//! an engine for CSS selectors and a dozen more crates into the build.
 
 use std::io::Write;
 use std::pin::Pin;

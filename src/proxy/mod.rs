@@ -15,6 +15,7 @@ mod links;
 mod logs;
 mod metrics;
 mod nodes;
+mod released;
 mod services;
 mod spdy;
 mod translate;
@@ -44,7 +45,9 @@ use tokio_util::sync::CancellationToken;
 
 pub use client::{Backends, Via};
 pub use delegate::ApiServer;
-pub use nodes::{Kubelet, check_address, check_host};
+pub use nodes::{Kubelet, check_address, resolve_checked};
+#[doc(hidden)]
+pub use released::check_host;
 pub use services::proxied;
 pub use translate::Streams;
 

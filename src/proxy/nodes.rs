@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::names::parse_ip;
 use kontiki_api::object::Fields;
-use kontiki_outgoing::egress::{self, Network};
+use kontiki_outgoing::egress::{Egress, Network};
 use kontiki_outgoing::services::join;
 use kontiki_storage::View;
 use kontiki_store::decode_stored;
@@ -68,8 +68,8 @@ pub fn check_address(address: &str) -> Result<()> {
 }
 
 /// [`check_address`] for all addresses of a host. Returns one of them. Connect to this address: a second DNS lookup could
-/// have another result. Proxies (`remote::egress`) get the name, and decide themselves what they connect to.
-pub async fn check_host(host: &str) -> Result<String> {
+/// have another result. Proxies of the egress get the name, and decide themselves what they connect to.
+pub async fn resolve_checked(egress: &Egress, host: &str) -> Result<String> {
     if parse_ip(host).is_some() {
         return check_address(host).map(|()| host.to_owned());
     }
@@ -78,7 +78,7 @@ pub async fn check_host(host: &str) -> Result<String> {
     match found.first() {
         None => Err(ApiError::bad_request("no addresses for hostname")),
         Some(first) if found.iter().all(|address| is_global_unicast(address.ip())) => {
-            Ok(if egress::is_proxied(Network::Cluster) { host.to_owned() } else { first.ip().to_string() })
+            Ok(if egress.is_proxied(Network::Cluster) { host.to_owned() } else { first.ip().to_string() })
         }
         Some(_) => Err(ApiError::bad_request("address not allowed")),
     }
@@ -130,8 +130,11 @@ mod tests {
 
     #[tokio::test]
     async fn checked_host_is_resolved_to_an_address() {
-        assert_eq!(check_host("10.0.0.1").await.map_err(|e| e.message), Ok("10.0.0.1".into()));
-        assert_eq!(check_host("localhost").await.map_err(|e| e.message), Err("address not allowed".into()));
+        assert_eq!(resolve_checked(&Egress::default(), "10.0.0.1").await.map_err(|e| e.message), Ok("10.0.0.1".into()));
+        assert_eq!(
+            resolve_checked(&Egress::default(), "localhost").await.map_err(|e| e.message),
+            Err("address not allowed".into())
+        );
     }
 
     #[test]

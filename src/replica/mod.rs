@@ -43,7 +43,7 @@ use kontiki_limits::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
 use kontiki_limits::scheduler::Scheduler;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::credentials::pki::Pair;
-use kontiki_outgoing::egress;
+use kontiki_outgoing::egress::Egress;
 use kontiki_raft::{BarrierError, Replica, StartError, TransferError, lock};
 use kontiki_store::Proposer;
 use rustls::ServerConfig;
@@ -109,17 +109,18 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         keys.delete_unused().await?;
         tokio::spawn(stopping.clone().run_until_cancelled_owned(keys.follow()));
     }
+    let egress = parts.egress.clone();
     let server = assemble(&config, &pki, &replica, parts, audit, &descriptors, &stopping)?;
     tokio::spawn(stop_serving_on_divergence(server.clone()));
     let labels = legacy_tokens::label(server.clone(), secrets_to_label);
     tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(labels));
     warn_without_kubelet_certificate(&config, &pki);
-    follow_authentication(&server, authentication);
+    follow_authentication(&server, &egress, authentication);
     if let Some(file) = authorization_file {
         follow_authorization(&server, &config, file);
     }
     let connections = Connections::new(descriptors.clients, threads.listener.clone(), threads.serving);
-    accept(&server, &config, listener, tls, &threads.listener, &connections)?;
+    accept(&server, &egress, &config, listener, tls, &threads.listener, &connections)?;
 
     let keeper = Keeper::new(server.context.proposer.clone(), config.clone(), in_force, notes);
     let stopped = tokio::select! {
@@ -187,7 +188,7 @@ fn assemble(
     descriptors: &Descriptors,
     stopping: &CancellationToken,
 ) -> anyhow::Result<Arc<Server>> {
-    let Parts { front_proxy, authenticator, certificate, authorization, admission } = parts;
+    let Parts { egress, front_proxy, authenticator, certificate, authorization, admission } = parts;
     let rbac = Rbac::follow(replica.store(), stopping);
     let (store, until) = (replica.store().clone(), stopping.clone());
     let gates = config.settings.gates;
@@ -203,11 +204,12 @@ fn assemble(
         watches: LongRunning::new(MAX_WATCHES_OF_SINGLE_USER),
         settings: config.settings.clone(),
         authenticator,
-        authorizer: Authorizer::new(&config.authorization, &authorization, rbac.clone(), start_nodes)?,
+        authorizer: Authorizer::through(&egress, &config.authorization, &authorization, rbac.clone(), start_nodes)?,
         admission,
         rbac,
-        callouts: Callouts::new(replica.store().clone()),
-        backends: Backends::new(
+        callouts: Callouts::through(&egress, replica.store().clone()),
+        backends: Backends::through(
+            &egress,
             replica.cluster(),
             &config.kubelets,
             pki.replica.kubelet_client.as_ref(),
@@ -251,9 +253,9 @@ fn warn_without_kubelet_certificate(config: &Config, pki: &Pki) {
 }
 
 /// Fetches the keys of issuers, and reloads the file of `--authentication-config`.
-fn follow_authentication(server: &Server, configuration: Configuration) {
+fn follow_authentication(server: &Server, egress: &Egress, configuration: Configuration) {
     let issuers = server.context.authenticator.issuers.clone();
-    let following = issuers.follow(configuration, Callouts::new(server.context.replica.store().clone()));
+    let following = issuers.follow(configuration, Callouts::through(egress, server.context.replica.store().clone()));
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(following));
 }
 
@@ -273,6 +275,7 @@ fn follow_authorization(server: &Arc<Server>, config: &Config, authorization: Au
 /// Accepts connections of clients and of this process, and keeps the certificates current.
 fn accept(
     server: &Arc<Server>,
+    egress: &Egress,
     config: &Config,
     listener: TcpListener,
     tls: ServerConfig,
@@ -282,7 +285,7 @@ fn accept(
     let tls = Arc::new(ArcSwap::from_pointee(tls));
     let accepting = listen::serve(server.clone(), listener, tls.clone(), config.http2_streams, connections.clone());
     threads.runtime().spawn(accepting);
-    tokio::spawn(listen::serve_in_process(server.clone(), egress::in_process::listen(), connections.clone()));
+    tokio::spawn(listen::serve_in_process(server.clone(), egress.listen(), connections.clone()));
     tokio::spawn(renew(server.clone(), config.clone(), server.certificate.clone(), tls, signal(SignalKind::hangup())?));
     tracing::info!(address = %config.listen, "serving");
     Ok(())

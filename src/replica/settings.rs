@@ -8,6 +8,7 @@ use kontiki_api::features::{self, Support};
 use kontiki_api::object::Fields;
 use kontiki_auth::Authenticator;
 use kontiki_auth::authorization_config::{self, Member};
+use kontiki_outgoing::egress::Egress;
 use tokio::sync::watch;
 
 use crate::admission::Plugins;
@@ -261,7 +262,8 @@ pub fn authorizers(config: &Authorization, content: &[u8]) -> Result<Vec<String>
         };
         mode.to_possible_value().map(|value| value.get_name().to_owned())
     };
-    Ok(authorization_config::read(config, content)?.iter().filter_map(name).collect())
+    // These webhooks are never called.
+    Ok(authorization_config::read_with(&Egress::default(), config, content)?.iter().filter_map(name).collect())
 }
 
 /// Applies the values of those settings that the replica wasn't told, and returns them.

@@ -12,7 +12,7 @@ use kontiki_auth::jwt::issuers::Configuration;
 use kontiki_auth::{Authenticator, authorization_config};
 use kontiki_base::config::file::File;
 use kontiki_outgoing::credentials::pki::Pair;
-use kontiki_outgoing::egress;
+use kontiki_outgoing::egress::Egress;
 use kontiki_raft::{LEVEL, Reads, Replica, StartError, resident};
 use kontiki_storage::Key;
 use kontiki_store::encryption::{DataKeys, Providers};
@@ -59,6 +59,7 @@ pub struct Prepared {
 
 /// What the server is assembled from.
 pub struct Parts {
+    pub egress: Egress,
     pub front_proxy: Pair,
     pub authenticator: Authenticator,
     pub certificate: Arc<tls::Certificate>,
@@ -76,16 +77,22 @@ pub struct AuthorizationFile {
 }
 
 impl Prepared {
-    async fn new(config: &Config) -> anyhow::Result<Prepared> {
+    async fn new(config: &Config, egress: &Egress) -> anyhow::Result<Prepared> {
         let pki = Pki::open(config)?;
         let front_proxy = front_proxy_certificate(config, &pki)?;
         let (used_secrets, secrets_to_label) = mpsc::channel(legacy_tokens::MAX_WAITING);
-        let authentication = Configuration::read_with(&config.authentication, config.settings.gates)?;
+        let authentication = Configuration::read_with(egress, &config.authentication, config.settings.gates)?;
         let own_key = &pki.cluster.service_account_key;
-        let authenticator =
-            Authenticator::new(&config.authentication, &authentication, pki.authorities(), own_key, used_secrets)
-                .await?
-                .with_gates(config.settings.gates)?;
+        let authenticator = Authenticator::through(
+            egress,
+            &config.authentication,
+            &authentication,
+            pki.authorities(),
+            own_key,
+            used_secrets,
+        )
+        .await?
+        .with_gates(config.settings.gates)?;
         let sni = Sni::read(&config.sni_certificates)?;
         let certificate = tls::Certificate::with_sni(serving_certificate(config, &pki)?, sni);
         let clients = authenticator.handshake();
@@ -99,7 +106,7 @@ impl Prepared {
         let in_force = InForce::new(config, &authenticator, &admission, authorizers.subscribe(), encrypted);
         let authorization_file =
             authorization_file.map(|file| AuthorizationFile { file, content: authorization.clone(), authorizers });
-        let parts = Parts { front_proxy, authenticator, certificate, authorization, admission };
+        let parts = Parts { egress: egress.clone(), front_proxy, authenticator, certificate, authorization, admission };
         Ok(Prepared { pki, parts, authentication, secrets_to_label, tls, authorization_file, in_force })
     }
 }
@@ -108,7 +115,8 @@ impl Prepared {
 pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> {
     let resident = resident(&told.data_dir).map_err(|error| no_start(told, error))?;
     addresses::check_peers(told, resident.is_some())?;
-    told.egress_file.as_deref().map(egress::configure).transpose()?;
+    let egress = Egress::default();
+    told.egress_file.as_deref().map(|file| egress.configure(file)).transpose()?;
     let told = &kubeadm::resolve(told, resident.is_some()).await?;
     let attempt = join::prepare(told, resident.as_ref()).await?;
     let permission = founding::decide(told, resident.as_ref(), attempt.is_some())?;
@@ -119,9 +127,9 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     let mut notes = Notes::read(&told.data_dir)?.unwrap_or_default();
     let offered = attempt.as_ref().and_then(join::Attempt::settings);
     notes.inherited = settings::inherit(&mut config, offered.unwrap_or(&notes.inherited));
-    let mut prepared = Prepared::new(&config).await?;
+    let mut prepared = Prepared::new(&config, &egress).await?;
     offered.map(|cluster| prepared.in_force.check(cluster)).transpose()?;
-    let audit = Audit::start(&config.audit)?;
+    let audit = Audit::through(&egress, &config.audit)?;
     let listener = bind(config.listen, threads)?;
     // Raft binds this address itself, but only after the cluster has added the replica.
     if let Some(address) = addresses::peer_listen(&config.cluster) {
@@ -147,7 +155,7 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
         // The machine may have inherited settings before, so its flags are not the whole configuration.
         config = told.clone();
         let inherited = settings::inherit(&mut config, &Published::read(&replica.store().view()).agreed);
-        prepared = Prepared::new(&config).await?;
+        prepared = Prepared::new(&config, &egress).await?;
         notes = Notes { cluster, past: Past::Alone, inherited };
         notes.write(&config.data_dir)?;
     }

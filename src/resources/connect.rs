@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::list::int;
 use super::{Answer, Request};
 use crate::admission::{self, Operation};
-use crate::proxy::{self, ClientRequest, Kubelet, Streams, Target, Via, check_address, check_host};
+use crate::proxy::{self, ClientRequest, Kubelet, Streams, Target, Via, check_address, resolve_checked};
 use crate::resources::respond::Body;
 
 /// Whether the request is for a connect subresource.
@@ -281,7 +281,7 @@ async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body
         "nodes" => {
             place(&request.resource, "", name)?;
             let kubelet = Kubelet::find(&view, name, "nodes", &backends.config)?;
-            let address = check_host(&kubelet.host).await?;
+            let address = resolve_checked(&backends.egress, &kubelet.host).await?;
             match port.is_empty() || port == kubelet.port.to_string() {
                 // The kubelet's certificate is verified for its name.
                 true if backends.config.authority_file.is_some() => (Via::Kubelet, "https", kubelet.authority()),

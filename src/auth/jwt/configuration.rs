@@ -11,7 +11,8 @@ use kontiki_api::kinds::names;
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::{ALL_VERSIONS, File, Kind};
 use kontiki_outgoing::credentials::pem;
-use kontiki_outgoing::egress::{self, Network};
+use kontiki_outgoing::egress::{Egress, Network};
+use kontiki_outgoing::released::EGRESS;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -121,8 +122,13 @@ impl AuthenticationConfiguration {
         }
     }
 
-    /// Validates the configuration and compiles its expressions. `own_issuers` are those of service account tokens.
+    #[doc(hidden)]
     pub fn compile(&self, own_issuers: &[String], errors: &mut Errors) -> Vec<Rules> {
+        self.compile_with(&EGRESS, own_issuers, errors)
+    }
+
+    /// Validates the configuration and compiles its expressions. `own_issuers` are those of service account tokens.
+    pub fn compile_with(&self, egress: &Egress, own_issuers: &[String], errors: &mut Errors) -> Vec<Rules> {
         let root = Path::new("jwt");
         if self.jwt.len() > MAX_ISSUERS {
             errors.too_many(&root, self.jwt.len(), MAX_ISSUERS);
@@ -132,7 +138,7 @@ impl AuthenticationConfiguration {
         let mut compiled = Vec::new();
         for (i, authenticator) in self.jwt.iter().enumerate() {
             let path = root.index(i);
-            compiled.push(authenticator.compile(own_issuers, &path, errors));
+            compiled.push(authenticator.compile(egress, own_issuers, &path, errors));
             let issuer = path.child("issuer");
             let Issuer { url, discovery_url, .. } = &authenticator.issuer;
             if !urls.insert(url) {
@@ -154,8 +160,8 @@ impl AuthenticationConfiguration {
 }
 
 impl JwtAuthenticator {
-    fn compile(&self, own_issuers: &[String], path: &Path<'_>, errors: &mut Errors) -> Rules {
-        self.issuer.validate(own_issuers, &path.child("issuer"), errors);
+    fn compile(&self, egress: &Egress, own_issuers: &[String], path: &Path<'_>, errors: &mut Errors) -> Rules {
+        self.issuer.validate(egress, own_issuers, &path.child("issuer"), errors);
         let mut required = Vec::new();
         let claim_checks = self.claim_checks(&path.child("claimValidationRules"), &mut required, errors);
         let mappings = path.child("claimMappings");
@@ -280,7 +286,7 @@ impl JwtAuthenticator {
 }
 
 impl Issuer {
-    fn validate(&self, own_issuers: &[String], path: &Path<'_>, errors: &mut Errors) {
+    fn validate(&self, egress: &Egress, own_issuers: &[String], path: &Path<'_>, errors: &mut Errors) {
         let at = path.child("url");
         match self.url.is_empty() {
             true => errors.required(&at, ""),
@@ -309,7 +315,7 @@ impl Issuer {
             (Network::Other, other) => {
                 errors.invalid(&at, other, "egress selector must be either controlplane or cluster");
             }
-            (network, name) if !egress::is_configured(network) => {
+            (network, name) if !egress.is_configured(network) => {
                 errors.invalid(&at, name, format!("egress lookup for {} is not configured", go_quote(name)));
             }
             _ => {}

@@ -17,6 +17,8 @@ use kontiki_base::reload::{self, Failure};
 use kontiki_outgoing::callouts::{Callouts, Client};
 use kontiki_outgoing::credentials::text;
 use kontiki_outgoing::credentials::tls::Trust;
+use kontiki_outgoing::egress::Egress;
+use kontiki_outgoing::released::EGRESS;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -57,15 +59,21 @@ pub struct Configuration {
     /// The configuration file and its content.
     file: Option<(File, Vec<u8>)>,
     gates: Gates,
+    egress: Egress,
 }
 
 impl Configuration {
-    /// Reads and validates `--authentication-config`, or the `--oidc-*` flags.
+    #[doc(hidden)]
     pub fn read(flags: &config::Authentication) -> Result<Configuration, ConfigError> {
-        Configuration::read_with(flags, Gates::default())
+        Configuration::read_with(&EGRESS, flags, Gates::default())
     }
 
-    pub fn read_with(flags: &config::Authentication, gates: Gates) -> Result<Configuration, ConfigError> {
+    /// Reads and validates `--authentication-config`, or the `--oidc-*` flags.
+    pub fn read_with(
+        egress: &Egress,
+        flags: &config::Authentication,
+        gates: Gates,
+    ) -> Result<Configuration, ConfigError> {
         let file = |flag, path: &Path| File { flag, path: path.to_owned(), fix: DOCUMENTATION };
         let (source, parsed, content) = match (&flags.configuration_file, &flags.openid_connect) {
             (Some(path), _) => {
@@ -79,7 +87,7 @@ impl Configuration {
         };
         let mut errors = Errors::under(gates);
         let own_issuers = flags.service_accounts.issuers.clone();
-        let rules = parsed.compile(&own_issuers, &mut errors);
+        let rules = parsed.compile_with(egress, &own_issuers, &mut errors);
         if !errors.is_empty() {
             return Err(source.error(format!("invalid authentication configuration: {}", aggregate(errors.kept()))));
         }
@@ -111,6 +119,7 @@ impl Configuration {
             own_issuers,
             file,
             gates,
+            egress: egress.clone(),
         })
     }
 }
@@ -194,7 +203,7 @@ impl Issuers {
         let parsed = AuthenticationConfiguration::decode(file, &content);
         let parsed = parsed.map_err(|error| Failure::Invalid(error.problem))?;
         let mut errors = Errors::under(first.gates);
-        let rules = parsed.compile(&first.own_issuers, &mut errors);
+        let rules = parsed.compile_with(&first.egress, &first.own_issuers, &mut errors);
         if parsed.anonymous != first.anonymous_in_file {
             errors.forbidden(&Field::new("anonymous"), "changed from initial configuration file");
         }

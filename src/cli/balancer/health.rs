@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, HOST};
 use http::{Request, StatusCode};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::client::conn::http1::SendRequest;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::client::speak_http1;
 use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
@@ -204,7 +204,7 @@ struct Answer {
 
 /// An HTTP/1.1 connection to a replica.
 struct Session {
-    sender: SendRequest<Empty<Bytes>>,
+    sender: SendRequest<Full<Bytes>>,
     connection: JoinHandle<hyper::Result<()>>,
     address: String,
     token: Option<String>,
@@ -227,8 +227,7 @@ impl Session {
         let name = ServerName::try_from(kubeconfig.options.server_name.clone().unwrap_or(API_SERVER_DNS_NAME.into()))?;
         let stream = client::connect_to_api_server(tls, name, Box::new(stream)).await;
         let stream = stream.map_err(|error| client::explain(&kubeconfig, error))?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let connection = tokio::spawn(connection);
+        let (sender, connection) = speak_http1(stream).await?;
         let (address, response_timeout) = (replica.address.clone(), replica.allow(RESPONSE_TIMEOUT));
         Ok(Session { sender, connection, address, token: kubeconfig.token, response_timeout })
     }
@@ -241,7 +240,7 @@ impl Session {
         }
         let limit = self.response_timeout;
         let answered = async {
-            let response = self.sender.send_request(request.body(Empty::new()).ok()?).await.ok()?;
+            let response = self.sender.send_request(request.body(Full::default()).ok()?).await.ok()?;
             let status = response.status();
             let cluster = response.headers().get(CLUSTER_HEADER).and_then(|id| id.to_str().ok());
             let cluster = cluster.and_then(|id| u64::from_str_radix(id, 16).ok()).map(ClusterId);

@@ -1,5 +1,6 @@
 //! A client for etcd's gRPC API (`etcdserverpb`), with the few messages that are needed.
 
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -7,11 +8,9 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use http::Uri;
 use http::uri::PathAndQuery;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use kontiki_outgoing::client::{GrpcClient, Route};
 use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::credentials::text;
 use kontiki_outgoing::credentials::tls::{Trust, client_config};
 use prost::Message;
 use tokio::time::timeout;
@@ -19,6 +18,7 @@ use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 
 use super::{Contents, Entry};
+use crate::server::tls::read_pair;
 
 /// The timeout of a request. The largest ones read or write a few MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,8 +38,27 @@ pub struct Access {
     pub identity: Option<Pair>,
 }
 
+/// The name of a flag, and the file that it was given.
+type FileFlag<'f> = (&'static str, &'f Option<PathBuf>);
+
+impl Access {
+    /// Reads the TLS files. Without a CA, those of the operating system are trusted.
+    pub fn read(
+        endpoints: Vec<String>,
+        authority: FileFlag<'_>,
+        certificate: FileFlag<'_>,
+        key: FileFlag<'_>,
+    ) -> anyhow::Result<Access> {
+        let read = |path: &Path| text::read(path).with_context(|| format!("{}: {}", authority.0, path.display()));
+        let trust = authority.1.as_deref().map(read).transpose()?.map_or(Trust::System, Trust::Bundle);
+        let files = certificate.1.as_deref().zip(key.1.as_deref());
+        let identity = files.map(|files| read_pair((certificate.0, files.0), (key.0, files.1))).transpose()?;
+        Ok(Access { endpoints, trust, identity })
+    }
+}
+
 pub struct Etcd {
-    grpc: Grpc<Client<HttpsConnector<HttpConnector>, tonic::body::Body>>,
+    grpc: Grpc<GrpcClient>,
 }
 
 /// `mvccpb.KeyValue`.
@@ -170,8 +189,7 @@ impl Etcd {
         // Reading the CAs of the system takes long, and there may be none.
         let trust = if origin.scheme_str() == Some("http") { &Trust::Anybody } else { &access.trust };
         let tls = client_config(trust, access.identity.as_ref()).map_err(anyhow::Error::msg)?;
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http2().build();
-        let client = Client::builder(TokioExecutor::new()).http2_only(true).build(connector);
+        let client = Route::direct().pooled_http2(tls, REQUEST_TIMEOUT);
         Ok(Etcd { grpc: Grpc::with_origin(client, origin).max_decoding_message_size(MAX_RESPONSE_BYTES) })
     }
 

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use bytes::Bytes;
 use futures_util::future::select_ok;
-use http::StatusCode;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::client::legacy::Client;
+use http::{Request, StatusCode};
+use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper_util::rt::TokioExecutor;
+use kontiki_outgoing::client::Route;
+use kontiki_outgoing::credentials::tls::{Trust, client_config};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -72,8 +72,10 @@ async fn ask(access: &Access, url: &str, prefix: &str) -> anyhow::Result<Finding
 
 /// `None` for any other answer, and for none: an etcd may serve only gRPC at this port.
 async fn placeholder(url: &str) -> Option<Finding> {
-    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-    let response = client.get(format!("{}/version", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
+    // The URL has no TLS, so there is nothing to verify.
+    let client = Route::direct().pooled(TokioExecutor::new(), client_config(&Trust::Anybody, None).ok()?, TIMEOUT, 0);
+    let request = Request::get(format!("{}/version", url.trim_end_matches('/'))).body(Either::Right(Full::default()));
+    let response = client.request(request.ok()?).await.ok()?;
     if response.status() != StatusCode::OK {
         return None;
     }

@@ -1,6 +1,7 @@
 //! HTTPS requests to a cluster, for commands and for replicas that join.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
@@ -8,25 +9,26 @@ use http::header::{AUTHORIZATION, DATE, HOST, PROXY_AUTHORIZATION};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig};
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use crate::client::{Route, speak_http1};
 use crate::credentials::dates::each_out_of_date;
 use crate::credentials::kubeconfig::Kubeconfig;
-use crate::credentials::proxy::{Duplex, Origin, Proxy, Stream};
+use crate::credentials::proxy::{Duplex, Origin, Stream};
 use crate::credentials::tls::client_config;
 use crate::credentials::x509::Certificate;
+use crate::egress::{Egress, Network};
 
 /// A DNS name in the serving certificate of every API server.
 pub const API_SERVER_DNS_NAME: &str = "kubernetes.default.svc";
+/// Callers and the operating system give up much earlier.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// An HTTP response with an error status.
 #[derive(Debug, thiserror::Error)]
@@ -70,21 +72,14 @@ async fn request(
     let (server, host) = (Origin::of(&uri), uri.authority().context("the server's URL has no host")?.as_str());
     let credentials = kubeconfig.credentials().await.map_err(anyhow::Error::msg)?;
     let tls = client_config(&kubeconfig.trust(), credentials.client.as_ref()).map_err(anyhow::Error::msg)?;
+    let route = Route { proxy: kubeconfig.options.proxy.clone(), ..Route::to(&Egress::default(), Network::Other) };
     // Gateways such as Rancher serve a cluster below a path.
     let (mut target, mut headers) = (format!("{}{path}", uri.path().trim_end_matches('/')), credentials.headers);
-    let mut stream: Stream =
-        match Proxy::select(kubeconfig.options.proxy.as_ref(), server).map_err(anyhow::Error::msg)? {
-            None => Box::new(TcpStream::connect((server.host, server.port)).await?),
-            Some(proxy) => {
-                if proxy.forwards(server) {
-                    target = format!("http://{host}{target}");
-                    headers.extend(proxy.authorization().map(|value| (PROXY_AUTHORIZATION, value)));
-                }
-                let stream = TcpStream::connect(proxy.authority()).await;
-                let stream = stream.with_context(|| format!("proxy {}", proxy.authority()))?;
-                proxy.open(Box::new(stream), &Arc::new(tls.clone()).into(), server).await.map_err(anyhow::Error::msg)?
-            }
-        };
+    if let Some(proxy) = route.proxy(server).map_err(anyhow::Error::msg)?.filter(|proxy| proxy.forwards(server)) {
+        target = format!("http://{host}{target}");
+        headers.extend(proxy.authorization().map(|value| (PROXY_AUTHORIZATION, value)));
+    }
+    let mut stream = dial(&route, server, &tls).await?;
     if server.is_secure {
         let name = kubeconfig.options.server_name.as_deref().unwrap_or(server.host);
         stream = connect_to_api_server(tls, ServerName::try_from(name.to_owned())?, stream).await?;
@@ -92,6 +87,16 @@ async fn request(
     let mut request = Request::builder().method(method).uri(target).header(HOST, host).body(Full::new(body))?;
     request.headers_mut().extend(headers);
     round_trip(stream, request).await
+}
+
+/// Errors have the words of the operating system.
+async fn dial(route: &Route, server: Origin<'_>, tls: &ClientConfig) -> anyhow::Result<Stream> {
+    let dialed = route.dial(server, &Arc::new(tls.clone()).into(), DIAL_TIMEOUT).await;
+    dialed.map_err(|error| match (error.cause, route.proxy(server)) {
+        (Some(cause), Ok(Some(proxy))) => anyhow::Error::new(cause).context(format!("proxy {}", proxy.authority())),
+        (Some(cause), _) => cause.into(),
+        (None, _) => anyhow::Error::msg(error.message),
+    })
 }
 
 /// Adds what a kubeconfig shows about the cause of a refused certificate.
@@ -166,8 +171,9 @@ pub async fn exchange(
 ) -> anyhow::Result<Response<Incoming>> {
     let uri: http::Uri = server.parse().context("the server's URL")?;
     let host = uri.host().context("the server's URL has no host")?.trim_matches(['[', ']']);
-    let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
-    let stream = connect_to_api_server(tls, name, Box::new(stream)).await?;
+    let server = Origin { is_secure: true, host, port: uri.port_u16().unwrap_or(443) };
+    let stream = dial(&Route::direct(), server, &tls).await?;
+    let stream = connect_to_api_server(tls, name, stream).await?;
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     let mut request = Request::builder().method(method).uri(path).header(HOST, authority);
     if let Some(token) = token {
@@ -190,8 +196,7 @@ pub async fn connect_to_api_server(
 }
 
 async fn round_trip(stream: Stream, request: Request<Full<Bytes>>) -> anyhow::Result<Response<Incoming>> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
+    let (mut sender, _) = speak_http1(stream).await?;
     let response = sender.send_request(request).await?;
     let code = response.status();
     if code.is_success() {

@@ -7,18 +7,19 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
 use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::uri::Authority;
 use http::{HeaderValue, Request, StatusCode, Uri};
-use http_body_util::Empty;
-use hyper::client::conn::http1;
+use http_body_util::Full;
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
+
+use crate::client::speak_http1;
+use crate::services::join;
 
 /// A connection to another server.
 pub type Stream = Box<dyn Duplex>;
@@ -45,8 +46,7 @@ impl Origin<'_> {
 
     /// `host:port`
     pub fn authority(&self) -> String {
-        let Origin { host, port, .. } = self;
-        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+        join(self.host, self.port)
     }
 }
 
@@ -120,7 +120,7 @@ impl Proxy {
 
     /// `host:port`
     pub fn authority(&self) -> String {
-        Origin { is_secure: false, host: &self.host, port: self.port }.authority()
+        join(&self.host, self.port)
     }
 
     /// Whether requests go to the proxy itself, with their whole URL and [`Proxy::authorization`], instead of through a
@@ -191,9 +191,8 @@ pub async fn http_connect(
     authorization: Option<HeaderValue>,
 ) -> Result<Stream, String> {
     let words = |error: hyper::Error| error.to_string();
-    let (mut sender, connection) = http1::handshake(TokioIo::new(proxy)).await.map_err(words)?;
-    tokio::spawn(connection.with_upgrades());
-    let request = Request::connect(authority).header(HOST, authority).body(Empty::<Bytes>::new());
+    let (mut sender, _) = speak_http1(proxy).await.map_err(words)?;
+    let request = Request::connect(authority).header(HOST, authority).body(Full::default());
     let mut request = request.map_err(|error| error.to_string())?;
     request.headers_mut().extend(authorization.map(|value| (PROXY_AUTHORIZATION, value)));
     let response = sender.send_request(request).await.map_err(words)?;

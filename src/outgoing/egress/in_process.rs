@@ -1,30 +1,29 @@
-//! Connections of this process to its own API. They are pipes in its memory: nobody else can open or read one, so they
+//! Connections of a replica to its own API. They are pipes in memory: nobody else can open or read one, so they
 //! need neither TLS nor credentials.
 
-use std::sync::OnceLock;
-
 use tokio::io::{DuplexStream, duplex};
-use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::mpsc::{Receiver, channel};
 
-use super::Stream;
+use super::{Egress, Stream};
+#[doc(hidden)]
+pub use crate::released::listen;
 
 /// Maximum number of connections that wait to be served.
 const MAX_WAITING: usize = 64;
 const BUFFER_BYTES: usize = 64 << 10;
 
-static SERVER: OnceLock<Sender<DuplexStream>> = OnceLock::new();
+impl Egress {
+    /// Returns the connections to serve, instead of a listener. Only the first call gets any.
+    pub fn listen(&self) -> Receiver<DuplexStream> {
+        let (sender, receiver) = channel(MAX_WAITING);
+        let _ = self.0.own_api.set(sender);
+        receiver
+    }
 
-/// Returns the connections to serve, instead of a listener.
-pub fn listen() -> Receiver<DuplexStream> {
-    let (sender, receiver) = channel(MAX_WAITING);
-    // A process has one server.
-    let _ = SERVER.set(sender);
-    receiver
-}
-
-pub(super) async fn connect() -> Result<Stream, String> {
-    let refused = || "connect: connection refused".to_owned();
-    let (own, other) = duplex(BUFFER_BYTES);
-    SERVER.get().ok_or_else(refused)?.send(other).await.map_err(|_| refused())?;
-    Ok(Box::new(own))
+    pub(super) async fn connect_in_process(&self) -> Result<Stream, String> {
+        let refused = || "connect: connection refused".to_owned();
+        let (own, other) = duplex(BUFFER_BYTES);
+        self.0.own_api.get().ok_or_else(refused)?.send(other).await.map_err(|_| refused())?;
+        Ok(Box::new(own))
+    }
 }

@@ -1,8 +1,9 @@
 //! Egress selection (KEP-1281): how connections reach other networks, directly or through proxies.
 //!
-//! Every connection to a webhook, kubelet, pod, service, aggregated API server or issuer of tokens begins in [`dial`].
+//! Every connection to a webhook, kubelet, pod, service, aggregated API server or issuer of tokens begins in
+//! [`Egress::dial`]. A replica has one [`Egress`], and hands it to everything that connects.
 //! `configuration` reads `--egress-selector-config-file`, and `konnectivity` speaks the protocol of Konnectivity.
-//! `in_process` connects this process to its own API.
+//! `in_process` connects the replica to its own API.
 
 mod configuration;
 pub mod in_process;
@@ -12,7 +13,7 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use kontiki_api::field::go_quote;
@@ -20,13 +21,17 @@ use kontiki_base::config::ConfigError;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
+use tokio::io::DuplexStream;
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::credentials::proxy::http_connect;
 
 pub use crate::credentials::proxy::{Duplex, Stream};
+#[doc(hidden)]
+pub use crate::released::{configure, dial, is_configured, is_proxied};
 use kontiki_base::metrics::add;
 
 /// The time after which an idle connection is probed, as in kube-apiserver. Followed logs and terminals may be silent
@@ -43,7 +48,7 @@ pub enum Network {
     Cluster,
     /// Everything else, which is always reached directly.
     Other,
-    /// The API of this process, as `system:apiserver`. Must only be used for requests of the server's own.
+    /// The API of this replica, as `system:apiserver`. Must only be used for requests of the server's own.
     InProcess,
 }
 
@@ -74,8 +79,42 @@ impl Proxy {
     }
 }
 
-/// The configured networks. Those without a proxy are reached directly, like those that aren't configured.
-static NETWORKS: OnceLock<HashMap<Network, Option<Proxy>>> = OnceLock::new();
+/// The ways out of a replica. Clones share them. By default, every network is reached directly.
+#[derive(Clone, Default)]
+pub struct Egress(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// The configured networks. Those without a proxy are reached directly, like those that aren't configured.
+    networks: OnceLock<HashMap<Network, Option<Proxy>>>,
+    /// Takes the connections to [`Network::InProcess`].
+    own_api: OnceLock<Sender<DuplexStream>>,
+}
+
+/// The reason for a failed connection, worded as in Go.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct ConnectError {
+    pub(crate) message: String,
+    /// The server was reached, but the TLS handshake failed, for example because one side rejected the other's
+    /// certificate.
+    pub(crate) tls: bool,
+    /// The error of the operating system or of rustls, which commands print instead.
+    #[source]
+    pub(crate) cause: Option<io::Error>,
+}
+
+impl From<String> for ConnectError {
+    fn from(message: String) -> ConnectError {
+        ConnectError { message, tls: false, cause: None }
+    }
+}
+
+impl ConnectError {
+    fn caused(message: String, cause: io::Error) -> ConnectError {
+        ConnectError { message, tls: false, cause: Some(cause) }
+    }
+}
 
 struct Metrics {
     starts: IntCounterVec,
@@ -104,49 +143,58 @@ static PROXIED: LazyLock<Metrics> = LazyLock::new(|| {
     }
 });
 
-/// Reads `--egress-selector-config-file`. Must be called before anything connects.
-pub fn configure(path: &Path) -> Result<(), ConfigError> {
-    let networks = configuration::read(path)?;
-    // Prometheus only notices the first failure if the series existed before.
-    for proxy in networks.values().flatten() {
-        let [protocol, transport, _] = proxy.labels();
-        for stage in ["connect", "proxy"] {
-            PROXIED.failures.with_label_values(&[protocol, transport, stage]);
+impl Egress {
+    /// Reads `--egress-selector-config-file`. Must be called once, before anything connects.
+    pub fn configure(&self, path: &Path) -> Result<(), ConfigError> {
+        let networks = configuration::read(path)?;
+        // Prometheus only notices the first failure if the series existed before.
+        for proxy in networks.values().flatten() {
+            let [protocol, transport, _] = proxy.labels();
+            for stage in ["connect", "proxy"] {
+                PROXIED.failures.with_label_values(&[protocol, transport, stage]);
+            }
+        }
+        let _ = self.0.networks.set(networks);
+        Ok(())
+    }
+
+    /// Whether the configuration contains a network.
+    pub fn is_configured(&self, network: Network) -> bool {
+        self.0.networks.get().is_some_and(|networks| networks.contains_key(&network))
+    }
+
+    fn proxy(&self, network: Network) -> Option<&Proxy> {
+        self.0.networks.get()?.get(&network)?.as_ref()
+    }
+
+    /// Whether a network is reached through a proxy, which resolves the names of servers itself.
+    pub fn is_proxied(&self, network: Network) -> bool {
+        self.proxy(network).is_some()
+    }
+
+    /// Connects to `host:port` within the time `limit`.
+    pub async fn dial(&self, network: Network, authority: &str, limit: Duration) -> Result<Stream, ConnectError> {
+        if network == Network::InProcess {
+            return Ok(timeout(limit, self.connect_in_process())
+                .await
+                .unwrap_or_else(|_| Err("i/o timeout".into()))?);
+        }
+        match self.proxy(network) {
+            Some(proxy) => Ok(dial_through(proxy, authority, limit).await?),
+            None => dial_directly(authority, limit).await,
         }
     }
-    // A process has one configuration.
-    let _ = NETWORKS.set(networks);
-    Ok(())
 }
 
-/// Whether the configuration contains a network.
-pub fn is_configured(network: Network) -> bool {
-    NETWORKS.get().is_some_and(|networks| networks.contains_key(&network))
-}
-
-fn proxy(network: Network) -> Option<&'static Proxy> {
-    NETWORKS.get()?.get(&network)?.as_ref()
-}
-
-/// Whether a network is reached through a proxy, which resolves the names of servers itself.
-pub fn is_proxied(network: Network) -> bool {
-    proxy(network).is_some()
-}
-
-/// Connects to `host:port` within the time `limit`. Errors are worded like those of Go.
-pub async fn dial(network: Network, authority: &str, limit: Duration) -> Result<Stream, String> {
-    if network == Network::InProcess {
-        return timeout(limit, in_process::connect()).await.unwrap_or_else(|_| Err("i/o timeout".into()));
-    }
-    let Some(proxy) = proxy(network) else { return dial_directly(authority, limit).await };
+async fn dial_through(proxy: &Proxy, authority: &str, limit: Duration) -> Result<Stream, String> {
     let [protocol, transport, address] = proxy.labels();
     let (began, mut stage) = (Instant::now(), "connect");
     PROXIED.starts.with_label_values(&[protocol, transport]).inc();
     let dialing = async {
         match proxy {
             Proxy::Https { authority: address, name, tls } => {
-                let stream = tls.connect(name.clone(), dial_directly(address, limit).await?).await;
-                let stream = stream.map_err(|error| error.to_string())?;
+                let stream = dial_directly(address, limit).await.map_err(|error| error.message)?;
+                let stream = tls.connect(name.clone(), stream).await.map_err(|error| error.to_string())?;
                 stage = "proxy";
                 http_connect(stream, authority, None).await
             }
@@ -174,24 +222,26 @@ pub async fn dial(network: Network, authority: &str, limit: Duration) -> Result<
 }
 
 /// Tries the addresses of a host in order. If all fail, the first error is returned, as in Go.
-async fn dial_directly(authority: &str, limit: Duration) -> Result<Stream, String> {
+async fn dial_directly(authority: &str, limit: Duration) -> Result<Stream, ConnectError> {
     let host = authority.rsplit_once(':').map_or("", |(host, _)| host);
     let addresses = tokio::net::lookup_host(authority).await;
-    let addresses: Vec<SocketAddr> = addresses.map_err(|_| format!("dial tcp: lookup {host}: no such host"))?.collect();
+    let addresses: Vec<SocketAddr> = addresses
+        .map_err(|cause| ConnectError::caused(format!("dial tcp: lookup {host}: no such host"), cause))?
+        .collect();
     let mut first = None;
     let each = limit / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
     for address in addresses {
-        let why = match timeout(each, TcpStream::connect(address)).await {
+        let error = match timeout(each, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
                 prepare(&stream);
                 return Ok(Box::new(stream));
             }
-            Ok(Err(error)) => format!("connect: {}", io_words(&error)),
-            Err(_) => "i/o timeout".into(),
+            Ok(Err(cause)) => ConnectError::caused(format!("dial tcp {address}: connect: {}", io_words(&cause)), cause),
+            Err(_) => format!("dial tcp {address}: i/o timeout").into(),
         };
-        first.get_or_insert_with(|| format!("dial tcp {address}: {why}"));
+        first.get_or_insert(error);
     }
-    Err(first.unwrap_or_else(|| "dial tcp: no addresses".into()))
+    Err(first.unwrap_or_else(|| "dial tcp: no addresses".to_owned().into()))
 }
 
 /// Sets the socket options. A connection works without them, too.
@@ -214,6 +264,15 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn replicas_do_not_share_their_own_api() {
+        let (own, other) = (Egress::default(), Egress::default());
+        let mut accepted = own.listen();
+        let limit = Duration::from_secs(60);
+        assert!(own.clone().dial(Network::InProcess, "", limit).await.is_ok() && accepted.try_recv().is_ok());
+        assert!(other.dial(Network::InProcess, "", limit).await.is_err());
+    }
 
     #[tokio::test]
     async fn idle_connections_are_probed() {

@@ -1,0 +1,65 @@
+//! The functions of the first release that take no [`Egress`]. They share one for the whole process. Replicas don't use it.
+
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use hyper::rt::Executor;
+use kontiki_base::config::ConfigError;
+use kontiki_storage::Store;
+use rustls::ClientConfig;
+use tokio::io::DuplexStream;
+use tokio::sync::mpsc::Receiver;
+
+use crate::callouts::{CallError, Callouts, Webhook};
+use crate::client::{PooledClient, Route};
+use crate::credentials::kubeconfig::Kubeconfig;
+use crate::egress::{Egress, Network, Stream};
+
+pub static EGRESS: LazyLock<Egress> = LazyLock::new(Egress::default);
+
+pub fn configure(path: &Path) -> Result<(), ConfigError> {
+    EGRESS.configure(path)
+}
+
+pub fn is_configured(network: Network) -> bool {
+    EGRESS.is_configured(network)
+}
+
+pub fn is_proxied(network: Network) -> bool {
+    EGRESS.is_proxied(network)
+}
+
+pub async fn dial(network: Network, authority: &str, limit: Duration) -> Result<Stream, String> {
+    EGRESS.dial(network, authority, limit).await.map_err(|error| error.message)
+}
+
+pub fn listen() -> Receiver<DuplexStream> {
+    EGRESS.listen()
+}
+
+pub fn pooled(
+    executor: impl Executor<Pin<Box<dyn Future<Output = ()> + Send>>> + Clone + Send + Sync + 'static,
+    network: Network,
+    tls: ClientConfig,
+    timeout: Duration,
+    idle: usize,
+    services: Option<Store>,
+) -> PooledClient {
+    Route { services, ..Route::to(&EGRESS, network) }.pooled(executor, tls, timeout, idle)
+}
+
+#[doc(hidden)]
+impl Callouts {
+    pub fn new(store: Store) -> Callouts {
+        Callouts::through(&EGRESS, store)
+    }
+}
+
+#[doc(hidden)]
+impl Webhook {
+    pub fn of_kubeconfig(kubeconfig: &Kubeconfig) -> Result<Webhook, CallError> {
+        Webhook::through(&EGRESS, kubeconfig)
+    }
+}

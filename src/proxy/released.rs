@@ -1,0 +1,32 @@
+//! The functions of the first release that have other names now, or that use the egress of the whole process.
+
+use kontiki_api::error::Result;
+use kontiki_base::config::ConfigError;
+use kontiki_limits::long_running::Running;
+use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::released::EGRESS;
+use tokio_util::sync::CancellationToken;
+
+use super::client::{Backends, Permit as Place};
+use super::config::KubeletClient;
+
+pub async fn check_host(host: &str) -> Result<String> {
+    super::resolve_checked(&EGRESS, host).await
+}
+
+#[doc(hidden)]
+impl Backends {
+    pub fn new(
+        cluster: u64,
+        config: &KubeletClient,
+        issued: Option<&Pair>,
+        descriptors: usize,
+        stopping: CancellationToken,
+    ) -> std::result::Result<Backends, ConfigError> {
+        Backends::through(&EGRESS, cluster, config, issued, descriptors, stopping)
+    }
+
+    pub fn place(&self, long_running: Option<Running>) -> Result<Place> {
+        self.permit(long_running)
+    }
+}
