@@ -107,7 +107,7 @@ impl fmt::Display for Grant {
 }
 
 /// Namespace and name. The namespace of cluster-scoped objects is empty.
-type Place = (String, String);
+type NamespacedName = (String, String);
 
 /// The maximum number of texts in the rules that are returned for a user. Each of their bindings adds its whole role.
 /// A text counts once more for each 64 bytes.
@@ -119,8 +119,8 @@ const MAX_NAME_BYTES: usize = 512;
 
 #[derive(Default)]
 struct Index {
-    roles: HashMap<Place, Arc<[Rule]>>,
-    bindings: HashMap<Place, Arc<Binding>>,
+    roles: HashMap<NamespacedName, Arc<[Rule]>>,
+    bindings: HashMap<NamespacedName, Arc<Binding>>,
     /// By namespace. Its administrators may bind everybody any number of times, but only there.
     by_subject: HashMap<String, HashMap<Subject, Vec<Arc<Binding>>>>,
 }
@@ -258,7 +258,7 @@ impl informer::Index for Index {
     }
 
     fn clear(&mut self, table: &str) {
-        let places: Vec<Place> = match table {
+        let places: Vec<NamespacedName> = match table {
             CLUSTER_ROLES | ROLES => self.roles.keys().cloned().collect(),
             _ => self.bindings.keys().cloned().collect(),
         };
@@ -269,7 +269,7 @@ impl informer::Index for Index {
 }
 
 impl Index {
-    fn forget(&mut self, table: &str, place: &Place) {
+    fn forget(&mut self, table: &str, place: &NamespacedName) {
         if matches!(table, CLUSTER_ROLES | ROLES) {
             self.roles.remove(place);
             return;
@@ -303,7 +303,7 @@ fn at_cluster_scope(table: &str) -> bool {
     matches!(table, CLUSTER_ROLES | CLUSTER_BINDINGS)
 }
 
-fn place(table: &str, key: &Key) -> Place {
+fn place(table: &str, key: &Key) -> NamespacedName {
     let rest = key.as_str().get(table.len() + 1..).unwrap_or_default();
     let (namespace, name) = rest.split_once('/').unwrap_or(("", rest));
     (namespace.to_owned(), shortened(name))

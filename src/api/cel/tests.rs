@@ -1,3 +1,5 @@
+//! Tests of compiling and evaluating CEL expressions.
+
 use serde_json::json;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of the providers and the data keys.
+
 use kontiki_api::codec::protobuf::{self, Item, write_bytes};
 use kontiki_outgoing::grpc::server as plugin;
 use kontiki_storage::Content;
