@@ -3,6 +3,7 @@
 //! This crate doesn't depend on a store, on requests or on a clock, except for the timestamps inside objects.
 #![forbid(unsafe_code)]
 
+pub mod cache;
 pub mod cel;
 pub mod codec;
 pub mod custom;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use kontiki_api::cache::Cache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -16,26 +17,29 @@ pub type Key = [u8; 32];
 /// An answer, or `None` if the call has panicked or was cancelled.
 type Asking<A> = Shared<BoxFuture<'static, Option<A>>>;
 
-pub struct Answers<A: Clone>(Arc<Mutex<HashMap<Key, Entry<A>>>>);
+pub struct Answers<A: Clone>(Arc<State<A>>);
 
-struct Entry<A: Clone> {
-    answer: Asking<A>,
-    /// `None` until there is an answer.
-    until: Option<Instant>,
+struct State<A: Clone> {
+    /// Finished calls, and when their answers expire.
+    finished: Cache<Key, (Asking<A>, Instant)>,
+    /// Calls without an answer. They are never evicted: the limit on concurrent calls applies to them.
+    running: Mutex<HashMap<Key, Asking<A>>>,
 }
 
-impl<A: Clone> Default for Answers<A> {
+impl<A: Clone + Send + Sync + 'static> Default for Answers<A> {
     fn default() -> Answers<A> {
-        Answers(Arc::default())
+        Answers(Arc::new(State { finished: Cache::new("webhook_answers", MAX_ENTRIES), running: Mutex::default() }))
     }
 }
 
 impl<A: Clone + Send + Sync + 'static> Answers<A> {
     /// Returns the cached answer, if any.
     pub fn cached(&self, key: &Key) -> Option<A> {
-        let entries = self.0.lock();
-        let entry = entries.get(key).filter(|entry| entry.until.is_some_and(|until| Instant::now() < until))?;
-        entry.answer.peek()?.clone()
+        self.finished(key)?.peek()?.clone()
+    }
+
+    fn finished(&self, key: &Key) -> Option<Asking<A>> {
+        self.0.finished.get(key).filter(|(_, until)| Instant::now() < *until).map(|(answer, _)| answer)
     }
 
     /// Returns the cached answer, or that of a call. `ask` also returns how long to cache the answer.
@@ -43,35 +47,24 @@ impl<A: Clone + Send + Sync + 'static> Answers<A> {
     where
         F: Future<Output = (A, Duration)> + Send + 'static,
     {
-        let now = Instant::now();
-        let is_current = |entry: &&Entry<A>| match entry.until {
-            Some(until) => now < until,
-            None => !matches!(entry.answer.peek(), Some(None)),
-        };
-        let mut entries = self.0.lock();
-        if let Some(entry) = entries.get(&key).filter(is_current) {
-            return entry.answer.clone();
+        // A call moves to the cache under this lock, so it is found in one of the two.
+        let mut running = self.0.running.lock();
+        let has_not_failed = |call: &&Asking<A>| !matches!(call.peek(), Some(None));
+        if let Some(answer) = self.finished(&key).or_else(|| running.get(&key).filter(has_not_failed).cloned()) {
+            return answer;
         }
-        let (call, known) = (ask(), self.0.clone());
+        let (call, state) = (ask(), self.0.clone());
         // Independent of the request, because others may wait for the answer.
         let call = tokio::spawn(async move {
             let (answer, lifetime) = call.await;
-            let mut entries = known.lock();
-            match entries.get_mut(&key) {
-                Some(entry) if !lifetime.is_zero() => entry.until = Some(Instant::now() + lifetime),
-                _ => drop(entries.remove(&key)),
+            let mut running = state.running.lock();
+            if let Some(call) = running.remove(&key).filter(|_| !lifetime.is_zero()) {
+                state.finished.insert(key, (call, Instant::now() + lifetime));
             }
             answer
         });
         let answer = call.map(Result::ok).boxed().shared();
-        if entries.len() >= MAX_ENTRIES {
-            entries.retain(|_, entry| entry.until.is_none_or(|until| now < until));
-        }
-        if entries.len() >= MAX_ENTRIES {
-            // The limit on concurrent calls applies to the others.
-            entries.retain(|_, entry| entry.until.is_none());
-        }
-        entries.insert(key, Entry { answer: answer.clone(), until: None });
+        running.insert(key, answer.clone());
         answer
     }
 }

@@ -3,15 +3,13 @@
 //! The verb `impersonate` grants this for all requests. Constrained impersonation (KEP-5284) limits it:
 //! `impersonate:MODE` says which users may be impersonated, and `impersonate-on:MODE:VERB` for which requests.
 
-use std::collections::HashMap;
-
 use http::{HeaderMap, HeaderName, HeaderValue};
+use kontiki_api::cache::Cache;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::{Errors, Path, aggregate, go_quote};
 use kontiki_api::kinds::names;
 use kontiki_raft::Replica;
-use parking_lot::Mutex;
 
 use super::authorize::Target;
 use super::{
@@ -52,11 +50,16 @@ const MODES: [Mode; 4] = [
 
 /// The index in [`MODES`] that was allowed last for each user; `MODES.len()` is the unconstrained way. It is tried
 /// first next time, so that errors refer to the mode that the client uses.
-#[derive(Default)]
 pub struct Remembered {
-    ways: Mutex<HashMap<String, usize>>,
+    ways: Cache<String, usize>,
     /// The first way that is tried at all.
     first: usize,
+}
+
+impl Default for Remembered {
+    fn default() -> Remembered {
+        Remembered { ways: Cache::new("impersonation_modes", MAX_REMEMBERED), first: 0 }
+    }
 }
 
 impl Remembered {
@@ -78,7 +81,7 @@ pub async fn impersonated(
 ) -> Result<Option<(User, String)>> {
     let Some(wanted) = wanted(headers, remembered.first < MODES.len())? else { return Ok(None) };
     let requestor = &asked.user.name;
-    let (first, last) = (remembered.first, remembered.ways.lock().get(requestor).copied());
+    let (first, last) = (remembered.first, remembered.ways.get(requestor));
     let mut chosen = opinions.settle(|| choose(asked, &wanted, first, last, authorizer, opinions)).await;
     // Another replica may have acknowledged the write that grants the permission. As for other requests, denials of
     // anonymous ones aren't confirmed.
@@ -87,11 +90,7 @@ pub async fn impersonated(
         chosen = opinions.settle(|| choose(asked, &wanted, first, last, authorizer, opinions)).await;
     }
     let (way, user) = chosen?;
-    let mut remembered = remembered.ways.lock();
-    if remembered.len() >= MAX_REMEMBERED {
-        remembered.clear();
-    }
-    remembered.insert(requestor.clone(), way);
+    remembered.ways.insert(requestor.clone(), way);
     let constraint = MODES.get(way).map(|mode| format!("impersonate:{}", mode.name));
     Ok(Some((user, constraint.unwrap_or_default())))
 }

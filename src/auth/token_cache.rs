@@ -1,10 +1,9 @@
 //! A cache of recently verified tokens.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use kontiki_api::cache::Cache;
 use sha2::{Digest, Sha256};
 
 use super::authenticate::Verified;
@@ -13,41 +12,26 @@ use super::authenticate::Verified;
 const LIFETIME: Duration = Duration::from_secs(10);
 const MAX_ENTRIES: usize = 16_384;
 
-type Entries = HashMap<[u8; 32], (Arc<Verified>, Instant)>;
-
-/// Caches tokens by their digests. Entries are dropped a generation at a time, so eviction needs no search.
-pub struct TokenCache(Mutex<Generations>);
-
-struct Generations {
-    began: Instant,
-    current: Entries,
-    previous: Entries,
-}
+/// Caches tokens by their digests.
+pub struct TokenCache(Cache<[u8; 32], (Arc<Verified>, Instant)>);
 
 impl TokenCache {
     pub fn new() -> TokenCache {
-        let generations = Generations { began: Instant::now(), current: Entries::new(), previous: Entries::new() };
-        TokenCache(Mutex::new(generations))
+        TokenCache(Cache::new("tokens", MAX_ENTRIES))
     }
 
     pub fn get(&self, token: &str, now: Instant) -> Option<Arc<Verified>> {
-        let digest = Sha256::digest(token);
-        let generations = self.0.lock();
-        let find = |entries: &Entries| entries.get(digest.as_slice()).cloned();
-        let (verified, until) = find(&generations.current).or_else(|| find(&generations.previous))?;
+        let (verified, until) = self.0.get(&digest(token))?;
         (now < until).then_some(verified)
     }
 
     pub fn insert(&self, token: &str, verified: Arc<Verified>, now: Instant) {
-        let mut generations = self.0.lock();
-        if now >= generations.began + LIFETIME {
-            generations.previous = std::mem::take(&mut generations.current);
-            generations.began = now;
-        }
-        if generations.current.len() < MAX_ENTRIES {
-            generations.current.insert(Sha256::digest(token).into(), (verified, now + LIFETIME));
-        }
+        self.0.insert(digest(token), (verified, now + LIFETIME));
     }
+}
+
+fn digest(token: &str) -> [u8; 32] {
+    Sha256::digest(token).into()
 }
 
 #[cfg(test)]

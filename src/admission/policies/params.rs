@@ -1,15 +1,14 @@
 //! The parameters of a binding: objects that the expressions of its policy see as `params`. A binding can select
 //! thousands, so each is decoded when its turn comes.
 
-use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
+use kontiki_api::cache::Cache;
 use kontiki_api::codec::{Media, bounds};
 use kontiki_api::discovery::Resource;
 use kontiki_api::selector::FieldSelector;
-use kontiki_base::metrics::add;
+use kontiki_base::metrics::gauge;
 use kontiki_storage::{Condition, Key, Record, Revision};
-use parking_lot::Mutex;
 use prometheus::IntGauge;
 use serde_json::Value;
 
@@ -19,15 +18,13 @@ use crate::resources::convert;
 use crate::resources::outside::Decided;
 use crate::resources::selection::Selection;
 
-/// Maximum memory of cached parameters, in bytes. When the cache is full, it is cleared.
+/// Maximum memory of cached parameters, in bytes.
 const MAX_CACHED_BYTES: usize = 16 << 20;
 
 static CACHED_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
-    add(IntGauge::new(
-        "kontiki_policy_params_bytes",
-        "Estimated memory of the cached parameters of admission policies.",
-    ))
+    gauge("kontiki_policy_params_bytes", "Estimated memory of the cached parameters of admission policies.")
 });
+kontiki_base::catalog_metrics!(CACHED_BYTES);
 
 /// A stored parameter.
 pub struct Param {
@@ -48,31 +45,25 @@ impl Param {
 }
 
 /// Finds parameters in the snapshot that a write is based on, and caches decoded ones.
-#[derive(Default)]
-pub struct Params(Mutex<Cache>);
-
-#[derive(Default)]
-struct Cache {
-    objects: HashMap<Place, (Revision, Arc<Value>)>,
-    bytes: usize,
-}
+pub struct Params(Cache<VersionedKey, (Revision, Arc<Value>)>);
 
 /// The key of a record, and the version that it was decoded to.
-type Place = (Key, String);
+type VersionedKey = (Key, String);
 
-impl Cache {
-    fn add(&mut self, place: Place, record: &Record, object: Arc<Value>) {
-        let bytes = bounds::decoded_size(Media::Json, &record.value);
-        if self.bytes + bytes > MAX_CACHED_BYTES {
-            *self = Cache::default();
-        }
-        self.bytes += bytes;
-        CACHED_BYTES.set(self.bytes as i64);
-        self.objects.insert(place, (record.modified, object));
+impl Default for Params {
+    fn default() -> Params {
+        Params(Cache::new("policy_params", MAX_CACHED_BYTES))
     }
 }
 
 impl Params {
+    fn insert(&self, key: VersionedKey, record: &Record, object: Arc<Value>) {
+        // A larger parameter is kept too, or every write would decode it.
+        let bytes = bounds::decoded_size(Media::Json, &record.value).min(MAX_CACHED_BYTES / 10 * 9);
+        self.0.insert_sized(key, (record.modified, object), bytes);
+        CACHED_BYTES.set(self.0.size() as i64);
+    }
+
     /// Returns the parameters that a binding refers to, ordered by key, or the error in the reference.
     pub fn find(
         resource: &Arc<Resource>,
@@ -113,12 +104,12 @@ impl Params {
     /// Returns a parameter as expressions see it.
     pub fn object(&self, param: &Param, subject: &Subject<'_>) -> Decided<Arc<Value>> {
         let Param { record, resource } = param;
-        let place = (record.key.clone(), resource.api_version());
-        if let Some((_, object)) = self.0.lock().objects.get(&place).filter(|known| known.0 == record.modified) {
-            return Ok(object.clone());
+        let key = (record.key.clone(), resource.api_version());
+        if let Some((_, object)) = self.0.get(&key).filter(|known| known.0 == record.modified) {
+            return Ok(object);
         }
         let object = Arc::new(convert::to_version(subject.request, resource, kontiki_store::decode_stored(record)?)?);
-        self.0.lock().add(place, record, object.clone());
+        self.insert(key, record, object.clone());
         Ok(object)
     }
 }
@@ -132,12 +123,12 @@ mod tests {
     fn cached_parameters_are_limited_by_their_memory() {
         let (_dir, store) = fixtures::open();
         fixtures::put(&store, [("configmaps/a/b", " ".repeat(MAX_CACHED_BYTES / 3 - 100))]);
-        let (view, mut cache) = (store.view(), Cache::default());
+        let (view, params) = (store.view(), Params::default());
         let record = view.get("configmaps/a/b").unwrap();
         let sizes = (0..5).map(|n| {
-            cache.add((n.to_string().into(), "v1".into()), record, Arc::default());
-            cache.objects.len()
+            params.insert((n.to_string().into(), "v1".into()), record, Arc::default());
+            params.0.size() / bounds::decoded_size(Media::Json, &record.value) as u64
         });
-        assert_eq!(sizes.collect::<Vec<_>>(), [1, 2, 3, 1, 2]);
+        assert_eq!(sizes.collect::<Vec<_>>(), [1, 2, 3, 3, 3]);
     }
 }

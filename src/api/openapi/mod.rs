@@ -13,7 +13,7 @@ mod paths;
 mod proto;
 mod v2;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
@@ -25,12 +25,16 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
+use crate::cache::Cache;
 use crate::custom;
 use crate::discovery::{Registry, Resource, Version};
 use crate::features::{Gate, Gates};
 use crate::schema::builtin;
 use components::{Components, Kinds, reference};
 use descriptions::Descriptions;
+
+/// The maximum size of the compressed documents of custom resources, for each version of OpenAPI.
+const MAX_CACHED_BYTES: usize = 128 << 20;
 
 /// The two versions of OpenAPI. They differ in the schemas that they support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,14 +92,14 @@ fn decompress(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// The OpenAPI documents of all types. All registries that it gets must have the same built-in resources.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct OpenApi {
     gates: Gates,
     builtin: OnceLock<BTreeMap<String, Arc<Document>>>,
     /// The documents of custom resources, by path.
-    custom: Cache<Document>,
+    custom: ByPath<Document>,
     /// The compressed parts of version 2, by path. The path of the built-in types is empty.
-    parts: Cache<Vec<u8>>,
+    parts: ByPath<Vec<u8>>,
     whole: Mutex<Option<Whole>>,
 }
 
@@ -129,30 +133,21 @@ struct Whole {
 }
 
 /// A cache by path. An entry is replaced when its hash changes.
-#[derive(Debug)]
-struct Cache<T>(Mutex<HashMap<String, (String, Arc<T>)>>);
+type ByPath<T> = Cache<String, (String, Arc<T>)>;
 
-impl<T> Default for Cache<T> {
-    fn default() -> Cache<T> {
-        Cache(Mutex::default())
+fn cached<T: Send + Sync + 'static>(
+    cache: &ByPath<T>,
+    path: &str,
+    hash: &str,
+    size: fn(&T) -> usize,
+    make: impl FnOnce() -> T,
+) -> Arc<T> {
+    if let Some((_, known)) = cache.get(path).filter(|(known, _)| known == hash) {
+        return known;
     }
-}
-
-impl<T> Cache<T> {
-    fn get(&self, path: &str, hash: &str, make: impl FnOnce() -> T) -> Arc<T> {
-        if let Some((known, thing)) = self.0.lock().get(path)
-            && known == hash
-        {
-            return thing.clone();
-        }
-        let made = Arc::new(make());
-        self.0.lock().insert(path.to_owned(), (hash.to_owned(), made.clone()));
-        made
-    }
-
-    fn retain(&self, is_served: impl Fn(&str) -> bool) {
-        self.0.lock().retain(|path, _| is_served(path));
-    }
+    let made = Arc::new(make());
+    cache.insert_sized(path.to_owned(), (hash.to_owned(), made.clone()), size(&made));
+    made
 }
 
 /// Removes the lists of allowed values. A property with the name `enum` is a schema, not a list.
@@ -167,9 +162,21 @@ fn remove_enums(value: &mut Value) {
     }
 }
 
+impl Default for OpenApi {
+    fn default() -> OpenApi {
+        OpenApi::new(Gates::default())
+    }
+}
+
 impl OpenApi {
     pub fn new(gates: Gates) -> OpenApi {
-        OpenApi { gates, ..OpenApi::default() }
+        OpenApi {
+            gates,
+            builtin: OnceLock::new(),
+            custom: Cache::new("openapi_v3", MAX_CACHED_BYTES),
+            parts: Cache::new("openapi_v2", MAX_CACHED_BYTES),
+            whole: Mutex::default(),
+        }
     }
 
     fn each_builtin(&self, registry: &Registry, mut take: impl FnMut(String, Value)) {
@@ -199,7 +206,7 @@ impl OpenApi {
         self.forget_others(registry);
         let hash = custom.hash();
         let make = || Document::with_hash(custom.document().to_string().as_bytes(), hash.clone());
-        Some(self.custom.get(path, &hash, make))
+        Some(cached(&self.custom, path, &hash, |document| document.gzip.len(), make))
     }
 
     /// `/openapi/v2` as JSON.
@@ -239,7 +246,7 @@ impl OpenApi {
     }
 
     fn collected(&self, registry: &Registry) -> v2::Collector {
-        let builtin = self.parts.get("", "", || {
+        let builtin = cached(&self.parts, "", "", Vec::len, || {
             let mut all = v2::Collector::default();
             self.each_builtin(registry, |_, document| all.add(document));
             pack(&all)
@@ -247,7 +254,7 @@ impl OpenApi {
         let mut all = unpack(&builtin);
         self.forget_others(registry);
         for custom in customs(registry) {
-            let part = self.parts.get(&custom.path(), &custom.hash(), || pack(&custom.part()));
+            let part = cached(&self.parts, &custom.path(), &custom.hash(), Vec::len, || pack(&custom.part()));
             all.merge(unpack(&part));
         }
         all
@@ -255,7 +262,7 @@ impl OpenApi {
 
     /// Removes the cached documents of group versions that are no longer served.
     fn forget_others(&self, registry: &Registry) {
-        let is_served = |path: &str| {
+        let is_served = |path: &String| {
             let mut parts = path.split('/').skip(1);
             path.is_empty() || parts.next().zip(parts.next()).is_some_and(|(g, v)| registry.version(g, v).is_some())
         };

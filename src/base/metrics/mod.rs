@@ -1,7 +1,10 @@
 //! The registry of metrics. Each room declares its own. Names, labels and buckets are those of kube-apiserver where the
 //! meaning is the same, so that existing dashboards and alerts work.
+//!
+//! A static with metrics is followed by `catalog_metrics!`, which puts them into docs/metrics.md.
 
 mod by_labels;
+pub mod catalog;
 
 use std::fmt::{self, Write};
 use std::sync::{LazyLock, OnceLock};
@@ -31,6 +34,7 @@ pub fn add<C: Collector + Clone + 'static>(made: prometheus::Result<C>) -> C {
 pub fn register<C: Collector + Clone + 'static>(registry: &Registry, made: prometheus::Result<C>) -> C {
     let collector = made.expect("a well-formed metric");
     registry.register(Box::new(collector.clone())).expect("a metric of its own");
+    catalog::record(&collector);
     collector
 }
 

@@ -1,5 +1,5 @@
 //! Metrics that are computed from the state at scrape time: objects, database sizes, service allocators, the timing of
-//! peers, the process.
+//! peers, caches, the process.
 
 use std::fmt::{self, Write};
 use std::time::{Duration, SystemTime};
@@ -30,6 +30,7 @@ impl State<'_> {
         self.allocators(text)?;
         self.api_services(text)?;
         database_metrics(text, &[("state", &self.store.database), ("log", self.log)])?;
+        cache_metrics(text)?;
         process_metrics(text)?;
         build_info(text)
     }
@@ -174,6 +175,21 @@ fn gauge(text: &mut String, name: &str, help: &str, value: impl fmt::Display) ->
     let family = name.split('{').next().unwrap_or(name);
     self::family(text, family, "gauge", help)?;
     writeln!(text, "{name} {value}")
+}
+
+fn cache_metrics(text: &mut String) -> fmt::Result {
+    let caches = kontiki_api::cache::usage();
+    let name = "kontiki_cache_entries";
+    family(text, name, "gauge", "Number of entries by cache, including expired ones that are not evicted yet.")?;
+    for (cache, usage) in &caches {
+        writeln!(text, "{name}{{cache=\"{cache}\"}} {}", usage.entries)?;
+    }
+    let name = "kontiki_cache_fill_ratio";
+    family(text, name, "gauge", "Size of each cache divided by its limit. Near 1, it evicts entries.")?;
+    for (cache, usage) in &caches {
+        writeln!(text, "{name}{{cache=\"{cache}\"}} {}", usage.fill_ratio)?;
+    }
+    Ok(())
 }
 
 /// Read from `/proc`, which needs neither unsafe code nor another library.
