@@ -74,5 +74,6 @@ pub use offline::restore::{Created, FirstReplica, RestoreError, create_from, res
 pub use offline::verify::{Verified, verify, verify_with_progress};
 pub use peer::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, member_common_name, member_name};
 pub use replica::Replica;
+pub use runtime::metrics::metrics_collector;
 pub use runtime::trace::{Step, Trace, report_steps};
 pub use runtime::watch;

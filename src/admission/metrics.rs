@@ -4,8 +4,8 @@
 use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
-use kontiki_base::metrics::add;
-use prometheus::{Histogram, HistogramOpts, HistogramVec};
+use kontiki_base::metrics::histograms;
+use prometheus::{Histogram, HistogramVec};
 
 use super::matching::operation_name;
 use super::webhooks::Phase;
@@ -19,15 +19,17 @@ static PLUGINS: LazyLock<HistogramVec> = LazyLock::new(|| {
     let help = "Duration of admission plugins, with the webhooks that they call.";
     durations("controller", help, &["name", "type", "operation", "rejected"])
 });
+kontiki_base::catalog_metrics!(PLUGINS);
 
 static STEPS: LazyLock<HistogramVec> = LazyLock::new(|| {
     let help = "Duration of all admission plugins that change objects (admit) or check them (validate).";
     durations("step", help, &["type", "operation", "rejected"])
 });
+kontiki_base::catalog_metrics!(STEPS);
 
 fn durations(of: &str, help: &str, labels: &[&str]) -> HistogramVec {
     let name = format!("apiserver_admission_{of}_admission_duration_seconds");
-    add(HistogramVec::new(HistogramOpts::new(name, help).buckets(BUCKETS.to_vec()), labels))
+    histograms(&name, help, BUCKETS.to_vec(), labels)
 }
 
 /// Measures the decisions of a plugin, or of all of them together.

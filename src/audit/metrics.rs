@@ -2,12 +2,13 @@
 
 use std::sync::LazyLock;
 
-use kontiki_base::metrics::add;
-use prometheus::{IntCounter, IntCounterVec, Opts};
+use kontiki_base::metrics::{counter, counters};
+use prometheus::{IntCounter, IntCounterVec};
 
 use super::policy::LEVELS;
 
 pub static AUDITED: LazyLock<Audited> = LazyLock::new(Audited::new);
+kontiki_base::catalog_metrics!(AUDITED);
 
 pub struct Audited {
     pub events: IntCounter,
@@ -19,30 +20,25 @@ pub struct Audited {
 
 impl Audited {
     fn new() -> Audited {
-        let levels = add(IntCounterVec::new(
-            Opts::new("apiserver_audit_level_total", "Number of requests by audit level."),
-            &["level"],
-        ));
-        let errors = add(IntCounterVec::new(
-            Opts::new(
-                "apiserver_audit_error_total",
-                "Number of audit events that were lost, by reason: buffered (the queue was full), truncate (too large), \
+        let levels = counters("apiserver_audit_level_total", "Number of requests by audit level.", &["level"]);
+        let errors = counters(
+            "apiserver_audit_error_total",
+            "Number of audit events that were lost, by reason: buffered (the queue was full), truncate (too large), \
                  log and webhook (the receiver failed).",
-            ),
             &["plugin"],
-        ));
+        );
         // Prometheus only notices the first loss if the series existed before.
         for plugin in ["buffered", "truncate", "log", "webhook"] {
             errors.with_label_values(&[plugin]);
         }
         Audited {
-            events: add(IntCounter::new("apiserver_audit_event_total", "Number of audit events.")),
+            events: counter("apiserver_audit_event_total", "Number of audit events."),
             errors,
             levels: LEVELS.map(|level| levels.with_label_values(&[level.name()])),
-            rejected: add(IntCounter::new(
+            rejected: counter(
                 "apiserver_audit_requests_rejected_total",
                 "Number of requests that were refused because their first audit event could not be written.",
-            )),
+            ),
         }
     }
 

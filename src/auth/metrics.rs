@@ -26,6 +26,7 @@ pub enum TokenUse {
 }
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+kontiki_base::catalog_metrics!(METRICS);
 
 pub struct Metrics {
     /// In the order of [`TokenUse`].
@@ -91,6 +92,7 @@ impl Metrics {
 }
 
 pub static TOKENS: LazyLock<Tokens> = LazyLock::new(Tokens::new);
+kontiki_base::catalog_metrics!(TOKENS);
 
 pub struct Tokens {
     cache_requests: IntCounterVec,

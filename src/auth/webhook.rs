@@ -391,6 +391,7 @@ static WEBHOOKS: LazyLock<Metrics> = LazyLock::new(|| {
         ),
     }
 });
+kontiki_base::catalog_metrics!(WEBHOOKS);
 
 #[cfg(test)]
 mod tests {

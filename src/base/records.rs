@@ -13,6 +13,7 @@ pub static UNDECODABLE: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Number of failures to decode a stored object.";
     counters("apiserver_storage_decode_errors_total", help, &["group", "resource"])
 });
+crate::catalog_metrics!(UNDECODABLE);
 
 /// Decodes a stored object in its storage version. Failures are counted, because no write should leave an undecodable
 /// record.

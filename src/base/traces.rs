@@ -19,7 +19,7 @@ use opentelemetry_otlp::{SpanExporter, WithTonicConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter as _, SpanLinks};
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntCounterVec, Opts};
+use prometheus::IntCounter;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -28,7 +28,7 @@ use tonic::transport::Endpoint;
 
 use crate::config::ConfigError;
 use crate::config::file::{ALL_VERSIONS, File, Kind};
-use crate::metrics::add;
+use crate::metrics::counters;
 
 const KIND: Kind = (&[ALL_VERSIONS[0], ALL_VERSIONS[1], ALL_VERSIONS[2], ""], "TracingConfiguration");
 /// The header that carries a [`Trace`].
@@ -212,9 +212,9 @@ pub fn of_request(headers: &HeaderMap, is_trusted: impl FnOnce() -> bool, began:
 
 /// A span, which ends when it is dropped. The default is not recorded.
 #[derive(Default)]
-pub struct Span(Option<Box<Begun>>);
+pub struct Span(Option<Box<OpenSpan>>);
 
-struct Begun {
+struct OpenSpan {
     own: Trace,
     /// 0: there is none.
     parent: u64,
@@ -239,7 +239,7 @@ impl Span {
     /// Begins a span in the past.
     pub fn begin_at(parent: Option<Trace>, name: impl Into<Cow<'static, str>>, began: Instant) -> Span {
         Span(parent.map(|parent| {
-            Box::new(Begun {
+            Box::new(OpenSpan {
                 own: Trace { id: parent.id, span: rand::random_range(1..=u64::MAX) },
                 parent: parent.span,
                 parent_is_remote: false,
@@ -343,14 +343,15 @@ struct Metrics {
 }
 
 static SPANS: LazyLock<Metrics> = LazyLock::new(|| {
-    let options = Opts::new(
+    let spans = counters(
         "kontiki_trace_spans_total",
         "Spans by result: exported, failed (the collector didn't accept them) or dropped (the queue was full).",
+        &["result"],
     );
-    let spans: IntCounterVec = add(IntCounterVec::new(options, &["result"]));
     let of = |result| spans.with_label_values(&[result]);
     Metrics { exported: of("exported"), failed: of("failed"), dropped: of("dropped") }
 });
+crate::catalog_metrics!(SPANS);
 
 #[cfg(test)]
 mod tests {

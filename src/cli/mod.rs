@@ -31,6 +31,8 @@ mod pflag;
 mod pki;
 mod progress;
 mod recover;
+#[cfg(test)]
+pub(crate) mod reference;
 mod runtime_config;
 mod serve;
 mod snapshot;

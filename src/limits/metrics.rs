@@ -6,6 +6,7 @@ use kontiki_base::metrics::{counters, gauge, gauges};
 use prometheus::{IntCounterVec, IntGauge, IntGaugeVec};
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+kontiki_base::catalog_metrics!(METRICS);
 
 pub struct Metrics {
     pub connections: IntGauge,

@@ -74,11 +74,13 @@ static REJECTED_REVIEWS: LazyLock<IntCounter> = LazyLock::new(|| {
         "Reviews that failed without a call, because the webhook had too many others to answer.",
     ))
 });
+kontiki_base::catalog_metrics!(REJECTED_REVIEWS);
 
 static WAITING_RESPONSES: LazyLock<IntGauge> = LazyLock::new(|| {
     let help = "Number of long responses of webhooks that wait until others of the same webhook have been decoded.";
     add(IntGauge::new("kontiki_webhook_responses_waiting", help))
 });
+kontiki_base::catalog_metrics!(WAITING_RESPONSES);
 
 pub struct Callouts {
     egress: Egress,

@@ -2,10 +2,11 @@
 
 use std::sync::LazyLock;
 
-use kontiki_base::metrics::add;
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts};
+use kontiki_base::metrics::{counter, counters, gauge};
+use prometheus::{IntCounter, IntCounterVec, IntGauge};
 
 pub static BACKENDS: LazyLock<BackendMetrics> = LazyLock::new(BackendMetrics::new);
+kontiki_base::catalog_metrics!(BACKENDS);
 
 pub struct BackendMetrics {
     /// Requests that hold one of the `MAX_REQUESTS` permits.
@@ -24,25 +25,24 @@ pub struct BackendMetrics {
 
 impl BackendMetrics {
     fn new() -> BackendMetrics {
-        let counters = |name, help, labels: &[&str]| add(IntCounterVec::new(Opts::new(name, help), labels));
         BackendMetrics {
-            requests: add(IntGauge::new(
+            requests: gauge(
                 "kontiki_backend_requests",
                 "Requests to kubelets, pods and services that are under way, open tunnels included.",
-            )),
-            connect_errors: add(IntCounter::new(
+            ),
+            connect_errors: counter(
                 "kontiki_backend_connect_errors_total",
                 "Connections to kubelets, pods and services that could not be made.",
-            )),
+            ),
             log_requests: counters(
                 "kube_apiserver_pod_logs_insecure_backend_total",
                 "Requests for pod logs, by whether the client wanted the kubelet's certificate verified.",
                 &["usage"],
             ),
-            log_tls_errors: add(IntCounter::new(
+            log_tls_errors: counter(
                 "kube_apiserver_pod_logs_backend_tls_failure_total",
                 "Requests for pod logs that failed because the kubelet's certificate was not accepted.",
-            )),
+            ),
             websocket_requests: counters(
                 "apiserver_websocket_streaming_requests_total",
                 "WebSocket requests for exec, attach and portforward, by whether the kubelet handles the client's protocol.",

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, FromArgMatches};
 use http::{Method, StatusCode};
+use http_body_util::BodyExt;
 use kontiki_limits::scheduler::Scheduler;
 use kontiki_outgoing::credentials::client::{Failed, send};
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
@@ -15,7 +16,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::time::timeout;
 
 use super::threads::{Runtimes, Threads};
-use crate::cli::{ServeFlags, configure};
+use crate::cli::{ServeFlags, configure, reference};
 use crate::server::config::Config;
 use crate::server::handle;
 use crate::server::metrics::METRICS;
@@ -39,9 +40,9 @@ fn replica_starts_without_a_valid_admin_kubeconfig() {
     assert!(super::Pki::open(&config).unwrap().admin.is_err());
 }
 
-/// One test for both, because a process can run only one replica.
+/// One test for all three, because a process can run only one replica.
 #[tokio::test]
-async fn request_that_panics_or_blocks_its_thread_leaves_the_replica_running() {
+async fn replica_has_the_documented_metrics_and_survives_requests_that_panic_or_block() {
     let dir = tempfile::tempdir().unwrap();
     let [clients, peers] =
         [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()).map(|free| free.local_addr().unwrap());
@@ -65,6 +66,18 @@ async fn request_that_panics_or_blocks_its_thread_leaves_the_replica_running() {
         }
     };
     timeout(Duration::from_secs(30), started).await.unwrap();
+
+    let text = async |path: &str| {
+        let body = get(path).await.unwrap().into_body().collect().await.unwrap();
+        String::from_utf8(body.to_bytes().to_vec()).unwrap()
+    };
+    let complete = async {
+        while !reference::is_complete(&text("/metrics").await) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_secs(30), complete).await.expect("a family of /metrics has no series");
+    reference::check_page_of_metrics(&text("/metrics").await, &text("/metrics/slis").await);
 
     let failed = get(handle::PANIC_PATH).await.unwrap_err();
     assert_eq!(failed.downcast_ref::<Failed>().map(|failed| failed.code), Some(StatusCode::INTERNAL_SERVER_ERROR));

@@ -10,6 +10,7 @@ use kontiki_base::metrics::{ByLabels, counters, gauge, gauges, histograms, power
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+kontiki_base::catalog_metrics!(METRICS);
 
 pub struct Metrics {
     deprecated: IntGaugeVec,

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use kontiki_base::metrics::add;
+use kontiki_base::metrics::counter;
 use kontiki_raft::{BarrierError, Replica, ReplicaStatus, Role};
 use prometheus::IntCounter;
 use tokio::time::{Instant, sleep};
@@ -32,8 +32,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(20);
 
 static DISMISSALS: LazyLock<IntCounter> = LazyLock::new(|| {
     let help = "Number of times that this replica has sent its clients away, because it was isolated or had diverged.";
-    add(IntCounter::new("kontiki_client_dismissals_total", help))
+    counter("kontiki_client_dismissals_total", help)
 });
+kontiki_base::catalog_metrics!(DISMISSALS);
 
 /// Runs from the time at which the replica is ready.
 pub async fn watch(server: Arc<Server>) {

@@ -29,6 +29,7 @@ pub static TOO_LARGE: LazyLock<IntCounterVec> = LazyLock::new(|| {
                 limit_ranges (its size for the LimitRanges of its namespace).";
     counters("kontiki_objects_too_large_total", help, &["limit"])
 });
+kontiki_base::catalog_metrics!(TOO_LARGE);
 
 /// Messages of kube-apiserver.
 pub const TIMED_OUT: &str = "request did not complete within the allotted timeout";

@@ -115,6 +115,11 @@ fn histogram(name: &str, help: &str, start: f64, buckets: usize) -> Result<Histo
     Histogram::with_opts(opts)
 }
 
+/// The metrics of a replica that has not started, for their names and descriptions.
+pub fn metrics_collector() -> Result<impl Collector, prometheus::Error> {
+    Ok(Scrape { metrics: Metrics::new()?, refresh: |_: &Metrics| {} })
+}
+
 /// Collects all metrics, after `refresh` has updated the gauges.
 pub(crate) struct Scrape<F> {
     pub(crate) metrics: Metrics,

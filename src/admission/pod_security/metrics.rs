@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use kontiki_api::version::MINOR;
-use kontiki_base::metrics::add;
-use prometheus::{IntCounterVec, Opts};
+use kontiki_base::metrics::counters;
+use prometheus::IntCounterVec;
 
 use super::policy::{Level, Policy};
 use crate::admission::Admission;
@@ -13,14 +13,16 @@ use crate::admission::matching::operation_name;
 static EVALUATIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Pods and pod templates that were checked against a policy. For audit and warn, only violations.";
     let labels = ["decision", "policy_level", "policy_version", "mode", "request_operation", "resource", "subresource"];
-    add(IntCounterVec::new(Opts::new("pod_security_evaluations_total", help), &labels))
+    counters("pod_security_evaluations_total", help, &labels)
 });
+kontiki_base::catalog_metrics!(EVALUATIONS);
 
 static EXEMPTIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Requests that are exempt from PodSecurity.";
     let labels = ["request_operation", "resource", "subresource"];
-    add(IntCounterVec::new(Opts::new("pod_security_exemptions_total", help), &labels))
+    counters("pod_security_exemptions_total", help, &labels)
 });
+kontiki_base::catalog_metrics!(EXEMPTIONS);
 
 /// Operation, kind of resource and subresource.
 fn about<'r>(admission: &'r Admission<'_>) -> (String, &'static str, &'r str) {

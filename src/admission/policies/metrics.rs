@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use kontiki_base::metrics::add;
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
+use kontiki_base::metrics::{counters, histograms};
+use prometheus::{HistogramVec, IntCounterVec};
 
 /// In seconds.
 const BUCKETS: [f64; 5] = [0.0000005, 0.001, 0.01, 0.1, 1.0];
@@ -24,18 +24,19 @@ pub static VALIDATING: LazyLock<Checks> = LazyLock::new(|| {
         &labels,
     )
 });
+kontiki_base::catalog_metrics!(VALIDATING);
 
 /// By policy, binding and error.
 pub static MUTATING: LazyLock<Checks> =
     LazyLock::new(|| Checks::new("mutating", "Mutations by policies.", &["policy", "policy_binding", "error_type"]));
+kontiki_base::catalog_metrics!(MUTATING);
 
 impl Checks {
     fn new(kind: &str, help: &str, labels: &[&str]) -> Checks {
         let name = |what: &str| format!("apiserver_{kind}_admission_policy_check_{what}");
-        let seconds = HistogramOpts::new(name("duration_seconds"), help).buckets(BUCKETS.to_vec());
         Checks {
-            count: add(IntCounterVec::new(Opts::new(name("total"), help), labels)),
-            seconds: add(HistogramVec::new(seconds, labels)),
+            count: counters(&name("total"), help, labels),
+            seconds: histograms(&name("duration_seconds"), help, BUCKETS.to_vec(), labels),
         }
     }
 

@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use kontiki_base::metrics::add;
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
+use kontiki_base::metrics::{counters, histograms};
+use prometheus::{HistogramVec, IntCounterVec};
 
 use super::hooks::{Hook, Phase};
 use crate::admission::Operation;
@@ -21,54 +21,48 @@ struct Webhooks {
 }
 
 static WEBHOOKS: LazyLock<Webhooks> = LazyLock::new(|| {
-    let counters = |name: &str, help: &str, labels: &[&str]| {
-        add(IntCounterVec::new(Opts::new(format!("apiserver_admission_{name}"), help), labels))
-    };
-    let durations = |name: &str, help: &str, buckets: &[f64], labels: &[&str]| {
-        let options = HistogramOpts::new(format!("apiserver_admission_{name}"), help).buckets(buckets.to_vec());
-        add(HistogramVec::new(options, labels))
-    };
     let of_condition = ["name", "kind", "type", "operation"];
     Webhooks {
-        durations: durations(
-            "webhook_admission_duration_seconds",
+        durations: histograms(
+            "apiserver_admission_webhook_admission_duration_seconds",
             "Duration of calls to admission webhooks.",
-            &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0],
+            vec![0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0],
             &["name", "type", "operation", "rejected"],
         ),
         requests: counters(
-            "webhook_request_total",
+            "apiserver_admission_webhook_request_total",
             "Calls to admission webhooks, by status code.",
             &["name", "type", "operation", "code", "rejected"],
         ),
         rejections: counters(
-            "webhook_rejection_count",
+            "apiserver_admission_webhook_rejection_count",
             "Requests that were refused because of an admission webhook, by what was wrong.",
             &["name", "type", "operation", "error_type", "rejection_code"],
         ),
         failed_open: counters(
-            "webhook_fail_open_count",
+            "apiserver_admission_webhook_fail_open_count",
             "Failures of admission webhooks that were ignored, as their failurePolicy says.",
             &["name", "type"],
         ),
         condition_errors: counters(
-            "match_condition_evaluation_errors_total",
+            "apiserver_admission_match_condition_evaluation_errors_total",
             "Match conditions that could not be evaluated.",
             &of_condition,
         ),
         condition_exclusions: counters(
-            "match_condition_exclusions_total",
+            "apiserver_admission_match_condition_exclusions_total",
             "Requests about which a webhook was not asked because of its match conditions.",
             &of_condition,
         ),
-        condition_durations: durations(
-            "match_condition_evaluation_seconds",
+        condition_durations: histograms(
+            "apiserver_admission_match_condition_evaluation_seconds",
             "Duration of the evaluation of match conditions.",
-            &[0.001, 0.005, 0.01, 0.025, 0.1, 0.2, 0.25],
+            vec![0.001, 0.005, 0.01, 0.025, 0.1, 0.2, 0.25],
             &of_condition,
         ),
     }
 });
+kontiki_base::catalog_metrics!(WEBHOOKS);
 
 /// The highest status code label. Higher codes are reported as this one.
 const MAX_CODE: u16 = 600;

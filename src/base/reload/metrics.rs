@@ -3,9 +3,9 @@
 use std::sync::LazyLock;
 
 use kontiki_api::time::Time;
-use prometheus::{IntCounterVec, IntGaugeVec, Opts};
+use prometheus::{IntCounterVec, IntGaugeVec};
 
-use crate::metrics::{add, digest, identity};
+use crate::metrics::{counters, digest, gauges, identity};
 
 struct Reloads {
     kind: &'static str,
@@ -46,20 +46,24 @@ const NAMES: [(&str, [&str; 3]); 3] = [
 static RELOADS: LazyLock<[Reloads; NAMES.len()]> = LazyLock::new(|| {
     NAMES.map(|(kind, [total, last, info])| Reloads {
         kind,
-        total: add(IntCounterVec::new(
-            Opts::new(total, format!("Reloads of the {kind} configuration, by status.")),
+        total: counters(
+            total,
+            &format!("Reloads of the {kind} configuration, by status."),
             &["status", "apiserver_id_hash"],
-        )),
-        last: add(IntGaugeVec::new(
-            Opts::new(last, format!("Time of the last reload of the {kind} configuration, by status.")),
+        ),
+        last: gauges(
+            last,
+            &format!("Time of the last reload of the {kind} configuration, by status."),
             &["status", "apiserver_id_hash"],
-        )),
-        info: add(IntGaugeVec::new(
-            Opts::new(info, format!("1 for the hash of the {kind} configuration in force.")),
+        ),
+        info: gauges(
+            info,
+            &format!("1 for the hash of the {kind} configuration in force."),
             &["apiserver_id_hash", "hash"],
-        )),
+        ),
     })
 });
+crate::catalog_metrics!(RELOADS);
 
 /// Counts a reload of the `kind` configuration. `status`: `success` or `failure`.
 pub fn reloaded(kind: &str, status: &str) {

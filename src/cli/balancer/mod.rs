@@ -9,7 +9,7 @@ mod choice;
 pub(super) mod command;
 mod forward;
 mod health;
-mod metrics;
+pub(super) mod metrics;
 mod pool;
 
 use std::net::SocketAddr;

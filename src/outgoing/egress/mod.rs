@@ -142,6 +142,7 @@ static PROXIED: LazyLock<Metrics> = LazyLock::new(|| {
         )),
     }
 });
+kontiki_base::catalog_metrics!(PROXIED);
 
 impl Egress {
     /// Reads `--egress-selector-config-file`. Must be called once, before anything connects.

@@ -10,10 +10,10 @@ use kontiki_api::discovery::catalog::service_name;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
-use kontiki_base::metrics::add;
+use kontiki_base::metrics::counters;
 use kontiki_storage::{Outcome, Transaction, View};
 use kontiki_store::decode_stored;
-use prometheus::{IntCounterVec, Opts};
+use prometheus::IntCounterVec;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
@@ -36,8 +36,9 @@ const VERSION_PRIORITY: i32 = 100;
 
 static UNAVAILABLE: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Number of times that an APIService became unavailable, by name and reason.";
-    add(IntCounterVec::new(Opts::new("aggregator_unavailable_apiservice_total", help), &["name", "reason"]))
+    counters("aggregator_unavailable_apiservice_total", help, &["name", "reason"])
 });
+kontiki_base::catalog_metrics!(UNAVAILABLE);
 
 /// Runs on all replicas, and does something on the leader.
 pub async fn keep(server: Arc<Server>) {

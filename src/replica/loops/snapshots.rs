@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use anyhow::{Context, bail};
 use kontiki_api::time::{Time, unix_now};
 use kontiki_api::version;
-use kontiki_base::metrics::add;
+use kontiki_base::metrics::{counter, gauge};
 use kontiki_raft::Replica;
 use kontiki_storage::{
     Archive, Condition, Encryption, Key, Outcome, Revision, Transaction, View, Write, check_archive,
@@ -41,13 +41,15 @@ const EXTENSION: &str = ".snapshot";
 /// Registered when it is first used, so that alerts can tell whether snapshots are scheduled.
 static LAST_SUCCESS: LazyLock<IntGauge> = LazyLock::new(|| {
     let help = "Time of the last successful scheduled snapshot of the cluster in Unix seconds. 0 if there is none.";
-    add(IntGauge::new("kontiki_snapshot_last_success_timestamp_seconds", help))
+    gauge("kontiki_snapshot_last_success_timestamp_seconds", help)
 });
+kontiki_base::catalog_metrics!(LAST_SUCCESS);
 
 static FAILURES: LazyLock<IntCounter> = LazyLock::new(|| {
     let help = "Number of scheduled snapshots that failed on this replica.";
-    add(IntCounter::new("kontiki_snapshot_failures_total", help))
+    counter("kontiki_snapshot_failures_total", help)
 });
+kontiki_base::catalog_metrics!(FAILURES);
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

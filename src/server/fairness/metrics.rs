@@ -7,15 +7,16 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use kontiki_base::metrics::{add, family};
+use kontiki_base::metrics::{counters, family, histograms};
 use kontiki_base::request::{RequestInfo, Verb};
-use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
+use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
 
 use super::levels::{Level, Levels};
 use super::schemas::Schema;
 use super::{Call, Fairness};
 
 static VECTORS: LazyLock<Vectors> = LazyLock::new(Vectors::new);
+kontiki_base::catalog_metrics!(VECTORS);
 
 struct Vectors {
     dispatched: IntCounterVec,
@@ -30,12 +31,10 @@ impl Vectors {
     fn new() -> Vectors {
         const FLOW: [&str; 2] = ["priority_level", "flow_schema"];
         let counter = |name: &str, help, more: &[&str]| {
-            let opts = Opts::new(format!("apiserver_flowcontrol_{name}"), help);
-            add(IntCounterVec::new(opts, &[&FLOW, more].concat()))
+            counters(&format!("apiserver_flowcontrol_{name}"), help, &[&FLOW, more].concat())
         };
         let histogram = |name: &str, help, buckets: &[f64], more: &[&str]| {
-            let opts = HistogramOpts::new(format!("apiserver_flowcontrol_{name}"), help).buckets(buckets.to_vec());
-            add(HistogramVec::new(opts, &[&FLOW, more].concat()))
+            histograms(&format!("apiserver_flowcontrol_{name}"), help, buckets.to_vec(), &[&FLOW, more].concat())
         };
         let durations = [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
         Vectors {

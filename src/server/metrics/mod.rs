@@ -14,6 +14,7 @@ use tokio::time::Instant;
 pub use requests::{Labels, Sending, verb};
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+kontiki_base::catalog_metrics!(METRICS);
 
 pub struct Metrics {
     requests: requests::Requests,
