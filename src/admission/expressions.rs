@@ -10,13 +10,12 @@ use kontiki_api::selector::{FieldSelector, LabelSelector};
 use kontiki_auth::authorize::{Denial, Target};
 use kontiki_auth::{Attributes, Decision, User};
 use kontiki_base::request::info::Selectors;
+use kontiki_outgoing::external::Decided;
 use serde_json::Value;
 
 use super::Operation;
 use super::matching::Form;
 use super::subject::Subject;
-use crate::resources::Request;
-use crate::resources::outside::Decided;
 
 /// An expression that was compiled when its configuration was read, or its compilation error.
 #[derive(Debug)]
@@ -156,7 +155,7 @@ impl<'d> Variables<'d> for Bindings<'d> {
 }
 
 /// The `authorizer` variable: checks the permissions of the request's user or of a service account.
-struct Asker<'a>(&'a Request);
+struct Asker<'a>(&'a super::Attributes<'a>);
 
 impl cel::Authorizer for Asker<'_> {
     fn check(&self, asked: &Access) -> cel::Decision {
@@ -176,7 +175,7 @@ impl cel::Authorizer for Asker<'_> {
             fields: asked.field_selector.as_deref().map(FieldSelector::parse).and_then(Result::ok).unwrap_or_default(),
             labels: asked.label_selector.as_deref().map(LabelSelector::parse).and_then(Result::ok).unwrap_or_default(),
         };
-        let user = account.as_ref().unwrap_or(&self.0.user);
+        let user = account.as_ref().unwrap_or(self.0.user);
         let attributes = Attributes { selectors: &selectors, ..Attributes::new(user, &asked.verb, what) };
         match self.0.authorize(&attributes) {
             Decision::Allow(grant) => {

@@ -5,12 +5,12 @@ use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use kontiki_base::metrics::histograms;
+use kontiki_outgoing::external::{Decided, Undecided};
 use prometheus::{Histogram, HistogramVec};
 
 use super::matching::operation_name;
 use super::webhooks::Phase;
 use super::{Admission, Operation};
-use crate::resources::outside::{Decided, Undecided};
 
 /// In seconds.
 const BUCKETS: [f64; 6] = [0.005, 0.025, 0.1, 0.5, 1.0, 2.5];

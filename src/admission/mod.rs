@@ -1,52 +1,37 @@
 //! Admission: plugins modify or reject objects before they are written.
 //!
 //! Plugins see the object in its stored version, and the snapshot of the store that the write is based on. They can add
-//! preconditions and further writes to the transaction that writes the object. `chain` lists the plugins.
+//! preconditions and further writes to the transaction that writes the object.
+//!
+//! [`Attributes`] is their input. `plugins` lists all plugins and has the built-in ones. `policies` and `webhooks` are those
+//! that users configure, and share `matching`, `conditions`, `expressions` and `subject`.
 
-mod certificates;
-mod chain;
+mod attributes;
 mod conditions;
 pub mod config;
 mod configuration;
-mod escalation;
-mod events;
 mod expressions;
-mod limits;
 mod matching;
 mod metrics;
-mod namespaces;
-mod network;
-mod node_certificates;
-mod node_restriction;
-mod nodes;
-mod owners;
-mod placement;
-mod pod_groups;
-mod pod_security;
-mod pods;
+mod plugins;
 mod policies;
-mod priority;
-mod quota;
-mod resize;
-mod storage;
 mod subject;
 mod webhooks;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use kontiki_api::error::ApiError;
 use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
+use kontiki_base::request::Verb;
+use kontiki_outgoing::external::{Decided, Undecided};
 use kontiki_storage::{Condition, Transaction, View};
-use serde::Deserialize;
 use serde_json::Value;
 
-pub use chain::Plugins;
+pub use attributes::{Attributes, Handler, Services};
+pub use plugins::Plugins;
 
-use crate::resources::Request;
-use crate::resources::outside::{Decided, Undecided};
-use kontiki_base::request::Verb;
 use webhooks::Phase;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +53,7 @@ pub struct Write<'a> {
 
 /// The state of a write while it passes through the plugins.
 struct Admission<'a> {
-    request: &'a Request,
+    request: &'a Attributes<'a>,
     view: &'a View,
     operation: Operation,
     old: Option<&'a Value>,
@@ -77,7 +62,7 @@ struct Admission<'a> {
     warnings: Vec<String>,
     reinvocation: Reinvocation,
     /// What a role or binding granted before policies and webhooks could change it.
-    requested_grants: Option<escalation::Grants>,
+    requested_grants: Option<plugins::Grants>,
     /// How long webhooks took to answer. The answers are known when the decision is made.
     called: Duration,
 }
@@ -110,11 +95,11 @@ impl SecondPass {
 
 impl<'a> Admission<'a> {
     fn plugins(&self) -> &'a Plugins {
-        &self.request.context.admission
+        self.request.services.plugins
     }
 
     fn is_on(&self, gate: Gate) -> bool {
-        self.request.gates().is_on(gate)
+        self.request.services.gates.is_on(gate)
     }
 
     /// Adds a precondition to the write's transaction.
@@ -133,7 +118,7 @@ impl<'a> Admission<'a> {
 
     /// Returns the `Forbidden` error that all plugins use.
     fn forbidden(&self, object: &Value, why: impl std::fmt::Display) -> ApiError {
-        let resource = &self.request.resource;
+        let resource = self.request.resource;
         ApiError::forbidden(&resource.group, &resource.plural, self.name(object), why)
     }
 
@@ -202,32 +187,11 @@ impl Step for Plugin<Undecided> {
     }
 }
 
-/// The name of the newest object with one of these annotations set to `true`. Among objects created in the same second,
-/// the first by name is chosen.
-fn newest_marked(view: &View, prefix: &str, marks: &[&str]) -> Option<String> {
-    #[derive(Deserialize)]
-    struct Object {
-        metadata: Metadata,
-    }
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Metadata {
-        name: String,
-        creation_timestamp: String,
-        #[serde(default)]
-        annotations: HashMap<String, String>,
-    }
-    let all = view.prefix(prefix).filter_map(|record| serde_json::from_slice::<Object>(&record.value).ok());
-    let is_marked = |meta: &Metadata| marks.iter().any(|mark| meta.annotations.get(*mark).is_some_and(|v| v == "true"));
-    let marked = all.map(|object| object.metadata).filter(is_marked);
-    let newest =
-        marked.min_by(|a, b| b.creation_timestamp.cmp(&a.creation_timestamp).then_with(|| a.name.cmp(&b.name)));
-    newest.map(|meta| meta.name)
-}
+/// The plugins' additions to the write's transaction, and their warnings, which the client gets with a refusal, too.
+pub type Verdict = (Decided<Transaction>, Vec<String>);
 
-/// Runs the mutating plugins, which can modify or reject the object. Returns their additions to the write's
-/// transaction.
-pub fn mutate(request: &mut Request, view: &View, write: Write<'_>, object: &mut Value) -> Decided<Transaction> {
+/// Runs the mutating plugins, which can modify or reject the object.
+pub fn mutate(request: &Attributes<'_>, view: &View, write: Write<'_>, object: &mut Value) -> Verdict {
     let change = |admission: &mut Admission<'_>, object: &mut Value| {
         let enabled = admission.plugins().enabled();
         enabled.iter().try_for_each(|(timer, plugin)| match plugin.handles(admission) {
@@ -250,8 +214,8 @@ pub fn mutate(request: &mut Request, view: &View, write: Write<'_>, object: &mut
     })
 }
 
-/// Runs the validating plugins, which can reject the object. Returns their additions to the write's transaction.
-pub fn validate(request: &mut Request, view: &View, write: Write<'_>, object: &Value) -> Decided<Transaction> {
+/// Runs the validating plugins, which can reject the object.
+pub fn validate(request: &Attributes<'_>, view: &View, write: Write<'_>, object: &Value) -> Verdict {
     run(request, view, write, Phase::Validating, |admission| {
         let enabled = admission.plugins().enabled();
         enabled.iter().try_for_each(|(timer, plugin)| match plugin.handles(admission) {
@@ -262,12 +226,12 @@ pub fn validate(request: &mut Request, view: &View, write: Write<'_>, object: &V
 }
 
 fn run(
-    request: &mut Request,
+    request: &Attributes<'_>,
     view: &View,
     Write { operation, old }: Write<'_>,
     phase: Phase,
     pass: impl FnOnce(&mut Admission<'_>) -> Decided<()>,
-) -> Decided<Transaction> {
+) -> Verdict {
     let mut admission = Admission {
         request,
         view,
@@ -282,6 +246,5 @@ fn run(
     let timer = &admission.plugins().timer;
     let verdict = timer.time(&mut admission, phase, pass);
     let Admission { effects, warnings, .. } = admission;
-    request.warnings.extend(warnings);
-    verdict.map(|()| effects)
+    (verdict.map(|()| effects), warnings)
 }

@@ -8,23 +8,21 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::autoscaling::scale;
 use kontiki_api::object::Fields;
 use kontiki_base::request::Verb;
+use kontiki_outgoing::external::Decided;
 use kontiki_storage::View;
 use kontiki_store::decode_stored;
 use serde_json::{Map, Value, json};
 
-use super::Operation;
 use super::matching::{Form, operation_name};
-use crate::resources::outside::Decided;
-use crate::resources::subresource::Face;
-use crate::resources::{Request, convert, options};
+use super::{Attributes, Operation};
 
 /// Tables whose objects are served in several API groups. The objects of all other tables are served in one group.
 const SHARED: &[(&str, &[&str])] = &[("events", &["", "events.k8s.io"])];
 
-/// The equivalent of `admission.Attributes` in kube-apiserver. Values for webhooks and policies are computed on first
+/// Like `admission.VersionedAttributes` in kube-apiserver. Values for webhooks and policies are computed on first
 /// use.
 pub struct Subject<'a> {
-    pub request: &'a Request,
+    pub request: &'a Attributes<'a>,
     pub view: &'a View,
     pub operation: Operation,
     /// In the stored version. `None` for creations and connections.
@@ -40,7 +38,7 @@ impl<'a> Subject<'a> {
     /// `object` is the object that the client sent, or `None` for deletions. Its name is copied, so later changes by
     /// plugins don't affect it.
     pub fn new(
-        request: &'a Request,
+        request: &'a Attributes<'a>,
         view: &'a View,
         operation: Operation,
         old: Option<&'a Value>,
@@ -58,7 +56,7 @@ impl<'a> Subject<'a> {
             operation,
             old,
             name: name.to_owned(),
-            form: Form::of(&request.resource, &request.info.subresource),
+            form: Form::of(request.resource, &request.info.subresource),
             equivalents: OnceCell::new(),
             namespace: OnceCell::new(),
             description: OnceCell::new(),
@@ -73,7 +71,7 @@ impl<'a> Subject<'a> {
     /// The other versions and groups in which the same objects are served.
     pub fn equivalents(&self) -> &[Form] {
         self.equivalents.get_or_init(|| {
-            let resource = &self.request.resource;
+            let resource = self.request.resource;
             let shared = SHARED.iter().find(|(table, _)| *table == &*resource.table).map(|(_, groups)| *groups);
             let own = [&*resource.group];
             let groups = shared.unwrap_or(&own).iter().filter_map(|group| self.request.registry.group(group));
@@ -119,36 +117,47 @@ impl<'a> Subject<'a> {
     /// options).
     pub fn show<'o>(&self, object: &'o Value, form: &Form) -> Decided<Cow<'o, Value>> {
         let resource = &form.resource;
-        match Face::of(self.request) {
-            Ok(Face::Scale) => Ok(match self.request.resource.scale_paths() {
-                Some(paths) => Cow::Owned(scale::for_admission(&paths, object)),
-                None => Cow::Borrowed(object),
-            }),
-            Ok(_) if self.operation != Operation::Connect && object["apiVersion"] != resource.api_version() => {
-                convert::to_version(self.request, resource, object.clone()).map(Cow::Owned)
-            }
-            _ => Ok(Cow::Borrowed(object)),
+        if self.request.info.subresource == "scale"
+            && let Some(paths) = self.request.resource.scale_paths()
+        {
+            return Ok(Cow::Owned(scale::for_admission(&paths, object)));
         }
+        if self.has_whole_object() && object["apiVersion"] != resource.api_version() {
+            return self.request.converter().to_version(resource, object.clone()).map(Cow::Owned);
+        }
+        Ok(Cow::Borrowed(object))
+    }
+
+    /// Whether the endpoint takes the whole object, and not one of another kind.
+    fn has_whole_object(&self) -> bool {
+        let name = self.request.info.subresource.as_str();
+        let is_part = || self.request.resource.rules().partial_updates().iter().any(|part| part.name == name);
+        self.operation != Operation::Connect && (matches!(name, "" | "status") || is_part())
     }
 
     /// Converts an object that was modified in the version of `form` back, and replaces `object` by it. The defaults of
     /// that version are applied.
     pub fn take(&self, mut shown: Value, form: &Form, object: &mut Value) -> Decided<()> {
-        match Face::of(self.request) {
-            Ok(Face::Scale) => *object = Face::Scale.take(self.request, shown, Some(object))?,
-            Ok(_) if self.operation != Operation::Connect => {
-                form.resource.rules().default_with(&mut shown, self.request.gates());
-                *object = convert::to_working(self.request, &form.resource, shown)?;
-            }
-            _ => *object = shown,
-        }
+        let resource = self.request.resource;
+        *object = if self.request.info.subresource == "scale"
+            && let Some(paths) = resource.scale_paths()
+        {
+            let mut scaled = object.clone();
+            scale::apply_scale(&paths, &mut scaled, &shown, &resource.group, &resource.plural)?;
+            scaled
+        } else if self.has_whole_object() {
+            form.resource.rules().default_with(&mut shown, self.request.services.gates);
+            self.request.converter().to_working(&form.resource, shown)?
+        } else {
+            shown
+        };
         Ok(())
     }
 
     /// Includes the effective grace period, if the kind supports graceful deletion.
     fn delete_options(&self) -> Value {
         const GRACE: &str = "gracePeriodSeconds";
-        let mut options = options::to_object(self.request, "DeleteOptions");
+        let mut options = self.request.handler.options("DeleteOptions");
         let asked = options.int_at(&[GRACE]).map(|seconds| if seconds < 0 { 1 } else { seconds });
         let rules = self.request.resource.rules();
         if let Some(seconds) = self.old.and_then(|old| rules.grace(old, asked)).or(asked) {
@@ -164,7 +173,7 @@ impl<'a> Subject<'a> {
 
     /// The `request` of an `AdmissionReview` without `uid`, `object` and `oldObject`, as Go encodes it.
     pub fn describe(&self, form: &Form) -> Value {
-        let user = &self.request.user;
+        let user = self.request.user;
         let subresource = &*self.request.info.subresource;
         let mut user_info = Map::new();
         let mut about = Map::new();
@@ -197,8 +206,8 @@ impl<'a> Subject<'a> {
         about.insert("operation".into(), operation_name(self.operation).into());
         about.insert("userInfo".into(), user_info.into());
         let options = match self.operation {
-            Operation::Create => options::to_object(self.request, "CreateOptions"),
-            Operation::Update => options::to_object(self.request, "UpdateOptions"),
+            Operation::Create => self.request.handler.options("CreateOptions"),
+            Operation::Update => self.request.handler.options("UpdateOptions"),
             Operation::Delete => self.delete_options(),
             Operation::Connect => Value::Null,
         };

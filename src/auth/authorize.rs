@@ -12,6 +12,7 @@ use kontiki_base::request::RequestInfo;
 use kontiki_base::request::info::Selectors;
 use kontiki_limits::{Budget, Owner};
 use kontiki_outgoing::egress::Egress;
+use kontiki_outgoing::external::Calls;
 use kontiki_outgoing::released::EGRESS;
 use kontiki_raft::Replica;
 use tokio::time::{Instant, timeout_at};
@@ -19,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use super::authorization_config::{self, Member};
 use super::nodes::{NodeAuthorizer, node_of};
 use super::rbac::{self, Rbac, Rule};
-use super::webhook::{Authority, Opinion, Opinions};
+use super::webhook::{Authority, Opinion};
 use super::{ANONYMOUS, MASTERS, User, administration};
 use crate::config::{Authorization, AuthorizationMode};
 
@@ -233,9 +234,9 @@ impl Authorizer {
     }
 
     /// Decides on the local state of this replica. The decision is provisional if the opinions of webhooks are missing.
-    pub fn authorize(&self, attributes: &Attributes<'_>, opinions: &Opinions) -> Decision {
-        let decision = self.ask(attributes, opinions);
-        if matches!(decision, Decision::Allow(_)) || opinions.are_missing() {
+    pub fn authorize(&self, attributes: &Attributes<'_>, calls: &Calls) -> Decision {
+        let decision = self.ask(attributes, calls);
+        if matches!(decision, Decision::Allow(_)) || calls.are_missing() {
             return decision;
         }
         // The indexes of authorizers follow the state with a short delay. Before a denial they have to catch up.
@@ -246,7 +247,7 @@ impl Authorizer {
                 Link::AlwaysAllow | Link::AlwaysDeny | Link::Webhook(_) => {}
             }
         }
-        self.ask(attributes, opinions)
+        self.ask(attributes, calls)
     }
 
     /// Decides on a state that contains every write acknowledged before the call. A denial needs a read barrier,
@@ -255,15 +256,15 @@ impl Authorizer {
         &self,
         attributes: &Attributes<'_>,
         replica: &Replica,
-        opinions: &Opinions,
+        calls: &Calls,
     ) -> Result<Decision, ApiError> {
-        let decision = opinions.settle(|| self.authorize(attributes, opinions)).await;
+        let decision = calls.decide(|| self.authorize(attributes, calls)).await?;
         // Anonymous requests are cheap to send and rarely gain permissions, so their denials aren't confirmed.
         if matches!(decision, Decision::Allow(_)) || attributes.user.name == ANONYMOUS {
             return Ok(decision);
         }
         self.prepare_denial(replica).await?;
-        Ok(opinions.settle(|| self.authorize(attributes, opinions)).await)
+        calls.decide(|| self.authorize(attributes, calls)).await
     }
 
     /// Waits until the local state contains every write acknowledged before the call, so that a denial is not outdated.
@@ -279,11 +280,11 @@ impl Authorizer {
         Ok(())
     }
 
-    fn ask(&self, attributes: &Attributes<'_>, opinions: &Opinions) -> Decision {
+    fn ask(&self, attributes: &Attributes<'_>, calls: &Calls) -> Decision {
         let is_administration = matches!(attributes.what, Target::Resource { group: administration::GROUP, .. });
         if is_administration
             && let Some(requestor) = &attributes.user.impersonated_by
-            && let Decision::Deny(_) = self.ask(&Attributes { user: requestor, ..*attributes }, opinions)
+            && let Decision::Deny(_) = self.ask(&Attributes { user: requestor, ..*attributes }, calls)
         {
             let reason = format!("User {} is not allowed to do this either", go_quote(&requestor.name));
             return Decision::Deny(Denial { reason, ..Denial::default() });
@@ -306,7 +307,7 @@ impl Authorizer {
                 },
                 Link::Webhook(authority) => {
                     // The caller asks the webhook and decides again.
-                    let Some(opinion) = opinions.of(authority, attributes) else {
+                    let Some(opinion) = authority.opinion(attributes, calls) else {
                         return Decision::Deny(Denial::default());
                     };
                     match &*opinion {
@@ -355,8 +356,8 @@ impl Authorizer {
     }
 
     /// Returns an error if the user is denied on the local state of this replica.
-    pub fn check(&self, attributes: &Attributes<'_>, opinions: &Opinions) -> Result<(), ApiError> {
-        self.authorize(attributes, opinions).or_forbidden(attributes)
+    pub fn check(&self, attributes: &Attributes<'_>, calls: &Calls) -> Result<(), ApiError> {
+        self.authorize(attributes, calls).or_forbidden(attributes)
     }
 }
 

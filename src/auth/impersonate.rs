@@ -9,12 +9,12 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::{Errors, Path, aggregate, go_quote};
 use kontiki_api::kinds::names;
+use kontiki_outgoing::external::Calls;
 use kontiki_raft::Replica;
 
 use super::authorize::Target;
 use super::{
-    ANONYMOUS, Attributes, Authorizer, MASTERS, Opinions, UNAUTHENTICATED, User, account_groups, split_account,
-    unescape,
+    ANONYMOUS, Attributes, Authorizer, MASTERS, UNAUTHENTICATED, User, account_groups, split_account, unescape,
 };
 
 const USER: &str = "impersonate-user";
@@ -76,18 +76,18 @@ pub async fn impersonated(
     headers: &mut HeaderMap,
     authorizer: &Authorizer,
     replica: &Replica,
-    opinions: &Opinions,
+    calls: &Calls,
     remembered: &Remembered,
 ) -> Result<Option<(User, String)>> {
     let Some(wanted) = wanted(headers, remembered.first < MODES.len())? else { return Ok(None) };
     let requestor = &asked.user.name;
     let (first, last) = (remembered.first, remembered.ways.get(requestor));
-    let mut chosen = opinions.settle(|| choose(asked, &wanted, first, last, authorizer, opinions)).await;
+    let mut chosen = calls.decide(|| choose(asked, &wanted, first, last, authorizer, calls)).await?;
     // Another replica may have acknowledged the write that grants the permission. As for other requests, denials of
     // anonymous ones aren't confirmed.
     if chosen.as_ref().is_err_and(|error| error.code == 403) && asked.user.name != ANONYMOUS {
         authorizer.prepare_denial(replica).await?;
-        chosen = opinions.settle(|| choose(asked, &wanted, first, last, authorizer, opinions)).await;
+        chosen = calls.decide(|| choose(asked, &wanted, first, last, authorizer, calls)).await?;
     }
     let (way, user) = chosen?;
     remembered.ways.insert(requestor.clone(), way);
@@ -102,7 +102,7 @@ fn choose(
     first: usize,
     last: Option<usize>,
     authorizer: &Authorizer,
-    opinions: &Opinions,
+    calls: &Calls,
 ) -> Result<(usize, User)> {
     let requestor = asked.user;
     let mut first_error = None;
@@ -111,7 +111,7 @@ fn choose(
         if mode.is_some_and(|mode| !(mode.suits)(wanted, requestor)) {
             continue;
         }
-        match (Check { requestor, authorizer, opinions, mode }).run(asked, wanted) {
+        match (Check { requestor, authorizer, calls, mode }).run(asked, wanted) {
             Ok(user) => return Ok((way, user)),
             Err(error) => first_error = first_error.or(Some(error)),
         }
@@ -195,7 +195,7 @@ fn runs_on(requestor: &User, kubelet: &User) -> bool {
 struct Check<'a> {
     requestor: &'a User,
     authorizer: &'a Authorizer,
-    opinions: &'a Opinions,
+    calls: &'a Calls,
     mode: Option<&'a Mode>,
 }
 
@@ -203,7 +203,7 @@ impl Check<'_> {
     fn run(&self, asked: &Attributes<'_>, wanted: &User) -> Result<User> {
         if let Some(Mode { name, .. }) = self.mode {
             let verb = format!("impersonate-on:{name}:{}", asked.verb);
-            self.authorizer.check(&Attributes { verb: &verb, ..*asked }, self.opinions)?;
+            self.authorizer.check(&Attributes { verb: &verb, ..*asked }, self.calls)?;
         }
         let mut user = wanted.clone();
         let account = split_account(&wanted.name);
@@ -250,7 +250,7 @@ impl Check<'_> {
         let attributes = Attributes::new(self.requestor, &verb, what);
         match reason {
             Some(reason) => Err(attributes.forbidden(reason)),
-            None => self.authorizer.check(&attributes, self.opinions),
+            None => self.authorizer.check(&attributes, self.calls),
         }
     }
 

@@ -33,6 +33,7 @@ use percent_encoding::percent_decode_str;
 pub use authenticate::{Authenticator, Peer};
 pub use authorize::{Attributes, Authorizer, Decision};
 pub use kontiki_base::user::*;
+#[doc(hidden)]
 pub use webhook::Opinions;
 
 /// The key in a user's extra data that identifies the credential.

@@ -1,29 +1,29 @@
 //! Webhook authorizers: servers that answer SubjectAccessReviews.
 //!
-//! Authorization is a synchronous function, which decisions on writes call in many places. A webhook that has to be asked
-//! first is noted in the [`Opinions`] of the request, and the answer is provisionally a denial. The caller then asks the
-//! webhooks and decides again ([`Opinions::settle`]), so that no provisional answer takes effect.
+//! Authorization is a synchronous function, which decisions on writes call in many places. The call to a webhook is
+//! deferred, and the answer is provisionally a denial. [`kontiki_outgoing::external::decide`] then makes the call and
+//! decides again, so that no provisional answer takes effect.
 
-use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use kontiki_api::cel::{self, MATCH_CONDITIONS_BUDGET, Program, RunError};
 use kontiki_api::codec::Target;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::Operator;
 use kontiki_base::metrics::add;
 use kontiki_base::traces::Trace;
-use kontiki_limits::compute;
 use kontiki_outgoing::callouts::{ATTEMPTS, CallError, Webhook};
-use parking_lot::Mutex;
+use kontiki_outgoing::external::{Calls, Question};
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use super::answers::{Answers, Key};
 use super::authorize::{self, Attributes};
+
+#[doc(hidden)]
+pub use kontiki_outgoing::external::Calls as Opinions;
 
 /// Answers are not cached if the attributes, which clients choose, or the reason have more bytes than this.
 const MAX_CACHED_BYTES: usize = 10_000;
@@ -67,86 +67,30 @@ pub struct Authority {
     pub answers: Answers<Arc<Opinion>>,
 }
 
-/// The answers of webhooks that a request has received, and the questions that are still open.
-#[derive(Default)]
-pub struct Opinions {
-    state: Mutex<State>,
-    trace: Option<Trace>,
-}
-
-#[derive(Default)]
-struct State {
-    known: HashMap<Key, Arc<Opinion>>,
-    open: Vec<Question>,
-}
-
-struct Question {
-    authority: Arc<Authority>,
-    key: Key,
-    spec: Value,
-    is_cached: bool,
-}
-
-impl Opinions {
-    /// `trace`: the span to which the calls belong.
-    pub fn new(trace: Option<Trace>) -> Opinions {
-        Opinions { trace, ..Opinions::default() }
-    }
-
-    /// Returns the webhook's opinion, or `None` if the webhook has to be asked.
-    pub(super) fn of(&self, authority: &Arc<Authority>, attributes: &Attributes<'_>) -> Option<Arc<Opinion>> {
+impl Authority {
+    /// Returns the webhook's opinion, or `None` if the webhook has to be asked. The call is then deferred.
+    pub(super) fn opinion(self: &Arc<Self>, attributes: &Attributes<'_>, calls: &Calls) -> Option<Arc<Opinion>> {
         let spec = spec(attributes);
-        match authority.applies(&spec) {
+        match self.applies(&spec) {
             Ok(true) => {}
             Ok(false) => return Some(Arc::new(Opinion::None(String::new()))),
-            Err(error) => return Some(Arc::new(authority.failed(error))),
+            Err(error) => return Some(Arc::new(self.failed(error))),
         }
         let text = spec.to_string();
-        let key: Key = Sha256::new_with_prefix(&authority.name).chain_update([0]).chain_update(&text).finalize().into();
-        let mut state = self.state.lock();
-        if let Some(opinion) = state.known.get(&key).cloned().or_else(|| authority.answers.cached(&key)) {
-            return Some(opinion);
+        let key: Key = Sha256::new_with_prefix(&self.name).chain_update([0]).chain_update(&text).finalize().into();
+        let known = calls.answer::<Arc<Opinion>>(&key).map(Arc::unwrap_or_clone).or_else(|| self.answers.cached(&key));
+        if known.is_none() {
+            calls.defer(Question::new(key, self.clone().ask_once(key, spec, calls.trace())));
         }
-        if !state.open.iter().any(|question| question.key == key) {
-            let controlled = spec.at(&["resourceAttributes"]).or_else(|| spec.at(&["nonResourceAttributes"]));
-            let is_cached = controlled.is_none_or(|of| of.to_string().len() < MAX_CACHED_BYTES);
-            state.open.push(Question { authority: authority.clone(), key, spec, is_cached });
-        }
-        None
+        known
     }
 
-    /// Whether a decision since the last [`Opinions::fetch`] is provisional.
-    pub fn are_missing(&self) -> bool {
-        !self.state.lock().open.is_empty()
-    }
-
-    /// Asks the webhooks whose opinions were missing. Returns false if there were none: the decision is final.
-    pub async fn fetch(&self) -> bool {
-        let open = std::mem::take(&mut self.state.lock().open);
-        if open.is_empty() {
-            return false;
-        }
-        let answers = compute::wait(join_all(open.into_iter().map(|question| question.ask(self.trace)))).await;
-        self.state.lock().known.extend(answers);
-        true
-    }
-
-    /// Repeats a decision until no webhook has to be asked.
-    pub async fn settle<T>(&self, mut decide: impl FnMut() -> T) -> T {
-        loop {
-            let outcome = decide();
-            if !self.fetch().await {
-                return outcome;
-            }
-        }
-    }
-}
-
-impl Question {
-    async fn ask(self, trace: Option<Trace>) -> (Key, Arc<Opinion>) {
-        let Question { authority, key, spec, is_cached } = self;
-        let asked = authority.clone();
-        let answer = authority.answers.get(key, || async move {
+    /// Shares the call with other requests, and caches the answer.
+    async fn ask_once(self: Arc<Self>, key: Key, spec: Value, trace: Option<Trace>) -> Arc<Opinion> {
+        let controlled = spec.at(&["resourceAttributes"]).or_else(|| spec.at(&["nonResourceAttributes"]));
+        let is_cached = controlled.is_none_or(|of| of.to_string().len() < MAX_CACHED_BYTES);
+        let asked = self.clone();
+        let answer = self.answers.get(key, || async move {
             let opinion = asked.ask(spec, trace).await;
             let lifetime = match &opinion {
                 _ if !is_cached => Duration::ZERO,
@@ -159,12 +103,9 @@ impl Question {
             };
             (Arc::new(opinion), lifetime)
         });
-        let answer = answer.await;
-        (key, answer.unwrap_or_else(|| Arc::new(authority.failed("the webhook call was cancelled".into()))))
+        answer.await.unwrap_or_else(|| Arc::new(self.failed("the webhook call was cancelled".into())))
     }
-}
 
-impl Authority {
     /// Evaluates the match conditions. If one is false, errors of the others are ignored.
     fn applies(&self, spec: &Value) -> Result<bool, String> {
         if self.conditions.is_empty() {
@@ -447,9 +388,9 @@ mod tests {
 
     /// Asks whether anybody may get a path.
     async fn ask(authority: &Arc<Authority>, path: String) -> (String, Option<Arc<Opinion>>) {
-        let (opinions, user) = (Opinions::default(), User::default());
+        let (calls, user) = (Calls::default(), User::default());
         let asked = Attributes::new(&user, "get", authorize::Target::Path(&path));
-        let opinion = opinions.settle(|| opinions.of(authority, &asked)).await;
+        let opinion = calls.decide(|| authority.opinion(&asked, &calls)).await.unwrap();
         (path, opinion)
     }
 

@@ -1,10 +1,8 @@
-//! Conversion between API versions: the version of the request and the storage version.
+//! Conversion of objects between API versions.
 //!
-//! Conversion is a function for built-in types and for custom types without a conversion webhook. Writes call
-//! conversion webhooks through [`super::outside`]. Reads convert many objects in one call before they return them
-//! ([`super::versions::prepare`]).
+//! Conversion is a function for built-in types and for custom types without a conversion webhook. Decisions call
+//! conversion webhooks for one object ([`Converter`]). Reads convert many objects in one [`Call`].
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,97 +14,94 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_base::traces::Trace;
 use kontiki_limits::compute;
-use kontiki_outgoing::callouts::{CallError, Callouts, Webhook};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::Request;
-use super::outside::{Decided, Question};
-use super::versions::has_converter;
+use crate::callouts::{CallError, Callouts, Webhook};
+use crate::external::{Calls, Decided, Key, Question, Undecided};
 
 /// Timeout of a conversion webhook, the same as in kube-apiserver.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Converts an object of any version to the working version, in which writes validate it. For built-in types that is
-/// the storage version. For custom types it is the version of the request, whose schema has the validation rules.
-pub fn to_working(request: &Request, resource: &Resource, mut object: Value) -> Decided<Value> {
-    match request.resource.custom() {
-        None => {
-            resource.rules().to_storage(&mut object);
-            Ok(object)
+/// Converts single objects within a decision.
+#[derive(Clone, Copy)]
+pub struct Converter<'a> {
+    pub callouts: &'a Callouts,
+    pub calls: &'a Calls,
+    /// The resource of the request.
+    pub requested: &'a Resource,
+}
+
+impl Converter<'_> {
+    /// Converts an object of any version to the working version, in which writes validate it. For built-in types that is
+    /// the storage version. For custom types it is the version of the request, whose schema has the validation rules.
+    pub fn to_working(self, resource: &Resource, mut object: Value) -> Decided<Value> {
+        match self.requested.custom() {
+            None => {
+                resource.rules().to_storage(&mut object);
+                Ok(object)
+            }
+            Some(version) => self.to_custom(resource, version, object),
         }
-        Some(version) => convert(request, resource, version, object),
     }
-}
 
-/// Converts an object from the working version to the storage version.
-pub fn to_stored<'o>(request: &Request, object: &'o Value) -> Decided<Cow<'o, Value>> {
-    match request.resource.custom_stored() {
-        Some(stored) if object["apiVersion"] != stored.api_version() => {
-            convert(request, &request.resource, stored, object.clone()).map(Cow::Owned)
+    /// Converts a stored object to any version of its type.
+    pub fn to_version(self, resource: &Resource, mut object: Value) -> Decided<Value> {
+        match resource.custom() {
+            None if resource.is_stored_version() => Ok(object),
+            None => {
+                resource.rules().from_storage(&mut object, &resource.version);
+                Ok(object)
+            }
+            Some(version) => self.to_custom(resource, version, object),
         }
-        _ => Ok(Cow::Borrowed(object)),
     }
-}
 
-/// Converts a stored object to the working version.
-pub fn from_stored(request: &Request, mut object: Value) -> Decided<Value> {
-    let resource = &request.resource;
-    let Some((version, definition)) = resource.custom().zip(resource.definition()) else { return Ok(object) };
-    // Decode as for reads: apply defaults of fields that were added after the object was stored.
-    definition.refresh(&mut object);
-    convert(request, resource, version, object)
-}
-
-/// Converts a stored object to any version of its type.
-pub fn to_version(request: &Request, resource: &Resource, mut object: Value) -> Decided<Value> {
-    match resource.custom() {
-        None if resource.is_stored_version() => Ok(object),
-        None => {
-            resource.rules().from_storage(&mut object, &resource.version);
-            Ok(object)
+    /// Converts a custom resource to another version.
+    pub fn to_custom(self, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
+        if object["apiVersion"] == version.api_version() {
+            return Ok(object);
         }
-        Some(version) => convert(request, resource, version, object),
+        if webhook_of(resource).is_none() {
+            version.convert(&mut object);
+            return Ok(object);
+        }
+        Ok(pruned(version, self.unpruned(resource, version, object)?)?)
+    }
+
+    /// Converts a custom resource to another version, and keeps the fields that this version lacks. Field management
+    /// converts an applied object to the versions of its managers and back.
+    pub fn unpruned(self, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
+        let Some(configuration) = webhook_of(resource) else {
+            object.set(&["apiVersion"], version.api_version());
+            return Ok(object);
+        };
+        let mut key = Sha256::new();
+        for part in [configuration, &object, &version.api_version().into()] {
+            key.update(part.to_string());
+        }
+        let key: Key = key.finalize().into();
+        let Some(answer) = self.calls.answer::<Result<Vec<Value>>>(&key) else {
+            let call = Call { trace: self.calls.trace(), ..Call::new(self.callouts, configuration, version) };
+            return Err(Undecided::Asks(vec![Question::new(key, async move { call.unpruned(vec![object]).await })]));
+        };
+        let converted = (*answer).as_ref().map_err(ApiError::clone)?.first().cloned();
+        converted.ok_or_else(|| ApiError::internal("the conversion webhook returned no object").into())
     }
 }
 
-fn convert(request: &Request, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
-    if object["apiVersion"] == version.api_version() {
-        return Ok(object);
+/// Returns `spec.conversion.webhook` of a custom type that has a conversion webhook.
+fn webhook_of(resource: &Resource) -> Option<&Value> {
+    match &resource.definition()?.conversion {
+        Conversion::Webhook(configuration) => Some(configuration),
+        _ => None,
     }
-    if !has_converter(resource) {
-        version.convert(&mut object);
-        return Ok(object);
-    }
-    Ok(pruned(version, unpruned(request, resource, version, object)?)?)
 }
 
 /// Prunes the response of a webhook to the schema of its version.
 fn pruned(version: &Version, mut object: Value) -> Result<Value> {
     version.conform(&mut object).map_err(failed)?;
     Ok(object)
-}
-
-/// Converts a custom resource to another version, and keeps the fields that this version lacks. Field management
-/// converts an applied object to the versions of its managers and back.
-pub fn unpruned(request: &Request, resource: &Resource, version: &Arc<Version>, mut object: Value) -> Decided<Value> {
-    let Some(Conversion::Webhook(configuration)) = resource.definition().map(|definition| &definition.conversion)
-    else {
-        object.set(&["apiVersion"], version.api_version());
-        return Ok(object);
-    };
-    let mut key = Sha256::new();
-    for part in [configuration, &object, &version.api_version().into()] {
-        key.update(part.to_string());
-    }
-    let call = Call { trace: request.trace, ..Call::new(&request.context.callouts, configuration, version) };
-    let answer =
-        request.ask(vec![Question::new(key.finalize().into(), async move { call.unpruned(vec![object]).await })])?;
-    match answer.first().map(|objects: &Arc<Result<Vec<Value>>>| &**objects) {
-        Some(Ok(objects)) => objects.first().cloned().ok_or_else(|| ApiError::internal("nothing was converted").into()),
-        Some(Err(error)) => Err(error.clone().into()),
-        None => Err(ApiError::internal("nothing was converted").into()),
-    }
 }
 
 /// Converts objects to one version by calling a webhook.

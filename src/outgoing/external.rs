@@ -1,13 +1,15 @@
-//! External calls that a write depends on: admission and conversion webhooks.
+//! External calls that a decision depends on: authorization, admission and conversion webhooks.
 //!
-//! A synchronous function plans a write from a view, and may run several times until the write is committed. To request
-//! external calls, it returns [`Undecided::Asks`]. [`super::commit::carry_out`] makes the calls, without occupying the
-//! compute pool, and runs the function again. Responses are cached for the duration of the request by the content of
-//! the call, so that a retry after a conflict doesn't repeat the call.
+//! A decision is a synchronous function. [`decide`] runs it, makes the calls whose answers it lacked, without occupying
+//! the compute pool, and runs it again. A function that can't go on without an answer returns [`Undecided::Asks`]
+//! ([`Calls::ask`]). An authorizer, whose callers expect a verdict, denies provisionally instead ([`Calls::defer`]), and
+//! whatever the function then returns is discarded.
+//!
+//! Answers are kept for the duration of the request by the content of the call, so that a retry after a conflict doesn't
+//! repeat the call.
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +17,16 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use kontiki_api::codec::bounds::TooDeep;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_base::request::TIMED_OUT;
+use kontiki_base::traces::Trace;
 use kontiki_limits::compute;
-use kontiki_store::TIMED_OUT;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::Request;
+/// Maximum rounds of calls for one decision. Calls that depend on each other take a round each: a mutating webhook that
+/// is reinvoked and needs conversions takes eight, and each parameter of a policy can take one. A decision that needs
+/// more asks something new every time.
+pub const MAX_ROUNDS: usize = 10_000;
 
 /// Hash of everything that a call sends, including its receiver.
 pub type Key = [u8; 32];
@@ -39,7 +46,9 @@ impl Undecided {
     pub fn into_error(self) -> ApiError {
         match self {
             Undecided::Refused(error) => error,
-            Undecided::Asks(_) => ApiError::internal("the decision depends on an answer that nobody asks for"),
+            Undecided::Asks(_) => {
+                ApiError::internal("this operation can't call a webhook, but needs the answer of one")
+            }
         }
     }
 }
@@ -77,57 +86,182 @@ impl Question {
     }
 }
 
-/// Cached responses to the external calls of a request.
+/// The external calls of a request.
 #[derive(Default)]
-pub struct Answers {
-    replies: HashMap<Key, Reply>,
-    /// The time that the request has waited for them.
-    pub waited: Duration,
+pub struct Calls {
+    state: Mutex<State>,
+    trace: Option<Trace>,
 }
 
-/// Maximum rounds of external calls. A function that needs more depends on something that changes every time.
-pub const MAX_ROUNDS: usize = 1000;
+#[derive(Default)]
+struct State {
+    answers: HashMap<Key, Reply>,
+    deferred: Vec<Question>,
+    waited: Duration,
+}
 
-impl Answers {
-    /// Makes all calls concurrently.
-    pub async fn fetch(&mut self, questions: Vec<Question>, deadline: Instant) -> Result<()> {
-        let calls: Vec<_> = questions.into_iter().map(|question| question.call).collect();
-        let began = Instant::now();
-        let answered = timeout_at(deadline, compute::wait(join_all(calls))).await;
-        self.waited += began.elapsed();
-        self.replies.extend(answered.map_err(|_| ApiError::timeout(TIMED_OUT))?);
-        Ok(())
+impl AsRef<Calls> for Calls {
+    fn as_ref(&self) -> &Calls {
+        self
     }
 }
 
-impl Request {
-    /// Runs a function that writes nothing, and makes the external calls that it requests.
-    pub async fn settle<T>(&mut self, mut decide: impl FnMut(&mut Request) -> Decided<T>) -> Result<T> {
-        let remarks = self.remarks();
-        for _ in 0..MAX_ROUNDS {
-            let outcome = decide(self);
-            if self.opinions.fetch().await {
-                self.forget_since(remarks);
-                continue;
-            }
-            match outcome {
-                Ok(outcome) => return Ok(outcome),
-                Err(Undecided::Refused(error)) => return Err(error),
-                Err(Undecided::Asks(questions)) => self.answers.fetch(questions, self.deadline).await?,
-            }
-            self.forget_since(remarks);
-        }
-        Err(ApiError::internal("the request asks for answers without end"))
+impl Calls {
+    /// `trace`: the span to which the calls belong.
+    pub fn new(trace: Option<Trace>) -> Calls {
+        Calls { trace, ..Calls::default() }
     }
 
-    /// Returns the cached responses to these calls, in the same order. Requests the missing ones, if any.
-    pub fn ask<T: Send + Sync + 'static>(&self, questions: Vec<Question>) -> Decided<Vec<Arc<T>>> {
-        let known = |question: &Question| self.answers.replies.get(&question.key)?.clone().downcast().ok();
-        if let Some(answers) = questions.iter().map(known).collect() {
+    pub fn trace(&self) -> Option<Trace> {
+        self.trace
+    }
+
+    /// The time spent on the calls of [`Calls::ask`]. Like kube-apiserver, latency metrics exclude admission webhooks,
+    /// but not authorizers.
+    pub fn waited(&self) -> Duration {
+        self.state.lock().waited
+    }
+
+    /// Returns the answer to a call that has been made.
+    pub fn answer<T: Send + Sync + 'static>(&self, key: &Key) -> Option<Arc<T>> {
+        self.state.lock().answers.get(key)?.clone().downcast().ok()
+    }
+
+    /// Returns the answers to these calls, in the same order, or requests the missing ones.
+    pub fn ask<T: Send + Sync + 'static>(&self, mut questions: Vec<Question>) -> Decided<Vec<Arc<T>>> {
+        if let Some(answers) = questions.iter().map(|question| self.answer(&question.key)).collect() {
             return Ok(answers);
         }
-        Err(Undecided::Asks(
-            questions.into_iter().filter(|question| !self.answers.replies.contains_key(&question.key)).collect(),
-        ))
+        let state = self.state.lock();
+        questions.retain(|question| !state.answers.contains_key(&question.key));
+        Err(Undecided::Asks(questions))
+    }
+
+    /// Requests a call without ending the decision, which becomes provisional.
+    pub fn defer(&self, question: Question) {
+        let deferred = &mut self.state.lock().deferred;
+        if !deferred.iter().any(|other| other.key == question.key) {
+            deferred.push(question);
+        }
+    }
+
+    /// Whether the answers to deferred calls are missing, so that the decision is provisional.
+    pub fn are_missing(&self) -> bool {
+        !self.state.lock().deferred.is_empty()
+    }
+
+    /// Makes the deferred calls. Returns false if there were none: the decision is final.
+    pub async fn fetch(&self) -> bool {
+        let deferred = std::mem::take(&mut self.state.lock().deferred);
+        if deferred.is_empty() {
+            return false;
+        }
+        self.make(deferred).await;
+        true
+    }
+
+    /// Makes calls concurrently.
+    async fn make(&self, questions: Vec<Question>) {
+        let answers = compute::wait(join_all(questions.into_iter().map(|question| question.call))).await;
+        self.state.lock().answers.extend(answers);
+    }
+
+    /// Makes the calls of [`Undecided::Asks`].
+    pub async fn make_until(&self, questions: Vec<Question>, deadline: Option<Instant>) -> Result<()> {
+        let (began, made) = (Instant::now(), self.make(questions));
+        let Some(deadline) = deadline else {
+            made.await;
+            return Ok(());
+        };
+        let made = timeout_at(deadline, made).await;
+        self.state.lock().waited += began.elapsed();
+        made.map_err(|_| ApiError::timeout(TIMED_OUT))
+    }
+
+    /// [`decide`] for a function that only defers calls.
+    pub async fn decide<T>(&self, mut decision: impl FnMut() -> T) -> Result<T> {
+        decide(&mut &*self, None, |_| Ok(decision())).await
+    }
+
+    /// The first release's form of [`Calls::decide`]. In place of an error, it returns the provisional outcome.
+    #[doc(hidden)]
+    pub async fn settle<T>(&self, mut decide: impl FnMut() -> T) -> T {
+        self.decide(&mut decide).await.unwrap_or_else(|_| decide())
+    }
+}
+
+/// Repeats a decision until it has all answers that it needs.
+///
+/// # Errors
+/// The decision is a refusal, the deadline passes, or [`MAX_ROUNDS`] don't suffice.
+pub async fn decide<R: AsRef<Calls>, T>(
+    request: &mut R,
+    deadline: Option<Instant>,
+    mut decision: impl FnMut(&mut R) -> Decided<T>,
+) -> Result<T> {
+    for _ in 0..MAX_ROUNDS {
+        let outcome = decision(request);
+        let calls: &Calls = (*request).as_ref();
+        // Also the calls that a provisional decision requests are discarded: it may have chosen the wrong webhooks.
+        if calls.fetch().await {
+            continue;
+        }
+        match outcome {
+            Ok(outcome) => return Ok(outcome),
+            Err(Undecided::Refused(error)) => return Err(error),
+            Err(Undecided::Asks(questions)) => calls.make_until(questions, deadline).await?,
+        }
+    }
+    Err(ApiError::internal(format!("the request needs more than {MAX_ROUNDS} consecutive calls to webhooks")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn question(number: usize) -> Question {
+        let mut key = Key::default();
+        key[..8].copy_from_slice(&(number as u64).to_be_bytes());
+        Question::new(key, async move { number + 1 })
+    }
+
+    #[tokio::test]
+    async fn each_call_of_a_chain_is_made_once() {
+        let mut rounds = 0;
+        let chain = |calls: &mut Calls| {
+            rounds += 1;
+            (0..200).try_fold(0, |number, _| Ok(*calls.ask::<usize>(vec![question(number)])?[0]))
+        };
+        assert_eq!(decide(&mut Calls::default(), None, chain).await.unwrap(), 200);
+        assert_eq!(rounds, 201);
+    }
+
+    #[tokio::test]
+    async fn calls_of_a_provisional_decision_are_not_made() {
+        let mut calls = Calls::default();
+        let decision = |calls: &mut Calls| match calls.answer::<usize>(&question(1).key) {
+            Some(answer) => Ok(*answer),
+            None => {
+                calls.defer(question(1));
+                Err(Undecided::Asks(vec![question(7)]))
+            }
+        };
+        assert_eq!(decide(&mut calls, None, decision).await.unwrap(), 2);
+        assert_eq!(calls.answer::<usize>(&question(7).key), None);
+    }
+
+    #[tokio::test]
+    async fn decision_that_always_asks_something_new_fails() {
+        let (calls, mut numbers) = (Calls::default(), 0..);
+        let error = calls.decide(|| calls.defer(question(numbers.next().unwrap()))).await.unwrap_err();
+        assert!(error.message.ends_with("more than 10000 consecutive calls to webhooks"), "{}", error.message);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_end_at_the_deadline() {
+        let (mut calls, timeout) = (Calls::default(), Duration::from_secs(3));
+        let silent = |calls: &mut Calls| calls.ask::<()>(vec![Question::new([0; 32], std::future::pending::<()>())]);
+        let error = decide(&mut calls, Some(Instant::now() + timeout), silent).await.unwrap_err();
+        assert_eq!((error.code, calls.waited()), (504, timeout));
     }
 }

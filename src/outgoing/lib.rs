@@ -3,11 +3,15 @@
 //! `egress` opens sockets, directly or through the proxies of a replica's configuration. `client` is the HTTP client on top of
 //! it, and `credentials::tls` its TLS setup. `services` finds the endpoints of services in the store. `callouts` sends reviews to
 //! webhooks, `session` keeps their credentials current, and `grpc` calls plugins on this machine.
+//!
+//! `external` repeats a decision until it has the answers of webhooks, and `conversion` converts objects between versions.
 
 pub mod callouts;
 pub mod client;
+pub mod conversion;
 pub mod credentials;
 pub mod egress;
+pub mod external;
 pub mod grpc;
 #[doc(hidden)]
 pub mod released;

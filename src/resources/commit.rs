@@ -11,14 +11,17 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_base::traces::Span;
 use kontiki_limits::{Owner, compute};
+use kontiki_outgoing::external::{Decided, Undecided};
 use kontiki_storage::{Condition, Key, Outcome, Record, Revision, Transaction, View, Write};
 use kontiki_store::{TIMED_OUT, rules};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::outside::{Decided, MAX_ROUNDS, Undecided};
 use super::{Answer, Object, Request};
 use crate::resources::versions::Source;
+
+#[doc(hidden)]
+pub use self::commit as carry_out;
 
 /// The span of planning a write: defaults, admission and validation, with the webhooks that they wait for.
 const ADMISSION: &str = "admission";
@@ -73,43 +76,30 @@ impl Plan {
 }
 
 /// Plans and proposes a write, and retries on conflict until it is committed, refused, or the deadline passes.
-pub async fn carry_out(
+pub async fn commit(
     request: &mut Request,
     dry_run: bool,
     mut decide: impl FnMut(&mut Request, &View) -> Decided<Plan>,
 ) -> Result<Answer> {
     let (replica, resource) = (request.context.replica.clone(), request.resource.clone());
-    let remarks = request.remarks();
+    let checkpoint = request.checkpoint();
     let mut view = replica.store().view();
     let mut fresh = false;
-    let mut rounds = 0;
     let mut admission = Span::begin(request.trace, ADMISSION);
     loop {
-        let outcome = compute::decide(&resource.table, || decide(request, &view));
-        if request.opinions.fetch().await {
-            request.forget_since(remarks);
-            continue;
-        }
-        let plan = match outcome {
-            Ok(plan) => Ok(plan),
-            Err(Undecided::Refused(error)) => Err(error),
-            Err(Undecided::Asks(questions)) => {
-                rounds += 1;
-                if rounds > MAX_ROUNDS {
-                    return Err(ApiError::internal("the write asks for answers without end"));
-                }
-                request.answers.fetch(questions, request.deadline).await?;
-                request.forget_since(remarks);
-                continue;
-            }
+        // A refusal, unlike a timeout, is only returned once the view is known to be up to date.
+        let attempt = |request: &mut Request| match compute::decide(&resource.table, || decide(request, &view)) {
+            Err(Undecided::Refused(error)) => Ok(Err(error)),
+            planned => planned.map(Ok),
         };
+        let plan = request.decide(attempt).await?;
         let writes = plan.as_ref().is_ok_and(|plan| !plan.transaction.writes.is_empty()) && !dry_run;
         if !writes && !fresh {
             let now = request.fresh_view().await?;
             fresh = true;
             if request.renew_resource()? || now.revision() != view.revision() {
                 view = now;
-                request.forget_since(remarks);
+                request.roll_back(checkpoint);
                 continue;
             }
         }
@@ -117,7 +107,7 @@ pub async fn carry_out(
         if !writes {
             return answer(request, plan.reply, plan.unchanged);
         }
-        plan.transaction.conditions.extend(premises(request, &view));
+        plan.transaction.conditions.extend(preconditions(request, &view));
         drop(std::mem::take(&mut admission));
         let begun = Instant::now();
         let proposal = Span::begin(request.trace, "propose");
@@ -136,11 +126,13 @@ pub async fn carry_out(
                 admission = Span::begin(request.trace, ADMISSION);
                 view = request.fresh_view().await?;
                 fresh = true;
-                request.forget_since(remarks);
+                request.roll_back(checkpoint);
                 request.renew_resource()?;
             }
             outcome @ (Outcome::Compacted { .. } | Outcome::TooOld) => {
-                return Err(ApiError::internal(format!("a write came out as {outcome:?}")));
+                return Err(ApiError::internal(format!(
+                    "the store gave an unexpected result for a write: {outcome:?}"
+                )));
             }
         }
     }
@@ -149,7 +141,7 @@ pub async fn carry_out(
 /// Conditions on what every decision depends on: the rules of the cluster, the namespace and its labels, and the
 /// definition of a custom type. If the namespace or the definition were deleted before the commit, nothing would delete
 /// a new object.
-fn premises(request: &Request, view: &View) -> impl Iterator<Item = Condition> {
+fn preconditions(request: &Request, view: &View) -> impl Iterator<Item = Condition> {
     let resource = &request.resource;
     let namespace = resource.namespaced.then(|| view.get(&format!("namespaces/{}", request.namespace()))).flatten();
     let namespace = namespace.map(|record| Condition::At(record.key.clone(), record.modified));
@@ -168,7 +160,8 @@ fn answer(request: &Request, reply: Reply, revision: Option<Revision>) -> Result
         }
         (Reply::Stored { code, value, .. }, None) => {
             let read = serde_json::from_slice(&value);
-            let mut object: Value = read.map_err(|e| ApiError::internal(format!("an object as written: {e}")))?;
+            let mut object: Value =
+                read.map_err(|e| ApiError::internal(format!("the encoded object can't be decoded: {e}")))?;
             object.take_at(&["metadata", "resourceVersion"]);
             request.resource.rules().from_storage(&mut object, &request.resource.version);
             (code, Object::Made(object))

@@ -19,9 +19,9 @@ use kontiki_storage::View;
 use kontiki_store::{decode_stored, place};
 use serde_json::{Value, json};
 
+use super::admission::{self, Operation};
 use super::list::int;
 use super::{Answer, Request};
-use crate::admission::{self, Operation};
 use crate::proxy::{self, ClientRequest, Kubelet, Streams, Target, Via, check_address, resolve_checked};
 use crate::resources::respond::Body;
 
@@ -32,7 +32,7 @@ pub fn connects(info: &RequestInfo) -> bool {
 
 pub async fn connect(request: &mut Request) -> Result<Answer> {
     let Some(client) = request.client.take() else {
-        return Err(ApiError::internal("a request that connects has lost its connection"));
+        return Err(ApiError::internal("the client's connection is missing from a request for a connect subresource"));
     };
     if request.info.subresource == "log" {
         return Ok(logs(request, *client).await?.map_or(Answer::Nothing, Answer::Response));
@@ -59,7 +59,7 @@ async fn admit(request: &mut Request) -> Result<()> {
         admission::mutate(request, &view, write, &mut options)?;
         admission::validate(request, &view, write, &options).map(drop)
     };
-    request.settle(admit).await
+    request.decide(admit).await
 }
 
 /// Converts the query to an object of the subresource's kind, such as `PodExecOptions` or `ServiceProxyOptions`.
@@ -247,7 +247,7 @@ async fn may_create(request: &Request) -> Result<()> {
     if asked.verb == "create" || !request.gates().is_on(Gate::AuthorizePodWebsocketUpgradeCreatePermission) {
         return Ok(());
     }
-    match request.opinions.settle(|| request.authorize(&Attributes { verb: "create", ..asked })).await {
+    match request.calls.decide(|| request.authorize(&Attributes { verb: "create", ..asked })).await? {
         Decision::Allow(_) => Ok(()),
         Decision::Deny(denial) => {
             Err(ApiError::forbidden(&request.resource.group, &request.resource.plural, request.name(), denial.reason))

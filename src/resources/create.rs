@@ -7,30 +7,33 @@ use kontiki_api::object::Fields;
 use kontiki_api::time::unix_now;
 use kontiki_auth::{Attributes, User};
 use kontiki_base::request::Verb;
+use kontiki_base::request::seed::{self, Purpose};
+use kontiki_outgoing::external::Decided;
 use kontiki_storage::{Condition, Key, View};
 use kontiki_store::{check_growth, key};
-use rand::Rng;
 use serde_json::Value;
 
-use super::commit::{Plan, Reply, carry_out};
+use super::admission::{self, Operation};
+use super::commit::{Plan, Reply, commit};
 use super::options::WriteOptions;
-use super::outside::Decided;
-use super::subresource::Face;
-use super::{Answer, Purpose, Request, convert, fields, input, target};
-use crate::admission::{self, Operation};
+use super::subresource::Strategy;
+use super::{Answer, Request, convert, fields, input, target};
 use crate::resources::kinds::devices;
 use crate::resources::kinds::services;
+
+#[doc(hidden)]
+pub use kontiki_base::request::seed::{generate_name as generated, new_uid};
 
 pub async fn create(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
     let mut first = Some(read(request, &options)?);
-    carry_out(request, options.dry_run, |request, view| {
+    commit(request, options.dry_run, |request, view| {
         let mut object = match first.take() {
             Some(object) => object,
             None => again(request, |request| read(request, &options))?,
         };
         object = convert::to_working(request, &request.resource, object)?;
-        fields::manage(request, &options, Face::Main, None, &mut object)?;
+        fields::manage(request, &options, Strategy::Main, None, &mut object)?;
         decide(request, view, &options, object)
     })
     .await
@@ -38,9 +41,9 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
 
 /// Runs a step again without repeating its warnings and audit annotations.
 pub fn again<T>(request: &mut Request, make: impl FnOnce(&mut Request) -> Result<T>) -> Result<T> {
-    let remarks = request.remarks();
+    let checkpoint = request.checkpoint();
     let made = make(request);
-    request.forget_since(remarks);
+    request.roll_back(checkpoint);
     made
 }
 
@@ -65,9 +68,9 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     let write = admission::Write { operation: Operation::Create, old: None };
     let admitted = admission::mutate(request, view, write, &mut object)?;
     input::single_owners(&mut object, true, &mut request.warnings);
-    object.set(&["metadata", "uid"], new_uid(&mut request.draw.random(Purpose::Uid)));
-    object.set(&["metadata", "creationTimestamp"], request.draw.now());
-    draw_name(request, view, rules, &mut object);
+    object.set(&["metadata", "uid"], seed::new_uid(&mut request.seed.random(Purpose::Uid)));
+    object.set(&["metadata", "creationTimestamp"], request.seed.now());
+    choose_name(request, view, rules, &mut object);
     input::agree_on_namespace(request, &mut object)?;
     let claims = services::create(request, view, &mut object, options.dry_run)?;
     let gates = request.gates();
@@ -85,7 +88,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     rules.validate(&object, &mut errors);
     devices::check_new(request, view, &object, &mut errors);
     request.context.types.check_new(&resource, view, &name, &mut errors);
-    let texts = input::texts(request, Face::Main, &Texts::default());
+    let texts = input::texts(request, Strategy::Main, &Texts::default());
     if !errors.is_empty() {
         texts.show(&mut errors);
         return Err(request.invalid(&name, None, errors).into());
@@ -128,7 +131,7 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
 }
 
 /// Generates a name for an object that has only `generateName`.
-fn draw_name(request: &Request, view: &View, rules: &dyn Kind, object: &mut Value) {
+fn choose_name(request: &Request, view: &View, rules: &dyn Kind, object: &mut Value) {
     let prefix = object.text_at(&["metadata", "generateName"]).to_owned();
     if prefix.is_empty() || !object.text_at(&["metadata", "name"]).is_empty() {
         return;
@@ -137,9 +140,9 @@ fn draw_name(request: &Request, view: &View, rules: &dyn Kind, object: &mut Valu
         return object.set(&["metadata", "name"], prefix);
     }
     let namespace = object.text_at(&["metadata", "namespace"]).to_owned();
-    let mut random = request.draw.random(Purpose::Name);
+    let mut random = request.seed.random(Purpose::Name);
     for _ in 0..MAX_NAME_ATTEMPTS {
-        let name = generated(&prefix, &mut random);
+        let name = seed::generate_name(&prefix, &mut random);
         let taken = view.get(key(&request.resource, &namespace, &name).as_str()).is_some();
         object.set(&["metadata", "name"], name);
         if !taken {
@@ -162,24 +165,6 @@ fn taken(request: &Request, view: &View, key: &Key, object: &Value, name: &str) 
     error
 }
 
-/// Alphabet of the random suffix, without vowels and characters that look alike.
-const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-const MAX_PREFIX_BYTES: usize = 58;
-
-/// Generates a name with this prefix that is probably unused.
-pub fn generated(prefix: &str, random: &mut impl Rng) -> String {
-    let mut end = prefix.len().min(MAX_PREFIX_BYTES);
-    while !prefix.is_char_boundary(end) {
-        end -= 1;
-    }
-    let suffix = (0..5).map(|_| char::from(ALPHABET[random.random_range(0..ALPHABET.len())]));
-    prefix[..end].chars().chain(suffix).collect()
-}
-
-pub fn new_uid(random: &mut impl Rng) -> String {
-    uuid::Builder::from_random_bytes(random.random()).into_uuid().to_string()
-}
-
 /// Parses `metadata.resourceVersion` as upstream does.
 pub fn parse_version(text: &str) -> Result<u64> {
     super::list::uint("", text).map_err(|_| {
@@ -196,17 +181,4 @@ pub fn expiry(request: &Request) -> Option<u64> {
     Some(request.context.settings.event_ttl.as_secs())
         .filter(|seconds| *seconds > 0)
         .map(|seconds| unix_now() + seconds)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn generated_names_have_a_five_character_suffix() {
-        let name = generated("web-", &mut rand::rng());
-        assert_eq!((name.len(), &name[..4]), (9, "web-"));
-        assert!(name[4..].bytes().all(|b| ALPHABET.contains(&b)), "{name}");
-        assert_eq!(generated(&"é".repeat(40), &mut rand::rng()).chars().count(), 29 + 5);
-    }
 }

@@ -4,22 +4,25 @@ use std::sync::Arc;
 
 use kontiki_api::codec::encode_for_store;
 use kontiki_api::error::{ApiError, Result};
-use kontiki_api::kinds::Kind;
 use kontiki_api::kinds::apiextensions::status::{self, CLEANUP, Deletion};
+use kontiki_api::kinds::{Kind, meta};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_auth::Attributes;
+use kontiki_outgoing::external::Decided;
 use kontiki_storage::{Condition, Record, Transaction, View};
 use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 
-use super::commit::{Plan, Reply, carry_out};
+use super::admission::{self, Operation};
+use super::commit::{Plan, Reply, commit};
 use super::options::{DeleteOptions, Propagation};
-use super::outside::Decided;
 use super::{Answer, Request, convert, input};
-use crate::admission::{self, Operation};
 use crate::resources::kinds::services;
 use crate::resources::registry::DEFINITIONS;
+
+#[doc(hidden)]
+pub use {self::delete_object as carry, kontiki_api::kinds::meta::mark_deleted};
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -30,13 +33,13 @@ pub async fn delete(request: &mut Request) -> Result<Answer> {
     if let Some(why) = request.resource.rules().undeletable(request.name()) {
         return Err(ApiError::forbidden(&request.resource.group, &request.resource.plural, request.name(), why));
     }
-    carry(request, options).await
+    delete_object(request, options).await
 }
 
 /// Deletes the object at the requested path.
-pub async fn carry(request: &mut Request, mut options: DeleteOptions) -> Result<Answer> {
+pub async fn delete_object(request: &mut Request, mut options: DeleteOptions) -> Result<Answer> {
     let mut next = Next::Nothing;
-    let answer = carry_out(request, options.dry_run, |request, view| {
+    let answer = commit(request, options.dry_run, |request, view| {
         let (plan, then) = decide(request, view, &options)?;
         next = then;
         Ok(plan)
@@ -48,7 +51,7 @@ pub async fn carry(request: &mut Request, mut options: DeleteOptions) -> Result<
     // The grace period is zero, so delete the object now. The mark is a write of its own, so that watchers see the
     // reason for the deletion.
     options.version = None;
-    match carry_out(request, false, |request, view| Ok(decide(request, view, &options)?.0)).await {
+    match commit(request, false, |request, view| Ok(decide(request, view, &options)?.0)).await {
         Err(error) if error.code == 404 => Ok(answer),
         other => other,
     }
@@ -105,7 +108,7 @@ fn decide(request: &mut Request, view: &View, options: &DeleteOptions) -> Decide
         terminate_definition(&mut object);
         (mark(request, record, &object, 200)?, Next::Nothing)
     } else {
-        remove(request, &record.clone(), object, options)?
+        remove(request, record, object, options)?
     };
     plan.join(admitted);
     Ok((plan, next))
@@ -154,7 +157,7 @@ pub fn remove(
         Some(0) if !held => Ok((mark(request, record, &object, 200)?, Next::Remove)),
         Some(_) => Ok((mark(request, record, &object, code)?, Next::Nothing)),
         None if held => {
-            mark_deleted(&mut object);
+            meta::mark_deleted(&mut object);
             Ok((mark(request, record, &object, code)?, Next::Nothing))
         }
         None => {
@@ -217,7 +220,7 @@ fn grace(rules: &dyn Kind, object: &mut Value, options: &DeleteOptions) -> Grace
     let asked = options.grace.map(|seconds| if seconds < 0 { 1 } else { seconds });
     let Some(period) = rules.grace(object, asked) else { return Grace::None };
     let Some(until) = object.at(&["metadata", "deletionTimestamp"]).and_then(Value::as_str) else {
-        raise_generation(object);
+        meta::raise_generation(object);
         object.set(&["metadata", "deletionTimestamp"], in_seconds(&time::now(), period));
         object.set(&["metadata", "deletionGracePeriodSeconds"], period);
         return Grace::Seconds(period);
@@ -248,27 +251,6 @@ fn in_seconds(time: &str, seconds: i64) -> String {
             .to_string(),
         Err(_) => time.to_owned(),
     }
-}
-
-fn raise_generation(object: &mut Value) {
-    if let Some(generation) = object.int_at(&["metadata", "generation"]).filter(|n| *n > 0) {
-        object.set(&["metadata", "generation"], generation.saturating_add(1));
-    }
-}
-
-/// Marks an object as deleted that has finalizers but no grace period.
-pub fn mark_deleted(object: &mut Value) {
-    let now = time::now();
-    match object.at(&["metadata", "deletionTimestamp"]).and_then(Value::as_str) {
-        None => {
-            raise_generation(object);
-            object.set(&["metadata", "deletionTimestamp"], now);
-        }
-        // Both times have the same format, which sorts chronologically.
-        Some(until) if until > now.as_str() => object.set(&["metadata", "deletionTimestamp"], now),
-        Some(_) => {}
-    }
-    object.set(&["metadata", "deletionGracePeriodSeconds"], 0);
 }
 
 /// Sets the garbage collector's finalizers for the requested propagation policy.
@@ -351,10 +333,9 @@ fn terminate(namespace: &mut Value, options: &DeleteOptions) {
 
 /// Whether an update removed the last finalizer of an object that is being deleted.
 pub fn is_finished(request: &Request, object: &Value, old: &Value) -> bool {
-    let meta = |value: &Value, field: &str| value.at(&["metadata", field]).cloned();
     object.list_at(&["metadata", "finalizers"]).is_empty()
-        && meta(old, "deletionTimestamp").is_some()
-        && meta(old, "deletionGracePeriodSeconds").is_none_or(|seconds| seconds == 0)
+        && old.at(&["metadata", "deletionTimestamp"]).is_some()
+        && old.at(&["metadata", "deletionGracePeriodSeconds"]).is_none_or(|seconds| *seconds == 0)
         && (&*request.resource.table != "namespaces" || object.list_at(&["spec", "finalizers"]).is_empty())
 }
 

@@ -21,7 +21,7 @@ pub async fn delete_collection(request: &mut Request) -> Result<Answer> {
     let options = DeleteOptions::read(request)?;
     delete::warn_of_default(request, &options);
     let Answer::List(found) = list::list(request).await? else {
-        return Err(ApiError::internal("a list gave no list"));
+        return Err(ApiError::internal("listing the objects to delete returned something other than a list"));
     };
     let (mut records, mut running) = (found.records.iter(), FuturesUnordered::new());
     loop {
@@ -45,7 +45,7 @@ fn one(request: &Request, record: Arc<Record>, options: DeleteOptions) -> impl F
     // Webhooks get the options.
     request.body = body;
     async move {
-        match delete::carry(&mut request, options).await {
+        match delete::delete_object(&mut request, options).await {
             Err(error) if error.code != 404 => Err(error),
             _ => Ok(()),
         }

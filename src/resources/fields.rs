@@ -5,19 +5,21 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use kontiki_api::custom::Version;
-use kontiki_api::discovery::{BUILTIN, Resource};
+use kontiki_api::discovery::Resource;
 use kontiki_api::error::ApiError;
 use kontiki_api::managed::scale::ScaledVersions;
 use kontiki_api::managed::{self, Versions, Write};
 use kontiki_api::object::Fields;
 use kontiki_api::schema::Node;
-use kontiki_api::time;
+use kontiki_outgoing::external::{Decided, Question, Undecided};
 use serde_json::Value;
 
 use super::options::WriteOptions;
-use super::outside::{Decided, Question, Undecided};
-use super::subresource::Face;
+use super::subresource::Strategy;
 use super::{Request, convert, input, target};
+
+#[doc(hidden)]
+pub use kontiki_store::internal::manage_own_status;
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
 
@@ -25,23 +27,23 @@ const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
 pub fn manage(
     request: &Request,
     options: &WriteOptions,
-    face: Face,
+    strategy: Strategy,
     old: Option<&Value>,
     object: &mut Value,
 ) -> Decided<()> {
     let api_version = match request.subresource() {
         // For evictions, this is the version of `Eviction`.
-        Some(subresource) if !matches!(face, Face::Scale) => subresource.kind.api_version(),
+        Some(subresource) if !matches!(strategy, Strategy::Scale) => subresource.kind.api_version(),
         _ => request.resource.api_version(),
     };
     let converter = Converter::new(request);
-    let write = write(&converter, options, face, &api_version, request.draw.now());
-    match (face, old) {
-        (Face::Scale, Some(old)) => {
+    let write = write(&converter, options, strategy, &api_version);
+    match (strategy, old) {
+        (Strategy::Scale, Some(old)) => {
             let replicas = &|version: &str| request.resource.replicas_path(version);
             let scaled = ScaledVersions { object: old, api_version: &api_version, replicas };
             let [mut before, mut after] =
-                [old, &*object].map(|object| face.show(&request.resource, object).into_owned());
+                [old, &*object].map(|object| strategy.show(&request.resource, object).into_owned());
             scaled.lend(&mut before);
             managed::update(write, Some(&before), &mut after);
             scaled.take_back(&after, object);
@@ -58,27 +60,19 @@ pub fn lend_to_scale(resource: &Resource, object: &Value, scale: &mut Value) {
     ScaledVersions { object, api_version: &resource.api_version(), replicas }.lend(scale);
 }
 
-/// Updates the managed fields of a status that the server itself writes.
-pub fn manage_own_status(resource: &Resource, old: &Value, object: &mut Value) {
-    let (api_version, reset, now) = (old.text_at(&["apiVersion"]), resource.reset("status"), &time::now());
-    let write =
-        Write { versions: &*BUILTIN, api_version, subresource: "status", manager: "kube-apiserver", reset, now };
-    managed::update(write, Some(old), object);
-}
-
 /// Applies the configuration in the body (server-side apply). Returns the object in the working version, with defaults.
-pub fn apply(request: &mut Request, options: &WriteOptions, face: Face, old: Option<&Value>) -> Decided<Value> {
+pub fn apply(request: &mut Request, options: &WriteOptions, strategy: Strategy, old: Option<&Value>) -> Decided<Value> {
     let (resource, subresource) = (request.resource.clone(), request.info.subresource.clone());
-    let (api_version, now) = (resource.api_version(), request.draw.now().to_owned());
+    let api_version = resource.api_version();
     let target = target(&resource, &subresource);
-    let mut shown = old.map(|old| face.show(&resource, old));
+    let mut shown = old.map(|old| strategy.show(&resource, old));
     let replicas = &|version: &str| resource.replicas_path(version);
     let scaled = old.map(|object| ScaledVersions { object, api_version: &api_version, replicas });
-    if let (Face::Scale, Some(scaled), Some(shown)) = (face, scaled, &mut shown) {
+    if let (Strategy::Scale, Some(scaled), Some(shown)) = (strategy, scaled, &mut shown) {
         scaled.lend(shown.to_mut());
     }
     let converter = Converter::new(request);
-    let write = write(&converter, options, face, &api_version, &now);
+    let write = write(&converter, options, strategy, &api_version);
     let applied = managed::apply(write, target, shown.as_deref(), &request.body, options.validation, options.force);
     let current = old.and_then(|old| converter.convert(old, &api_version));
     if let Some(error) = converter.finish()? {
@@ -97,9 +91,9 @@ pub fn apply(request: &mut Request, options: &WriteOptions, face: Face, old: Opt
         // The object doesn't exist yet, so ignore the client's `resourceVersion`.
         applied.take_at(&["metadata", "resourceVersion"]);
     }
-    match (face, scaled) {
-        (Face::Scale, Some(scaled)) => {
-            let mut object = face.take(request, applied.clone(), old)?;
+    match (strategy, scaled) {
+        (Strategy::Scale, Some(scaled)) => {
+            let mut object = strategy.take(request, applied.clone(), old)?;
             scaled.take_back(&applied, &mut object);
             Ok(object)
         }
@@ -114,7 +108,7 @@ pub fn apply(request: &mut Request, options: &WriteOptions, face: Face, old: Opt
                     object.put(MANAGED_FIELDS, applied.take_at(MANAGED_FIELDS));
                     Ok(object)
                 }
-                _ => face.take(request, applied, old),
+                _ => strategy.take(request, applied, old),
             }
         }
     }
@@ -159,7 +153,7 @@ impl Versions for Converter<'_> {
             return Some(Cow::Borrowed(object));
         }
         let Some(version) = self.custom(api_version) else { return self.request.registry.convert(object, api_version) };
-        match convert::unpruned(self.request, &self.request.resource, version, object.clone()) {
+        match convert::converter(self.request).unpruned(&self.request.resource, version, object.clone()) {
             Ok(converted) => Some(Cow::Owned(converted)),
             Err(Undecided::Refused(error)) => {
                 self.failure.borrow_mut().get_or_insert(error);
@@ -176,18 +170,17 @@ impl Versions for Converter<'_> {
 fn write<'w>(
     converter: &'w Converter<'w>,
     options: &'w WriteOptions,
-    face: Face,
+    strategy: Strategy,
     api_version: &'w str,
-    now: &'w str,
 ) -> Write<'w> {
     let request = converter.request;
     let subresource = &request.info.subresource;
     Write {
         versions: converter,
-        api_version: if matches!(face, Face::Scale) { "autoscaling/v1" } else { api_version },
+        api_version: if matches!(strategy, Strategy::Scale) { "autoscaling/v1" } else { api_version },
         subresource,
         manager: &options.manager,
         reset: request.resource.reset(subresource),
-        now,
+        now: request.seed.now(),
     }
 }

@@ -18,7 +18,7 @@ pub async fn get(request: &mut Request) -> Result<Answer> {
     let object = match request.info.subresource.as_str() {
         "scale" => {
             // The path of the replica count depends on the requested version.
-            let object = request.settle(|request| convert::from_stored(request, decode_stored(&record)?)).await?;
+            let object = request.decide(|request| convert::from_stored(request, decode_stored(&record)?)).await?;
             Object::Made(match request.resource.scale_paths() {
                 Some(paths) => scale::read(&paths, &object)?,
                 None => object,

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::Request;
 use super::options::WriteOptions;
-use super::subresource::Face;
+use super::subresource::Strategy;
 
 const MEDIA: &[(&str, Media)] = &[
     ("application/json", Media::Json),
@@ -69,9 +69,9 @@ pub fn decode(request: &mut Request, target: Target<'_>, options: &WriteOptions)
 }
 
 /// Returns the texts that upstream would store with the sent object. `old` are those of the existing object.
-pub fn texts(request: &Request, face: Face, old: &Texts) -> Texts {
+pub fn texts(request: &Request, strategy: Strategy, old: &Texts) -> Texts {
     let resource = &request.resource;
-    if !resource.rules().facts().keeps_texts || !matches!(face, Face::Main) || !resource.is_stored_version() {
+    if !resource.rules().facts().keeps_texts || !matches!(strategy, Strategy::Main) || !resource.is_stored_version() {
         return old.clone();
     }
     match request.info.verb {

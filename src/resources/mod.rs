@@ -3,6 +3,7 @@
 //! [`run`] passes the [`Request`] to the handler of its verb. The handler returns an [`Answer`], which `respond`
 //! encodes in the representation that the client accepts.
 
+pub mod admission;
 pub mod commit;
 pub mod connect;
 pub mod convert;
@@ -14,12 +15,10 @@ pub mod feeds;
 pub mod fields;
 pub mod get;
 pub mod input;
-pub mod internal;
 pub mod kinds;
 pub mod list;
 pub mod metrics;
 pub mod options;
-pub mod outside;
 pub mod patch;
 pub mod registry;
 pub mod respond;
@@ -33,12 +32,18 @@ pub mod watch;
 // The paths of the first release.
 #[doc(hidden)]
 pub use {
-    crate::{admission, proxy as backends},
+    self::Checkpoint as Remarks,
+    crate::proxy as backends,
     kinds::{components, devices, pods, reviews, services, tokens},
+    kontiki_base::request::seed::{Purpose, Seed as Draw},
     kontiki_limits::long_running,
+    kontiki_store::internal,
 };
+#[doc(hidden)]
+#[path = "../released/outside.rs"]
+pub mod outside;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
@@ -49,19 +54,18 @@ use kontiki_api::features::Gates;
 use kontiki_api::field::{Errors, go_quote};
 use kontiki_api::managed;
 use kontiki_api::patch::{PatchKind, undecoded};
-use kontiki_api::time;
 use kontiki_audit::Trail;
 use kontiki_auth::rbac::Rbac;
-use kontiki_auth::{Attributes, Authenticator, Authorizer, Decision, Opinions, User};
+use kontiki_auth::{Attributes, Authenticator, Authorizer, Decision, User};
+use kontiki_base::request::seed::Seed;
 use kontiki_base::request::{Accept, Query, RequestInfo, Verb};
 use kontiki_base::traces::Trace;
 use kontiki_limits::long_running::LongRunning;
 use kontiki_outgoing::callouts::Callouts;
+use kontiki_outgoing::external::{self, Calls, Decided};
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
 use kontiki_store::{Proposer, place};
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -71,7 +75,6 @@ use crate::proxy::{Backends, ClientRequest};
 use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
 use crate::resources::metrics::METRICS;
-use crate::resources::outside::Answers;
 use crate::resources::registry::Types;
 use crate::resources::respond::Body;
 use crate::resources::settings::Settings;
@@ -129,10 +132,9 @@ pub struct Request {
     pub deadline: Instant,
     /// Snapshot of the served types at the start of the request.
     pub registry: Arc<Registry>,
-    pub draw: Draw,
-    pub answers: Answers,
-    /// The opinions of authorization webhooks.
-    pub opinions: Opinions,
+    pub seed: Seed,
+    /// The answers of webhooks.
+    pub calls: Calls,
     /// Texts for `Warning: 299` headers.
     pub warnings: Vec<String>,
     pub trail: Trail,
@@ -142,47 +144,33 @@ pub struct Request {
 
 /// The numbers of warnings and audit annotations of a request.
 #[derive(Clone, Copy)]
-pub struct Remarks {
+pub struct Checkpoint {
     warnings: usize,
     annotations: usize,
 }
 
-/// Timestamp and random seed, chosen once per request, so that a retried write has the same result.
-#[derive(Default)]
-pub struct Draw(OnceLock<(String, [u8; 32])>);
-
-impl Draw {
-    fn get(&self) -> &(String, [u8; 32]) {
-        self.0.get_or_init(|| (time::now(), rand::random()))
+impl AsRef<Calls> for Request {
+    fn as_ref(&self) -> &Calls {
+        &self.calls
     }
-
-    /// Timestamp for the objects that the request writes.
-    pub fn now(&self) -> &str {
-        &self.get().0
-    }
-
-    /// Returns a random number generator. Calls with the same purpose return the same sequence.
-    pub fn random(&self, purpose: Purpose) -> StdRng {
-        let mut seed = self.get().1;
-        seed[0] ^= purpose as u8;
-        StdRng::from_seed(seed)
-    }
-}
-
-#[derive(Clone, Copy)]
-pub enum Purpose {
-    Uid = 1,
-    Name,
-    ServiceAddresses,
-    /// UIDs of admission reviews.
-    Reviews,
 }
 
 impl Request {
-    /// Authorizes something else than the request itself. The decision is provisional until the opinions of webhooks are
-    /// known, so this must only be called by functions that [`Request::settle`] or [`commit::carry_out`] repeats.
+    /// Runs a function that writes nothing, and repeats it until it has the answers of webhooks. Only its last run leaves
+    /// warnings and audit annotations.
+    pub async fn decide<T>(&mut self, mut decision: impl FnMut(&mut Request) -> Decided<T>) -> Result<T> {
+        let (checkpoint, deadline) = (self.checkpoint(), self.deadline);
+        let run = |request: &mut Request| {
+            request.roll_back(checkpoint);
+            decision(request)
+        };
+        external::decide(self, Some(deadline), run).await
+    }
+
+    /// Authorizes something else than the request itself. The decision is provisional until webhooks have answered, so this
+    /// must only be called within [`Request::decide`] or [`commit::commit`].
     pub fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
-        self.context.authorizer.authorize(attributes, &self.opinions)
+        self.context.authorizer.authorize(attributes, &self.calls)
     }
 
     pub fn gates(&self) -> Gates {
@@ -230,23 +218,22 @@ impl Request {
             client: None,
             deadline: self.deadline,
             registry: self.registry.clone(),
-            draw: Draw::default(),
-            answers: Answers::default(),
-            opinions: Opinions::new(self.trace),
+            seed: Seed::default(),
+            calls: Calls::new(self.trace),
             warnings: Vec::new(),
             trail: self.trail.clone(),
             trace: self.trace,
         }
     }
 
-    pub fn remarks(&self) -> Remarks {
-        Remarks { warnings: self.warnings.len(), annotations: self.trail.annotations() }
+    pub fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { warnings: self.warnings.len(), annotations: self.trail.annotations() }
     }
 
     /// Removes later warnings and audit annotations, because the decision is repeated that led to them.
-    pub fn forget_since(&mut self, remarks: Remarks) {
-        self.warnings.truncate(remarks.warnings);
-        self.trail.forget_since(remarks.annotations);
+    pub fn roll_back(&mut self, to: Checkpoint) {
+        self.warnings.truncate(to.warnings);
+        self.trail.forget_since(to.annotations);
     }
 
     pub fn subresource(&self) -> Option<&Subresource> {
@@ -361,9 +348,9 @@ fn unsupported(resource: &Resource, verb: &str) -> ApiError {
 
 /// Returns the verbs that the path supports, or `None` if the path doesn't exist.
 fn allowed(resource: &Resource, info: &RequestInfo) -> Option<Verbs> {
-    let in_place = resource.namespaced == info.within;
+    let in_scope = resource.namespaced == info.within;
     // Cluster-scoped resources have no paths within a namespace.
-    if info.within && !in_place || info.everywhere && !resource.namespaced {
+    if info.within && !in_scope || info.everywhere && !resource.namespaced {
         return None;
     }
     // An empty segment is no subresource.
@@ -373,7 +360,7 @@ fn allowed(resource: &Resource, info: &RequestInfo) -> Option<Verbs> {
     if !info.subresource.is_empty() {
         let goes_on = !info.name.is_empty() && (info.rest.is_empty() || info.subresource == "proxy");
         let subresource = resource.subresource(&info.subresource);
-        let taken = subresource.filter(|_| in_place && goes_on && !info.watch_path);
+        let taken = subresource.filter(|_| in_scope && goes_on && !info.watch_path);
         return taken.map(|subresource| subresource.verbs);
     }
     // Keeps the verbs that the resource supports.
@@ -382,7 +369,7 @@ fn allowed(resource: &Resource, info: &RequestInfo) -> Option<Verbs> {
         taken.copied().reduce(Verbs::or)
     };
     const COLLECTION: &[Verbs] = &[Verbs::LIST, Verbs::WATCH, Verbs::CREATE, Verbs::DELETE_COLLECTION];
-    match (info.name.is_empty(), in_place) {
+    match (info.name.is_empty(), in_scope) {
         (false, false) => None,
         _ if info.watch_path => on(&[Verbs::WATCH]),
         (false, true) => on(&[Verbs::GET, Verbs::UPDATE, Verbs::PATCH, Verbs::DELETE]),

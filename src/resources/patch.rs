@@ -7,43 +7,49 @@ use kontiki_api::discovery::join;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::managed::Versions;
 use kontiki_api::patch::{self, PatchKind};
+use kontiki_outgoing::external::Decided;
 use serde_json::Value;
 
-use super::commit::carry_out;
+use super::commit::commit;
 use super::options::WriteOptions;
-use super::outside::Decided;
-use super::subresource::Face;
+use super::subresource::Strategy;
 use super::{Answer, Request, convert, fields, input, target, update};
 
 pub async fn patch(request: &mut Request) -> Result<Answer> {
     let kind = PatchKind::of(input::content_type(&request.headers), request.resource.custom().is_some())?;
     let options = WriteOptions::read(request, "PatchOptions", Some(kind == PatchKind::Apply))?;
-    let face = Face::of(request)?;
+    let strategy = Strategy::of(request)?;
     let applies = kind == PatchKind::Apply;
     request.trail.request_object(&Value::Null, || match applies {
         // An apply patch may be YAML. An invalid one is refused below, and not recorded.
         true => from_yaml(&request.body).map(|yaml| yaml.value.to_string().into()).unwrap_or_default(),
         false => request.body.clone(),
     });
-    carry_out(request, options.dry_run, |request, view| {
+    commit(request, options.dry_run, |request, view| {
         // Only apply can create an object, and not through a subresource.
         let create = applies && request.info.subresource.is_empty();
-        update::decide(request, view, &options, face, create, "", |request, old| {
+        update::decide(request, view, &options, strategy, create, "", |request, old| {
             if applies {
-                return fields::apply(request, &options, face, old);
+                return fields::apply(request, &options, strategy, old);
             }
             let old = old.ok_or_else(|| request.not_found())?;
-            patched(request, &options, kind, face, old)
+            patched(request, &options, kind, strategy, old)
         })
     })
     .await
 }
 
 /// Applies a patch, which is in the version of the request. Returns the object in the working version.
-fn patched(request: &mut Request, options: &WriteOptions, kind: PatchKind, face: Face, old: &Value) -> Decided<Value> {
+fn patched(
+    request: &mut Request,
+    options: &WriteOptions,
+    kind: PatchKind,
+    strategy: Strategy,
+    old: &Value,
+) -> Decided<Value> {
     let resource = request.resource.clone();
-    let mut current = face.show(&resource, old);
-    if matches!(face, Face::Scale) {
+    let mut current = strategy.show(&resource, old);
+    if matches!(strategy, Strategy::Scale) {
         fields::lend_to_scale(&resource, old, current.to_mut());
     } else if !resource.is_stored_version() {
         current = Cow::Owned(convert::to_version(request, &resource, current.into_owned())?);
@@ -52,7 +58,7 @@ fn patched(request: &mut Request, options: &WriteOptions, kind: PatchKind, face:
     let registry = request.registry.clone();
     let node = registry.node(&join(target.group, target.version), target.kind);
     let node = node.ok_or_else(|| ApiError::internal(format!("no schema for kind {}", target.kind)))?;
-    let patched = match resource.custom().filter(|_| !matches!(face, Face::Scale)) {
+    let patched = match resource.custom().filter(|_| !matches!(strategy, Strategy::Scale)) {
         Some(version) => version.patch(kind, &current, &request.body, options.validation)?,
         None => patch::apply(kind, target, node, &current, &request.body, options.validation)?,
     };
@@ -60,7 +66,7 @@ fn patched(request: &mut Request, options: &WriteOptions, kind: PatchKind, face:
     let mut sent = patched.object;
     input::agree_on_namespace(request, &mut sent)?;
     input::agree_on_name(request, &sent)?;
-    let mut object = face.take(request, sent, Some(old))?;
-    fields::manage(request, options, face, Some(old), &mut object)?;
+    let mut object = strategy.take(request, sent, Some(old))?;
+    fields::manage(request, options, strategy, Some(old), &mut object)?;
     Ok(object)
 }

@@ -9,15 +9,18 @@ use kontiki_api::features::Gates;
 use kontiki_api::field::Errors;
 use kontiki_api::kinds::autoscaling::scale;
 use kontiki_api::kinds::{Kind, PartialUpdate};
+use kontiki_outgoing::external::Decided;
 use serde_json::Value;
 
 use super::commit::Reply;
-use super::outside::Decided;
 use super::{Request, convert};
 
-/// The endpoint through which an object is changed.
+#[doc(hidden)]
+pub use self::Strategy as Face;
+
+/// The rules of the endpoint through which an object is changed, like an update strategy in kube-apiserver.
 #[derive(Clone, Copy)]
-pub enum Face {
+pub enum Strategy {
     Main,
     Status,
     /// The replica count, as an object of kind `Scale`.
@@ -25,14 +28,14 @@ pub enum Face {
     Part(&'static PartialUpdate),
 }
 
-impl Face {
-    pub fn of(request: &Request) -> Result<Face> {
+impl Strategy {
+    pub fn of(request: &Request) -> Result<Strategy> {
         match request.info.subresource.as_str() {
-            "" => Ok(Face::Main),
-            "status" => Ok(Face::Status),
-            "scale" if request.resource.scale_paths().is_some() => Ok(Face::Scale),
+            "" => Ok(Strategy::Main),
+            "status" => Ok(Strategy::Status),
+            "scale" if request.resource.scale_paths().is_some() => Ok(Strategy::Scale),
             name => match request.resource.rules().partial_updates().iter().find(|part| part.name == name) {
-                Some(part) => Ok(Face::Part(part)),
+                Some(part) => Ok(Strategy::Part(part)),
                 None => Err(ApiError::method_not_allowed()),
             },
         }
@@ -40,13 +43,13 @@ impl Face {
 
     /// Whether updates follow the rules for the whole object.
     pub fn is_whole(self) -> bool {
-        matches!(self, Face::Main | Face::Scale)
+        matches!(self, Strategy::Main | Strategy::Scale)
     }
 
     /// Returns the object as this endpoint represents it.
     pub fn show<'o>(self, resource: &Resource, object: &'o Value) -> Cow<'o, Value> {
         match resource.scale_paths() {
-            Some(paths) if matches!(self, Face::Scale) => Cow::Owned(scale::to_scale(&paths, object)),
+            Some(paths) if matches!(self, Strategy::Scale) => Cow::Owned(scale::to_scale(&paths, object)),
             _ => Cow::Borrowed(object),
         }
     }
@@ -55,7 +58,7 @@ impl Face {
     pub fn take(self, request: &Request, mut sent: Value, old: Option<&Value>) -> Decided<Value> {
         let resource = &request.resource;
         match resource.scale_paths() {
-            Some(paths) if matches!(self, Face::Scale) => {
+            Some(paths) if matches!(self, Strategy::Scale) => {
                 let mut object = old.ok_or_else(|| request.not_found())?.clone();
                 scale::apply_scale(&paths, &mut object, &sent, &resource.group, &resource.plural)?;
                 Ok(object)
@@ -73,17 +76,17 @@ impl Face {
 
     pub fn prepare_with(self, rules: &dyn Kind, object: &mut Value, old: &Value, gates: Gates) {
         match self {
-            Face::Main | Face::Scale => rules.prepare_update_with(object, old, gates),
-            Face::Status => rules.prepare_status_update(object, old),
-            Face::Part(part) => rules.prepare_partial_update_with(part, object, old, gates),
+            Strategy::Main | Strategy::Scale => rules.prepare_update_with(object, old, gates),
+            Strategy::Status => rules.prepare_status_update(object, old),
+            Strategy::Part(part) => rules.prepare_partial_update_with(part, object, old, gates),
         }
     }
 
     pub fn validate(self, rules: &dyn Kind, object: &Value, old: &Value, errors: &mut Errors) {
         match self {
-            Face::Main | Face::Scale => rules.validate_update(object, old, errors),
-            Face::Status => rules.validate_status_update(object, old, errors),
-            Face::Part(part) => (part.validate)(object, old, errors),
+            Strategy::Main | Strategy::Scale => rules.validate_update(object, old, errors),
+            Strategy::Status => rules.validate_status_update(object, old, errors),
+            Strategy::Part(part) => (part.validate)(object, old, errors),
         }
     }
 
@@ -93,18 +96,18 @@ impl Face {
 
     pub fn warnings_with(self, rules: &dyn Kind, object: &Value, old: &Value, gates: Gates) -> Vec<String> {
         match self {
-            Face::Main | Face::Scale => rules.warnings_with(object, Some(old), gates),
+            Strategy::Main | Strategy::Scale => rules.warnings_with(object, Some(old), gates),
             _ => Vec::new(),
         }
     }
 
     pub fn moves_generation(self) -> bool {
-        !matches!(self, Face::Status)
+        !matches!(self, Strategy::Status)
     }
 
     pub fn reply(self, resource: &Resource, object: &Value, value: Bytes, revision_at: u32) -> Reply {
         match self {
-            Face::Scale => Reply::Shown { code: 200, object: self.show(resource, object).into_owned() },
+            Strategy::Scale => Reply::Shown { code: 200, object: self.show(resource, object).into_owned() },
             _ => Reply::Stored { code: 200, value, revision_at },
         }
     }

@@ -8,36 +8,36 @@ use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::{drop_disabled, meta};
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::external::Decided;
 use kontiki_storage::{Condition, Record, Revision, View};
 use kontiki_store::{check_growth, decode_stored};
 use serde_json::Value;
 
-use super::commit::{Plan, carry_out};
+use super::admission::{self, Operation};
+use super::commit::{Plan, commit};
 use super::create::{self, again, expiry, parse_version};
 use super::options::WriteOptions;
-use super::outside::Decided;
-use super::subresource::Face;
+use super::subresource::Strategy;
 use super::{Answer, Request, convert, delete, fields, input, target};
-use crate::admission::{self, Operation};
 use crate::resources::kinds::devices;
 use crate::resources::kinds::services;
 use crate::resources::kinds::signers;
 
 pub async fn update(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "UpdateOptions", None)?;
-    let face = Face::of(request)?;
+    let strategy = Strategy::of(request)?;
     let mut first = Some(read(request, &options)?);
-    carry_out(request, options.dry_run, |request, view| {
+    commit(request, options.dry_run, |request, view| {
         let sent = match first.take() {
             Some(object) => object,
             None => again(request, |request| read(request, &options))?,
         };
         let create = request.info.subresource.is_empty() && request.resource.rules().facts().create_on_update;
         let uid = sent.text_at(&["metadata", "uid"]).to_owned();
-        decide(request, view, &options, face, create, &uid, |request, old| {
-            let mut object = face.take(request, sent, old)?;
+        decide(request, view, &options, strategy, create, &uid, |request, old| {
+            let mut object = strategy.take(request, sent, old)?;
             input::single_owners(&mut object, false, &mut request.warnings);
-            fields::manage(request, &options, face, old, &mut object)?;
+            fields::manage(request, &options, strategy, old, &mut object)?;
             Ok(object)
         })
     })
@@ -60,7 +60,7 @@ pub fn decide(
     request: &mut Request,
     view: &View,
     options: &WriteOptions,
-    face: Face,
+    strategy: Strategy,
     create: bool,
     uid: &str,
     make: impl FnOnce(&mut Request, Option<&Value>) -> Decided<Value>,
@@ -90,36 +90,36 @@ pub fn decide(
     let admitted = admission::mutate(request, view, write, &mut object)?;
     input::single_owners(&mut object, true, &mut request.warnings);
     check_version(request, &object, record, rules.facts().unconditional_update)?;
-    let claims = match face {
-        Face::Main => services::update(request, view, &mut object, &old, options.dry_run)?,
+    let claims = match strategy {
+        Strategy::Main => services::update(request, view, &mut object, &old, options.dry_run)?,
         _ => services::Effects::default(),
     };
     input::agree_on_namespace(request, &mut object)?;
     keep(&mut object, &old, "generation");
     let gates = request.gates();
     drop_disabled(rules, gates, &mut object, Some(&old));
-    face.prepare_with(rules, &mut object, &old, gates);
+    strategy.prepare_with(rules, &mut object, &old, gates);
     keep_system_fields(&mut object, &old);
     resource.canonicalize(&mut object);
     managed::keep_times(&old, &mut object);
     let old_texts = input::texts_of(&resource, record);
-    let texts = input::texts(request, face, &old_texts);
+    let texts = input::texts(request, strategy, &old_texts);
     let mut shown = Cow::Borrowed(&old);
     if old_texts != texts {
         old_texts.distinguish(&texts, shown.to_mut());
     }
-    if face.moves_generation() && rules.facts().counts_generation && rules.generation_moves(&object, &shown) {
+    if strategy.moves_generation() && rules.facts().counts_generation && rules.generation_moves(&object, &shown) {
         let generation = old.int_at(&["metadata", "generation"]).unwrap_or_default();
         object.set(&["metadata", "generation"], generation + 1);
     }
     let mut errors = request.context.validation();
-    if face.is_whole() {
+    if strategy.is_whole() {
         meta::validate_update(rules, resource.namespaced, &object, &old, &mut errors);
     } else {
         meta::validate_subresource_update(resource.namespaced, &object, &old, &mut errors);
     }
-    face.validate(rules, &object, &shown, &mut errors);
-    devices::check_status(request, view, face, &object, &old, &mut errors);
+    strategy.validate(rules, &object, &shown, &mut errors);
+    devices::check_status(request, view, strategy, &object, &old, &mut errors);
     signers::check_status(request, &object, &old, &mut errors);
     if !errors.is_empty() {
         texts.show(&mut errors);
@@ -127,12 +127,12 @@ pub fn decide(
         return Err(request.invalid(name, Some(&old), errors).into());
     }
     request.warnings.extend(errors.warnings().iter().cloned());
-    request.warnings.extend(face.warnings_with(rules, &object, &old, gates));
+    request.warnings.extend(strategy.warnings_with(rules, &object, &old, gates));
     let validated = admission::validate(request, view, write, &object)?;
     let (value, revision_at) = encode_for_store(&*convert::to_stored(request, &object)?)?;
     let value = input::with_texts(&resource, &texts, value);
     check_growth(record.value.len(), value.len())?;
-    let reply = face.reply(&resource, &object, value.clone(), revision_at);
+    let reply = strategy.reply(&resource, &object, value.clone(), revision_at);
     let mut plan = Plan::new(reply, Some(record.modified)).on(Condition::At(key.clone(), record.modified));
     if delete::is_finished(request, &object, &old) {
         // Clients expect the object that they sent, with its `resourceVersion` from before the deletion.

@@ -20,13 +20,14 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
 use kontiki_audit::{Received, Trail};
 use kontiki_auth::impersonate::impersonated;
-use kontiki_auth::{Attributes, Decision, MASTERS, Opinions, Peer, User};
+use kontiki_auth::{Attributes, Decision, MASTERS, Peer, User};
 use kontiki_base::metrics::Counted;
 use kontiki_base::request::negotiate::Offer;
 use kontiki_base::request::{Accept, Query, RequestInfo, Verb};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::connections::Connection;
 use kontiki_limits::long_running::Running;
+use kontiki_outgoing::external::Calls;
 use tokio::time::Instant;
 
 use super::outgoing::panicked;
@@ -230,19 +231,19 @@ impl Exchange {
         trail.took("authentication", self.started.elapsed());
         let asked = Attributes::of(&user, &self.info);
         let Context { authorizer, replica, .. } = &*self.server.context;
-        let (opinions, remembered) = (Opinions::default(), &self.server.impersonation);
-        let impersonated = impersonated(&asked, &mut self.head.headers, authorizer, replica, &opinions, remembered);
+        let (calls, remembered) = (Calls::default(), &self.server.impersonation);
+        let impersonated = impersonated(&asked, &mut self.head.headers, authorizer, replica, &calls, remembered);
         if let Some((other, constraint)) = in_time(end, impersonated).await? {
             user = Arc::new(other);
             trail.impersonates(&user, &constraint);
         }
         let trace = self.begin_span(&user, peer);
-        let opinions = Opinions::new(trace);
+        let calls = Calls::new(trace);
         // A watch occupies seats until it starts.
         if !long_running || self.info.verb == Verb::Watch {
             self.schema = self.server.fairness.classify(&user, &self.info);
         }
-        in_time(end, self.authorize(&user, &opinions, &trail)).await?;
+        in_time(end, self.authorize(&user, &calls, &trail)).await?;
         let queue_timeout = ((end - self.started) / 4).min(MAX_QUEUE_WAIT);
         let connects = connects(&self.info);
         // Boxed, because this future is large and would be copied several times.
@@ -306,12 +307,12 @@ impl Exchange {
         self.server.audit.begin(received).await
     }
 
-    async fn authorize(&self, user: &User, opinions: &Opinions, trail: &Trail) -> Result<()> {
+    async fn authorize(&self, user: &User, calls: &Calls, trail: &Trail) -> Result<()> {
         let began = Instant::now();
         let _span = Span::begin(self.span.trace(), "authorization");
         let Context { authorizer, replica, .. } = &*self.server.context;
         let asked = Attributes::of(user, &self.info);
-        let decision = authorizer.authorize_current(&asked, replica, opinions).await;
+        let decision = authorizer.authorize_current(&asked, replica, calls).await;
         METRICS.authorization.count(decision.as_ref().map_or("error", Decision::result), began.elapsed());
         let checked = decision.and_then(|decision| {
             trail.authorized(matches!(decision, Decision::Allow(_)), || decision.reason());
@@ -436,9 +437,8 @@ impl Exchange {
             client,
             deadline,
             registry,
-            draw: Default::default(),
-            answers: Default::default(),
-            opinions: Opinions::new(self.span.trace()),
+            seed: Default::default(),
+            calls: Calls::new(self.span.trace()),
             warnings: std::mem::take(&mut self.warnings),
             trail: self.trail.clone().unwrap_or_default(),
             trace: self.span.trace(),
@@ -446,7 +446,7 @@ impl Exchange {
         let (request, response) = work::run(request, width, &self.connection).await;
         self.query = request.query;
         self.head.headers = request.headers;
-        self.elsewhere += request.answers.waited;
+        self.elsewhere += request.calls.waited();
         let Some(running) = watch else { return Ok(response) };
         let response = response.map(|body| body.keeping(running));
         respond::in_messages(response, &self.head.headers, self.head.extensions.remove(), &self.connection)

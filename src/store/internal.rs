@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use kontiki_api::codec::{canonicalize, encode_for_store};
-use kontiki_api::discovery::{Registry, Resource};
+use kontiki_api::discovery::{BUILTIN, Registry, Resource};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gates;
+use kontiki_api::kinds::meta;
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
+use kontiki_base::request::seed::new_uid;
 use kontiki_storage::{Condition, Key, Record, Transaction, View, Write};
-use kontiki_store::decode_stored;
 use serde_json::Value;
 
-use crate::resources::{create, delete};
+use crate::decode_stored;
 
 /// Field manager of the server's own writes.
 pub const MANAGER: &str = "kube-apiserver";
@@ -23,7 +24,7 @@ pub fn create(registry: &Registry, mut object: Value, manager: &str) -> Result<T
     let resource = resource_of(registry, &object)?;
     let key = key_of(&resource, &object);
     let now = time::now();
-    object.set(&["metadata", "uid"], create::new_uid(&mut rand::rng()));
+    object.set(&["metadata", "uid"], new_uid(&mut rand::rng()));
     object.set(&["metadata", "creationTimestamp"], now.as_str());
     let rules = resource.rules();
     // An object with a status is already complete.
@@ -84,7 +85,7 @@ fn update_part(
 
 /// The write that marks an object with finalizers as deleted.
 pub fn marked_as_deleted(record: &Record, mut object: Value) -> Result<Write> {
-    delete::mark_deleted(&mut object);
+    meta::mark_deleted(&mut object);
     let (value, at) = encode_for_store(&object)?;
     Ok(Write::Put {
         key: record.key.clone(),
@@ -114,6 +115,14 @@ pub fn complete(registry: &Registry, object: &mut Value) -> Result<()> {
 pub fn find<'v>(registry: &Registry, view: &'v View, object: &Value) -> Result<Option<&'v Arc<Record>>> {
     let resource = resource_of(registry, object)?;
     Ok(view.get(key_of(&resource, object).as_str()))
+}
+
+/// Updates the managed fields of a status that the server itself writes.
+pub fn manage_own_status(resource: &Resource, old: &Value, object: &mut Value) {
+    let (api_version, reset, now) = (old.text_at(&["apiVersion"]), resource.reset("status"), &time::now());
+    let write =
+        managed::Write { versions: &*BUILTIN, api_version, subresource: "status", manager: MANAGER, reset, now };
+    managed::update(write, Some(old), object);
 }
 
 fn manage(
@@ -151,5 +160,5 @@ fn resource_of(registry: &Registry, object: &Value) -> Result<Arc<Resource>> {
 
 fn key_of(resource: &Resource, object: &Value) -> Key {
     let metadata = |field| object.text_at(&["metadata", field]);
-    kontiki_store::key(resource, metadata("namespace"), metadata("name"))
+    crate::key(resource, metadata("namespace"), metadata("name"))
 }

@@ -1,10 +1,11 @@
 //! The replicated store as requests use it: the keys of objects, linearizable views, transactions, and errors as API
-//! errors. `informer` keeps decoded objects current. `encryption` has the keys for data at rest, and `backup` the places
-//! and ciphers of snapshots.
+//! errors. `informer` keeps decoded objects current, and `internal` plans the server's own writes. `encryption` has the
+//! keys for data at rest, and `backup` the places and ciphers of snapshots.
 
 pub mod backup;
 pub mod encryption;
 pub mod informer;
+pub mod internal;
 pub mod rules;
 
 use std::sync::{Arc, LazyLock};
@@ -23,6 +24,7 @@ use prometheus::IntCounterVec;
 use tokio::time::{Instant, timeout_at};
 
 pub use kontiki_base::records::decode_stored;
+pub use kontiki_base::request::TIMED_OUT;
 
 pub static TOO_LARGE: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Number of times that an object was found too large, by limit: stored (its size in the store) or \
@@ -31,8 +33,7 @@ pub static TOO_LARGE: LazyLock<IntCounterVec> = LazyLock::new(|| {
 });
 kontiki_base::catalog_metrics!(TOO_LARGE);
 
-/// Messages of kube-apiserver.
-pub const TIMED_OUT: &str = "request did not complete within the allotted timeout";
+/// A message of kube-apiserver.
 pub const TOO_MANY: &str = "Too many requests, please try again later.";
 
 /// The size to which clients can grow an object. It is half the limit of a transaction, so that marking an object as

@@ -7,8 +7,7 @@ use kontiki_auth::MASTERS;
 use serde_json::Value;
 
 use super::escalation::only_collected;
-use super::{Admission, Operation, Plugin, unchanged};
-use crate::resources::kinds::signers;
+use crate::admission::{Admission, Operation, Plugin, unchanged};
 
 const TABLE: &str = "certificatesigningrequests.certificates.k8s.io";
 /// The signer of client certificates that the API server accepts.
@@ -48,7 +47,7 @@ fn is_update(admission: &Admission<'_>, subresource: &str) -> bool {
 /// Checks that the user may perform `verb` for this signer, or for all signers of its domain.
 fn authorize(admission: &mut Admission<'_>, object: &Value, verb: &str) -> Result<()> {
     let signer = object.text_at(&["spec", "signerName"]);
-    match signers::is_allowed(admission.request, verb, signer) {
+    match admission.request.may_use_signer(verb, signer) {
         true => Ok(()),
         false => {
             let why = format!("user not permitted to {verb} requests with signerName {signer:?}");
@@ -70,10 +69,7 @@ fn check_signing(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
 /// Writing the trust bundle of a signer requires permission to attest for it, except for garbage collection.
 fn check_attestation(admission: &mut Admission<'_>, bundle: &Value) -> Result<()> {
     let signer = bundle.text_at(&["spec", "signerName"]);
-    if signer.is_empty()
-        || only_collected(admission, bundle)?
-        || signers::is_allowed(admission.request, "attest", signer)
-    {
+    if signer.is_empty() || only_collected(admission, bundle)? || admission.request.may_use_signer("attest", signer) {
         return Ok(());
     }
     Err(admission.forbidden(bundle, format!("user not permitted to attest for signerName {signer:?}")))

@@ -10,12 +10,12 @@ use kontiki_api::object::Fields;
 use kontiki_auth::authorize::Target;
 use kontiki_auth::escalation::{missing, quoted};
 use kontiki_auth::rbac::{Role, Rule};
-use kontiki_auth::{Attributes, Decision, MASTERS, administration};
+use kontiki_auth::{Decision, MASTERS, administration};
 use kontiki_store::decode_stored;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Admission, Operation, Plugin, admitted};
+use crate::admission::{Admission, Operation, Plugin, admitted};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
@@ -38,7 +38,7 @@ fn is_grant(admission: &Admission<'_>) -> bool {
 }
 
 /// The fields that decide who gets which permissions from a role or binding.
-pub(super) type Grants = [Option<Value>; 5];
+pub type Grants = [Option<Value>; 5];
 
 fn grants(object: &Value) -> Grants {
     // An aggregated role ignores its own `rules`. Removing the `aggregationRule` makes them effective, so it counts as
@@ -54,7 +54,7 @@ fn remember_grants(admission: &mut Admission<'_>, object: &mut Value) -> Result<
 
 fn check_administration(admission: &mut Admission<'_>, object: &mut Value) -> Result<()> {
     let (object, granted) = (&*object, grants(object));
-    let may_grant = administration::may_grant(&admission.request.user);
+    let may_grant = administration::may_grant(admission.request.user);
     let is_as_requested = admission.requested_grants.as_ref() == Some(&granted);
     if is_as_requested && (may_grant || admission.old.is_some_and(|old| grants(old) == granted)) {
         return Ok(());
@@ -117,8 +117,7 @@ fn may(admission: &Admission<'_>, verb: &str, (resource, name): (&str, &str)) ->
     let request = admission.request;
     let namespace = request.namespace();
     let what = Target::Resource { group: GROUP, resource, subresource: "", namespace, name };
-    let attributes = Attributes::new(&request.user, verb, what);
-    matches!(request.authorize(&attributes), Decision::Allow(_))
+    matches!(request.authorize_user(verb, what), Decision::Allow(_))
 }
 
 /// Whether the update only changes fields that garbage collection needs to change.
@@ -156,7 +155,7 @@ fn read(role: &Value) -> Vec<Rule> {
 /// Rejects the write if the user doesn't hold all of these rules.
 fn confirm(admission: &Admission<'_>, object: &Value, rules: &[Rule]) -> Result<()> {
     let request = admission.request;
-    let (held, errors) = request.context.rbac.rules(&request.user, request.namespace());
+    let (held, errors) = request.services.rbac.rules(request.user, request.namespace());
     let missing = missing(&held, rules);
     if missing.is_empty() {
         return Ok(());

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::configuration::Configuration;
-use super::{Admission, Operation, Plugin, unchanged};
+use crate::admission::configuration::Configuration;
+use crate::admission::{Admission, Operation, Plugin, unchanged};
 
 pub(super) const NAME: &str = "EventRateLimit";
 const KIND: Kind = (&["eventratelimit.admission.k8s.io/v1alpha1"], "Configuration");
@@ -23,9 +23,9 @@ const DEFAULT_CACHE_SIZE: usize = 4096;
 pub(super) const PLUGIN: Plugin = Plugin {
     handles: |admission| admission.operation != Operation::Delete && admission.table() == "events",
     mutate: unchanged,
-    validate: |admission, event| match admission.request.query.text("dryRun") {
-        "" => admission.plugins().event_limits.take(admission, event),
-        _ => Ok(()),
+    validate: |admission, event| match admission.request.is_dry_run {
+        false => admission.plugins().event_limits.take(admission, event),
+        true => Ok(()),
     },
 };
 

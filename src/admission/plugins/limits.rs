@@ -13,7 +13,7 @@ use kontiki_storage::View;
 use kontiki_store::TOO_LARGE;
 use serde_json::Value;
 
-use super::{Admission, Operation, Plugin};
+use crate::admission::{Admission, Operation, Plugin};
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate, validate };
 
@@ -24,7 +24,7 @@ const MAX_APPLIED_BYTES: usize = 4 << 20;
 const MAX_READ_BYTES: usize = 32 << 20;
 
 fn handles(admission: &Admission<'_>) -> bool {
-    let info = &admission.request.info;
+    let info = admission.request.info;
     let ends = admission.old.is_some_and(|old| old.at(&["metadata", "deletionTimestamp"]).is_some());
     let looks = match (admission.operation, admission.table(), info.subresource.as_str()) {
         // After creation, a pod's container resources can only change by resizing.

@@ -1,18 +1,39 @@
 //! The list of admission plugins, and the selection of the enabled ones.
 
+mod certificates;
+mod escalation;
+mod events;
+mod limits;
+mod namespaces;
+mod network;
+mod node_certificates;
+mod node_restriction;
+mod nodes;
+mod owners;
+mod placement;
+mod pod_groups;
+mod pod_security;
+mod pods;
+mod priority;
+mod quota;
+mod resize;
+mod storage;
+
+use std::collections::HashMap;
+
 use kontiki_base::config::ConfigError;
+use kontiki_storage::View;
+use serde::Deserialize;
 
 use super::configuration::Configuration;
-use super::events::EventLimits;
 use super::metrics::Timer;
-use super::placement::{NodeSelectors, Tolerations};
 use super::policies::{Mutations, Params, Policies, Validations};
 use super::webhooks::{Hooks, Phase};
-use super::{
-    Plugin, Step, admitted, certificates, escalation, events, limits, namespaces, network, node_restriction, nodes,
-    owners, placement, pod_groups, pod_security, pods, policies, priority, quota, resize, storage, unchanged, webhooks,
-};
-use crate::admission::config::{self};
+use super::{Plugin, Step, admitted, config, policies, unchanged, webhooks};
+use events::EventLimits;
+use placement::{NodeSelectors, Tolerations};
+
+pub(super) use escalation::Grants;
 
 #[derive(Clone, Copy, PartialEq)]
 enum When {
@@ -92,12 +113,12 @@ pub struct Plugins {
     pub configured: Vec<String>,
     /// Times all plugins together.
     pub(super) timer: Timer,
-    pub(super) provisions_namespaces: bool,
-    pub(super) pod_security: pod_security::Settings,
-    pub(super) node_selectors: NodeSelectors,
-    pub(super) tolerations: Tolerations,
-    pub(super) event_limits: EventLimits,
-    pub(super) limited: quota::Limited,
+    provisions_namespaces: bool,
+    pod_security: pod_security::Settings,
+    node_selectors: NodeSelectors,
+    tolerations: Tolerations,
+    event_limits: EventLimits,
+    limited: quota::Limited,
     pub(super) mutating_policies: Policies<Mutations>,
     pub(super) validating_policies: Policies<Validations>,
     /// The parameters of both kinds of policies.
@@ -195,6 +216,29 @@ fn enabled(config: &config::Admission) -> Result<Vec<&'static str>, ConfigError>
     Ok(own().filter(runs).map(|(name, ..)| *name).collect())
 }
 
+/// The name of the newest object with one of these annotations set to `true`. Among objects created in the same second,
+/// the first by name is chosen.
+fn newest_marked(view: &View, prefix: &str, marks: &[&str]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Object {
+        metadata: Metadata,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Metadata {
+        name: String,
+        creation_timestamp: String,
+        #[serde(default)]
+        annotations: HashMap<String, String>,
+    }
+    let all = view.prefix(prefix).filter_map(|record| serde_json::from_slice::<Object>(&record.value).ok());
+    let is_marked = |meta: &Metadata| marks.iter().any(|mark| meta.annotations.get(*mark).is_some_and(|v| v == "true"));
+    let marked = all.map(|object| object.metadata).filter(is_marked);
+    let newest =
+        marked.min_by(|a, b| b.creation_timestamp.cmp(&a.creation_timestamp).then_with(|| a.name.cmp(&b.name)));
+    newest.map(|meta| meta.name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,7 +272,7 @@ mod tests {
 
     #[test]
     fn every_plugin_of_kube_apiserver_is_known() {
-        let facts = include_str!("../../tests/release/flags.txt").lines();
+        let facts = include_str!("../../../tests/release/flags.txt").lines();
         let plugins = facts.filter_map(|line| line.strip_prefix("plugin ")?.split_once(' '));
         let (default, optional): (Vec<_>, Vec<_>) = plugins.partition(|(_, value)| *value == "on");
         let own = CHAIN.iter().filter(|row| row.1 == ByDefault && row.0 != "NodeRestriction").map(|row| row.0);

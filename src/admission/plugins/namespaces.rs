@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use kontiki_api::error::{ApiError, Result};
 use kontiki_storage::Record;
+use kontiki_store::internal;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Admission, Operation, Plugin, admitted, unchanged};
-use crate::resources::internal;
+use crate::admission::{Admission, Operation, Plugin, admitted, unchanged};
 
 /// Rejects new objects in missing or terminating namespaces, and the deletion of namespaces that the cluster needs.
 pub(super) const LIFECYCLE: Plugin = Plugin { handles: begins_or_ends, mutate: check_phase, validate: check_deletion };
@@ -38,15 +38,14 @@ impl<'a> Admission<'a> {
 
     /// Whether this request creates a missing namespace.
     fn provisions(&self) -> bool {
-        let is_dry_run = !self.request.query.text("dryRun").is_empty();
-        self.plugins().provisions_namespaces && self.operation == Operation::Create && !is_dry_run
+        self.plugins().provisions_namespaces && self.operation == Operation::Create && !self.request.is_dry_run
     }
 }
 
 /// Whether the request creates an object in a namespace. Access reviews aren't stored, so they don't need their
 /// namespace.
 fn creates_within(admission: &Admission<'_>) -> bool {
-    let resource = &admission.request.resource;
+    let resource = admission.request.resource;
     let is_kept = resource.stored.is_some() || &*resource.kind == "Binding";
     admission.operation == Operation::Create && resource.namespaced && is_kept
 }
@@ -97,8 +96,7 @@ fn provision(admission: &mut Admission<'_>, _: &mut Value) -> Result<()> {
     if admission.provisions() && admission.namespace()?.is_none() {
         let namespace =
             json!({"kind": "Namespace", "apiVersion": "v1", "metadata": {"name": admission.request.namespace()}});
-        let registry = admission.request.context.registry();
-        let made = internal::create(&registry, namespace, internal::MANAGER)?;
+        let made = internal::create(admission.request.registry, namespace, internal::MANAGER)?;
         admission.effects.conditions.extend(made.conditions);
         admission.effects.writes.extend(made.writes);
     }

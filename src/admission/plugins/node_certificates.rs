@@ -8,7 +8,7 @@ use kontiki_api::object::Fields;
 use serde_json::Value;
 
 use super::node_restriction::find;
-use super::{Admission, Operation};
+use crate::admission::{Admission, Operation};
 
 pub(super) const TABLE: &str = "podcertificaterequests.certificates.k8s.io";
 
@@ -23,10 +23,10 @@ pub(super) fn check(admission: &Admission<'_>, node: &str, request: &Value) -> R
     let namespace = admission.request.namespace();
     let named = |what: &str, table: &str, namespace: &str, name: &str| {
         find(admission.view, table, namespace, name).ok_or_else(|| {
-            let place = go_quote(&if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") });
+            let named = go_quote(&if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") });
             let missing = format!("{} {} not found", what.replace(' ', ""), go_quote(name));
             ApiError::bad_request(format!(
-                "while retrieving {what} {place} named in the PodCertificateRequest: {missing}"
+                "while retrieving {what} {named} named in the PodCertificateRequest: {missing}"
             ))
         })
     };

@@ -12,18 +12,19 @@ use kontiki_api::kinds::core::pods::admission::is_mirror;
 use kontiki_api::kinds::core::pods::references::{first_reference, volume_claims};
 use kontiki_api::kinds::diff::unified;
 use kontiki_api::object::Fields;
+use kontiki_auth::Decision;
 use kontiki_auth::authorize::Target;
 use kontiki_auth::nodes::node_of;
-use kontiki_auth::{Attributes, Decision};
 use kontiki_storage::View;
 use kontiki_store::decode_stored;
 use serde_json::Value;
 
-use super::{Admission, Operation, Plugin, node_certificates};
+use super::node_certificates;
+use crate::admission::{Admission, Operation, Plugin};
 
 /// Deletions are only checked by `validate`, all other operations only by `mutate`.
 pub(super) const PLUGIN: Plugin = Plugin {
-    handles: |admission| node_of(&admission.request.user).is_some(),
+    handles: |admission| node_of(admission.request.user).is_some(),
     mutate: |admission, object| check(admission, object),
     validate: |admission, object| match admission.operation {
         Operation::Delete => check(admission, object),
@@ -63,7 +64,7 @@ struct Write<'a> {
 }
 
 fn check(admission: &Admission<'_>, object: &Value) -> Result<()> {
-    let user = &admission.request.user;
+    let user = admission.request.user;
     let node = node_of(user).unwrap_or_default();
     let old = admission.old.unwrap_or(&Value::Null);
     let write = Write { admission, quoted: go_quote(node), node, operation: admission.operation, old, new: object };
@@ -321,8 +322,7 @@ impl Write<'_> {
             namespace: request.namespace(),
             name: request.name(),
         };
-        let attributes = Attributes::new(&request.user, "request-serviceaccounts-token-audience", what);
-        match request.authorize(&attributes) {
+        match request.authorize_user("request-serviceaccounts-token-audience", what) {
             Decision::Allow(_) => Ok(()),
             Decision::Deny(_) => refuse(format!(
                 "audience {} not found in pod spec volume, {} is not authorized to request tokens for this audience",

@@ -3,11 +3,11 @@
 
 use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
+use kontiki_auth::Decision;
 use kontiki_auth::authorize::Target;
-use kontiki_auth::{Attributes, Decision};
 use serde_json::Value;
 
-use super::{Admission, Operation, Plugin, unchanged};
+use crate::admission::{Admission, Operation, Plugin, unchanged};
 
 pub(super) const PLUGIN: Plugin = Plugin { handles, mutate: unchanged, validate: check };
 
@@ -27,8 +27,7 @@ fn blocks(owner: &Value) -> bool {
 
 /// Returns the reason for a denial, or `None` if the user is authorized.
 fn denial(admission: &Admission<'_>, verb: &str, what: Target<'_>) -> Option<String> {
-    let request = admission.request;
-    match request.authorize(&Attributes::new(&request.user, verb, what)) {
+    match admission.request.authorize_user(verb, what) {
         Decision::Allow(_) => None,
         Decision::Deny(denial) => Some(denial.reason),
     }
@@ -41,7 +40,7 @@ fn check(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
         return Ok(());
     }
     let request = admission.request;
-    let info = &request.info;
+    let info = request.info;
     // Creation doesn't require permission to delete, because the user could also not create the object.
     if admission.operation == Operation::Update {
         let what = Target::Resource {
@@ -60,7 +59,7 @@ fn check(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     for owner in owners.iter().filter(|owner| blocks(owner) && !blocked_before(owner)) {
         let (api_version, kind) = (owner.text_at(&["apiVersion"]), owner.text_at(&["kind"]));
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        let registry = request.context.registry();
+        let registry = request.handler.current_registry();
         let Some(resource) = registry.find_kind(group, version, kind) else {
             let why = format!(
                 "cannot set blockOwnerDeletion in this case because cannot find RESTMapping for APIVersion {api_version} \

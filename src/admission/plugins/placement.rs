@@ -14,9 +14,9 @@ use kontiki_store::decode_stored;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::configuration::Configuration;
 use super::pods::{covers, merged};
-use super::{Admission, Operation, Plugin, admitted, unchanged};
+use crate::admission::configuration::Configuration;
+use crate::admission::{Admission, Operation, Plugin, admitted, unchanged};
 
 fn writes_pod(admission: &Admission<'_>) -> bool {
     admission.operation != Operation::Delete && admission.is_whole("pods")

@@ -9,7 +9,7 @@ use kontiki_storage::Condition;
 use kontiki_store::decode_stored;
 use serde_json::Value;
 
-use super::{Admission, Operation, Plugin, admitted, unchanged};
+use crate::admission::{Admission, Operation, Plugin, admitted, unchanged};
 
 const GROUPS: &str = "podgroups.scheduling.k8s.io";
 const WORKLOADS: &str = "workloads.scheduling.k8s.io";
@@ -30,7 +30,7 @@ pub(super) const JOBS: Plugin = Plugin {
     handles: |admission| {
         admission.operation == Operation::Update
             && admission.is_whole("jobs.batch")
-            && admission.request.gates().is_on(Gate::GenericWorkload)
+            && admission.is_on(Gate::GenericWorkload)
     },
     mutate: unchanged,
     validate: check_parallelism,

@@ -7,15 +7,14 @@ use kontiki_api::error::Result;
 use kontiki_api::features::Gate;
 use kontiki_api::kinds::core::pods::admission as rules;
 use kontiki_api::object::Fields;
+use kontiki_base::request::seed::{Purpose, generate_name};
+use kontiki_outgoing::external::{Decided, Question, Undecided};
 use kontiki_storage::{Store, View};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
-use super::{Admission, Operation, Plugin, admitted};
-use crate::resources::Purpose;
-use crate::resources::create::generated;
-use crate::resources::outside::{Decided, Question, Undecided};
+use crate::admission::{Admission, Operation, Plugin, admitted};
 
 /// How long a pod in a new namespace waits for the service account `default`. kube-apiserver waits about as long.
 const ACCOUNT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -44,9 +43,9 @@ fn account(admission: &Admission<'_>, pod: &Value) -> Decided<Value> {
     let key = format!("serviceaccounts/{namespace}/{name}");
     let mut account = stored(admission.view, &key);
     if account.is_none() && name == rules::DEFAULT_ACCOUNT {
-        let store = admission.request.context.replica.store().clone();
+        let store = admission.request.services.store.clone();
         let question = Question::new(Sha256::digest(&key).into(), appearance(store, key));
-        let answers = admission.request.ask::<Option<Value>>(vec![question])?;
+        let answers = admission.request.calls.ask::<Option<Value>>(vec![question])?;
         account = answers.first().and_then(|answer| (**answer).clone());
     }
     account.ok_or_else(|| admission.forbidden(pod, rules::account_missing(namespace, name)).into())
@@ -76,7 +75,7 @@ fn add_service_account(admission: &mut Admission<'_>, pod: &mut Value) -> Decide
         return check_service_account(admission, pod);
     }
     let account = account(admission, pod)?;
-    let name = generated(rules::TOKEN_VOLUME, &mut admission.request.draw.random(Purpose::Name));
+    let name = generate_name(rules::TOKEN_VOLUME, &mut admission.request.seed.random(Purpose::Name));
     rules::add_service_account(pod, &account, &name);
     Ok(())
 }
@@ -115,8 +114,8 @@ pub(super) const ALWAYS_PULL: Plugin = Plugin {
 pub(super) const TOLERATIONS: Plugin = Plugin {
     handles: |admission| admission.operation != Operation::Delete && admission.is_whole("pods"),
     mutate: |admission, pod| {
-        let settings = &admission.request.context.settings;
-        rules::add_tolerations_of(pod, settings.not_ready_toleration_seconds, settings.unreachable_toleration_seconds);
+        let services = &admission.request.services;
+        rules::add_tolerations_of(pod, services.not_ready_toleration_seconds, services.unreachable_toleration_seconds);
         Ok(())
     },
     validate: admitted,
@@ -124,7 +123,7 @@ pub(super) const TOLERATIONS: Plugin = Plugin {
 
 pub(super) const TOPOLOGY_LABELS: Plugin = Plugin {
     handles: |admission| {
-        let info = &admission.request.info;
+        let info = admission.request.info;
         let binding = info.resource == "pods" && info.subresource == "binding" || info.resource == "bindings";
         admission.is_on(Gate::PodTopologyLabelsAdmission)
             && (is_new_pod(admission) || binding && admission.operation == Operation::Create)

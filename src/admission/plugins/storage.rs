@@ -5,7 +5,8 @@ use kontiki_api::kinds::{protect_in_use, quantity};
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
-use super::{Admission, Operation, Plugin, admitted, newest_marked, unchanged};
+use super::newest_marked;
+use crate::admission::{Admission, Operation, Plugin, admitted, unchanged};
 
 const CLASSES: &str = "storageclasses.storage.k8s.io/";
 /// The legacy annotation for the storage class of a claim.

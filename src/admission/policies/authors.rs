@@ -10,7 +10,7 @@ use kontiki_api::error::Result;
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::object::Fields;
 use kontiki_auth::authorize::Target;
-use kontiki_auth::{Attributes, Decision, MASTERS, User};
+use kontiki_auth::{Decision, MASTERS, User};
 use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 
@@ -34,7 +34,7 @@ fn handles(admission: &Admission<'_>) -> bool {
 
 fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     let request = admission.request;
-    let registry = request.context.types.current();
+    let registry = request.handler.current_registry();
     let policies =
         TABLES.into_iter().find(|(_, bindings)| *bindings == admission.table()).map(|(policies, _)| policies);
     let needed = match policies {
@@ -48,13 +48,13 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     let Some(needed) = needed else { return Ok(()) };
     let Permission { verb, group, resource, namespace, name, .. } = &needed;
     let what = Target::Resource { group, resource, subresource: "", namespace, name };
-    if let Decision::Allow(_) = request.authorize(&Attributes::new(&request.user, verb, what)) {
+    if let Decision::Allow(_) = request.authorize_user(verb, what) {
         return Ok(());
     }
     let mut errors = Errors::default();
-    let why = format!("user {} {}", shown(&request.user), needed.problem);
+    let why = format!("user {} {}", shown(request.user), needed.problem);
     errors.forbidden(&Path::new("spec").child(needed.field), why);
-    Err(request.invalid(object.text_at(&["metadata", "name"]), None, errors))
+    Err(request.handler.invalid(object.text_at(&["metadata", "name"]), errors))
 }
 
 /// A permission that the author needs.

@@ -19,6 +19,7 @@ use std::time::Instant;
 
 use kontiki_api::cel::Composed;
 use kontiki_api::features::Gate;
+use kontiki_outgoing::external::{Decided, Undecided};
 use kontiki_storage::Condition;
 use serde_json::Value;
 
@@ -27,7 +28,6 @@ use super::matching::Form;
 use super::subject::Subject;
 use super::webhooks::policy_conditions_evaluated;
 use super::{Admission, Operation, Plugin, admitted, unchanged};
-use crate::resources::outside::{Decided, Undecided};
 use compiled::{Binding, Hook, Policy, Rules};
 
 pub(super) use authors::AUTHORS;
@@ -50,7 +50,7 @@ pub(super) const MUTATING: Plugin<Undecided> = Plugin {
 /// Policies don't apply to policies and their bindings, so they can't prevent their repair. They also don't apply to
 /// authentication and authorization reviews.
 fn handles(admission: &Admission<'_>) -> bool {
-    let resource = &admission.request.resource;
+    let resource = admission.request.resource;
     match &*resource.group {
         "admissionregistration.k8s.io" => !resource.plural.contains("admissionpolic"),
         "authentication.k8s.io" | "authorization.k8s.io" => false,
@@ -107,7 +107,7 @@ fn invocations<'p, R: Rules>(
         Ok(None) => return Ok((Vec::new(), Vec::new())),
         Err(error) => return Ok((Vec::new(), vec![Misconfigured::Policy(error.message)])),
     };
-    let kind = match policy.param_kind.as_ref().map(|kind| kind.resource(&admission.request.registry)).transpose() {
+    let kind = match policy.param_kind.as_ref().map(|kind| kind.resource(admission.request.registry)).transpose() {
         Ok(kind) => kind,
         Err(why) => return Ok((Vec::new(), vec![Misconfigured::Policy(why)])),
     };

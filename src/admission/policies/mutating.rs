@@ -8,6 +8,7 @@ use kontiki_api::error::ApiError;
 use kontiki_api::managed::{Versions, overlay};
 use kontiki_api::object::Fields;
 use kontiki_api::patch::{Unfit, amend, conform, run_operations};
+use kontiki_outgoing::external::Decided;
 use serde_json::Value;
 
 use super::compiled::{Policy, Rules};
@@ -15,7 +16,6 @@ use super::{Invocation, Misconfigured, conditions_hold, invocations, metrics};
 use crate::admission::Admission;
 use crate::admission::expressions::{Bindings, Expression, Inputs};
 use crate::admission::subject::Subject;
-use crate::resources::outside::Decided;
 
 /// The rules of a mutating policy.
 pub struct Mutations {
@@ -205,7 +205,7 @@ fn apply(
     base: &Bindings<'_>,
 ) -> Result<Value, Failure> {
     let kind = &invocation.form.kind;
-    let (api_version, registry) = (kind.api_version(), &subject.request.registry);
+    let (api_version, registry) = (kind.api_version(), subject.request.registry);
     let Some(node) = registry.node(&api_version, &kind.kind) else {
         return Err(Failure::Status(ApiError::unavailable(format!(
             "Resource kind {}/{}, Kind={} not found. There can be a delay between when CustomResourceDefinitions are \

@@ -6,17 +6,14 @@ use std::sync::{Arc, LazyLock};
 use kontiki_api::cache::Cache;
 use kontiki_api::codec::{Media, bounds};
 use kontiki_api::discovery::Resource;
-use kontiki_api::selector::FieldSelector;
 use kontiki_base::metrics::gauge;
+use kontiki_outgoing::external::Decided;
 use kontiki_storage::{Condition, Key, Record, Revision};
 use prometheus::IntGauge;
 use serde_json::Value;
 
 use super::compiled::ParamRef;
 use crate::admission::subject::Subject;
-use crate::resources::convert;
-use crate::resources::outside::Decided;
-use crate::resources::selection::Selection;
 
 /// Maximum memory of cached parameters, in bytes.
 const MAX_CACHED_BYTES: usize = 16 << 20;
@@ -86,12 +83,8 @@ impl Params {
         let param = |record: &Arc<Record>| Param { record: record.clone(), resource: resource.clone() };
         let mut found = Vec::new();
         if wanted.name.is_empty() {
-            let labels = wanted.selector.clone();
-            let selection = Selection::new(resource, namespace, "", labels, FieldSelector::default());
-            let selection = selection?;
-            let table = &resource.table;
-            let prefix = if namespace.is_empty() { format!("{table}/") } else { format!("{table}/{namespace}/") };
-            found.extend(subject.view.prefix(&prefix).filter(|record| selection.matches(resource, record)).map(param));
+            let selected = subject.request.handler.list(subject.view, resource, namespace, wanted.selector.clone())?;
+            found.extend(selected.iter().map(param));
         } else {
             found.extend(subject.view.get(kontiki_store::key(resource, namespace, &wanted.name).as_str()).map(param));
         }
@@ -108,7 +101,7 @@ impl Params {
         if let Some((_, object)) = self.0.get(&key).filter(|known| known.0 == record.modified) {
             return Ok(object);
         }
-        let object = Arc::new(convert::to_version(subject.request, resource, kontiki_store::decode_stored(record)?)?);
+        let object = Arc::new(subject.request.converter().to_version(resource, kontiki_store::decode_stored(record)?)?);
         self.insert(key, record, object.clone());
         Ok(object)
     }

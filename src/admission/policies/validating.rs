@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use kontiki_api::cel::{Composed, Output, RUNTIME_BUDGET, Scope};
 use kontiki_api::error::ApiError;
 use kontiki_api::object::Fields;
+use kontiki_outgoing::external::Decided;
 use serde_json::{Value, json};
 
 use super::compiled::{Binding, Policy, Rules};
@@ -13,7 +14,6 @@ use super::{Invocation, conditions_hold, invocations, metrics};
 use crate::admission::expressions::{Bindings, Expression, Fault, Inputs};
 use crate::admission::subject::Subject;
 use crate::admission::{Admission, Operation};
-use crate::resources::outside::Decided;
 
 /// Maximum length of the result of a `messageExpression`, in bytes. Longer messages are ignored.
 const MAX_MESSAGE_BYTES: usize = 5 << 10;
@@ -113,7 +113,7 @@ pub fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
     }
     let given = (admission.operation != Operation::Delete).then_some(object);
     let subject = Subject::new(admission.request, admission.view, admission.operation, admission.old, given);
-    let trail = &admission.request.trail;
+    let trail = admission.request.trail;
     let mut denials: Vec<ApiError> = Vec::new();
     let mut audited: Vec<Value> = Vec::new();
     for hook in hooks.iter() {

@@ -10,18 +10,18 @@ use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::error::{ApiError, Cause, Details};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_base::request::seed::Purpose;
 use kontiki_base::traces::Trace;
+use kontiki_outgoing::external::{Decided, Question};
 use rand::Rng;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::hooks::{Hook, Phase};
 use super::metrics;
-use crate::admission::Operation;
 use crate::admission::matching::Form;
 use crate::admission::subject::Subject;
-use crate::resources::outside::{Decided, Question};
-use crate::resources::{Purpose, Request};
+use crate::admission::{Attributes, Operation};
 
 const GROUP: &str = "admission.k8s.io";
 
@@ -35,14 +35,14 @@ pub struct Review {
 /// The response of a webhook.
 pub struct Answer {
     pub outcome: Outcome,
-    pub remarks: Remarks,
+    pub diagnostics: Diagnostics,
     /// The duration of the call.
     pub took: Duration,
 }
 
 /// What a webhook tells the client and the audit log, regardless of its decision.
 #[derive(Clone, Default)]
-pub struct Remarks {
+pub struct Diagnostics {
     pub warnings: Vec<String>,
     /// `auditAnnotations`.
     pub annotations: Vec<(String, String)>,
@@ -82,16 +82,16 @@ impl Review {
 
     /// Creates the call to a webhook. `is_second`: the webhook is called again, because the object has changed since
     /// its first call.
-    pub fn question(&self, request: &Request, hook: &Arc<Hook>, is_second: bool) -> Question {
+    pub fn question(&self, request: &Attributes<'_>, hook: &Arc<Hook>, is_second: bool) -> Question {
         let mut key = Sha256::new();
-        key.update(request.draw.random(Purpose::Reviews).random::<[u8; 32]>());
+        key.update(request.seed.random(Purpose::Reviews).random::<[u8; 32]>());
         key.update([hook.phase as u8, u8::from(is_second)]);
         key.update(&hook.id);
         key.update(hook.revision.to_be_bytes());
         key.update(self.digest);
         let key: [u8; 32] = key.finalize().into();
         let (text, hook, operation) = (self.text.clone(), hook.clone(), self.operation);
-        let (deadline, trace) = (request.deadline, request.trace);
+        let (deadline, trace) = (request.deadline, request.calls.trace());
         Question::new(key, async move {
             let begun = Instant::now();
             let mut uid = [0; 16];
@@ -101,17 +101,17 @@ impl Review {
             let result = call(&hook, &uid, &text, hook.timeout.min(left), trace).await;
             let took = begun.elapsed();
             let (answer, code, rejection) = match result {
-                Ok((outcome @ Outcome::Denied(_), remarks)) => {
+                Ok((outcome @ Outcome::Denied(_), diagnostics)) => {
                     let code = if let Outcome::Denied(error) = &outcome { error.code } else { 0 };
-                    (Answer { outcome, remarks, took }, code, Some("no_error"))
+                    (Answer { outcome, diagnostics, took }, code, Some("no_error"))
                 }
-                Ok((outcome, remarks)) => (Answer { outcome, remarks, took }, 200, None),
-                Err(Failure { message, code, remarks }) => {
+                Ok((outcome, diagnostics)) => (Answer { outcome, diagnostics, took }, 200, None),
+                Err(Failure { message, code, diagnostics }) => {
                     let why = format!("failed calling webhook {}: {message}", go_quote(&hook.name));
                     let policy = if hook.ignores_failure { "Ignore" } else { "Fail" };
                     tracing::warn!(webhook = hook.id, failure_policy = policy, "{why}");
                     let rejection = (!hook.ignores_failure).then_some("calling_webhook_error");
-                    (Answer { outcome: Outcome::Failed(why), remarks, took }, code, rejection)
+                    (Answer { outcome: Outcome::Failed(why), diagnostics, took }, code, rejection)
                 }
             };
             let ignored = matches!(answer.outcome, Outcome::Failed(_)) && hook.ignores_failure;
@@ -126,12 +126,12 @@ struct Failure {
     message: String,
     /// The status code in metrics.
     code: u16,
-    remarks: Remarks,
+    diagnostics: Diagnostics,
 }
 
 impl Failure {
     fn new(code: u16, message: String) -> Failure {
-        Failure { message, code, remarks: Remarks::default() }
+        Failure { message, code, diagnostics: Diagnostics::default() }
     }
 }
 
@@ -141,7 +141,7 @@ async fn call(
     text: &str,
     timeout: Duration,
     trace: Option<Trace>,
-) -> Result<(Outcome, Remarks), Failure> {
+) -> Result<(Outcome, Diagnostics), Failure> {
     let Some(version) = hook.review_version else {
         let why =
             "could not create admission objects: webhook does not accept known AdmissionReview versions (v1, v1beta1)";
@@ -180,7 +180,7 @@ struct Response<'r> {
     status: Option<&'r Value>,
     patch: Vec<u8>,
     patch_type: Option<&'r str>,
-    remarks: Remarks,
+    diagnostics: Diagnostics,
 }
 
 impl<'r> Response<'r> {
@@ -237,7 +237,7 @@ impl<'r> Response<'r> {
             status: status.transpose()?,
             patch: patch.transpose()?.unwrap_or_default(),
             patch_type: text("patchType", "v1.PatchType")?,
-            remarks: Remarks { warnings, annotations },
+            diagnostics: Diagnostics { warnings, annotations },
         }))
     }
 
@@ -265,21 +265,21 @@ impl<'r> Response<'r> {
         Err(why.to_owned())
     }
 
-    fn outcome(self, hook: &Hook, version: &str) -> Result<(Outcome, Remarks), Failure> {
+    fn outcome(self, hook: &Hook, version: &str) -> Result<(Outcome, Diagnostics), Failure> {
         if !self.allowed {
-            return Ok((Outcome::Denied(denial(&hook.name, self.status)), self.remarks));
+            return Ok((Outcome::Denied(denial(&hook.name, self.status)), self.diagnostics));
         }
         if hook.phase == Phase::Validating || self.patch.is_empty() {
-            return Ok((Outcome::Allowed(Vec::new()), self.remarks));
+            return Ok((Outcome::Allowed(Vec::new()), self.diagnostics));
         }
-        let failure = |code, message| Failure { message, code, remarks: self.remarks.clone() };
+        let failure = |code, message| Failure { message, code, diagnostics: self.diagnostics.clone() };
         let patch = operations(&self.patch)
             .map_err(|why| failure(503, format!("received undecodable patch in webhook response: {why}")))?;
         match self.patch_type {
             Some(other) if version == "v1" && other != "JSONPatch" && !patch.is_empty() => {
                 Err(failure(400, format!("unsupported patch type {}", go_quote(other))))
             }
-            _ => Ok((Outcome::Allowed(patch), self.remarks)),
+            _ => Ok((Outcome::Allowed(patch), self.diagnostics)),
         }
     }
 }

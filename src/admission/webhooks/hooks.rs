@@ -14,6 +14,7 @@ use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::Kind;
 use kontiki_outgoing::callouts::{CallError, Callouts, Webhook};
 use kontiki_outgoing::credentials::kubeconfig::Users;
+use kontiki_outgoing::external::Decided;
 use kontiki_storage::{Record, Revision, View};
 use kontiki_store::decode_stored;
 use serde::Deserialize;
@@ -25,7 +26,6 @@ use crate::admission::configuration;
 use crate::admission::expressions::{Bindings, Inputs};
 use crate::admission::matching::{Criteria, Form};
 use crate::admission::subject::Subject;
-use crate::resources::outside::Decided;
 
 /// The type of a webhook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

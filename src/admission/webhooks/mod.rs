@@ -18,12 +18,12 @@ use kontiki_api::managed::{self, Versions};
 use kontiki_api::object::Fields;
 use kontiki_api::patch::{Unfit, amend, run_operations};
 use kontiki_audit::Trail;
+use kontiki_outgoing::external::{Decided, Undecided};
 use serde_json::Value;
 
 use super::matching::Form;
 use super::subject::Subject;
 use super::{Admission, Operation, Plugin, admitted, unchanged};
-use crate::resources::outside::{Decided, Undecided};
 use call::{Answer, Outcome, Review};
 use hooks::Hook;
 
@@ -40,7 +40,7 @@ fn handles(admission: &Admission<'_>) -> bool {
 
 fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
     let (request, view, operation) = (admission.request, admission.view, admission.operation);
-    let hooks = admission.plugins().mutating_webhooks.of(view, &request.context.callouts);
+    let hooks = admission.plugins().mutating_webhooks.of(view, request.services.callouts);
     if hooks.is_empty() {
         return Ok(());
     }
@@ -60,12 +60,12 @@ fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
         hook.check_dry_run(&subject)?;
         let shown = (!is_deletion).then(|| show(&subject, &form, object)).transpose()?;
         let review = Review::new(&subject, &form, shown.as_ref())?;
-        let answers = request.ask::<Answer>(vec![review.question(request, hook, is_second)])?;
+        let answers = request.calls.ask::<Answer>(vec![review.question(request, hook, is_second)])?;
         let Some(answer) = answers.first() else { continue };
         admission.called += answer.took;
-        admission.warnings.extend(answer.remarks.warnings.iter().cloned());
+        admission.warnings.extend(answer.diagnostics.warnings.iter().cloned());
         let round = format!("round_{}_index_{index}", u8::from(is_second));
-        let audited = Audited { trail: &request.trail, hook, round: &round };
+        let audited = Audited { trail: request.trail, hook, round: &round };
         audited.answer(answer);
         let patch = answer.patch(hook).inspect_err(|_| audited.mutation(false))?;
         let mut changed = false;
@@ -150,7 +150,7 @@ fn patched(subject: &Subject<'_>, form: &Form, shown: &Value, patch: &[Value]) -
 
 fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
     let (request, view, operation) = (admission.request, admission.view, admission.operation);
-    let hooks = admission.plugins().validating_webhooks.of(view, &request.context.callouts);
+    let hooks = admission.plugins().validating_webhooks.of(view, request.services.callouts);
     if hooks.is_empty() {
         return Ok(());
     }
@@ -187,11 +187,11 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
         questions.push(reviews[index].1.question(request, hook, false));
         called.push(hook);
     }
-    let answers = request.ask::<Answer>(questions)?;
+    let answers = request.calls.ask::<Answer>(questions)?;
     admission.called += answers.iter().map(|answer| answer.took).max().unwrap_or_default();
     for (index, (hook, answer)) in called.into_iter().zip(answers).enumerate() {
-        admission.warnings.extend(answer.remarks.warnings.iter().cloned());
-        Audited { trail: &request.trail, hook, round: &format!("round_0_index_{index}") }.answer(&answer);
+        admission.warnings.extend(answer.diagnostics.warnings.iter().cloned());
+        Audited { trail: request.trail, hook, round: &format!("round_0_index_{index}") }.answer(&answer);
         if let Err(error) = answer.patch(hook) {
             refusal.get_or_insert(error);
         }
@@ -209,7 +209,7 @@ struct Audited<'a> {
 
 impl Audited<'_> {
     fn answer(&self, answer: &Answer) {
-        for (name, value) in &answer.remarks.annotations {
+        for (name, value) in &answer.diagnostics.annotations {
             self.trail.annotate_for(&self.hook.name, name, value);
         }
         if matches!(answer.outcome, Outcome::Failed(_)) && self.hook.ignores_failure {

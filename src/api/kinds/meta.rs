@@ -1,4 +1,5 @@
-//! Validation shared by all kinds: `metadata`, labels, selectors, finalizers and immutable fields.
+//! Rules shared by all kinds: the validation of `metadata`, labels, selectors, finalizers and immutable fields, and the mark
+//! of deletion.
 
 use std::collections::HashSet;
 
@@ -394,6 +395,28 @@ fn check_kubernetes_finalizers(object: &Value, errors: &mut Errors) {
     for (i, name) in texts(object, "finalizers").into_iter().enumerate() {
         foreign_finalizer(errors, &path.index(i), name);
     }
+}
+
+/// Increments the generation of an object that has one.
+pub fn raise_generation(object: &mut Value) {
+    if let Some(generation) = object.int_at(&["metadata", "generation"]).filter(|n| *n > 0) {
+        object.set(&["metadata", "generation"], generation.saturating_add(1));
+    }
+}
+
+/// Marks an object as deleted that has finalizers but no grace period.
+pub fn mark_deleted(object: &mut Value) {
+    let now = crate::time::now();
+    match object.at(&["metadata", "deletionTimestamp"]).and_then(Value::as_str) {
+        None => {
+            raise_generation(object);
+            object.set(&["metadata", "deletionTimestamp"], now);
+        }
+        // Both times have the same format, which sorts chronologically.
+        Some(until) if until > now.as_str() => object.set(&["metadata", "deletionTimestamp"], now),
+        Some(_) => {}
+    }
+    object.set(&["metadata", "deletionGracePeriodSeconds"], 0);
 }
 
 #[cfg(test)]

@@ -17,11 +17,11 @@ use kontiki_auth::certificates::{Authorities, to_pem};
 use kontiki_auth::rbac::{Role, Rule};
 use kontiki_storage::{Condition, Outcome, Record, Transaction};
 use kontiki_store::decode_stored;
+use kontiki_store::internal;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
-use crate::resources::internal;
 use crate::server::Server;
 use crate::server::config::FrontProxy;
 use crate::server::config::Settings;

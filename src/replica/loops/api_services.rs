@@ -12,14 +12,13 @@ use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_base::metrics::counters;
 use kontiki_storage::{Outcome, Transaction, View};
-use kontiki_store::decode_stored;
+use kontiki_store::{decode_stored, internal};
 use prometheus::IntCounterVec;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
 
 use super::{TICK, WRITE_TIMEOUT};
-use crate::resources::internal;
 use crate::server::Server;
 use crate::server::aggregator::Schedule;
 use crate::server::aggregator::availability::{self, Condition};

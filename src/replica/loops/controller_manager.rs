@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_store::internal;
 use serde_json::json;
 
-use crate::resources::internal;
 use crate::server::Server;
 
 /// The time that a controller manager has to appear after the replica has become ready.

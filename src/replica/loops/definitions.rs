@@ -11,11 +11,11 @@ use kontiki_api::time;
 use kontiki_limits::compute;
 use kontiki_storage::{Condition, Cursor, Key, Outcome, Record, Revision, Transaction, Write};
 use kontiki_store::decode_stored;
+use kontiki_store::internal;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, timeout};
 
 use super::{TICK, WRITE_TIMEOUT};
-use crate::resources::internal;
 use crate::resources::registry::DEFINITIONS;
 use crate::resources::versions::batches;
 use crate::server::Server;

@@ -20,12 +20,12 @@ use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
 use kontiki_storage::{Record, Transaction, View};
 use kontiki_store::decode_stored;
+use kontiki_store::internal;
 use serde_json::{Value, json};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::{TICK, WRITE_TIMEOUT};
-use crate::resources::internal;
 use crate::server::Server;
 
 const CANDIDATES: &str = "leasecandidates.coordination.k8s.io";

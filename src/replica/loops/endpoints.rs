@@ -9,12 +9,12 @@ use kontiki_api::kinds::core::service_alloc::address_object;
 use kontiki_api::object::Fields;
 use kontiki_storage::{Revision, Transaction, View};
 use kontiki_store::decode_stored;
+use kontiki_store::internal;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
 use super::WRITE_TIMEOUT;
 use super::identity::{ADDRESS, Identity, LABEL};
-use crate::resources::internal;
 use crate::server::Server;
 use crate::server::config::EndpointReconciler;
 

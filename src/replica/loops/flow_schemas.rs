@@ -9,11 +9,11 @@ use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_storage::{Revision, View};
 use kontiki_store::decode_stored;
+use kontiki_store::internal;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
 use super::{TICK, WRITE_TIMEOUT};
-use crate::resources::internal;
 use crate::server::Server;
 
 const SCHEMAS: &str = "flowschemas.flowcontrol.apiserver.k8s.io/";

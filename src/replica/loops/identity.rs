@@ -9,12 +9,12 @@ use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_storage::Outcome;
+use kontiki_store::internal;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::{Duration, Instant};
 
 use super::{WRITE_TIMEOUT, endpoints};
-use crate::resources::internal;
 use crate::server::Server;
 use crate::server::config::hostname;
 

@@ -7,12 +7,12 @@ use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use kontiki_auth::legacy_tokens::{LAST_USED, day, needs_last_used_update};
 use kontiki_storage::Key;
+use kontiki_store::internal;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::WRITE_TIMEOUT;
-use crate::resources::internal;
 use crate::server::Server;
 
 /// The maximum number of queued Secrets. If the queue is full, the next use of a token queues it again.

@@ -13,7 +13,7 @@ use kontiki_store::decode_stored;
 use serde_json::Value;
 
 use crate::resources::Request;
-use crate::resources::subresource::Face;
+use crate::resources::subresource::Strategy;
 
 const CLAIMS: &str = "resourceclaims.resource.k8s.io";
 const TEMPLATES: &str = "resourceclaimtemplates.resource.k8s.io";
@@ -35,8 +35,15 @@ pub fn check_new(request: &Request, view: &View, object: &Value, errors: &mut Er
 }
 
 /// Checks an update of a claim's status.
-pub fn check_status(request: &Request, view: &View, face: Face, object: &Value, old: &Value, errors: &mut Errors) {
-    if &*request.resource.table != CLAIMS || !matches!(face, Face::Status) {
+pub fn check_status(
+    request: &Request,
+    view: &View,
+    strategy: Strategy,
+    object: &Value,
+    old: &Value,
+    errors: &mut Errors,
+) {
+    if &*request.resource.table != CLAIMS || !matches!(strategy, Strategy::Status) {
         return;
     }
     let granted = |claim: &Value| {
@@ -60,8 +67,8 @@ pub fn check_status(request: &Request, view: &View, face: Face, object: &Value, 
     }
     let Some(allocation) = allocation else { return };
     let is_local = node_of(allocation).is_some_and(|node| request.user.pod_node() == Some(node));
-    let places: &[&str] = if is_local { &["associated-node", "arbitrary-node"] } else { &["arbitrary-node"] };
-    let verbs: Vec<String> = places.iter().map(|place| format!("{place}:{verb}")).collect();
+    let scopes: &[&str] = if is_local { &["associated-node", "arbitrary-node"] } else { &["arbitrary-node"] };
+    let verbs: Vec<String> = scopes.iter().map(|scope| format!("{scope}:{verb}")).collect();
     for driver in changed_drivers(object, old).into_iter().take(MAX_DRIVERS) {
         let refusals = verbs.iter().map(|verb| refusal(request, verb, "driver", request.namespace(), driver));
         // One of the verbs is enough.

@@ -14,17 +14,17 @@ use kontiki_api::kinds::{Kind, selector};
 use kontiki_api::object::Fields;
 use kontiki_api::schema::{self, Node};
 use kontiki_api::time;
+use kontiki_outgoing::external::Undecided;
 use kontiki_storage::{Condition, Record, View};
 use kontiki_store::{decode_stored, place};
 use serde_json::{Value, json};
 
-use crate::admission::{self, Operation};
-use crate::resources::commit::{Plan, Reply, carry_out};
+use crate::resources::admission::{self, Operation};
+use crate::resources::commit::{Plan, Reply, commit};
 use crate::resources::create::again;
 use crate::resources::delete::{self, Next};
 use crate::resources::options::{DeleteOptions, WriteOptions};
-use crate::resources::outside::Undecided;
-use crate::resources::subresource::Face;
+use crate::resources::subresource::Strategy;
 use crate::resources::update::not_this_object;
 use crate::resources::{Answer, Request, fields, input, target};
 
@@ -32,12 +32,12 @@ use crate::resources::{Answer, Request, fields, input, target};
 pub async fn binding(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
     let mut first = Some(read(request, &options)?);
-    carry_out(request, options.dry_run, |request, view| {
+    commit(request, options.dry_run, |request, view| {
         let mut binding = match first.take() {
             Some(binding) => binding,
             None => again(request, |request| read(request, &options))?,
         };
-        fields::manage(request, &options, Face::Main, None, &mut binding)?;
+        fields::manage(request, &options, Strategy::Main, None, &mut binding)?;
         let write = admission::Write { operation: Operation::Create, old: None };
         let admitted = admission::mutate(request, view, write, &mut binding)?;
         named(request, &binding)?;
@@ -112,7 +112,7 @@ fn success() -> Reply {
 pub async fn eviction(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
     let mut eviction = read(request, &options)?;
-    fields::manage(request, &options, Face::Main, None, &mut eviction).map_err(Undecided::into_error)?;
+    fields::manage(request, &options, Strategy::Main, None, &mut eviction).map_err(Undecided::into_error)?;
     named(request, &eviction)?;
     let wanted = deletion(&eviction, request.query.all("dryRun").collect())?;
     let dry_run = !wanted.list_at(&["dryRun"]).is_empty();
@@ -122,7 +122,7 @@ pub async fn eviction(request: &mut Request) -> Result<Answer> {
     // disruption controller restores the budget when it sees no deletion. Whether a budget applies depends on the state
     // of the pod. If none does, the pod is deleted at once, on condition that it hasn't changed.
     let (mut spent, mut next) = (false, Next::Nothing);
-    let mut answer = carry_out(request, dry_run, |request, view| {
+    let mut answer = commit(request, dry_run, |request, view| {
         let write = admission::Write { operation: Operation::Create, old: None };
         let mut eviction = eviction.clone();
         admission::mutate(request, view, write, &mut eviction)?;
@@ -140,7 +140,7 @@ pub async fn eviction(request: &mut Request) -> Result<Answer> {
     .await?;
     let mut delete = delete?;
     if spent {
-        answer = carry_out(request, dry_run, |request, view| {
+        answer = commit(request, dry_run, |request, view| {
             let (record, pod) = found(request, view)?;
             delete.check("", "Pod", &pod)?;
             Ok(evict(request, &record, pod, &delete, &mut next)?)
@@ -149,7 +149,7 @@ pub async fn eviction(request: &mut Request) -> Result<Answer> {
     }
     if next == Next::Remove && !dry_run {
         delete.version = None;
-        match delete::carry(request, delete).await {
+        match delete::delete_object(request, delete).await {
             Err(error) if error.code == 404 => {}
             other => drop(other?),
         }

@@ -14,13 +14,13 @@ use kontiki_auth::rbac::Rule;
 use kontiki_auth::{Attributes, Decision, User};
 use kontiki_base::request::info::Selectors;
 use kontiki_limits::compute;
+use kontiki_outgoing::external::Undecided;
 use serde_json::{Map, Value, json};
 
-use crate::admission::{self, Operation};
 use crate::resources::Context;
+use crate::resources::admission::{self, Operation};
 use crate::resources::options::WriteOptions;
-use crate::resources::outside::Undecided;
-use crate::resources::subresource::Face;
+use crate::resources::subresource::Strategy;
 use crate::resources::{Answer, Object, Request, fields, input, target};
 
 /// Evaluates the review in the request body.
@@ -30,7 +30,7 @@ pub async fn review(request: &mut Request) -> Result<Answer> {
     let mut object = input::decode(request, target(&resource, ""), &options)?;
     input::agree_on_namespace(request, &mut object)?;
     object.take_at(&["status"]);
-    fields::manage(request, &options, Face::Main, None, &mut object).map_err(Undecided::into_error)?;
+    fields::manage(request, &options, Strategy::Main, None, &mut object).map_err(Undecided::into_error)?;
     object = admit(request, object).await?;
     match &*resource.kind {
         "SelfSubjectReview" => {
@@ -92,7 +92,7 @@ async fn admit(request: &mut Request, object: Value) -> Result<Value> {
         admission::validate(request, &view, write, &object)?;
         Ok(object)
     };
-    request.settle(admit).await
+    request.decide(admit).await
 }
 
 fn user_info(user: &User) -> Value {
@@ -198,7 +198,7 @@ async fn access(request: &Request, kind: &str, spec: &Value) -> Result<Value> {
     let version = spec.text_at(&["resourceAttributes", "version"]);
     let attributes = Attributes { version, selectors: &selectors, ..Attributes::new(&asked, verb, what) };
     let Context { authorizer, replica, .. } = &*request.context;
-    let mut status = match authorizer.authorize_current(&attributes, replica, &request.opinions).await? {
+    let mut status = match authorizer.authorize_current(&attributes, replica, &request.calls).await? {
         Decision::Allow(None) => json!({ "allowed": true }),
         Decision::Allow(Some(grant)) => json!({ "allowed": true, "reason": grant.to_string() }),
         Decision::Deny(Denial { reason, is_explicit, error }) => {

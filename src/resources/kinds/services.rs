@@ -13,15 +13,16 @@ use kontiki_api::features::Gates;
 use kontiki_api::kinds::core::service_alloc::{self, Claims};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
+use kontiki_base::request::seed::Purpose;
 use kontiki_storage::{Condition, Key, View, Write};
 use kontiki_store::decode_stored;
 use serde_json::Value;
 
+use crate::resources::Request;
 use crate::resources::commit::Plan;
 use crate::resources::create::new_uid;
 use crate::resources::metrics::METRICS;
 use crate::resources::settings::Settings;
-use crate::resources::{Purpose, Request};
 
 const ADDRESS_TABLE: &str = "ipaddresses.networking.k8s.io";
 const RANGE_TABLE: &str = "servicecidrs.networking.k8s.io";
@@ -167,7 +168,7 @@ pub fn create(request: &Request, view: &View, service: &mut Value, dry_run: bool
     }
     let claims = Taken::new(view, &request.context.settings, dry_run)?;
     let chosen = Chosen::by(service);
-    let plan = service_alloc::create(service, &claims, &mut request.draw.random(Purpose::ServiceAddresses))?;
+    let plan = service_alloc::create(service, &claims, &mut request.seed.random(Purpose::ServiceAddresses))?;
     Ok(Effects { plan, counted: (!dry_run).then_some((chosen, claims.pools)), endpoints: None })
 }
 
@@ -177,7 +178,7 @@ pub fn update(request: &Request, view: &View, service: &mut Value, old: &Value, 
     }
     let claims = Taken::new(view, &request.context.settings, dry_run)?;
     let chosen = Chosen::by(service);
-    let plan = service_alloc::update(service, old, &claims, &mut request.draw.random(Purpose::ServiceAddresses))?;
+    let plan = service_alloc::update(service, old, &claims, &mut request.seed.random(Purpose::ServiceAddresses))?;
     Ok(Effects { plan, counted: (!dry_run).then_some((chosen, claims.pools)), endpoints: None })
 }
 

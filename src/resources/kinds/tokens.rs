@@ -14,7 +14,7 @@ use kontiki_storage::View;
 use kontiki_store::{decode_stored, place};
 use serde_json::{Value, json};
 
-use crate::admission::{self, Operation};
+use crate::resources::admission::{self, Operation};
 use crate::resources::options::WriteOptions;
 use crate::resources::{Answer, Object, Request, input, target};
 
@@ -45,7 +45,7 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
     let view = request.fresh_view().await?;
     let write = admission::Write { operation: Operation::Create, old: None };
     asked = request
-        .settle(|request| {
+        .decide(|request| {
             let mut asked = asked.clone();
             admission::mutate(request, &view, write, &mut asked)?;
             Ok(asked)
@@ -102,7 +102,7 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
     if !errors.is_empty() {
         return Err(invalid("", errors));
     }
-    request.settle(|request| admission::validate(request, &view, write, &asked)).await?;
+    request.decide(|request| admission::validate(request, &view, write, &asked)).await?;
     let mut grant = Grant {
         namespace,
         account,

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 pub use policy::Settings;
 
-use super::{Admission, Operation, Plugin, unchanged};
+use crate::admission::{Admission, Operation, Plugin, unchanged};
 use checks::violations;
 use policy::{Level, PREFIX, Policies, Policy, parse_level, parse_version};
 

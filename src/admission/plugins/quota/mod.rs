@@ -17,12 +17,12 @@ use kontiki_api::quantity::Quantity;
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::Kind;
 use kontiki_storage::{Condition, Record, Write};
+use kontiki_store::internal;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::configuration::Configuration;
-use super::{Admission, Operation, Plugin, unchanged};
-use crate::resources::fields;
+use crate::admission::configuration::Configuration;
+use crate::admission::{Admission, Operation, Plugin, unchanged};
 use usage::{DEVICE_CLAIMS, Usage};
 
 pub(super) const NAME: &str = "ResourceQuota";
@@ -69,7 +69,7 @@ impl Limited {
 
 fn handles(admission: &Admission<'_>) -> bool {
     use Operation::{Create, Update};
-    let resource = &admission.request.resource;
+    let resource = admission.request.resource;
     if !resource.namespaced || resource.stored.is_none() || admission.table() == "events" {
         return false;
     }
@@ -214,7 +214,7 @@ fn take(admission: &mut Admission<'_>, object: &Value, quota: Quota, is_fact: bo
         quota.set(&["status", "used", name], new(name, amount).to_string());
     }
     if let Some(resource) = BUILTIN.find("", "v1", "resourcequotas") {
-        fields::manage_own_status(resource, &before, &mut quota);
+        internal::manage_own_status(resource, &before, &mut quota);
     }
     let (value, revision_at) = encode_for_store(&quota)?;
     admission.on(Condition::At(record.key.clone(), record.modified));
