@@ -53,7 +53,7 @@ pub struct Services<'a> {
 }
 
 /// What the handler of the request computes on demand, because few writes need it.
-pub trait Handler {
+pub trait Handler: Sync {
     /// The options of the request as an object of this kind, such as `CreateOptions`.
     fn options(&self, kind: &str) -> Value;
 

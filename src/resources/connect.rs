@@ -16,7 +16,7 @@ use kontiki_base::request::RequestInfo;
 use kontiki_limits::compute;
 use kontiki_outgoing::services::join;
 use kontiki_storage::View;
-use kontiki_store::{decode_stored, place};
+use kontiki_store::{checked_key, decode_stored};
 use serde_json::{Value, json};
 
 use super::admission::{self, Operation};
@@ -96,7 +96,7 @@ async fn read_pod<T: Send + 'static>(
     name: &str,
     read: impl FnOnce(&Value) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let record = view.get(place(&request.resource, request.namespace(), name)?.as_str());
+    let record = view.get(checked_key(&request.resource, request.namespace(), name)?.as_str());
     let record = record.ok_or_else(|| ApiError::not_found("", "pods", name))?.clone();
     let is_large = record.value.len() >= compute::LARGE;
     let work = async move { read(&decode_stored(&record)?) };
@@ -279,7 +279,7 @@ async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body
     let backends = &request.context.backends;
     let (via, scheme, authority) = match &*request.resource.plural {
         "nodes" => {
-            place(&request.resource, "", name)?;
+            checked_key(&request.resource, "", name)?;
             let kubelet = Kubelet::find(&view, name, "nodes", &backends.config)?;
             let address = resolve_checked(&backends.egress, &kubelet.host).await?;
             match port.is_empty() || port == kubelet.port.to_string() {
@@ -294,7 +294,7 @@ async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body
             (Via::Pod, scheme, read_pod(request, &view, name, move |pod| pod_address(pod, &port)).await?)
         }
         _ => {
-            place(&request.resource, request.namespace(), name)?;
+            checked_key(&request.resource, request.namespace(), name)?;
             let [namespace, id, name, port] = [request.namespace(), id, name, port].map(str::to_owned);
             // This may decode every pod of the namespace.
             let find = async move { proxy::proxied(&view, &namespace, &id, &name, &port) };

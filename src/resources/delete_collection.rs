@@ -6,7 +6,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_storage::Record;
-use kontiki_store::place_of;
+use kontiki_store::split_key;
 
 use super::options::DeleteOptions;
 use super::{Answer, Request, delete, list};
@@ -41,7 +41,7 @@ pub async fn delete_collection(request: &mut Request) -> Result<Answer> {
 
 fn one(request: &Request, record: Arc<Record>, options: DeleteOptions) -> impl Future<Output = Result<()>> + use<> {
     let body = request.body.clone();
-    let mut request = request.about(place_of(&request.resource, &record.key).1);
+    let mut request = request.about(split_key(&request.resource, &record.key).1);
     // Webhooks get the options.
     request.body = body;
     async move {

@@ -65,7 +65,7 @@ use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::external::{self, Calls, Decided};
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
-use kontiki_store::{Proposer, place};
+use kontiki_store::{Proposer, checked_key};
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -242,7 +242,7 @@ impl Request {
 
     /// Returns the storage key of the requested object.
     pub fn key(&self) -> Result<Key> {
-        place(&self.resource, &self.info.namespace, &self.info.name)
+        checked_key(&self.resource, &self.info.namespace, &self.info.name)
     }
 
     pub fn not_found(&self) -> ApiError {

@@ -26,6 +26,9 @@ use tokio::time::{Instant, timeout_at};
 pub use kontiki_base::records::decode_stored;
 pub use kontiki_base::request::TIMED_OUT;
 
+#[doc(hidden)]
+pub use self::{checked_key as place, split_key as place_of};
+
 pub static TOO_LARGE: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Number of times that an object was found too large, by limit: stored (its size in the store) or \
                 limit_ranges (its size for the LimitRanges of its namespace).";
@@ -133,7 +136,7 @@ pub fn key(resource: &Resource, namespace: &str, name: &str) -> Key {
 
 /// Validates a name from a request and returns the object's key. Names are path segments, so they can't contain `/` or
 /// `%`.
-pub fn place(resource: &Resource, namespace: &str, name: &str) -> Result<Key> {
+pub fn checked_key(resource: &Resource, namespace: &str, name: &str) -> Result<Key> {
     if name.is_empty() {
         return Err(ApiError::bad_request("Name parameter required."));
     }
@@ -160,7 +163,7 @@ pub fn takes_long(view: &View, prefix: &str) -> bool {
 }
 
 /// Splits a key into namespace and name. The namespace of cluster-scoped objects is empty.
-pub fn place_of<'k>(resource: &Resource, key: &'k Key) -> (&'k str, &'k str) {
+pub fn split_key<'k>(resource: &Resource, key: &'k Key) -> (&'k str, &'k str) {
     let rest = key.as_str().split_once('/').map_or("", |(_, rest)| rest);
     if resource.namespaced { rest.split_once('/').unwrap_or(("", rest)) } else { ("", rest) }
 }
@@ -175,7 +178,7 @@ mod tests {
     fn names_are_segments_of_paths() {
         let registry = Registry::builtin();
         let config_maps = registry.find("", "v1", "configmaps").expect("configmaps");
-        let told = |name: &str| match place(config_maps, "a", name) {
+        let told = |name: &str| match checked_key(config_maps, "a", name) {
             Ok(key) => key.as_str().to_owned(),
             Err(error) => error.message,
         };

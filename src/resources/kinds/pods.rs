@@ -16,7 +16,7 @@ use kontiki_api::schema::{self, Node};
 use kontiki_api::time;
 use kontiki_outgoing::external::Undecided;
 use kontiki_storage::{Condition, Record, View};
-use kontiki_store::{decode_stored, place};
+use kontiki_store::{checked_key, decode_stored};
 use serde_json::{Value, json};
 
 use crate::resources::admission::{self, Operation};
@@ -49,7 +49,7 @@ pub async fn binding(request: &mut Request) -> Result<Answer> {
         let validated = admission::validate(request, view, write, &binding)?;
         let name = binding.text_at(&["metadata", "name"]);
         let pods = pods(request)?;
-        let key = place(&pods, request.namespace(), name)?;
+        let key = checked_key(&pods, request.namespace(), name)?;
         let record = view.get(key.as_str()).ok_or_else(|| ApiError::not_found("", "pods", name))?;
         let mut pod = decode_stored(record)?;
         meant_for(&binding, &pod)?;

@@ -11,7 +11,7 @@ use kontiki_api::time::{self, Time};
 use kontiki_auth::service_accounts::{Bound, Grant};
 use kontiki_limits::compute;
 use kontiki_storage::View;
-use kontiki_store::{decode_stored, place};
+use kontiki_store::{checked_key, decode_stored};
 use serde_json::{Value, json};
 
 use crate::resources::admission::{self, Operation};
@@ -179,7 +179,7 @@ fn bind(request: &Request, view: &View, reference: &Value, grant: &mut Grant) ->
     let find = |resource: &str, name: &str| -> Result<Option<Value>> {
         let served = registry.find("", "v1", resource);
         let served = served.ok_or_else(|| ApiError::internal(format!("{resource} are not served")))?;
-        let key = place(served, request.namespace(), name)?;
+        let key = checked_key(served, request.namespace(), name)?;
         view.get(key.as_str()).map(|record| decode_stored(record)).transpose()
     };
     let object = find(resource, name)?.ok_or_else(|| ApiError::not_found("", resource, name))?;
