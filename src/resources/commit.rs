@@ -81,9 +81,9 @@ pub async fn commit(
     dry_run: bool,
     mut decide: impl FnMut(&mut Request, &View) -> Decided<Plan>,
 ) -> Result<Answer> {
-    let (replica, resource) = (request.context.replica.clone(), request.resource.clone());
+    let resource = request.resource.clone();
     let checkpoint = request.checkpoint();
-    let mut view = replica.store().view();
+    let mut view = request.context.replica.store().view();
     let mut fresh = false;
     let mut admission = Span::begin(request.trace, ADMISSION);
     loop {
