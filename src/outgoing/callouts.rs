@@ -15,11 +15,12 @@ use http_body::Body;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioExecutor;
+use kontiki_api::cache::Cache;
 use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
-use kontiki_base::metrics::{Counted, add};
+use kontiki_base::metrics::{Counted, counter, gauge};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::compute;
 use kontiki_storage::Store;
@@ -48,7 +49,7 @@ pub const MAX_REVIEWS: usize = 1000;
 pub const ATTEMPTS: u32 = 5;
 /// The time before the first retry. It grows by half with each retry.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Maximum number of cached clients. The least recently used one is evicted first.
+/// Maximum number of cached clients.
 const MAX_CLIENTS: usize = 200;
 /// Maximum number of idle connections per host.
 const MAX_IDLE_CONNECTIONS: usize = 25;
@@ -69,16 +70,16 @@ const MAX_RETRIES: usize = 10;
 const MAX_REDIRECTS: usize = 10;
 
 static REJECTED_REVIEWS: LazyLock<IntCounter> = LazyLock::new(|| {
-    add(IntCounter::new(
+    counter(
         "kontiki_webhook_reviews_rejected_total",
         "Reviews that failed without a call, because the webhook had too many others to answer.",
-    ))
+    )
 });
 kontiki_base::catalog_metrics!(REJECTED_REVIEWS);
 
 static WAITING_RESPONSES: LazyLock<IntGauge> = LazyLock::new(|| {
     let help = "Number of long responses of webhooks that wait until others of the same webhook have been decoded.";
-    add(IntGauge::new("kontiki_webhook_responses_waiting", help))
+    gauge("kontiki_webhook_responses_waiting", help)
 });
 kontiki_base::catalog_metrics!(WAITING_RESPONSES);
 
@@ -88,7 +89,8 @@ pub struct Callouts {
     store: Store,
     /// The permits of webhooks that are in use, by URL.
     permits: Mutex<HashMap<Arc<str>, Permits>>,
-    clients: Mutex<HashMap<Terms, (Client, Instant)>>,
+    /// The lock lets concurrent first calls share one client.
+    clients: Mutex<Cache<Terms, Client>>,
     runtime: Handle,
 }
 
@@ -157,7 +159,7 @@ impl Callouts {
             egress: egress.clone(),
             store,
             permits: Mutex::default(),
-            clients: Mutex::default(),
+            clients: Mutex::new(Cache::new("webhook_clients", MAX_CLIENTS)),
             runtime: Handle::current(),
         }
     }
@@ -165,20 +167,13 @@ impl Callouts {
     /// Returns the client for these settings. Fails if the certificates can't be parsed.
     pub fn client(&self, network: Network, trust: Trust, identity: Option<&Pair>) -> Result<Client, CallError> {
         let terms = Terms { network, trust, certificate: identity.map(|pair| pair.certificate.clone()) };
-        let now = Instant::now();
-        let mut clients = self.clients.lock();
-        if let Some((client, used)) = clients.get_mut(&terms) {
-            *used = now;
-            return Ok(client.clone());
+        let clients = self.clients.lock();
+        if let Some(client) = clients.get(&terms) {
+            return Ok(client);
         }
         let client =
             Client::new(self.route(network), &terms.trust, identity).map_err(|why| CallError::new(500, why))?;
-        if clients.len() >= MAX_CLIENTS
-            && let Some(oldest) = clients.values().map(|(_, used)| *used).min()
-        {
-            clients.retain(|_, (_, used)| *used != oldest);
-        }
-        clients.insert(terms, (client.clone(), now));
+        clients.insert(terms, client.clone());
         Ok(client)
     }
 

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use kontiki_api::field::go_quote;
 use kontiki_base::config::ConfigError;
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
+use prometheus::{HistogramVec, IntCounterVec};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::DuplexStream;
@@ -32,7 +32,7 @@ use crate::credentials::proxy::http_connect;
 pub use crate::credentials::proxy::{Duplex, Stream};
 #[doc(hidden)]
 pub use crate::released::{configure, dial, is_configured, is_proxied};
-use kontiki_base::metrics::add;
+use kontiki_base::metrics::{counters, histograms};
 
 /// The time after which an idle connection is probed, as in kube-apiserver. Followed logs and terminals may be silent
 /// for hours. Nothing else tells that their node is gone, and firewalls forget silent connections.
@@ -124,22 +124,24 @@ struct Metrics {
 
 /// By `protocol` (`http_connect` or `grpc`) and `transport` (`tcp` or `uds`). The names are those of kube-apiserver.
 static PROXIED: LazyLock<Metrics> = LazyLock::new(|| {
-    let name = |name| format!("apiserver_egress_dialer_dial_{name}");
-    let (labels, buckets) = (["protocol", "transport"], vec![0.005, 0.025, 0.1, 0.5, 2.5, 12.5]);
-    let durations = HistogramOpts::new(name("duration_seconds"), "Time to connect through a proxy in seconds.");
+    let labels = ["protocol", "transport"];
     Metrics {
-        starts: add(IntCounterVec::new(
-            Opts::new(name("start_total"), "Number of attempts to connect through a proxy."),
+        starts: counters(
+            "apiserver_egress_dialer_dial_start_total",
+            "Number of attempts to connect through a proxy.",
             &labels,
-        )),
-        durations: add(HistogramVec::new(durations.buckets(buckets), &labels)),
-        failures: add(IntCounterVec::new(
-            Opts::new(
-                name("failure_count"),
-                "Number of failed attempts by stage: connect (the proxy is not reached) or proxy (it reports an error).",
-            ),
+        ),
+        durations: histograms(
+            "apiserver_egress_dialer_dial_duration_seconds",
+            "Time to connect through a proxy in seconds.",
+            vec![0.005, 0.025, 0.1, 0.5, 2.5, 12.5],
+            &labels,
+        ),
+        failures: counters(
+            "apiserver_egress_dialer_dial_failure_count",
+            "Number of failed attempts by stage: connect (the proxy is not reached) or proxy (it reports an error).",
             &["protocol", "transport", "stage"],
-        )),
+        ),
     }
 });
 kontiki_base::catalog_metrics!(PROXIED);
