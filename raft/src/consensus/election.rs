@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::route::Route;
 use crate::fencing::divergence::DivergenceRecord;
 use crate::model::timing::{MAX_TIMEOUT, Measurements};
-use crate::model::types::{LeaderId, Membership, NodeId, TypeConfig, Vote};
+use crate::model::types::{LeaderId, Membership, NodeId, TypeConfig, Vote, is_quorum};
 use crate::peer::detector::{Ballot, Cause, Detector};
 use crate::runtime::watch;
 #[cfg(test)]
@@ -196,9 +196,7 @@ impl Elections {
 
     /// Whether these peers and this replica are a quorum.
     fn is_quorum(&self, membership: &Membership, peers: &BTreeSet<NodeId>) -> bool {
-        let count =
-            |voters: &BTreeSet<NodeId>| voters.iter().filter(|id| **id == self.id() || peers.contains(id)).count();
-        membership.get_joint_config().iter().all(|voters| count(voters) > voters.len() / 2)
+        is_quorum(membership, |id| id == self.id() || peers.contains(&id))
     }
 
     /// Answers without Raft's core, which may be waiting for the disk.

@@ -16,13 +16,15 @@ use crate::log::Log;
 use crate::model::format::VoteForm;
 use crate::model::status::Leadership;
 use crate::model::timing::MAX_TIMEOUT;
-use crate::model::types::{Batch, NodeId, TypeConfig, Vote};
+use crate::model::types::{Batch, NodeId, TypeConfig, Vote, is_quorum};
 use crate::peer::Peers;
 use crate::peer::message::ProposeAnswer;
 use crate::runtime::metrics::Metrics;
 use crate::runtime::task_group::TaskGroup;
 use crate::runtime::tasks::Tasks;
 use crate::runtime::watch;
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
 
 /// How long to wait before the same leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -146,10 +148,7 @@ impl Route {
         let index = self.raft.with_raft_state(move |state| {
             let own = state.vote_ref();
             let membership = state.membership_state.effective().membership();
-            let quorum = membership.get_joint_config().iter().all(|voters| {
-                let agreed = [own.leader_id.node_id, voter].iter().filter(|id| voters.contains(id)).count();
-                agreed > voters.len() / 2
-            });
+            let quorum = is_quorum(membership, |id| id == own.leader_id.node_id || id == voter);
             let committed = state.local_committed()?;
             let leads = state.server_state == ServerState::Leader && own.committed && own.leader_id == vote.leader_id;
             // Entries of earlier terms are committed by the leader's first own entry.
@@ -169,25 +168,38 @@ impl Route {
                 if self.raft.server_metrics().borrow_watched().membership_config.nodes().count() == 1 {
                     return alone(&self.raft, &self.log).await;
                 }
-                let term = self.leadership.borrow().term;
-                let lease = self.lease.filter(|_| term > self.transferred.load(Ordering::Acquire));
-                let ask = async |option: LinearizerOption| {
-                    let linearizer = Box::pin(self.raft.get_read_linearizer(option)).await.ok()?;
-                    Some(linearizer.read_log_id().index())
-                };
-                if let Some(lease) = lease
-                    && let Some(index) =
-                        ask(LinearizerOption::new(Some(lease), false).with_wait_timeout(Duration::ZERO)).await
-                {
-                    return Some(index);
-                }
-                ask(ReadPolicy::ReadIndex.into()).await
+                Box::pin(self.confirm_by_quorum()).await
             }
             Some(leader) => {
                 let vote = self.log.vote()?;
                 Box::pin(self.peers.read_index(leader, VoteForm::from(&vote))).await
             }
         }
+    }
+
+    /// openraft determines the index and sends the heartbeats. Its confirmation alone is not enough
+    /// (`peer::confirmations`).
+    async fn confirm_by_quorum(&self) -> Option<u64> {
+        let confirmations = &self.peers.local().confirmations;
+        let members = || self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let ask = async |option: LinearizerOption| {
+            Some(*self.raft.get_read_linearizer(option).await.ok()?.read_log_id().log_id())
+        };
+        let term = self.leadership.borrow().term;
+        if let Some(lease) = self.lease.filter(|_| term > self.transferred.load(Ordering::Acquire))
+            && let Some(read) = ask(LinearizerOption::new(Some(lease), false).with_wait_timeout(Duration::ZERO)).await
+            && confirmations.has_lease(read.leader_id, lease, members().membership())
+        {
+            return Some(read.index);
+        }
+        let round = confirmations.begin_round();
+        let read = ask(ReadPolicy::ReadIndex.into()).await?;
+        #[cfg(test)]
+        if Host::has_bug(Bug::TrustsLateAnswers) {
+            return Some(read.index);
+        }
+        confirmations.wait_for(read.leader_id, round, members().membership()).await;
+        Some(read.index)
     }
 }
 

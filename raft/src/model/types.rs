@@ -169,6 +169,12 @@ impl fmt::Display for Batch {
     }
 }
 
+/// Whether the members that agree are a majority of the voters, in both configurations during a change.
+pub(crate) fn is_quorum(membership: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool {
+    let mut configurations = membership.get_joint_config().iter();
+    configurations.all(|voters| voters.iter().filter(|id| agrees(**id)).count() > voters.len() / 2)
+}
+
 pub(crate) fn trace_of(entry: &Entry) -> Option<Trace> {
     if let Payload::Normal(batch) = &entry.payload { batch.trace() } else { None }
 }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 
 use super::book::Book;
+use super::confirmations::Confirmations;
 use super::detector::Detector;
 use super::message::{Hello, Probe};
 use super::pace::Pace;
@@ -45,6 +46,7 @@ pub(crate) struct Local {
     pub(crate) uptime: Uptime,
     pub(crate) measurements: Arc<Measurements>,
     pub(crate) detector: Detector,
+    pub(crate) confirmations: Confirmations,
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
     /// The rate limit for all snapshots.
     pub(super) pace: Arc<Pace>,
@@ -97,6 +99,7 @@ impl Local {
             missing: MissingEntries::read(&log, &store)?,
             uptime: Uptime::read(&log)?,
             detector: Detector::new(measurements.clone(), config.reads == Reads::Lease),
+            confirmations: Confirmations::default(),
             measurements,
             log,
             store,

@@ -3,6 +3,7 @@
 mod book;
 mod chunks;
 mod coalesce;
+mod confirmations;
 pub(crate) mod detector;
 pub(crate) mod fuzz;
 mod gate;
@@ -15,6 +16,7 @@ pub(crate) mod message;
 mod network;
 mod pace;
 mod peers;
+mod piggyback;
 pub(crate) mod receive;
 mod slots;
 mod tls;

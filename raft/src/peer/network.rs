@@ -25,12 +25,14 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::chunks::chunks;
+use super::confirmations::Stamp;
 use super::local::Local;
 use super::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, Frames, SNAPSHOT, SNAPSHOT_BASIS, StreamAnswer, StreamResult,
     TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, frame, has_gap,
 };
 use super::peers::{Peer, Peers};
+use super::piggyback::piggyback;
 use super::transport::PeerError;
 use crate::model::format::VoteForm;
 use crate::model::types::{Image, Member, NodeId, RaftSnapshot, TypeConfig, Vote, trace_of};
@@ -48,12 +50,11 @@ const BASIS_TIMEOUT: Duration = Duration::from_secs(5);
 
 const NOT_KEPT: &str = "the log is no longer retained for this member";
 
-/// A traced entry on its way to a peer.
-struct Traced {
-    /// The position of its message in the stream.
-    number: u64,
-    trace: Trace,
-    began: std::time::Instant,
+/// An append in a stream that has no answer yet.
+struct Unanswered {
+    stamp: Stamp,
+    /// The traces of its entries, with the time of sending.
+    traces: Vec<(Trace, std::time::Instant)>,
 }
 
 pub(crate) struct Network(Peers);
@@ -114,16 +115,17 @@ impl Client {
         };
         let (proceed, proceeds) = oneshot::channel();
         let rest = stream::once(async { proceeds.await.ok().map(|()| input) }).filter_map(ready).flatten();
-        let sent = Arc::new(AtomicU64::new(0));
-        let traced: Arc<Mutex<VecDeque<Traced>>> = Arc::default();
-        let (count, begun) = (sent.clone(), traced.clone());
-        let messages = stream::iter([first]).chain(rest).map(move |request| {
-            let number = count.fetch_add(1, Ordering::AcqRel);
-            for trace in request.entries.iter().filter_map(trace_of) {
-                begun.lock().push_back(Traced { number, trace, began: std::time::Instant::now() });
-            }
-            codec::encode(&AppendCall::of(&request)).map(|message| frame(&message)).map_err(io::Error::other)
-        });
+        let (peer, local) = (self.peer(), self.peers.local());
+        let unanswered: Arc<Mutex<VecDeque<Unanswered>>> = Arc::default();
+        let (sent, sender) = (unanswered.clone(), local.clone());
+        let messages =
+            stream::iter([first]).chain(piggyback(rest.boxed(), peer.awaited.subscribe())).map(move |request| {
+                let traces =
+                    request.entries.iter().filter_map(trace_of).map(|trace| (trace, std::time::Instant::now()));
+                let stamp = sender.confirmations.stamp(request.vote.leader_id);
+                sent.lock().push_back(Unanswered { stamp, traces: traces.collect() });
+                codec::encode(&AppendCall::of(&request)).map(|message| frame(&message)).map_err(io::Error::other)
+            });
         // A new leader searches for the end of a member's log with one stream for each step. Waiting for the member to end
         // a stream would add a round trip to each.
         let (end, ended) = watch::channel(false);
@@ -131,8 +133,7 @@ impl Client {
             end.set(true);
             Poll::Ready(None)
         }));
-        let peer = self.peer();
-        let (mut restarts, patience) = (peer.restarts.subscribe(), self.peers.local().allow(APPEND_TIMEOUT));
+        let (mut restarts, patience) = (peer.restarts.subscribe(), local.allow(APPEND_TIMEOUT));
         let response = tokio::select! {
             biased;
             _ = restarts.changed() => Err(PeerError::Lost(NOT_KEPT.into())),
@@ -146,15 +147,13 @@ impl Client {
         }
         let response = response?;
         let connection = peer.bulk.current().as_ref().map_or_else(Weak::new, Arc::downgrade);
-        let answers = stream::unfold(Some((Frames::new(response), 0, Some(proceed))), move |state| {
-            let (sent, cut_off, mut restarts) = (sent.clone(), cut_off.clone(), restarts.clone());
+        let answers = stream::unfold(Some((Frames::new(response), false, Some(proceed))), move |state| {
+            let (unanswered, cut_off, mut restarts) = (unanswered.clone(), cut_off.clone(), restarts.clone());
             let mut ended = ended.clone();
-            let (traced, peer, connection) = (traced.clone(), peer.clone(), connection.clone());
+            let (peer, connection) = (peer.clone(), connection.clone());
             async move {
-                let (mut frames, answered, mut proceed) = state?;
-                if answered > 0
-                    && let Some(proceed) = proceed.take()
-                {
+                let (mut frames, has_answered, mut proceed) = state?;
+                if has_answered && let Some(proceed) = proceed.take() {
                     // An error means that nothing is left to be sent.
                     let _ = proceed.send(());
                 }
@@ -163,7 +162,7 @@ impl Client {
                 let bytes = loop {
                     let is_complete = async {
                         let has_ended = ended.wait_for(|ended| *ended).await.is_ok();
-                        has_ended && sent.load(Ordering::Acquire) == answered
+                        has_ended && unanswered.lock().is_empty()
                     };
                     let answer = tokio::select! {
                         biased;
@@ -175,21 +174,24 @@ impl Client {
                         Ok(Ok(Some(bytes))) => break bytes,
                         Ok(Ok(None)) => return cut_off().map(|error| (Err(error), None)),
                         Ok(Err(error)) => return Some((Err(PeerError::Lost(error.to_string()).into()), None)),
-                        Err(_) if sent.load(Ordering::Acquire) == answered => {}
+                        Err(_) if unanswered.lock().is_empty() => {}
                         Err(_) if waited < SLOW_APPEND_TIMEOUT && is_open() => waited += patience,
                         Err(_) => return Some((Err(PeerError::Timeout.into()), None)),
                     }
                 };
-                let next = || traced.lock().pop_front();
-                while traced.lock().front().is_some_and(|entry| entry.number <= answered)
-                    && let Some(entry) = next()
-                {
-                    entry.trace.step("replicate", entry.began, Some(&peer.bulk.member.name));
+                let Some(Unanswered { stamp, traces }) = unanswered.lock().pop_front() else {
+                    return Some((Err(PeerError::Lost("an answer without a request".into()).into()), None));
+                };
+                for (trace, began) in traces {
+                    trace.step("replicate", began, Some(&peer.bulk.member.name));
                 }
                 Some(match codec::decode::<StreamAnswer>(&bytes) {
                     Ok(answer) => {
+                        if !matches!(answer, StreamAnswer::HigherVote(_)) {
+                            local.confirmations.record(self.id, stamp);
+                        }
                         let result = StreamResult::from(answer);
-                        let next = result.is_ok().then_some((frames, answered + 1, proceed));
+                        let next = result.is_ok().then_some((frames, true, proceed));
                         (Ok(result), next)
                     }
                     Err(error) => (Err(PeerError::Lost(error.to_string()).into()), None),
@@ -209,8 +211,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let (local, start) = (self.peers.local(), Instant::now());
+        let stamp = local.confirmations.stamp(rpc.vote.leader_id);
         let answer: AppendAnswer =
             self.peer().control.request(APPEND, &AppendCall::of(&rpc), local.allow(HEARTBEAT_TIMEOUT)).await?;
+        if !matches!(answer, AppendAnswer::HigherVote(_)) {
+            local.confirmations.record(self.id, stamp);
+        }
         local.measurements.acknowledged(self.id);
         local.metrics.peer_seconds.observe(start.elapsed().as_secs_f64());
         Ok(answer.into())

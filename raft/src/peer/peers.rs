@@ -59,6 +59,8 @@ pub(super) struct Peer {
     pub(super) snapshot: AtomicU64,
     /// Incremented to end the current stream of appends.
     pub(super) restarts: watch::Sender<u64>,
+    /// The highest index that the peer waits for.
+    pub(super) awaited: watch::Sender<u64>,
 }
 
 impl Peers {
@@ -89,6 +91,7 @@ impl Peers {
             self.peer(**id, member);
         }
         self.0.local.measurements.retain(|id| members.contains_key(id));
+        self.0.local.confirmations.retain(|id| members.contains_key(id));
         self.0.all.write().retain(|id, _| members.contains_key(id));
     }
 
@@ -338,6 +341,13 @@ impl Peers {
         }
     }
 
+    /// Tells the peer without delay when the entries up to `index` are committed.
+    pub(crate) fn awaits(&self, id: NodeId, index: u64) {
+        if let Some(peer) = self.get(id) {
+            peer.awaited.send_if_modified(|awaited| std::mem::replace(awaited, index.max(*awaited)) < index);
+        }
+    }
+
     /// Whether the peer has free disk space, as far as it has reported.
     pub(crate) fn has_space(&self, id: NodeId) -> bool {
         self.get(id).is_none_or(|peer| !peer.full.load(Ordering::Relaxed))
@@ -358,6 +368,7 @@ impl Peers {
             full: AtomicBool::new(false),
             snapshot: AtomicU64::new(0),
             restarts: watch::Sender::new(0),
+            awaited: watch::Sender::new(0),
         });
         self.0.all.write().insert(id, peer.clone());
         peer

@@ -212,7 +212,7 @@ impl Service {
         };
         let bytes = whole(body, MAX_MESSAGE_BYTES).await?;
         match path {
-            READ_INDEX => encoded(&self.read_index(caller, &bytes).await?),
+            READ_INDEX => encoded(&self.read_index(node, &bytes).await?),
             PROBE => {
                 self.local().note(node, decoded(&bytes)?);
                 encoded(&self.local().probe(None))
@@ -231,7 +231,7 @@ impl Service {
         bytes: Bytes,
     ) -> Result<Body, Rejected> {
         match path {
-            PROPOSE => encoded(&self.propose(bytes, trace).await?),
+            PROPOSE => encoded(&self.propose(node, bytes, trace).await?),
             VOTE => {
                 let vote = self.elections.vote(decoded::<VoteCall>(&bytes)?.into()).await;
                 encoded(&VoteAnswer::from(vote.map_err(stopped)?))
@@ -412,7 +412,7 @@ impl Service {
         StreamBody::new(answers).boxed_unsync()
     }
 
-    async fn propose(&self, bytes: Bytes, trace: Option<Trace>) -> Result<ProposeAnswer, Rejected> {
+    async fn propose(&self, node: NodeId, bytes: Bytes, trace: Option<Trace>) -> Result<ProposeAnswer, Rejected> {
         if !self.space.accepts_proposals() {
             return Ok(ProposeAnswer::NoSpace);
         }
@@ -421,7 +421,11 @@ impl Service {
             return Ok(ProposeAnswer::NotTaken);
         }
         let batch = Batch::check(bytes, trace).map_err(malformed)?;
-        Ok(propose_here(&self.raft, &self.peers, batch).await)
+        // The next request of the client probably depends on this write. Its entry is the next one, unless others come first.
+        self.peers.awaits(node, self.log.last().map_or(0, |last| last.index + 1));
+        let answer = propose_here(&self.raft, &self.peers, batch).await;
+        self.peers.awaits(node, self.store.applied().map_or(0, |applied| applied.index));
+        Ok(answer)
     }
 
     /// Waits for a replica that lags a little.
@@ -432,16 +436,14 @@ impl Service {
     }
 
     /// Only a leader answers, so that replicas don't ask each other in a circle.
-    async fn read_index(&self, caller: &Caller, bytes: &[u8]) -> Result<Option<u64>, Rejected> {
+    async fn read_index(&self, node: NodeId, bytes: &[u8]) -> Result<Option<u64>, Rejected> {
         if !self.observer.is_leader() {
             return Ok(None);
         }
         // Older releases don't send their vote.
-        let vouches = match caller.greeted.get() {
-            Some(voter) if !bytes.is_empty() => Some((*voter, decoded::<VoteForm>(bytes)?.into())),
-            _ => None,
-        };
-        Ok(self.barrier.confirm(vouches, Instant::now() + self.local().allow(READ_INDEX_TIMEOUT)).await)
+        let vouches = if bytes.is_empty() { None } else { Some((node, decoded::<VoteForm>(bytes)?.into())) };
+        let index = self.barrier.confirm(vouches, Instant::now() + self.local().allow(READ_INDEX_TIMEOUT)).await;
+        Ok(index.inspect(|index| self.peers.awaits(node, *index)))
     }
 
     fn snapshot_basis(&self) -> Basis {

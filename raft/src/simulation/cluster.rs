@@ -1,6 +1,7 @@
 //! A simulated cluster and its faults. Real replicas run on runtimes with separate clocks. A single thread runs each
 //! replica for a millisecond in turn, delivers messages, and checks the invariants.
 
+mod costs;
 mod epilogue;
 mod failover;
 mod mishaps;

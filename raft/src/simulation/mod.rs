@@ -71,6 +71,8 @@ pub(crate) enum Bug {
     CampaignsAlone,
     /// A leader never steps down. A scenario detects it.
     LeadsWithoutQuorum,
+    /// A leader confirms reads with answers to earlier appends. A scenario detects it.
+    TrustsLateAnswers,
     /// A replica without data founds a cluster, although its credentials belong to one.
     FoundsAgain,
     /// A replica stops if any peer's membership lacks it.

@@ -66,6 +66,8 @@ struct State {
     cut: Vec<Vec<bool>>,
     /// Whether they are refused as well.
     rejected: Vec<Vec<bool>>,
+    /// A replica whose messages are held back, and these messages.
+    held: Option<(usize, Vec<Parcel>)>,
     field: Field,
     wires: Vec<Weak<Wire>>,
     endpoints: Vec<Endpoint>,
@@ -125,6 +127,7 @@ impl Network {
             weather,
             cut: vec![vec![false; ends]; ends],
             rejected: vec![vec![false; ends]; ends],
+            held: None,
             field: Field::NONE,
             wires: Vec::new(),
             endpoints: names.iter().map(|_| Endpoint::default()).collect(),
@@ -162,6 +165,20 @@ impl Network {
 
     pub(crate) fn cut(&self, from: usize, to: usize, cut: bool) {
         self.0.lock().cut[from][to] = cut;
+    }
+
+    /// Holds back all messages to a replica.
+    pub(super) fn hold(&self, to: usize) {
+        self.0.lock().held = Some((to, Vec::new()));
+    }
+
+    /// Delivers the held messages in the streams of one sender.
+    pub(super) fn release_streams(&self, from: usize) {
+        let released: Vec<_> = match &mut self.0.lock().held {
+            Some((_, held)) => held.extract_if(.., |parcel| parcel.from == from && parcel.what == "message").collect(),
+            None => Vec::new(),
+        };
+        released.into_iter().for_each(|parcel| (parcel.action)());
     }
 
     pub(super) fn distance(&self, field: Field) {
@@ -241,6 +258,10 @@ impl Network {
             let state = &mut *state;
             let entry = state.parcels.first_entry().filter(|entry| entry.key().0 <= state.now)?;
             let parcel = entry.remove();
+            if let Some((_, held)) = state.held.as_mut().filter(|(to, _)| *to == parcel.to) {
+                held.push(parcel);
+                continue;
+            }
             if parcel.stream.as_ref().is_some_and(|stream| stream.broken.load(Ordering::Relaxed)) {
                 state.lose(parcel.action);
                 continue;

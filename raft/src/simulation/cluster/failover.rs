@@ -31,7 +31,7 @@ enum Request {
     Read,
 }
 
-fn play(
+pub(super) fn play(
     plan: impl Fn() -> Plan,
     bug: Option<Bug>,
     scenario: impl Fn(&mut Cluster) -> Result<(), String>,
@@ -44,6 +44,12 @@ fn play(
         cluster.nodes.iter_mut().for_each(|node| node.end());
         result
     })
+}
+
+pub(super) fn put() -> Transaction {
+    let write =
+        Write::Put { key: "load/0".into(), value: Bytes::from_static(b"x"), revision_at: None, expires_at: None };
+    Transaction { conditions: vec![], writes: vec![write] }
 }
 
 fn under(field: Field) -> impl Fn() -> Plan {
@@ -67,13 +73,8 @@ impl Cluster {
         runtime.spawn(async move {
             loop {
                 let deadline = Instant::now() + Duration::from_secs(60);
-                let value = Bytes::from_static(b"x");
-                let write = Write::Put { key: "load/0".into(), value, revision_at: None, expires_at: None };
                 match request {
-                    Request::Write => {
-                        let transaction = Transaction { conditions: vec![], writes: vec![write] };
-                        replica.propose(transaction, deadline).await.expect("no write fails");
-                    }
+                    Request::Write => drop(replica.propose(put(), deadline).await.expect("no write fails")),
                     Request::Read => drop(replica.read_barrier(deadline).await.expect("no read fails")),
                 }
                 times.lock().push(network.now());
@@ -125,7 +126,7 @@ fn silence(cluster: &mut Cluster, at: usize) {
     cluster.pause(at, u64::MAX);
 }
 
-fn check(result: Result<(), String>) {
+pub(super) fn check(result: Result<(), String>) {
     result.unwrap_or_else(|error| panic!("{error}"));
 }
 
@@ -303,4 +304,38 @@ fn leader_that_has_stepped_down_does_not_depose_its_successor() {
             cluster.settle(&[])
         })
     }));
+}
+
+/// The first late answer commits an entry, and the leader sends the commit index. The second one answers the same entry,
+/// and not this newer append.
+#[test]
+fn late_answers_confirm_no_read_of_a_deposed_leader() {
+    let scenario = |cluster: &mut Cluster| {
+        let old = cluster.leader();
+        let followers = [1, 2].map(|after| (old + after) % 3);
+        let (replica, runtime) = cluster.doors.lock()[old].clone().expect("a running replica");
+        let (proposer, deadline) = (replica.clone(), || Instant::now() + Duration::from_secs(60));
+        cluster.network.hold(old);
+        runtime.spawn(async move { proposer.propose(put(), deadline()).await });
+        cluster.pass(30)?;
+        followers.iter().for_each(|follower| cluster.network.cut(old, *follower, true));
+        cluster.pass(500)?;
+        let writer = cluster.repeat(followers[0], Request::Write);
+        cluster.pass(100)?;
+        if writer.0.lock().is_empty() || !replica.is_leader() {
+            return Err("there are not two leaders".into());
+        }
+        let read = runtime.spawn(async move { replica.read_barrier(deadline()).await });
+        for follower in followers {
+            cluster.pass(5)?;
+            cluster.network.release_streams(follower);
+        }
+        cluster.pass(50)?;
+        if read.is_finished() { Err("the deposed leader serves a read".into()) } else { Ok(()) }
+    };
+    for reads in [Reads::Quorum, Reads::Lease] {
+        check(play(|| Plan { reads, ..calm() }, None, scenario));
+    }
+    let planted = play(calm, Some(Bug::TrustsLateAnswers), scenario);
+    assert!(planted.as_ref().is_err_and(|error| error.contains("serves a read")), "{planted:?}");
 }

@@ -1,0 +1,79 @@
+//! Which peers have accepted this leader since a read began, or within its lease.
+//!
+//! openraft keeps such a record too, but matches answers to appends by their last entry. An append without entries
+//! therefore counts as answered with the append before it. A late answer could then confirm a leader that was deposed
+//! meanwhile. Here, an answer confirms only the request that it belongs to.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::model::types::{LeaderId, Membership, NodeId, is_quorum};
+use crate::runtime::watch;
+
+/// When a leader has sent an append. Later ones are greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Stamp {
+    leader: LeaderId,
+    /// Orders appends and reads, which may have the same time.
+    round: u64,
+    at: Instant,
+}
+
+#[derive(Default)]
+pub(crate) struct Confirmations {
+    round: AtomicU64,
+    /// The newest append that each peer has answered without a higher vote.
+    newest: watch::Sender<BTreeMap<NodeId, Stamp>>,
+}
+
+impl Confirmations {
+    /// Call before an append is sent.
+    pub(super) fn stamp(&self, leader: LeaderId) -> Stamp {
+        Stamp { leader, round: self.round.load(Ordering::SeqCst), at: Instant::now() }
+    }
+
+    pub(super) fn record(&self, peer: NodeId, stamp: Stamp) {
+        self.newest.send_if_modified(|newest| {
+            let known = newest.entry(peer).or_insert(stamp);
+            *known = stamp.max(*known);
+            true
+        });
+    }
+
+    pub(super) fn retain(&self, is_member: impl Fn(&NodeId) -> bool) {
+        self.newest.send_if_modified(|newest| {
+            newest.retain(|id, _| is_member(id));
+            false
+        });
+    }
+
+    /// Returns a round that only later appends have.
+    pub(crate) fn begin_round(&self) -> u64 {
+        self.round.fetch_add(1, Ordering::SeqCst) + 1
+    }
+
+    /// Waits until a quorum has answered appends of this round or a later one.
+    pub(crate) async fn wait_for(&self, leader: LeaderId, round: u64, membership: &Membership) {
+        let mut newest = self.newest.subscribe();
+        // Can't fail, because `self` holds the sender.
+        drop(newest.wait_for(|newest| confirm(newest, leader, membership, |stamp| stamp.round >= round)).await);
+    }
+
+    /// Whether a quorum has answered appends that were sent within the lease.
+    pub(crate) fn has_lease(&self, leader: LeaderId, lease: Duration, membership: &Membership) -> bool {
+        confirm(&self.newest.borrow(), leader, membership, |stamp| stamp.at.elapsed() < lease)
+    }
+}
+
+fn confirm(
+    newest: &BTreeMap<NodeId, Stamp>,
+    leader: LeaderId,
+    membership: &Membership,
+    is_recent: impl Fn(&Stamp) -> bool,
+) -> bool {
+    let has_answered = |id| newest.get(&id).is_some_and(|stamp| stamp.leader == leader && is_recent(stamp));
+    is_quorum(membership, |id| id == leader.node_id || has_answered(id))
+}
