@@ -13,9 +13,11 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures_util::future::{Either, select};
 use kontiki_api::field::go_quote;
 use kontiki_base::config::ConfigError;
 use prometheus::{HistogramVec, IntCounterVec};
@@ -34,6 +36,7 @@ pub use crate::credentials::proxy::{Duplex, Stream};
 pub use crate::released::{configure, dial, is_configured, is_proxied};
 use kontiki_base::metrics::{counters, histograms};
 
+const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 /// The time after which an idle connection is probed, as in kube-apiserver. Followed logs and terminals may be silent
 /// for hours. Nothing else tells that their node is gone, and firewalls forget silent connections.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
@@ -224,13 +227,34 @@ async fn dial_through(proxy: &Proxy, authority: &str, limit: Duration) -> Result
     })
 }
 
-/// Tries the addresses of a host in order. If all fail, the first error is returned, as in Go.
 async fn dial_directly(authority: &str, limit: Duration) -> Result<Stream, ConnectError> {
     let host = authority.rsplit_once(':').map_or("", |(host, _)| host);
     let addresses = tokio::net::lookup_host(authority).await;
     let addresses: Vec<SocketAddr> = addresses
         .map_err(|cause| ConnectError::caused(format!("dial tcp: lookup {host}: no such host"), cause))?
         .collect();
+    let is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
+    let (preferred, others) = addresses.into_iter().partition(|address| address.is_ipv4() == is_v4);
+    dial_either(preferred, others, limit).await
+}
+
+/// Tries the second family of addresses as well, if the first doesn't answer soon (Happy Eyeballs, as in Go).
+async fn dial_either(first: Vec<SocketAddr>, second: Vec<SocketAddr>, limit: Duration) -> Result<Stream, ConnectError> {
+    let mut first = pin!(dial_in_order(first, limit));
+    let second = pin!(dial_in_order(second, limit.saturating_sub(FALLBACK_DELAY).max(limit / 2)));
+    let raced = match timeout(FALLBACK_DELAY, &mut first).await {
+        Ok(dialed) => Either::Left((dialed, second)),
+        Err(_) => select(first, second).await,
+    };
+    match raced {
+        Either::Left((Ok(stream), _)) | Either::Right((Ok(stream), _)) => Ok(stream),
+        Either::Left((Err(error), second)) => second.await.map_err(|_| error),
+        Either::Right((Err(_), first)) => first.await,
+    }
+}
+
+/// If all addresses fail, the first error is returned, as in Go.
+async fn dial_in_order(addresses: Vec<SocketAddr>, limit: Duration) -> Result<Stream, ConnectError> {
     let mut first = None;
     let each = limit / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
     for address in addresses {
@@ -284,5 +308,17 @@ mod tests {
         prepare(&stream);
         let socket = SockRef::from(&stream);
         assert_eq!((socket.keepalive().unwrap(), socket.tcp_keepalive_time().unwrap()), (true, KEEPALIVE_TIME));
+    }
+
+    #[tokio::test]
+    async fn second_family_is_tried_while_the_first_drops_packets() {
+        let [silent, answering] = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let [first, second] = [&silent, &answering].map(|listener| vec![listener.local_addr().unwrap()]);
+        // A listener whose queue is full drops further attempts.
+        SockRef::from(&silent).listen(0).unwrap();
+        let _queued = TcpStream::connect(first[0]).await.unwrap();
+        let _stream = dial_either(first, second, Duration::from_secs(3600)).await.ok().unwrap();
+        answering.set_nonblocking(true).unwrap();
+        answering.accept().unwrap();
     }
 }
