@@ -382,7 +382,7 @@ pub struct Errors {
     omitted: usize,
     warnings: Vec<String>,
     gates: Gates,
-    allows_privileged: Option<bool>,
+    forbids_privileged: bool,
 }
 
 /// The maximum number of errors that are kept.
@@ -400,17 +400,16 @@ impl Errors {
     /// Decides whether containers may be privileged (`--allow-privileged`).
     #[must_use]
     pub fn allowing_privileged(self, allows: bool) -> Errors {
-        Errors { allows_privileged: Some(allows), ..self }
+        Errors { forbids_privileged: !allows, ..self }
     }
 
     /// Starts another validation under the same settings.
     pub fn nested(&self) -> Errors {
-        Errors { allows_privileged: self.allows_privileged, ..Errors::under(self.gates) }
+        Errors { forbids_privileged: self.forbids_privileged, ..Errors::under(self.gates) }
     }
 
-    /// `None` if [`Errors::allowing_privileged`] has not decided it.
-    pub fn allows_privileged(&self) -> Option<bool> {
-        self.allows_privileged
+    pub fn allows_privileged(&self) -> bool {
+        !self.forbids_privileged
     }
 
     /// The feature gates that decide what is valid.

@@ -1,4 +1,4 @@
-//! The functions of the first release that take no [`Egress`]. They share one for the whole process. Replicas don't use it.
+//! The functions of the first release that take no [`Egress`]. They share one for the whole process.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -21,6 +21,12 @@ pub static EGRESS: LazyLock<Egress> = LazyLock::new(Egress::default);
 
 pub fn configure(path: &Path) -> Result<(), ConfigError> {
     EGRESS.configure(path)
+}
+
+/// That of the process, if a program has configured it. Its replica must not bypass the proxies.
+pub fn configured() -> Option<Egress> {
+    let networks = [Network::ControlPlane, Network::Cluster];
+    networks.into_iter().any(is_configured).then(|| EGRESS.clone())
 }
 
 pub fn is_configured(network: Network) -> bool {

@@ -115,7 +115,7 @@ impl Prepared {
 pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> {
     let resident = resident(&told.data_dir).map_err(|error| no_start(told, error))?;
     addresses::check_peers(told, resident.is_some())?;
-    let egress = Egress::default();
+    let egress = kontiki_outgoing::released::configured().unwrap_or_default();
     told.egress_file.as_deref().map(|file| egress.configure(file)).transpose()?;
     let told = &kubeadm::resolve(told, resident.is_some()).await?;
     let attempt = join::prepare(told, resident.as_ref()).await?;

@@ -14,8 +14,7 @@ use crate::object::Fields;
 
 static FORBIDS_PRIVILEGED: AtomicBool = AtomicBool::new(false);
 
-/// Refuses privileged containers from now on, in validations that don't decide it themselves. Those of a server do, with
-/// [`Errors::allowing_privileged`].
+/// Refuses privileged containers in this process from now on. The server uses [`Errors::allowing_privileged`] instead.
 pub fn forbid_privileged() {
     FORBIDS_PRIVILEGED.store(true, Relaxed);
 }
@@ -45,7 +44,7 @@ fn one_of(context: &Value, field: &str, known: &[&str], path: &Path<'_>, errors:
 
 pub fn check_security_context(container: &Value, spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     let Some(context) = container.at(&["securityContext"]) else { return };
-    let allows_privileged = errors.allows_privileged().unwrap_or_else(|| !FORBIDS_PRIVILEGED.load(Relaxed));
+    let allows_privileged = errors.allows_privileged() && !FORBIDS_PRIVILEGED.load(Relaxed);
     if context.bool_at(&["privileged"]) == Some(true) && !allows_privileged {
         errors.forbidden(&path.child("privileged"), "disallowed by cluster policy");
     }
