@@ -19,7 +19,7 @@ use crate::client::{Access, Client};
 use crate::conditions::{Conditions, Disturbances};
 use crate::journal::{Change, Changes, Journal};
 use crate::process;
-use crate::rig::{Faults, Need, Network, Place, Rig, Volume};
+use crate::rig::{Faults, Need, Network, Rig, Sandbox, Volume};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the status request to a replica.
@@ -92,7 +92,7 @@ pub const STATUS: &str = "/kontiki/status";
 struct Replica {
     name: String,
     address: SocketAddr,
-    place: Place,
+    place: Sandbox,
     binary: PathBuf,
     command: Vec<String>,
     log: PathBuf,
@@ -155,7 +155,7 @@ impl Cluster {
         }
         let members: Vec<String> =
             names.iter().zip(&places).map(|(name, place)| format!("{name}={}", place.peer)).collect();
-        let addresses: Vec<SocketAddr> = places.iter().map(Place::address).collect();
+        let addresses: Vec<SocketAddr> = places.iter().map(Sandbox::address).collect();
         let log = dir.join("balancer.log");
         let balancer = Balancer::start(&binary, args.listen, &admin, &addresses, &log).await?;
         let access = access.at(&format!("https://{}", balancer.address));
@@ -192,7 +192,7 @@ impl Cluster {
     }
 
     /// Starts a replica with these membership flags. The load balancer learns about it from the cluster.
-    fn begin(&mut self, name: String, place: Place, how: &[String]) -> anyhow::Result<usize> {
+    fn begin(&mut self, name: String, place: Sandbox, how: &[String]) -> anyhow::Result<usize> {
         let mut command: Vec<String> = [
             "serve",
             "--name",

@@ -88,8 +88,9 @@ const START_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     threads.listener.register_metric("kontiki_listener_tasks_waiting");
     threads.serving.register_metric("kontiki_serving_tasks_waiting");
-    if let Some(pool) = Pool::current() {
-        pool.scheduler().register_metric("kontiki_compute_tasks_waiting");
+    match Pool::current() {
+        Some(pool) => pool.scheduler().register_metric("kontiki_compute_tasks_waiting"),
+        None => tracing::warn!("large requests will delay others: these threads were not started by `Runtimes`"),
     }
     let mut signals = StopSignals::listen()?;
     let descriptors = divide_descriptors();
@@ -378,7 +379,7 @@ async fn get_ready(
     }
     keeper.write_files().await;
     server.health.set_bootstrapped();
-    tokio::spawn(server.stopping.clone().run_until_cancelled_owned(faults::carry_out_orders(server.clone())));
+    tokio::spawn(server.stopping.clone().run_until_cancelled_owned(faults::execute_orders(server.clone())));
     loops::start(server, identity.clone(), config.snapshots.clone());
     tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(keeper.run()));
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(isolation::watch(server.clone())));

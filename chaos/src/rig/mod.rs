@@ -51,7 +51,7 @@ pub struct Rig {
 }
 
 /// The environment of one replica.
-pub struct Place {
+pub struct Sandbox {
     pub ip: IpAddr,
     pub secure_port: u16,
     /// The address at which other replicas reach this one.
@@ -65,7 +65,7 @@ pub struct Place {
     pub volume: Option<Volume>,
 }
 
-impl Place {
+impl Sandbox {
     /// The address of the replica for clients.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.ip, self.secure_port)
@@ -87,7 +87,7 @@ impl Rig {
     }
 
     /// Creates the environment for the replica with this index and data directory.
-    pub fn place(&mut self, index: usize, name: &str, data_dir: &Path) -> anyhow::Result<Place> {
+    pub fn place(&mut self, index: usize, name: &str, data_dir: &Path) -> anyhow::Result<Sandbox> {
         std::fs::create_dir_all(data_dir)?;
         let mut place = self.network.attach(index)?;
         if let Some(shim) = &self.shim {

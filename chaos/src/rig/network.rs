@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, bail};
 
 use super::proxy::Proxies;
-use super::{Place, Quality};
+use super::{Quality, Sandbox};
 use crate::ports;
 
 pub enum Network {
@@ -34,13 +34,13 @@ impl Network {
         }
     }
 
-    pub fn attach(&mut self, index: usize) -> anyhow::Result<Place> {
+    pub fn attach(&mut self, index: usize) -> anyhow::Result<Sandbox> {
         if let Network::Namespaces(namespaces) = self {
             return namespaces.attach(index);
         }
         let ports = [ports::reserve()?, ports::reserve()?];
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let mut place = Place {
+        let mut place = Sandbox {
             ip: Ipv4Addr::LOCALHOST.into(),
             secure_port: ports[0],
             peer: local(ports[1]),
@@ -137,7 +137,7 @@ impl Namespaces {
         format!("{}n{}", self.name, index + 1)
     }
 
-    fn attach(&mut self, index: usize) -> anyhow::Result<Place> {
+    fn attach(&mut self, index: usize) -> anyhow::Result<Sandbox> {
         let host = u8::try_from(index + 1).ok().filter(|host| *host < 254).context("too many replicas")?;
         let (bridge, namespace) = (&self.name, self.namespace(index));
         let (outside, address, mac) = (format!("{bridge}v{host}"), self.address(host), mac(index));
@@ -148,7 +148,7 @@ impl Namespaces {
         ip(&format!("-n {namespace} addr add {address}/24 dev eth0"))?;
         ip(&format!("-n {namespace} link set eth0 up"))?;
         ip(&format!("-n {namespace} link set lo up"))?;
-        Ok(Place {
+        Ok(Sandbox {
             ip: IpAddr::V4(address),
             secure_port: SECURE_PORT,
             peer: (address, PEER_PORT).into(),

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::order::{Order, State, Stored};
 
-pub use self::victim::carry_out_orders;
+pub use self::victim::execute_orders;
 use super::Server;
 use super::paths::pretty;
 use crate::resources::respond::Body;

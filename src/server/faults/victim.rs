@@ -26,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const EXIT_KILLED: i32 = 137;
 
 /// Carries out the orders for this replica. The replica must be up to date.
-pub async fn carry_out_orders(server: Arc<Server>) {
+pub async fn execute_orders(server: Arc<Server>) {
     let (replica, proposer) = (&server.context.replica, &server.context.proposer);
     let view = replica.store().view();
     let mut seen = view.revision();
@@ -45,7 +45,7 @@ pub async fn carry_out_orders(server: Arc<Server>) {
         let stored = order::changed(replica, seen).await;
         seen = stored.revision;
         if stored.order.state == State::Requested && stored.order.replica == replica.name() {
-            let (state, reason) = carry_out(&server, &stored).await;
+            let (state, reason) = execute(&server, &stored).await;
             let (Order { id, fault, .. }, why) = (&stored.order, reason.as_deref());
             tracing::warn!(id, %fault, ?state, reason = why, "a requested fault is over");
             close(proposer, &stored.order, state, reason).await;
@@ -54,7 +54,7 @@ pub async fn carry_out_orders(server: Arc<Server>) {
 }
 
 /// Returns the last state of the order, and the reason for it.
-async fn carry_out(server: &Server, requested: &Stored) -> (State, Option<String>) {
+async fn execute(server: &Server, requested: &Stored) -> (State, Option<String>) {
     let (replica, order) = (&server.context.replica, &requested.order);
     let accept = async {
         permit(&server.allowed_faults, order.fault, replica.name())?;
