@@ -1,0 +1,79 @@
+//! What a request costs in counts that don't depend on the machine: allocations, and system calls that write.
+//!
+//! This is a binary of its own, because it replaces the allocator. The replica runs in this process, and the client in another.
+
+use std::alloc::System;
+use std::path::Path;
+use std::process::Command;
+
+use clap::{Args, FromArgMatches};
+use kontiki::cli::{ServeFlags, configure};
+use kontiki::replica::threads::Runtimes;
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+/// The scenario of `kontiki-chaos load`, and its limits for each operation of a lone client: allocations and writes. They are
+/// about a tenth above the counts. Lower them when a change lowers the counts.
+const LIMITS: &[(&str, f64, f64)] = &[
+    ("get-pod", 1.0, 1.0),
+    ("create-config-map", 1.0, 1.0),
+    ("update-lease", 1.0, 1.0),
+    ("create-pod", 1.0, 1.0),
+    ("patch-pod-status", 1.0, 1.0),
+];
+
+/// The difference between two runs leaves out what a scenario needs to begin and end.
+const OPERATIONS: [usize; 2] = [100, 500];
+
+/// The calls of `write` and its relatives. The counter of the process would include the client, once it has ended.
+fn writes() -> usize {
+    let threads = std::fs::read_dir("/proc/self/task").expect("procfs");
+    let counters = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("io")).ok());
+    counters.filter_map(|text| text.lines().find_map(|line| line.strip_prefix("syscw: ")?.parse::<usize>().ok())).sum()
+}
+
+fn cost(kubeconfig: &Path, scenario: &str, operations: usize) -> [f64; 2] {
+    let counts = || [ALLOCATOR.stats().allocations + ALLOCATOR.stats().reallocations, writes()].map(|n| n as f64);
+    let before = counts();
+    let output = Command::new(Path::new(env!("CARGO_BIN_EXE_kontiki")).with_file_name("kontiki-chaos"))
+        .args(["load", "--clients=1", "--keep", "--scenario", scenario, "--operations", &operations.to_string()])
+        .args(["--namespace", &format!("{scenario}-{operations}"), "--kubeconfig"])
+        .arg(kubeconfig)
+        .output()
+        .expect("kontiki-chaos");
+    assert!(output.status.success(), "{scenario}: {}", String::from_utf8_lossy(&output.stderr));
+    let after = counts();
+    [after[0] - before[0], after[1] - before[1]]
+}
+
+#[test]
+fn requests_need_no_more_allocations_and_writes_than_before() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = format!("--secure-port={}", kontiki_chaos::ports::reserve().expect("a free port"));
+    let line = ["serve", "--bind-address=127.0.0.1", &port, &format!("--data-dir={}", dir.path().display())];
+    let matches = ServeFlags::augment_args(clap::Command::new("serve")).get_matches_from(line);
+    let config = configure(ServeFlags::from_arg_matches(&matches).expect("flags")).expect("a configuration");
+    let runtimes = Runtimes::start(false).expect("threads");
+    let replica = runtimes.threads.serving.runtime().spawn(kontiki::replica::run(config, runtimes.threads.clone()));
+    let kubeconfig = dir.path().join("admin.kubeconfig");
+    let mut status = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    status.args(["status", "--kubeconfig"]).arg(&kubeconfig);
+    while !status.output().expect("kontiki").status.success() {
+        assert!(!replica.is_finished(), "the replica has ended");
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+
+    let mut exceeded = Vec::new();
+    for (scenario, max_allocations, max_writes) in LIMITS {
+        let [few, many] = OPERATIONS.map(|operations| cost(&kubeconfig, scenario, operations));
+        let [allocations, writes] = [0, 1].map(|at| (many[at] - few[at]) / (OPERATIONS[1] - OPERATIONS[0]) as f64);
+        println!("{scenario}: {allocations:.0} allocations, {writes:.1} writes");
+        assert!(allocations > 1.0 && writes > 0.5, "{scenario}: nothing was counted");
+        if allocations > *max_allocations || writes > *max_writes {
+            exceeded.push(scenario);
+        }
+    }
+    assert!(exceeded.is_empty(), "{exceeded:?} cost more than their limits");
+}
