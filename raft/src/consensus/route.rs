@@ -198,8 +198,16 @@ impl Route {
         if Host::has_bug(Bug::TrustsLateAnswers) {
             return Some(read.index);
         }
-        confirmations.wait_for(read.leader_id, round, members().membership()).await;
-        Some(read.index)
+        // A member that is removed meanwhile never answers.
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let members = members();
+            tokio::select! {
+                biased;
+                () = confirmations.wait_for(read.leader_id, round, members.membership()) => return Some(read.index),
+                changed = metrics.changed() => changed.ok()?,
+            }
+        }
     }
 }
 
