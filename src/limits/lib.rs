@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod owner;
 pub mod scheduler;
 pub mod window;
+pub mod woken;
 
 pub use budget::Budget;
 pub use owner::Owner;

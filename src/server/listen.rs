@@ -18,6 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_auth::Peer;
 use kontiki_limits::connections::{Connection, Connections, Slot};
 use kontiki_limits::scheduler;
+use kontiki_limits::woken::WhenWoken;
 use rustls::ServerConfig;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
@@ -29,6 +30,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use super::coalesce::Coalesced;
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle;
 use super::health;
@@ -155,8 +157,9 @@ async fn connection(
     slot: Slot,
 ) {
     let ending = Ending::new(server.context.dismissal.of_connection());
+    // The phases are boxed, so that a connection has the memory of only one of them.
     let accepted = tokio::select! {
-        accepted = timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, &slot.connection)) => accepted,
+        accepted = Box::pin(timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, &slot.connection))) => accepted,
         () = slot.connection.leave.cancelled() => return,
     };
     let error = match accepted {
@@ -164,8 +167,8 @@ async fn connection(
             let session = stream.get_ref().1;
             let peer = Arc::new(server.context.authenticator.peer(address, session.peer_certificates()));
             let served = match session.alpn_protocol() {
-                Some(b"h2") => serve_http2(server, peer, stream, slot, streams, ending).await,
-                _ => serve_http1(server, peer, stream, slot, ending).await,
+                Some(b"h2") => Box::pin(serve_http2(server, peer, Coalesced::new(stream), slot, streams, ending)).await,
+                _ => Box::pin(serve_http1(server, peer, stream, slot, ending)).await,
             };
             if let Err(error) = served {
                 tracing::debug!(%address, %error, "a connection has failed");
@@ -179,10 +182,12 @@ async fn connection(
     tracing::debug!(%address, error, "a TLS handshake has failed");
 }
 
+type Tls = Box<TlsStream<Socket>>;
+
 /// Waits for the first bytes before allocating TLS buffers.
-async fn accept(tls: TlsAcceptor, stream: TcpStream, own: &Arc<Connection>) -> io::Result<TlsStream<Socket>> {
+async fn accept(tls: TlsAcceptor, stream: TcpStream, own: &Arc<Connection>) -> io::Result<Tls> {
     stream.readable().await?;
-    tls.accept(Socket::new(stream, own.clone())).await
+    tls.accept(Socket::new(stream, own.clone())).await.map(Box::new)
 }
 
 /// Runs the requests of an HTTP/2 connection as its tasks.
@@ -199,7 +204,7 @@ impl<F: Future<Output: Send> + Send + 'static> Executor<F> for Requests {
 async fn serve_http2(
     server: Arc<Server>,
     peer: Arc<Peer>,
-    stream: TlsStream<Socket>,
+    stream: Coalesced<Tls>,
     slot: Slot,
     streams: u32,
     ending: Ending,
@@ -214,7 +219,7 @@ async fn serve_http2(
         .max_header_list_size(HEADER_BYTES as u32)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(15));
-    let io = TokioIo::new(ConfirmedGoaway::new(stream));
+    let io = TokioIo::new(ConfirmedGoaway::new(stream.clone()));
     let own = &slot.connection;
     let answers = service(server.clone(), peer, own.clone());
     let answers = service_fn(|request| {
@@ -225,11 +230,19 @@ async fn serve_http2(
         answers(request)
     });
     let mut connection = std::pin::pin!(builder.serve_connection(io, answers));
+    let must_close = WhenWoken::new(async {
+        tokio::select! {
+            () = ending.is_due() => {}
+            () = own.is_unused(IDLE_TIMEOUT) => {}
+            () = own.leave.cancelled() => {}
+        }
+    });
     tokio::select! {
+        biased;
         result = connection.as_mut() => return result,
-        () = ending.is_due() => {}
-        () = own.is_unused(IDLE_TIMEOUT) => {}
-        () = own.leave.cancelled() => {}
+        // As after a failed read, the client is gone.
+        _ = stream.send() => return Ok(()),
+        () = must_close => {}
     }
     connection.as_mut().graceful_shutdown();
     let has_left = async {
@@ -237,7 +250,9 @@ async fn serve_http2(
         tokio::time::sleep(LEAVING_TIMEOUT).await;
     };
     tokio::select! {
+        biased;
         result = connection.as_mut() => result,
+        _ = stream.send() => Ok(()),
         () = has_left => Ok(()),
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod aggregator;
 pub mod browsers;
+mod coalesce;
 pub mod config;
 pub mod discovery;
 pub mod fairness;
