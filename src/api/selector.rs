@@ -36,6 +36,10 @@ impl FromIterator<String> for Values {
 }
 
 impl Values {
+    pub fn as_slice(&self) -> &[String] {
+        &self.0
+    }
+
     fn contains(&self, value: &str) -> bool {
         self.0.binary_search_by(|known| known.as_str().cmp(value)).is_ok()
     }

@@ -57,6 +57,7 @@ use crate::proxy::Backends;
 use crate::resources::Context;
 use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
+use crate::resources::index::Indexes;
 use crate::resources::registry::Types;
 use crate::server::aggregator::Aggregator;
 use crate::server::browsers::BrowserHeaders;
@@ -201,6 +202,7 @@ fn assemble(
         proposer: Proposer::new(replica.clone(), Arc::default()),
         allow_privileged: config.allow_privileged,
         feeds: Feeds::new(replica.store().clone()),
+        indexes: Indexes::new(replica.store().clone()),
         types: Types::follow_with(&config.settings, replica.store(), stopping),
         watches: LongRunning::new(MAX_WATCHES_OF_SINGLE_USER),
         settings: config.settings.clone(),

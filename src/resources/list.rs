@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use super::{Answer, Request};
 use crate::resources::feeds::Scope;
+use crate::resources::index::{Indexes, Range};
 use crate::resources::metrics::METRICS;
 use crate::resources::selection::Selection;
 use crate::resources::versions::Derived;
@@ -91,6 +92,13 @@ pub struct Start {
     remaining: Option<u64>,
 }
 
+#[cfg(test)]
+impl Start {
+    pub(super) fn at(key: Option<String>) -> Start {
+        Start { key, remaining: None }
+    }
+}
+
 /// Selects objects of `view`, at most `limit` (0: unlimited), starting at `from`. Large tables are read on the
 /// compute pool. Lists wait for their revision before that, so that they don't occupy the pool.
 pub async fn select(
@@ -110,7 +118,7 @@ pub async fn select(
     };
     let is_short = !view.must_reconstruct(&resource.table) && !is_long();
     if is_short && !converts {
-        return Ok((page(&resource, view, &selection, from, limit), selection));
+        return Ok((page(&request.context.indexes, &resource, view, &selection, from, limit), selection));
     }
     let (view, context) = (view.clone(), request.context.clone());
     let work = async move {
@@ -118,7 +126,7 @@ pub async fn select(
             true => prepare(&context.callouts, &resource, &view, &selection, from.key.as_deref(), limit).await?,
             false => Vec::new(),
         };
-        Ok((page(&resource, &view, &selection, from, limit), selection))
+        Ok((page(&context.indexes, &resource, &view, &selection, from, limit), selection))
     };
     compute::request(&request.user, 0, work).await
 }
@@ -150,7 +158,14 @@ async fn prepare(
     }
 }
 
-fn page(resource: &Arc<Resource>, view: &View, selection: &Selection, from: Start, limit: usize) -> List {
+pub(super) fn page(
+    indexes: &Indexes,
+    resource: &Arc<Resource>,
+    view: &View,
+    selection: &Selection,
+    from: Start,
+    limit: usize,
+) -> List {
     let mut list = List {
         records: Vec::new(),
         revision: view.revision(),
@@ -173,13 +188,17 @@ fn page(resource: &Arc<Resource>, view: &View, selection: &Selection, from: Star
     }
     let start = from.key.as_deref().map_or(Bound::Unbounded, Bound::Included);
     let plain = !selection.selects() && selection.name.is_none();
-    let mut rows = view.range(&prefix, start);
     if plain && limit == 0 {
-        list.records = rows.cloned().collect();
+        list.records = view.range(&prefix, start).cloned().collect();
         list.read = list.records.len();
         return list;
     }
-    for record in rows.by_ref() {
+    let range = Range { view, prefix: &prefix, start: from.key.as_deref(), limit };
+    let rows: Box<dyn Iterator<Item = &Arc<Record>>> = match indexes.candidates(resource, selection, &range) {
+        Some(keys) => Box::new(keys.into_iter().filter_map(|key| view.get(key.as_str()))),
+        None => Box::new(view.range(&prefix, start)),
+    };
+    for record in rows {
         list.read += 1;
         if !plain && !selection.matches(resource, record) {
             continue;
@@ -190,8 +209,9 @@ fn page(resource: &Arc<Resource>, view: &View, selection: &Selection, from: Star
         }
     }
     // As in upstream, only the next key is checked, so a filtered page may be followed by an empty one.
-    if rows.next().is_some()
+    if list.records.len() == limit
         && let Some(last) = list.records.last()
+        && view.range(&prefix, Bound::Excluded(last.key.as_str())).next().is_some()
     {
         if plain {
             let all = from.remaining.or_else(|| from.key.is_none().then(|| view.count(&prefix) as u64));
@@ -391,7 +411,7 @@ pub struct Token {
     #[serde(rename = "rv")]
     revision: i64,
     /// Start key, relative to the collection. The last returned key plus a NUL byte is the first possible key after it.
-    start: String,
+    pub(super) start: String,
     /// The number of objects from the start key on. None in tokens of filtered lists and of kube-apiserver.
     #[serde(skip_serializing_if = "Option::is_none")]
     remaining: Option<u64>,

@@ -16,6 +16,7 @@ pub struct Metrics {
     deprecated: IntGaugeVec,
     /// The memory of the cache of encoded objects.
     pub derived_bytes: IntGauge,
+    pub index_entries: IntGauge,
     pub paused_watches: IntGauge,
     lists: [IntCounterVec; 4],
     listed: ByLabels<[IntCounter; 4]>,
@@ -39,6 +40,10 @@ impl Metrics {
             derived_bytes: gauge(
                 "kontiki_encoded_objects_bytes",
                 "Size of the cache of objects encoded as protobuf, as table rows or in other versions.",
+            ),
+            index_entries: gauge(
+                "kontiki_list_index_entries",
+                "Number of entries in the indexes for lists by label or field.",
             ),
             paused_watches: gauge(
                 "kontiki_watches_paused",

@@ -14,6 +14,7 @@ pub mod dismissal;
 pub mod feeds;
 pub mod fields;
 pub mod get;
+pub mod index;
 pub mod input;
 pub mod kinds;
 pub mod list;
@@ -74,6 +75,7 @@ use crate::admission::Plugins;
 use crate::proxy::{Backends, ClientRequest};
 use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
+use crate::resources::index::Indexes;
 use crate::resources::metrics::METRICS;
 use crate::resources::registry::Types;
 use crate::resources::respond::Body;
@@ -86,6 +88,8 @@ pub struct Context {
     pub proposer: Proposer,
     /// Event feeds for watches.
     pub feeds: Feeds,
+    /// Indexes for lists by label or field.
+    pub indexes: Indexes,
     pub types: Types,
     pub watches: LongRunning,
     pub settings: Settings,

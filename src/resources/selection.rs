@@ -1,22 +1,19 @@
 //! Selects stored objects by name, labels and fields. Values decoded from a record are cached with it.
 
-use std::borrow::Cow;
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use kontiki_api::codec::partial;
 use kontiki_api::custom::Version;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::{self, Selectable};
-use kontiki_api::selector::{FieldSelector, LabelSelector};
+use kontiki_api::selector::{FieldSelector, LabelSelector, Operator};
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_storage::{Event, Record};
 use kontiki_store::place_of;
-use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::Value;
 
 use crate::resources::feeds::Scope;
 use crate::resources::versions::{self, Derived, Slot, Source};
@@ -26,7 +23,7 @@ type Label = (Box<str>, Box<str>);
 
 /// Cached values, kept in a [`Record`]'s slot.
 #[derive(Default)]
-struct Facts {
+struct Cached {
     labels: OnceLock<Box<[Label]>>,
     /// Values of the stored kind's selectable fields, in the order of its list.
     fields: OnceLock<Box<[String]>>,
@@ -38,51 +35,62 @@ struct Facts {
     derived: Slot,
 }
 
-impl Facts {
-    fn of(record: &Record) -> &Facts {
-        record.derived(|_| Facts::default())
+impl Cached {
+    fn of(record: &Record) -> &Cached {
+        record.derived(|_| Cached::default())
     }
 
-    /// Returns the values of the stored kind's selectable fields.
+    /// Returns the values of the stored kind's selectable fields. All are scalars on the first two levels of an object.
     fn fields<'r>(record: &'r Record, stored: &[Selectable]) -> &'r [String] {
-        Facts::of(record).fields.get_or_init(|| {
-            let object = serde_json::from_slice(&record.value).unwrap_or(Value::Null);
+        Cached::of(record).fields.get_or_init(|| {
+            let is_read = |member: &str| stored.iter().any(|(name, _)| name.split('.').next() == Some(member));
+            let object = partial::shallow(text(record), is_read).unwrap_or_default();
             stored.iter().map(|(_, get)| get(&object)).collect()
         })
     }
 
-    fn labels(record: &Record) -> &[Label] {
-        Facts::of(record).labels.get_or_init(|| {
-            #[derive(Deserialize)]
-            struct Object<'a> {
-                #[serde(borrow)]
-                metadata: Metadata<'a>,
-            }
-            #[derive(Deserialize)]
-            struct Metadata<'a> {
-                #[serde(borrow, default)]
-                labels: HashMap<Cow<'a, str>, Cow<'a, str>>,
-            }
-            let object: Option<Object<'_>> = serde_json::from_slice(&record.value).ok();
-            let mut labels: Vec<Label> = object
-                .into_iter()
-                .flat_map(|object| object.metadata.labels)
-                .map(|(key, value)| (Box::from(&*key), Box::from(&*value)))
-                .collect();
+    fn label<'r>(record: &'r Record, key: &str) -> Option<&'r str> {
+        let labels = Cached::of(record).labels.get_or_init(|| {
+            let labels = partial::labels(text(record)).unwrap_or_default();
+            let mut labels: Box<[Label]> = labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
             labels.sort();
-            labels.into()
-        })
+            labels
+        });
+        let index = labels.binary_search_by(|(known, _)| (**known).cmp(key)).ok()?;
+        Some(&labels[index].1)
+    }
+}
+
+/// The value of a record. It has no labels and no fields if it is not text.
+fn text(record: &Record) -> &str {
+    std::str::from_utf8(&record.value).unwrap_or_default()
+}
+
+/// A property of stored objects that a selection can compare.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Attribute {
+    Label(String),
+    /// Index in the stored kind's list of selectable fields.
+    Field(usize),
+}
+
+impl Attribute {
+    pub fn value<'r>(&self, resource: &Resource, record: &'r Record) -> Option<&'r str> {
+        match self {
+            Attribute::Label(key) => Cached::label(record, key),
+            Attribute::Field(index) => Cached::fields(record, selectable(resource)).get(*index).map(String::as_str),
+        }
     }
 }
 
 /// Returns the slot for cached representations of the record.
 pub fn derived(record: &Record) -> &Slot {
-    &Facts::of(record).derived
+    &Cached::of(record).derived
 }
 
 /// Returns the position of the metadata in the record's value. Calls `find` only once per record.
 pub fn metadata_at(record: &Record, find: impl FnOnce(&[u8]) -> Range<usize>) -> Range<usize> {
-    let found = Facts::of(record).metadata.get_or_init(|| {
+    let found = Cached::of(record).metadata.get_or_init(|| {
         let Range { start, end } = find(&record.value);
         start as u32..end as u32
     });
@@ -91,13 +99,13 @@ pub fn metadata_at(record: &Record, find: impl FnOnce(&[u8]) -> Range<usize>) ->
 
 /// Marks the record as decodable.
 pub fn has_been_read(record: &Record) {
-    let _ = Facts::of(record).readable.set(true);
+    let _ = Cached::of(record).readable.set(true);
 }
 
 /// Whether clients of a version get the record of a custom resource as it is stored. Remembers the answer for the last
 /// version.
 pub fn is_settled(record: &Record, version: &Version) -> bool {
-    let known = &Facts::of(record).settled;
+    let known = &Cached::of(record).settled;
     let answer = known.load(Ordering::Relaxed);
     if answer >> 1 == version.number {
         return answer & 1 == 1;
@@ -113,7 +121,7 @@ pub fn is_readable(record: &Record) -> bool {
         let text = std::str::from_utf8(&record.value);
         text.is_ok_and(|text| !is_too_deep(text) && serde_json::from_str::<IgnoredAny>(text).is_ok())
     };
-    *Facts::of(record).readable.get_or_init(read)
+    *Cached::of(record).readable.get_or_init(read)
 }
 
 /// Whether lists and maps are nested too deeply for serde_json to decode. It doesn't limit the depth of skipped values.
@@ -149,7 +157,7 @@ pub fn selectable(resource: &Resource) -> &'static [Selectable] {
 
 /// Returns the values of the `selectable` fields in a record of that kind.
 pub fn field_values<'r>(record: &'r Record, selectable: &[Selectable]) -> &'r [String] {
-    Facts::fields(record, selectable)
+    Cached::fields(record, selectable)
 }
 
 /// The objects of a resource that a list or watch selects.
@@ -234,6 +242,20 @@ impl Selection {
         })
     }
 
+    /// Returns the attributes that must have one of certain values, with these values.
+    pub fn equalities(&self) -> impl Iterator<Item = (Attribute, &[String])> {
+        let fields = self.fields.iter().filter_map(|wanted| match wanted.field {
+            Field::Stored(index, _) if wanted.equal => {
+                Some((Attribute::Field(index), std::slice::from_ref(&wanted.value)))
+            }
+            _ => None,
+        });
+        fields.chain(self.labels.0.iter().filter_map(|(key, operator)| match operator {
+            Operator::In(values) => Some((Attribute::Label(key.clone()), values.as_slice())),
+            _ => None,
+        }))
+    }
+
     /// Whether the selection has label or field selectors.
     pub fn selects(&self) -> bool {
         !self.labels.is_empty() || !self.fields.is_empty()
@@ -279,15 +301,7 @@ impl Selection {
         if self.name.as_deref().is_some_and(|wanted| wanted != name) {
             return false;
         }
-        if !self.labels.is_empty() {
-            let labels = Facts::labels(record);
-            let label = |key: &str| {
-                let index = labels.binary_search_by(|(k, _)| (**k).cmp(key)).ok()?;
-                Some(&*labels[index].1)
-            };
-            return self.labels.matches(label);
-        }
-        true
+        self.labels.matches(|key| Cached::label(record, key))
     }
 
     fn matches_fields(&self, resource: &Arc<Resource>, record: &Arc<Record>) -> bool {
@@ -297,7 +311,7 @@ impl Selection {
                 Field::Name => wanted.value == name,
                 Field::Namespace => wanted.value == namespace,
                 Field::Stored(index, stored) => {
-                    Facts::fields(record, stored).get(*index).is_some_and(|value| *value == wanted.value)
+                    Cached::fields(record, stored).get(*index).is_some_and(|value| *value == wanted.value)
                 }
                 Field::Custom(index) => match versions::custom_fields(resource, &Source::Record(record.clone())) {
                     Ok(fields) => fields.fields().get(*index).is_some_and(|value| *value == wanted.value),
@@ -359,8 +373,9 @@ impl Change {
 #[cfg(test)]
 mod tests {
     use kontiki_api::custom::Definition;
-    use kontiki_api::discovery::{Registry, custom_resources};
-    use serde_json::json;
+    use kontiki_api::discovery::{BUILTIN, Registry, custom_resources};
+    use kontiki_api::schema::{self, Node, Type};
+    use serde_json::{Value, json};
 
     use super::*;
     use kontiki_base::fixtures;
@@ -410,6 +425,32 @@ mod tests {
     }
 
     #[test]
+    fn selectable_fields_are_the_same_as_in_the_whole_object() {
+        /// An object in which every field has a value.
+        fn filled(node: Node<'_>, name: &str, depth: usize) -> Value {
+            match (node.as_struct(), node.ty()) {
+                (Some(entry), _) if depth < 4 => {
+                    let member = |field: &schema::Field| {
+                        (field.name.to_string(), filled(node.of_field(field), &field.name, depth + 1))
+                    };
+                    Value::Object(entry.fields().iter().map(member).collect())
+                }
+                (_, Type::List(of)) => json!([filled(node.at(of), name, depth + 1)]),
+                (_, Type::Int32 | Type::Int64) => name.len().into(),
+                (_, Type::Bool) => true.into(),
+                _ => name.into(),
+            }
+        }
+        let (_dir, store) = fixtures::open();
+        for resource in BUILTIN.resources().filter(|resource| resource.is_stored_version()) {
+            let (object, fields) = (filled(resource.node(), "", 0), selectable(resource));
+            fixtures::put(&store, [("objects/a", object.to_string())]);
+            let whole: Vec<_> = fields.iter().map(|(_, get)| get(&object)).collect();
+            assert_eq!(field_values(store.view().get("objects/a").unwrap(), fields), whole, "{}", resource.kind);
+        }
+    }
+
+    #[test]
     fn nesting_depth_ignores_strings() {
         let nested = |depth: usize| format!("{{\"a\\\"[\": {}{}}}", "[".repeat(depth), "]".repeat(depth));
         assert!(!is_too_deep(&nested(126)) && is_too_deep(&nested(127)));
@@ -418,7 +459,7 @@ mod tests {
 
     #[test]
     fn kinds_list_selectable_fields_in_the_order_of_their_stored_kind() {
-        for resource in kontiki_api::discovery::BUILTIN.resources() {
+        for resource in BUILTIN.resources() {
             for (at, (name, _)) in resource.rules().selectable().iter().enumerate() {
                 let name =
                     name.replace("regarding", "involvedObject").replace("reportingController", "reportingComponent");

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
+use crate::event::Event;
 use crate::key::{Key, Revision, table_of};
 use crate::record::Record;
 use crate::rows::Rows;
@@ -81,6 +82,18 @@ impl View {
         }
         let newest = history.first_after(self.revision()).checked_sub(1).and_then(|index| history.events.get(index));
         newest.map_or(history.trimmed, |event| event.revision)
+    }
+
+    /// The events of a table after `revision`, up to the revision of the view. None if some of them have been compacted, or
+    /// if the table is unknown.
+    pub fn events_after<'a>(
+        &'a self,
+        table: &str,
+        revision: Revision,
+    ) -> Option<impl ExactSizeIterator<Item = &'a Arc<Event>> + use<'a>> {
+        let history = &self.state.tables.get(table)?.history;
+        let indexes = history.first_after(revision)..history.first_after(self.revision());
+        (revision >= history.trimmed).then(|| indexes.map(|index| &history.events[index]))
     }
 
     /// Whether the first access to a table takes long, because its earlier state has to be reconstructed.

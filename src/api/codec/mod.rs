@@ -6,6 +6,7 @@ pub mod canonical;
 pub mod decode;
 pub mod go;
 pub mod json;
+pub mod partial;
 pub mod protobuf;
 pub mod request;
 pub mod verbatim;

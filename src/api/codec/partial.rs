@@ -1,0 +1,104 @@
+//! Decodes the parts of a stored object that selectors compare, and skips the rest.
+
+use std::borrow::Cow;
+
+use serde_json::{Map, Value};
+
+use super::json::{Parser, Result, Step};
+
+/// Returns the labels of an object. Reads no further than their end.
+///
+/// # Errors
+/// The text up to there is not valid JSON, or a label is not a string.
+pub fn labels(json: &str) -> Result<Vec<(Cow<'_, str>, Cow<'_, str>)>> {
+    let mut parser = Parser::new(json, json.as_bytes());
+    let mut labels = Vec::new();
+    if enter(&mut parser, "metadata")? && enter(&mut parser, "labels")? && parser.peek() == b'{' {
+        while let Step::Item(key) = parser.key(labels.is_empty())? {
+            if parser.peek() != b'"' {
+                return parser.no_value();
+            }
+            labels.push((key, parser.string()?));
+        }
+    }
+    Ok(labels)
+}
+
+/// Advances to the value of a member of the next value. Returns false if there is none.
+fn enter(parser: &mut Parser<'_>, name: &str) -> Result<bool> {
+    if parser.peek() != b'{' {
+        return Ok(false);
+    }
+    let mut first = true;
+    while let Step::Item(key) = parser.key(std::mem::take(&mut first))? {
+        if key == name {
+            return Ok(true);
+        }
+        parser.skip(0)?;
+    }
+    Ok(false)
+}
+
+/// Decodes the members of an object whose names are `wanted`, without the lists and objects within them.
+///
+/// # Errors
+/// The text is not a JSON object.
+pub fn shallow(json: &str, wanted: impl Fn(&str) -> bool) -> Result<Value> {
+    let mut parser = Parser::new(json, json.as_bytes());
+    if parser.peek() != b'{' {
+        return parser.no_value();
+    }
+    members(&mut parser, |parser, name| match parser.peek() {
+        _ if !wanted(name) => parser.skip(0).map(|_| None),
+        b'{' => members(parser, |parser, _| scalar(parser)).map(Some),
+        _ => scalar(parser),
+    })
+}
+
+/// Decodes an object, with the members for which `value` returns one.
+fn members<'t>(
+    parser: &mut Parser<'t>,
+    value: impl Fn(&mut Parser<'t>, &str) -> Result<Option<Value>>,
+) -> Result<Value> {
+    let (mut map, mut first) = (Map::new(), true);
+    while let Step::Item(name) = parser.key(std::mem::take(&mut first))? {
+        if let Some(value) = value(parser, &name)? {
+            map.insert(name.into_owned(), value);
+        }
+    }
+    Ok(Value::Object(map))
+}
+
+fn scalar(parser: &mut Parser<'_>) -> Result<Option<Value>> {
+    match parser.peek() {
+        b'{' | b'[' => parser.skip(0).map(|_| None),
+        _ => parser.untyped(0).map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_labels_of_the_object_are_read() {
+        let found = |json| labels(json).map(|labels| format!("{labels:?}")).ok();
+        let object = r#"{"a":{"labels":{"x":"y"}},"metadata":{"name":"labels","labels":{"k\u0031":"v","e":""},"#;
+        assert_eq!(found(object).unwrap(), r#"[("k1", "v"), ("e", "")]"#);
+        for none in ["{}", "[]", "", r#"{"metadata":{},"labels":{"x":"y"}}"#, r#"{"metadata":{"labels":null}}"#] {
+            assert_eq!(found(none).unwrap(), "[]", "{none}");
+        }
+        assert_eq!([r#"{"metadata":{"labels":{"a":1}}}"#, r#"{"metadata":{"na"#].map(found), [None, None]);
+    }
+
+    #[test]
+    fn shallow_objects_have_scalars_on_two_levels() {
+        let object =
+            json!({"data": {"a": "b"}, "type": "t", "spec": {"list": [1], "map": {"a": 1}, "n": 2, "on": true}});
+        let read = shallow(&object.to_string(), |name| name != "data");
+        assert_eq!(read, Ok(json!({"type": "t", "spec": {"n": 2, "on": true}})));
+        assert!(shallow("[]", |_| true).is_err() && shallow(r#"{"spec":{"#, |_| true).is_err());
+    }
+}

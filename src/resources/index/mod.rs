@@ -1,0 +1,206 @@
+//! Indexes for lists that select a value of a label or of a field, such as `app=web` or `spec.nodeName=n1`.
+//!
+//! Writes don't maintain them. The first list that needs an index builds it, and each later one applies the events since.
+//! An index only proposes keys. The list reads them from its own view and compares them with its whole selection, so
+//! superfluous keys do no harm. An older view also gets the keys that have changed since.
+
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use kontiki_api::discovery::{Name, Resource};
+use kontiki_storage::{Key, Record, Revision, Store, View};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::metrics::METRICS;
+use super::selection::{Attribute, Selection};
+
+/// The limits of all indexes together. An entry takes about 50 bytes. Lists that would exceed them scan.
+const MAX_ENTRIES: usize = 1_000_000;
+const MAX_INDEXES: usize = 256;
+/// Indexes that no list has used for this time are dropped. Their events have left the history by then.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Smaller collections are scanned.
+const MIN_OBJECTS: usize = 256;
+/// An index is used if it proposes at most 1/N of the collection, because a lookup costs more than a step of a scan.
+const SELECTIVITY_DIVISOR: usize = 4;
+/// A list of less than 1/N of a table doesn't build an index of that table.
+const BUILD_DIVISOR: usize = 16;
+/// An index is used if it proposes at most this many pages, because each page collects all keys that follow.
+const MAX_PAGES: usize = 8;
+/// The number of a selection's requirements whose indexes are tried.
+const MAX_ATTEMPTS: usize = 3;
+
+/// The indexes of all tables.
+pub struct Indexes {
+    store: Store,
+    indexes: Mutex<HashMap<(Name, Attribute), Slot>>,
+    entries: Arc<AtomicUsize>,
+    max_entries: usize,
+}
+
+struct Slot {
+    index: Arc<Mutex<Index>>,
+    used: Instant,
+}
+
+/// The objects of a table that have an attribute.
+struct Index {
+    /// The revision of the entries. `None` if the index has to be built.
+    revision: Option<Revision>,
+    /// The hash of the value, and the key of the object.
+    entries: BTreeSet<(u64, Key)>,
+    hasher: RandomState,
+    /// The entries of all indexes, and how many of them this one has added.
+    total: Arc<AtomicUsize>,
+    counted: usize,
+}
+
+/// The objects that a list reads.
+pub struct Range<'r> {
+    pub view: &'r View,
+    pub prefix: &'r str,
+    /// The first key, if it is not the first with the prefix.
+    pub start: Option<&'r str>,
+    /// The size of a page, or 0.
+    pub limit: usize,
+}
+
+impl Indexes {
+    pub fn new(store: Store) -> Indexes {
+        Indexes { store, indexes: Mutex::default(), entries: Arc::default(), max_entries: MAX_ENTRIES }
+    }
+
+    /// Returns sorted keys of the range, among which are those of all selected objects. Returns `None` if the range has to
+    /// be scanned. May take as long as a scan of the table.
+    pub fn candidates(&self, resource: &Resource, selection: &Selection, range: &Range<'_>) -> Option<Vec<Key>> {
+        let mut equalities = selection.equalities().take(MAX_ATTEMPTS).peekable();
+        equalities.peek()?;
+        let objects = Some(range.view.count(range.prefix)).filter(|objects| *objects >= MIN_OBJECTS)?;
+        let max_keys = match range.limit {
+            0 => objects / SELECTIVITY_DIVISOR,
+            limit => limit.saturating_mul(MAX_PAGES).min(objects / SELECTIVITY_DIVISOR),
+        };
+        let table = &resource.table;
+        let may_build = objects >= range.view.count(&format!("{table}/")) / BUILD_DIVISOR;
+        equalities.find_map(|(attribute, values)| {
+            let index = self.index(table, &attribute, may_build)?;
+            let mut index = index.lock();
+            // Taken under the lock, so it is not older than the index.
+            let now = self.store.view();
+            let changed = now.events_after(table, range.view.revision()).filter(|events| events.len() <= max_keys)?;
+            if !index.catch_up(resource, &attribute, &now, objects) {
+                let others = self.entries.load(Relaxed) - index.counted;
+                if !may_build || others + now.count(&format!("{table}/")) > self.max_entries {
+                    return None;
+                }
+                index.build(resource, &attribute, &now);
+            }
+            if self.entries.load(Relaxed) > self.max_entries {
+                index.clear();
+                return None;
+            }
+            let first = Key::from(range.start.unwrap_or_default().max(range.prefix));
+            let found = || values.iter().flat_map(|value| index.keys(value, &first, range.prefix));
+            if found().nth(max_keys).is_some() {
+                return None;
+            }
+            let changed = changed.map(|event| &event.key);
+            let changed = changed.filter(|key| **key >= first && key.as_str().starts_with(range.prefix));
+            let mut keys: Vec<Key> = found().cloned().collect();
+            keys.extend(changed.cloned());
+            drop(index);
+            keys.sort();
+            keys.dedup();
+            Some(keys)
+        })
+    }
+
+    /// Returns an index, which may not be built yet. Indexes in use are never evicted, so that lists by ever new labels
+    /// can't make other lists build theirs again and again.
+    fn index(&self, table: &Name, attribute: &Attribute, may_add: bool) -> Option<Arc<Mutex<Index>>> {
+        let (mut indexes, now) = (self.indexes.lock(), Instant::now());
+        let idle: Vec<_> = indexes.extract_if(|_, slot| now - slot.used >= IDLE_TIMEOUT).collect();
+        let name = (table.clone(), attribute.clone());
+        if may_add && indexes.len() < MAX_INDEXES && !indexes.contains_key(&name) {
+            let (entries, hasher, total) = (BTreeSet::new(), RandomState::new(), self.entries.clone());
+            let index = Index { revision: None, entries, hasher, total, counted: 0 };
+            indexes.insert(name.clone(), Slot { index: Arc::new(Mutex::new(index)), used: now });
+        }
+        let index = indexes.get_mut(&name).map(|slot| {
+            slot.used = now;
+            slot.index.clone()
+        });
+        // Freeing an index takes milliseconds.
+        drop(indexes);
+        drop(idle);
+        index
+    }
+}
+
+impl Index {
+    fn entry(&self, resource: &Resource, attribute: &Attribute, record: &Record) -> Option<(u64, Key)> {
+        Some((self.hasher.hash_one(attribute.value(resource, record)?), record.key.clone()))
+    }
+
+    /// Applies the events up to `now`. Returns false if they are gone, or more than `max_events`.
+    fn catch_up(&mut self, resource: &Resource, attribute: &Attribute, now: &View, max_events: usize) -> bool {
+        let events = self.revision.and_then(|revision| now.events_after(&resource.table, revision));
+        let Some(events) = events.filter(|events| events.len() <= max_events) else { return false };
+        for event in events {
+            let entry = |record: &Option<Arc<Record>>| self.entry(resource, attribute, record.as_ref()?);
+            let (before, after) = (entry(&event.previous), entry(&event.record));
+            if before != after {
+                if let Some(before) = before {
+                    self.entries.remove(&before);
+                }
+                self.entries.extend(after);
+            }
+        }
+        self.revision = Some(now.revision());
+        self.count();
+        true
+    }
+
+    fn build(&mut self, resource: &Resource, attribute: &Attribute, now: &View) {
+        self.clear();
+        let records = now.prefix(&format!("{}/", resource.table));
+        self.entries = records.filter_map(|record| self.entry(resource, attribute, record)).collect();
+        self.revision = Some(now.revision());
+        self.count();
+    }
+
+    fn clear(&mut self) {
+        self.revision = None;
+        self.entries.clear();
+        self.count();
+    }
+
+    /// Updates the number of all entries.
+    fn count(&mut self) {
+        let (now, before) = (self.entries.len(), self.counted);
+        self.total.fetch_add(now, Relaxed);
+        self.total.fetch_sub(before, Relaxed);
+        METRICS.index_entries.add(now as i64 - before as i64);
+        self.counted = now;
+    }
+
+    /// The keys with a prefix of the objects that may have this value, from `first` on.
+    fn keys<'i>(&'i self, value: &str, first: &Key, prefix: &'i str) -> impl Iterator<Item = &'i Key> + use<'i> {
+        let wanted = self.hasher.hash_one(value);
+        let entries = self.entries.range((wanted, first.clone())..);
+        entries.take_while(move |(hash, key)| *hash == wanted && key.as_str().starts_with(prefix)).map(|(_, key)| key)
+    }
+}
+
+impl Drop for Index {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests;
