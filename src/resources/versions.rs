@@ -35,6 +35,10 @@ use crate::resources::{Answer, Object, Request, selection};
 const MAX_CACHED_BYTES: usize = 128 << 20;
 /// Overhead of a cache entry, in bytes.
 const ENTRY_BYTES: usize = 160;
+/// A full cache admits one in this many objects of a list, so that it still follows what clients list.
+const LIST_ADMISSION_DIVISOR: u32 = 16;
+/// With each new entry, this many random ones are evicted if their objects are gone.
+const SWEPT_ENTRIES: usize = 3;
 
 /// A stored object to return to a client.
 #[derive(Clone)]
@@ -115,6 +119,15 @@ impl Source {
     }
 }
 
+/// When a representation will probably be needed again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reuse {
+    /// For example by the other watches of an event.
+    Soon,
+    /// After all other objects of a list.
+    InNextList,
+}
+
 /// The kind of representation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
@@ -178,6 +191,7 @@ impl Slot {
     fn add(&self, derived: &Arc<Derived>) {
         let mut entries = self.0.lock();
         entries.retain(|entry| entry.strong_count() > 0);
+        entries.reserve_exact(1);
         entries.push(Arc::downgrade(derived));
     }
 }
@@ -197,12 +211,24 @@ impl Cache {
     }
 
     /// Evicts random entries. If the oldest entries were evicted, reading a list larger than the cache would always
-    /// evict the entries needed next.
-    fn add(&mut self, derived: Arc<Derived>) {
+    /// evict the entries needed next. Even random evictions would halve its hits, so lists rarely cause any.
+    fn add(&mut self, derived: Arc<Derived>, reuse: Reuse) {
+        let mut rng = rand::rng();
+        for _ in 0..SWEPT_ENTRIES.min(self.entries.len()) {
+            let at = rng.random_range(0..self.entries.len());
+            // Only the slot of its object has a weak reference.
+            if Arc::weak_count(&self.entries[at]) == 0 {
+                self.bytes -= self.entries.swap_remove(at).size;
+            }
+        }
+        let is_full = self.bytes + derived.size > self.max_bytes;
+        if is_full && reuse == Reuse::InNextList && !rng.random_ratio(1, LIST_ADMISSION_DIVISOR) {
+            return;
+        }
         self.bytes += derived.size;
         self.entries.push(derived);
         while self.bytes > self.max_bytes && !self.entries.is_empty() {
-            let evicted = self.entries.swap_remove(rand::rng().random_range(0..self.entries.len()));
+            let evicted = self.entries.swap_remove(rng.random_range(0..self.entries.len()));
             self.bytes -= evicted.size;
         }
     }
@@ -212,6 +238,16 @@ fn derive(
     resource: &Arc<Resource>,
     source: &Source,
     form: Form,
+    make: impl FnOnce() -> Result<Content>,
+) -> Result<Arc<Derived>> {
+    derive_for(resource, source, form, Reuse::Soon, make)
+}
+
+fn derive_for(
+    resource: &Arc<Resource>,
+    source: &Source,
+    form: Form,
+    reuse: Reuse,
     make: impl FnOnce() -> Result<Content>,
 ) -> Result<Arc<Derived>> {
     let slot = source.slot();
@@ -228,7 +264,7 @@ fn derive(
     if let Some(slot) = slot {
         slot.add(&derived);
         let mut cache = CACHE.lock();
-        cache.add(derived.clone());
+        cache.add(derived.clone(), reuse);
         METRICS.derived_bytes.set(cache.bytes as i64);
     }
     Ok(derived)
@@ -424,7 +460,12 @@ fn written(object: &Value) -> Result<Vec<u8>> {
 
 /// Returns an object as a protobuf message, without its envelope.
 pub fn message(resource: &Arc<Resource>, source: &Source) -> Result<Arc<Derived>> {
-    derive(resource, source, Form::Message, || {
+    message_for(resource, source, Reuse::Soon)
+}
+
+/// Like [`message`], with a hint for the cache.
+pub fn message_for(resource: &Arc<Resource>, source: &Source, reuse: Reuse) -> Result<Arc<Derived>> {
+    derive_for(resource, source, Form::Message, reuse, || {
         let json = if is_stored_form(resource) { source.stored() } else { json(resource, source)? };
         let message = source.read(protobuf::encode(resource.node(), &json))?;
         Ok(Content::Bytes(message.into()))
@@ -627,6 +668,34 @@ mod tests {
         assert_eq!(sizes(&[]), [0; 0]);
     }
 
+    /// Adds an entry of 300 bytes, unless the slot has one. Returns whether it had.
+    fn hits(cache: &mut Cache, slot: &Slot, resource: &Arc<Resource>, reuse: Reuse) -> bool {
+        let is_hit = slot.find(resource, Form::Json).is_some();
+        if !is_hit {
+            let content = Content::Bytes(Bytes::new());
+            let derived = Arc::new(Derived { resource: resource.clone(), form: Form::Json, content, size: 300 });
+            slot.add(&derived);
+            cache.add(derived, reuse);
+        }
+        is_hit
+    }
+
+    #[test]
+    fn a_list_of_twice_the_size_of_the_cache_finds_nearly_half_of_its_objects() {
+        let (pods, mut cache) = (pods(), Cache::new(300 * 2000));
+        let slots: Vec<Slot> = (0..4000).map(|_| Slot::default()).collect();
+        let mut list = || slots.iter().filter(|slot| hits(&mut cache, slot, &pods, Reuse::InNextList)).count();
+        let found = [(); 5].map(|()| list());
+        assert!(found[1..].iter().all(|found| *found > 1800), "{found:?}");
+    }
+
+    #[test]
+    fn entries_of_dropped_objects_leave_the_cache() {
+        let (pods, mut cache) = (pods(), Cache::new(usize::MAX));
+        assert!((0..100).all(|_| !hits(&mut cache, &Slot::default(), &pods, Reuse::Soon)));
+        assert_eq!(cache.bytes, 300);
+    }
+
     #[test]
     fn cache_size_is_limited() {
         let (pods, slot) = (pods(), Slot::default());
@@ -635,7 +704,7 @@ mod tests {
             let content = Content::Bytes(Bytes::new());
             let derived = Arc::new(Derived { resource: pods.clone(), form: Form::Json, content, size: 300 });
             slot.add(&derived);
-            cache.add(derived);
+            cache.add(derived, Reuse::Soon);
             assert!(cache.bytes <= 1000 && cache.bytes == cache.entries.len() * 300);
         }
         // Evicted entries also disappear from the slot.

@@ -88,6 +88,7 @@ pub(super) fn text_of(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// Returns the number of bytes before the next quote, backslash or control character. Scans eight bytes at a time.
+#[inline(always)]
 fn plain_length(bytes: &[u8]) -> usize {
     const ONE_PER_BYTE: u64 = 0x0101_0101_0101_0101;
     // Sets the highest bit of each byte that is less than `limit`. Bytes after the first match may be false positives.
@@ -105,6 +106,7 @@ fn plain_length(bytes: &[u8]) -> usize {
     rest.iter().position(ends).map_or(bytes.len(), |at| words.len() * 8 + at)
 }
 
+/// Most tokens are so short that a call takes as long as reading them, so the steps for keys and strings are inlined.
 pub(super) struct Parser<'t> {
     text: &'t str,
     bytes: &'t [u8],
@@ -156,6 +158,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Skips whitespace and returns the next byte without consuming it, or 0 at the end.
+    #[inline(always)]
     pub(super) fn peek(&mut self) -> u8 {
         while let Some(b' ' | b'\t' | b'\r' | b'\n') = self.bytes.get(self.at) {
             self.at += 1;
@@ -163,6 +166,7 @@ impl<'t> Parser<'t> {
         self.bytes.get(self.at).copied().unwrap_or(0)
     }
 
+    #[cold]
     fn unexpected<T>(&self, context: &str) -> Result<T> {
         if self.at >= self.bytes.len() {
             return Err(Syntax("unexpected end of JSON input".into()));
@@ -195,10 +199,12 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses the next key and its colon. With `first`, consumes the `{`; otherwise the position is after a value.
+    #[inline]
     pub(super) fn key(&mut self, first: bool) -> Result<Step<Cow<'t, str>>> {
         self.next_key(first, true)
     }
 
+    #[inline(always)]
     fn next_key(&mut self, first: bool, keep: bool) -> Result<Step<Cow<'t, str>>> {
         if first {
             self.at += 1;
@@ -257,6 +263,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses a string. Without `keep`, escapes are validated but not decoded.
+    #[inline(always)]
     fn text(&mut self, keep: bool) -> Result<Cow<'t, str>> {
         self.at += 1;
         let start = self.at;
@@ -273,6 +280,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses the rest of a string from its first escape on.
+    #[inline(never)]
     fn escaped(&mut self, start: usize, keep: bool) -> Result<String> {
         let mut out = if keep { self.text[start..self.at].to_owned() } else { String::new() };
         loop {
@@ -529,15 +537,16 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn plain_length_matches_bytewise_scan(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
-            for start in 0..bytes.len() {
-                let rest = &bytes[start..];
-                let end = rest.iter().position(|byte| *byte < 32 || matches!(byte, b'"' | b'\\'));
-                prop_assert_eq!(plain_length(rest), end.unwrap_or(rest.len()));
+            #[test]
+            #[inline(always)]
+    fn plain_length_matches_bytewise_scan(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
+                for start in 0..bytes.len() {
+                    let rest = &bytes[start..];
+                    let end = rest.iter().position(|byte| *byte < 32 || matches!(byte, b'"' | b'\\'));
+                    prop_assert_eq!(plain_length(rest), end.unwrap_or(rest.len()));
+                }
             }
         }
-    }
 
     #[test]
     fn syntax_errors_match_go() {

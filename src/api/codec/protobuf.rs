@@ -117,12 +117,21 @@ pub fn to_body(node: Node<'_>, object: &Value) -> Vec<u8> {
 
 /// Returns the start of the envelope for a message of the given length. [`ENVELOPE_END`] follows the message.
 pub fn envelope(api_version: &str, kind: &str, message: usize) -> Vec<u8> {
+    let mut out = envelope_type(api_version, kind);
+    write_length(&mut out, ENVELOPE_MESSAGE, message);
+    out
+}
+
+/// The number of the field of an envelope that contains the message.
+pub const ENVELOPE_MESSAGE: u32 = 2;
+
+/// Returns the part of an envelope before the field [`ENVELOPE_MESSAGE`], which is the same for all objects of a type.
+pub fn envelope_type(api_version: &str, kind: &str) -> Vec<u8> {
     let mut out = PREFIX.to_vec();
     write_nested(&mut out, 1, |meta| {
         write_bytes(meta, 1, api_version.as_bytes());
         write_bytes(meta, 2, kind.as_bytes());
     });
-    write_length(&mut out, 2, message);
     out
 }
 

@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 
 use super::body::List;
 use super::{content_type, pretty};
-use crate::resources::versions::{self, Derived, Source};
+use crate::resources::versions::{self, Derived, Reuse, Source};
 use crate::resources::{Context, Object, Request, list};
 
 /// The `includeObject` parameter of a table.
@@ -177,7 +177,7 @@ impl Representation {
             }
         };
         if self.accept.media == Media::Protobuf {
-            let (kind, version, message) = self.message(&source)?;
+            let ((version, kind), message) = (self.message_type(), self.message(&source, Reuse::Soon)?);
             let opening = protobuf::envelope(&version, kind, message.len());
             return Ok([&opening[..], &message, ENVELOPE_END].concat().into());
         }
@@ -198,19 +198,21 @@ impl Representation {
         }
     }
 
-    /// Returns an object as a protobuf message, with the kind and version of the message.
-    pub(super) fn message(&self, source: &Source) -> Result<(&str, String, Bytes)> {
-        let resource = &self.resource;
+    /// Returns the `apiVersion` and the `kind` of [`Self::message`].
+    pub(super) fn message_type(&self) -> (String, &str) {
         match self.accept.shape {
-            Shape::Object => {
-                let message = versions::message(resource, source)?;
-                Ok((&resource.kind, resource.api_version(), message.bytes().clone()))
-            }
-            _ => {
-                let message = versions::metadata_message(resource, source)?;
-                Ok(("PartialObjectMetadata", self.meta_version(), message.bytes().clone()))
-            }
+            Shape::Object => (self.resource.api_version(), &self.resource.kind),
+            _ => (self.meta_version(), "PartialObjectMetadata"),
         }
+    }
+
+    /// Returns an object as a protobuf message.
+    pub(super) fn message(&self, source: &Source, reuse: Reuse) -> Result<Bytes> {
+        let message = match self.accept.shape {
+            Shape::Object => versions::message_for(&self.resource, source, reuse),
+            _ => versions::metadata_message(&self.resource, source),
+        };
+        Ok(message?.bytes().clone())
     }
 
     /// Appends an object as compact JSON.
@@ -355,7 +357,7 @@ impl Representation {
 
     /// Builds a list of stored bytes, whose length is known.
     fn stored_list(&self, head: Vec<u8>, mut records: Vec<Arc<Record>>) -> List {
-        records.retain(|record| told(Source::Record(record.clone()).check()).is_some());
+        records.retain(|record| or_skip(Source::Record(record.clone()).check()).is_some());
         let skip = self.item_prefix();
         let items: usize = records.iter().map(|record| record.value.len() - skip.min(record.value.len()) + 1).sum();
         let length = head.len() + items + records.len().saturating_sub(1) + TAIL.len();
@@ -394,7 +396,7 @@ impl Representation {
                     }),
                     _ => this.write_partial(&source, out),
                 };
-                if told(written).is_some() {
+                if or_skip(written).is_some() {
                     first = false;
                     return true;
                 }
@@ -407,7 +409,8 @@ impl Representation {
 
     fn message_list(&self, kind: &str, version: &str, metadata: Value, records: &[Arc<Record>]) -> List {
         let mut messages = Vec::with_capacity(records.len());
-        messages.extend(records.iter().filter_map(|record| told(self.message(&Source::Record(record.clone())))));
+        let message = |record: &Arc<Record>| self.message(&Source::Record(record.clone()), Reuse::InNextList);
+        messages.extend(records.iter().filter_map(|record| or_skip(message(record))));
         let mut head = Map::new();
         head.insert("kind".into(), kind.into());
         head.insert("apiVersion".into(), version.into());
@@ -416,11 +419,11 @@ impl Representation {
         let number = node.and_then(|node| node.field("items")?.as_field()).map_or(2, |items| items.number);
         let head = node.and_then(|node| protobuf::encode(node, Value::Object(head).to_string().as_bytes()).ok());
         let head = head.unwrap_or_default();
-        let items: usize = messages.iter().map(|(_, _, m)| protobuf::length_with_prefix(number, m.len())).sum();
+        let items: usize = messages.iter().map(|message| protobuf::length_with_prefix(number, message.len())).sum();
         let mut opening = protobuf::envelope(version, kind, head.len() + items);
         opening.extend_from_slice(&head);
         let length = opening.len() + items + ENVELOPE_END.len();
-        let mut messages = messages.into_iter().map(|(_, _, message)| message).collect::<Vec<_>>().into_iter();
+        let mut messages = messages.into_iter();
         let next = move |out: &mut Vec<u8>| {
             let Some(message) = messages.next() else { return false };
             protobuf::write_bytes(out, number, &message);
@@ -512,7 +515,7 @@ const TAIL: &[u8] = b"]}\n";
 const INITIAL_END: &str = "k8s.io/initial-events-end";
 
 /// Logs why an object is skipped.
-pub(super) fn told<T>(outcome: Result<T>) -> Option<T> {
+pub(super) fn or_skip<T>(outcome: Result<T>) -> Option<T> {
     outcome.inspect_err(|error| tracing::error!(%error, "left an unreadable object out of a response")).ok()
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::Stream;
 use kontiki_api::codec::Media;
-use kontiki_api::codec::protobuf::{self, ENVELOPE_END, length_with_prefix};
+use kontiki_api::codec::protobuf::{self, ENVELOPE_END, ENVELOPE_MESSAGE, length_with_prefix};
 use kontiki_api::error::Result;
 use kontiki_base::metrics::Counted;
 use kontiki_limits::compute;
@@ -18,10 +18,10 @@ use kontiki_storage::{Event, Record, Revision};
 use serde_json::Value;
 
 use super::SHARED_FROM;
-use super::represent::{Representation, plain, told};
+use super::represent::{Representation, or_skip, plain};
 use crate::resources::metrics::{METRICS, Watched};
 use crate::resources::selection::Change;
-use crate::resources::versions::Source;
+use crate::resources::versions::{Reuse, Source};
 use crate::resources::watch::{Notice, Watch};
 
 /// Maximum number of notices that are converted in one batch.
@@ -29,6 +29,8 @@ const CONVERSION_BATCH_SIZE: usize = 100;
 const CONVERSION_BATCH_BYTES: usize = 2 << 20;
 /// Target size of a chunk of notices, in bytes.
 const CHUNK: usize = kontiki_limits::body::WATCH_CHUNK;
+/// Room for what an event has beside its object, in bytes.
+const FRAMING_BYTES: usize = 128;
 
 pub(super) fn stream(
     representation: Arc<Representation>,
@@ -36,8 +38,12 @@ pub(super) fn stream(
     connection: Arc<Connection>,
 ) -> impl Stream<Item = Bytes> + Send {
     let sent = METRICS.watched(watch.resource());
-    let frames = Frames {
+    let (version, kind) = representation.message_type();
+    let envelope = protobuf::envelope_type(&version, kind).into();
+    // Boxed, because the futures below would each have room for a copy.
+    let frames = Box::new(Frames {
         watch,
+        envelope,
         representation,
         connection,
         held: None,
@@ -46,32 +52,22 @@ pub(super) fn stream(
         is_over: false,
         chunks: VecDeque::new(),
         chunk: Vec::new(),
-    };
+    });
     futures_util::stream::unfold(frames, |mut frames| async move {
         while frames.chunks.is_empty() {
             if frames.is_over {
                 return None;
             }
             let next = match frames.held.take() {
-                Some(held) => held,
+                Some(held) => *held,
                 None => frames.watch.next().await?,
             };
-            if !frames.connection.has_room() {
-                let _paused = Counted::new(METRICS.paused_watches.clone());
-                tokio::select! {
-                    () = frames.connection.room() => {}
-                    () = frames.watch.ended() => return None,
-                }
-            }
-            frames = if frames.representation.needs_converter() {
-                frames.convert(next).await
-            } else if frames.takes_long(&next) {
-                let is_shared = frames.representation.media() == Media::Protobuf && size(&next) >= compute::LARGE;
-                let _reserved = frames.reserve(if is_shared { 0 } else { size(&next).max(CHUNK) });
-                compute::run(move || frames.fill(next)).await
+            if frames.connection.has_room() && !frames.representation.needs_converter() && !frames.takes_long(&next) {
+                frames.fill(next);
             } else {
-                frames.fill(next)
-            };
+                // Boxed, because every idle watch would have room for this large future.
+                frames = Box::pin(frames.wait_and_fill(next)).await?;
+            }
         }
         frames.chunks.pop_front().map(|chunk| (chunk, frames))
     })
@@ -80,9 +76,11 @@ pub(super) fn stream(
 struct Frames {
     watch: Watch,
     representation: Arc<Representation>,
+    /// The start of the envelope of each object, in protobuf.
+    envelope: Box<[u8]>,
     connection: Arc<Connection>,
     /// The next notice, if it was too costly for the last chunk.
-    held: Option<Notice>,
+    held: Option<Box<Notice>>,
     sent: Watched,
     /// Whether the next table must include its column definitions.
     columns: bool,
@@ -108,24 +106,52 @@ impl Frames {
 
     /// Returns the next notice if it is ready and has less than `max_bytes`.
     fn more(&mut self, max_bytes: usize) -> Option<Notice> {
-        self.held = self.watch.ready();
-        self.held.take_if(|next| !matches!(next, Notice::Busy) && size(next) < max_bytes)
+        let next = self.watch.ready()?;
+        if !matches!(next, Notice::Busy) && size(&next) < max_bytes {
+            return Some(next);
+        }
+        self.held = Some(Box::new(next));
+        None
     }
 
     /// Encodes `next` and the notices that are ready after it.
-    fn fill(mut self, next: Notice) -> Frames {
+    fn fill(&mut self, next: Notice) {
         let mut next = Some(next);
         while let Some(notice) = next {
-            self.tell(notice);
+            self.append(notice);
             let is_full = !self.chunks.is_empty() || self.chunk.len() >= CHUNK;
             next = if is_full { None } else { self.more(compute::LARGE) };
         }
         self.end_chunk();
-        self
+    }
+
+    /// Like [`Self::fill`], but waits for memory, a webhook or a compute thread. Returns `None` if the watch ends meanwhile.
+    async fn wait_and_fill(mut self: Box<Self>, next: Notice) -> Option<Box<Frames>> {
+        if !self.connection.has_room() {
+            let _paused = Counted::new(METRICS.paused_watches.clone());
+            tokio::select! {
+                () = self.connection.room() => {}
+                () = self.watch.ended() => return None,
+            }
+        }
+        if self.representation.needs_converter() {
+            self.convert(next).await;
+        } else if self.takes_long(&next) {
+            let is_shared = self.representation.media() == Media::Protobuf && size(&next) >= compute::LARGE;
+            let _reserved = self.reserve(if is_shared { 0 } else { size(&next).max(CHUNK) });
+            let fill = move || {
+                self.fill(next);
+                self
+            };
+            return Some(compute::run(fill).await);
+        } else {
+            self.fill(next);
+        }
+        Some(self)
     }
 
     /// Like [`Self::fill`], but calls a webhook to convert the objects first. The watch ends if the conversion fails.
-    async fn convert(mut self, next: Notice) -> Frames {
+    async fn convert(&mut self, next: Notice) {
         let (mut bytes, mut notices) = (size(&next), vec![next]);
         while notices.len() < CONVERSION_BATCH_SIZE
             && let Some(notice) = self.more(CONVERSION_BATCH_BYTES.saturating_sub(bytes))
@@ -144,18 +170,18 @@ impl Frames {
         };
         let representation = self.representation.clone();
         match representation.prepare(notices.iter().filter_map(source).collect()).await {
-            Ok(_converted) => notices.into_iter().for_each(|notice| self.tell(notice)),
+            Ok(_converted) => notices.into_iter().for_each(|notice| self.append(notice)),
             Err(error) => {
-                self.tell(Notice::Error(error));
+                self.append(Notice::Error(error));
                 self.is_over = true;
             }
         }
         self.end_chunk();
-        self
     }
 
-    fn tell(&mut self, notice: Notice) {
+    fn append(&mut self, notice: Notice) {
         let before = self.length();
+        self.chunk.reserve(Some(size(&notice)).filter(|size| *size < SHARED_FROM).unwrap_or(0) + FRAMING_BYTES);
         self.encode(notice);
         let length = self.length() - before;
         if length > 0 {
@@ -185,19 +211,26 @@ impl Frames {
     fn object(&mut self, change: Change, source: &Source) {
         let representation = self.representation.clone();
         if representation.media() == Media::Protobuf {
-            if let Some((kind, version, message)) = told(representation.message(source)) {
-                let opening = protobuf::envelope(&version, kind, message.len());
-                self.begin_message(change.name(), opening.len() + message.len() + ENVELOPE_END.len());
-                self.chunk.extend_from_slice(&opening);
+            if let Some(message) = or_skip(representation.message(source, Reuse::Soon)) {
+                let field = length_with_prefix(ENVELOPE_MESSAGE, message.len());
+                self.begin_message(change.name(), self.envelope.len() + field + ENVELOPE_END.len());
+                self.chunk.extend_from_slice(&self.envelope);
+                protobuf::write_length(&mut self.chunk, ENVELOPE_MESSAGE, message.len());
                 self.add(message);
                 self.chunk.extend_from_slice(ENVELOPE_END);
             }
             return;
         }
         if representation.is_stored(source) {
-            if told(source.check()).is_some() {
+            if or_skip(source.check()).is_some() {
                 self.begin_line(change.name());
-                stored(source).into_iter().for_each(|part| self.add(part));
+                match source {
+                    Source::Deleted(event) => {
+                        let parts = event.previous.iter().flat_map(|record| at_revision(record, event.revision));
+                        parts.for_each(|part| self.add(part));
+                    }
+                    source => self.add(source.stored()),
+                }
                 self.chunk.extend_from_slice(b"}\n");
             }
             return;
@@ -205,7 +238,7 @@ impl Frames {
         let before = self.chunk.len();
         self.begin_line(change.name());
         let written: Result<()> = representation.write(source, self.columns, &mut self.chunk);
-        match told(written) {
+        match or_skip(written) {
             Some(()) => {
                 self.columns = false;
                 self.chunk.extend_from_slice(b"}\n");
@@ -255,6 +288,8 @@ impl Frames {
     }
 
     fn end_chunk(&mut self) {
+        // Only the length counts as memory of the client, and metadata or a row is much shorter than its object.
+        self.chunk.shrink_to(2 * self.chunk.len());
         let chunk = Bytes::from(std::mem::take(&mut self.chunk));
         match chunk.len() {
             0 => {}
@@ -281,16 +316,6 @@ fn shown(event: Arc<Event>, change: Change) -> Source {
     match &event.record {
         Some(record) if change != Change::Deleted => Source::Record(record.clone()),
         _ => Source::Deleted(event),
-    }
-}
-
-/// Returns the stored bytes of an object as slices of the store's memory.
-fn stored(source: &Source) -> Vec<Bytes> {
-    match source {
-        Source::Deleted(event) => {
-            event.previous.as_ref().map_or_else(Vec::new, |record| at_revision(record, event.revision))
-        }
-        source => vec![source.stored()],
     }
 }
 

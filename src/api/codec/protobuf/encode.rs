@@ -25,7 +25,7 @@ pub fn encode(node: Node<'_>, json: &[u8]) -> Result<Vec<u8>> {
     let mut reader = Reader { parser: Parser::new(&text, json), items: Vec::with_capacity(json.len() / 16 + 8) };
     reader.value(node, 0, 0)?;
     reader.parser.end()?;
-    let mut writer = Writer { items: &reader.items, places: Vec::with_capacity(256), out: Backwards::new(json.len()) };
+    let mut writer = Writer { items: &reader.items, stack: Vec::with_capacity(256), out: Backwards::new(json.len()) };
     if let Some(entry) = node.as_struct() {
         writer.structure(node, entry, Some(0));
     }
@@ -173,7 +173,19 @@ impl Backwards {
         self.buffer[self.start..end].copy_from_slice(bytes);
     }
 
-    fn varint(&mut self, mut value: u64) {
+    #[inline]
+    fn varint(&mut self, value: u64) {
+        // Most tags and lengths have one byte, for which a call to `memcpy` would take most of the time.
+        match self.buffer.get_mut(self.start.wrapping_sub(1)) {
+            Some(byte) if value < 0x80 => {
+                *byte = value as u8;
+                self.start -= 1;
+            }
+            _ => self.long_varint(value),
+        }
+    }
+
+    fn long_varint(&mut self, mut value: u64) {
         let (mut bytes, mut len) = ([0; 10], 0);
         while value >= 0x80 {
             bytes[len] = value as u8 | 0x80;
@@ -194,7 +206,9 @@ impl Backwards {
     }
 
     fn bytes(&mut self, number: u32, bytes: &[u8]) {
-        self.put(bytes);
+        if !bytes.is_empty() {
+            self.put(bytes);
+        }
         self.varint(bytes.len() as u64);
         self.tag(number, BYTES);
     }
@@ -209,7 +223,7 @@ impl Backwards {
 struct Writer<'r, 't> {
     items: &'r [Item<'t>],
     /// A stack of indexes into `items`: the fields of a struct, the elements of a list or the keys of a map.
-    places: Vec<u32>,
+    stack: Vec<u32>,
     out: Backwards,
 }
 
@@ -227,8 +241,8 @@ impl Writer<'_, '_> {
 
     /// Pops the last index, unless only `base` of them are left.
     fn pop(&mut self, base: usize) -> Option<usize> {
-        let more = self.places.len() > base;
-        self.places.pop_if(|_| more).map(|at| at as usize)
+        let more = self.stack.len() > base;
+        self.stack.pop_if(|_| more).map(|at| at as usize)
     }
 
     /// Visits the direct children of an item.
@@ -237,7 +251,7 @@ impl Writer<'_, '_> {
         let (mut next, end) = (at as u32 + 1, items[at].end);
         while next < end {
             let item = &items[next as usize];
-            visit(&mut self.places, next, item);
+            visit(&mut self.stack, next, item);
             next = item.end;
         }
     }
@@ -245,27 +259,27 @@ impl Writer<'_, '_> {
     /// Writes the fields of a struct in reverse order, so that the output is sorted by field number. Without an item,
     /// writes an empty struct.
     fn structure(&mut self, node: Node<'_>, entry: &Struct, at: Option<usize>) {
-        let base = self.places.len();
-        self.places.resize(base + entry.fields().len(), ABSENT);
+        let base = self.stack.len();
+        self.stack.resize(base + entry.fields().len(), ABSENT);
         if let Some(at) = at.filter(|at| self.items[*at].kind == Kind::Object) {
-            self.each_within(at, |places, next, item| places[base + usize::from(item.field)] = next);
+            self.each_within(at, |stack, next, item| stack[base + usize::from(item.field)] = next);
         }
         for step in entry.wire().iter().rev() {
             match *step {
-                Wire::End => self.places.push(self.out.len() as u32),
+                Wire::End => self.stack.push(self.out.len() as u32),
                 Wire::Embedded(number) => {
-                    let before = self.places.pop().unwrap_or_default();
+                    let before = self.stack.pop().unwrap_or_default();
                     self.out.nest(number, before as usize);
                 }
                 Wire::Field(index) => {
                     let field = &entry.fields()[usize::from(index)];
-                    let at = self.places[base + usize::from(index)];
+                    let at = self.stack[base + usize::from(index)];
                     let at = (at != ABSENT).then_some(at as usize);
                     self.field(node.of_field(field), field, at.filter(|at| self.items[*at].kind != Kind::Null));
                 }
             }
         }
-        self.places.truncate(base);
+        self.stack.truncate(base);
     }
 
     fn field(&mut self, node: Node<'_>, field: &Field, at: Option<usize>) {
@@ -279,8 +293,8 @@ impl Writer<'_, '_> {
     }
 
     fn elements(&mut self, of: Node<'_>, number: u32, at: usize) {
-        let base = self.places.len();
-        self.each_within(at, |places, next, _| places.push(next));
+        let base = self.stack.len();
+        self.each_within(at, |stack, next, _| stack.push(next));
         while let Some(at) = self.pop(base) {
             self.value(of, number, Some(at));
         }
@@ -288,16 +302,16 @@ impl Writer<'_, '_> {
 
     /// Writes the entries of a map, sorted by key.
     fn pairs(&mut self, of: Node<'_>, number: u32, at: usize) {
-        let base = self.places.len();
+        let base = self.stack.len();
         let mut is_key = false;
-        self.each_within(at, |places, next, _| {
+        self.each_within(at, |stack, next, _| {
             is_key = !is_key;
             if is_key {
-                places.push(next);
+                stack.push(next);
             }
         });
         let items = self.items;
-        self.places[base..].sort_by_key(|key| &*items[*key as usize].text);
+        self.stack[base..].sort_by_key(|key| &*items[*key as usize].text);
         while let Some(key) = self.pop(base) {
             let before = self.out.len();
             self.value(of, 2, Some(key + 1));
@@ -366,8 +380,8 @@ impl Writer<'_, '_> {
                 self.out.nest(1, before);
             }
             (Type::SchemaOrArray(id), Kind::List) => {
-                let base = self.places.len();
-                self.each_within(at.unwrap_or_default(), |places, next, _| places.push(next));
+                let base = self.stack.len();
+                self.each_within(at.unwrap_or_default(), |stack, next, _| stack.push(next));
                 while let Some(at) = self.pop(base) {
                     let before = self.out.len();
                     self.structure(node, node.struct_at(id), Some(at));
@@ -375,8 +389,8 @@ impl Writer<'_, '_> {
                 }
             }
             (Type::SchemaOrStrings(_), Kind::List) => {
-                let base = self.places.len();
-                self.each_within(at.unwrap_or_default(), |places, next, _| places.push(next));
+                let base = self.stack.len();
+                self.each_within(at.unwrap_or_default(), |stack, next, _| stack.push(next));
                 while let Some(at) = self.pop(base) {
                     self.out.bytes(2, items[at].text.as_bytes());
                 }
