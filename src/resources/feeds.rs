@@ -9,20 +9,23 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
+use std::future::poll_fn;
 use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use kontiki_api::discovery::{Name, Resource};
 use kontiki_api::kinds::Selectable;
+use kontiki_limits::Owner;
 use kontiki_storage::{Compacted, Cursor, Event, Revision, Store};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, interval_at};
 
 use crate::resources::selection::{field_values, selectable};
+use crate::resources::waiters::{Waiter, Waiters};
 
-/// How often idle feeds drop events that the store has compacted.
+/// How often feeds drop events that the store has compacted.
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A subset of a table's events.
@@ -46,6 +49,7 @@ struct Table {
     name: Name,
     store: Store,
     selectable: &'static [Selectable],
+    runtime: Handle,
     index: Mutex<Index>,
 }
 
@@ -65,7 +69,7 @@ struct Slot {
 
 struct Feed {
     events: RwLock<Events>,
-    news: Notify,
+    waiters: Waiters,
 }
 
 /// The latest events of one scope.
@@ -76,6 +80,8 @@ struct Events {
     retained: VecDeque<Arc<Event>>,
     /// Number of events dropped from the front since the feed was created.
     dropped: u64,
+    /// The followers have to be woken for the last event.
+    is_unannounced: bool,
     /// Set when the feed has ended, because the store compacted events that were not delivered yet.
     broken: Option<Compacted>,
 }
@@ -85,6 +91,7 @@ pub struct Follower {
     table: Arc<Table>,
     scope: Scope,
     feed: Arc<Feed>,
+    waiter: Waiter,
     /// Reads the table's events from before the feed was complete, up to this revision.
     backlog: Option<(Cursor, Revision)>,
     /// Index of the next event, counted from the start of the feed.
@@ -104,19 +111,20 @@ impl Feeds {
         let table = self.table(resource)?;
         // Fails if events after the revision have been compacted.
         let backlog = self.store.subscribe(&resource.table, after)?;
+        table.dispatch();
         let mut index = table.index.lock();
-        index.hand_out(&table);
         let complete_after = index.cursor.position();
         let new = || Slot { feed: Arc::new(Feed::new(complete_after)), followers: 0 };
         let slot = index.entry(&scope).or_insert_with(new);
         slot.followers += 1;
         let feed = slot.feed.clone();
         drop(index);
+        let waiter = feed.waiters.join(Owner::current());
         let events = feed.events.read();
         let backlog = (after < events.complete_after).then_some((backlog, events.complete_after));
         let next = events.dropped + events.retained.partition_point(|event| event.revision <= after) as u64;
         drop(events);
-        Ok(Follower { table, scope, feed, backlog, next, after })
+        Ok(Follower { table, scope, feed, waiter, backlog, next, after })
     }
 
     fn table(&self, resource: &Resource) -> Result<Arc<Table>, Compacted> {
@@ -130,8 +138,8 @@ impl Feeds {
         let cursor = from_now(&self.store, &resource.table)?;
         let by_field = selectable.iter().map(|_| HashMap::new()).collect();
         let index = Index { cursor, by_key: HashMap::new(), by_field };
-        let (name, store) = (resource.table.clone(), self.store.clone());
-        let table = Arc::new(Table { name: name.clone(), store, selectable, index: Mutex::new(index) });
+        let (name, store, runtime) = (resource.table.clone(), self.store.clone(), self.runtime.clone());
+        let table = Arc::new(Table { name: name.clone(), store, selectable, runtime, index: Mutex::new(index) });
         self.runtime.spawn(run(Arc::downgrade(&table)));
         tables.insert(name, table.clone());
         Ok(table)
@@ -147,57 +155,97 @@ fn from_now(store: &Store, table: &str) -> Result<Cursor, Compacted> {
 /// Appends events to the feeds as they are published.
 async fn run(table: Weak<Table>) {
     let Some(news) = table.upgrade().map(|table| table.store.news(&table.name)) else { return };
+    let mut trims = interval_at(Instant::now() + TRIM_INTERVAL, TRIM_INTERVAL);
+    let mut must_trim = false;
     loop {
         let more = news.next();
-        match table.upgrade() {
-            Some(table) => table.index.lock().hand_out(&table),
-            None => return,
-        }
-        if timeout(TRIM_INTERVAL, more).await.is_err()
-            && let Some(table) = table.upgrade()
-        {
+        let Some(table) = table.upgrade() else { return };
+        table.dispatch();
+        if must_trim {
             let compacted = table.store.compacted_revision();
             table.index.lock().slots().for_each(|slot| slot.feed.events.write().trim(compacted));
+        }
+        drop(table);
+        must_trim = tokio::select! {
+            biased;
+            _ = trims.tick() => true,
+            () = more => false,
+        };
+    }
+}
+
+impl Table {
+    /// Appends published events to the matching feeds and wakes their followers.
+    fn dispatch(&self) {
+        let mut index = self.index.lock();
+        if index.by_field.iter().any(|slots| !slots.is_empty()) {
+            let position = index.cursor.position();
+            MutexGuard::unlocked(&mut index, || self.decode_fields(position));
+        }
+        let changed = index.append_published(self);
+        drop(index);
+        for feed in changed {
+            feed.events.write().is_unannounced = false;
+            feed.waiters.wake(&self.runtime);
+        }
+    }
+
+    /// Caches the fields in the records of the events after a revision, so that nobody waits for the lock meanwhile.
+    fn decode_fields(&self, after: Revision) {
+        // `append_published` deals with compacted events.
+        let Ok(mut cursor) = self.store.subscribe(&self.name, after) else { return };
+        while let Ok(Some(event)) = cursor.try_next() {
+            for record in event.previous.iter().chain(&event.record) {
+                field_values(record, self.selectable);
+            }
         }
     }
 }
 
 impl Index {
-    /// Appends published events to the matching feeds and wakes their followers. Afterwards the cursor is between two
-    /// revisions, because the events of a transaction are published together.
-    fn hand_out(&mut self, table: &Table) {
-        let compacted = table.store.compacted_revision();
+    /// Appends published events to the matching feeds, and returns the feeds whose followers have to be woken. Afterwards
+    /// the cursor is between two revisions, because the events of a transaction are published together.
+    fn append_published(&mut self, table: &Table) -> Vec<Arc<Feed>> {
+        let (compacted, mut changed) = (table.store.compacted_revision(), Vec::new());
         loop {
             match self.cursor.try_next() {
-                Ok(Some(event)) => self.append(table.selectable, &event, compacted),
-                Ok(None) => return,
+                Ok(Some(event)) => self.each_match(table.selectable, &event, |feed| {
+                    if feed.append(&event, compacted) {
+                        changed.push(feed.clone());
+                    }
+                }),
+                Ok(None) => return changed,
                 // A snapshot replaced the state, so events are missing.
                 Err(compacted) => {
-                    self.slots().for_each(|slot| slot.feed.break_off(compacted));
+                    for Slot { feed, .. } in self.slots() {
+                        feed.events.write().broken = Some(compacted);
+                        changed.push(feed.clone());
+                    }
                     self.by_key.clear();
                     self.by_field.iter_mut().for_each(HashMap::clear);
                     match from_now(&table.store, &table.name) {
                         Ok(cursor) => self.cursor = cursor,
                         // The store was compacted again. The next event retries this.
-                        Err(_) => return,
+                        Err(_) => return changed,
                     }
                 }
             }
         }
     }
 
-    fn append(&self, selectable: &[Selectable], event: &Arc<Event>, compacted: Revision) {
+    /// Visits the feeds whose scopes contain an event.
+    fn each_match(&self, selectable: &[Selectable], event: &Event, mut visit: impl FnMut(&Arc<Feed>)) {
         let key = event.key.as_str();
         let prefixes = key.match_indices('/').map(|(at, _)| &key[..=at]);
         for slot in prefixes.chain([key]).filter_map(|keys| self.by_key.get(keys)) {
-            slot.feed.append(event, compacted);
+            visit(&slot.feed);
         }
         for (index, slots) in self.by_field.iter().enumerate().filter(|(_, slots)| !slots.is_empty()) {
             let value = |record| field_values(record, selectable).get(index);
             let after = event.record.as_deref().and_then(value);
             let before = event.previous.as_deref().and_then(value).filter(|before| Some(*before) != after);
             for slot in [before, after].into_iter().flatten().filter_map(|value| slots.get(value)) {
-                slot.feed.append(event, compacted);
+                visit(&slot.feed);
             }
         }
     }
@@ -227,20 +275,15 @@ impl Events {
 
 impl Feed {
     fn new(complete_after: Revision) -> Feed {
-        Feed { events: RwLock::new(Events { complete_after, ..Events::default() }), news: Notify::new() }
+        Feed { events: RwLock::new(Events { complete_after, ..Events::default() }), waiters: Waiters::default() }
     }
 
-    fn append(&self, event: &Arc<Event>, compacted: Revision) {
+    /// Returns false if the followers are about to be woken for an earlier event.
+    fn append(&self, event: &Arc<Event>, compacted: Revision) -> bool {
         let mut events = self.events.write();
         events.trim(compacted);
         events.retained.push_back(event.clone());
-        drop(events);
-        self.news.notify_waiters();
-    }
-
-    fn break_off(&self, why: Compacted) {
-        self.events.write().broken = Some(why);
-        self.news.notify_waiters();
+        !std::mem::replace(&mut events.is_unannounced, true)
     }
 }
 
@@ -273,13 +316,16 @@ impl Follower {
     /// Waits for the next event. This method is cancel safe.
     pub async fn next(&mut self) -> Result<Arc<Event>, Compacted> {
         loop {
-            let feed = self.feed.clone();
-            let news = feed.news.notified();
             if let Some(event) = self.try_next()? {
                 return Ok(event);
             }
-            news.await;
+            poll_fn(|cx| self.poll_woken(cx)).await;
         }
+    }
+
+    /// Is ready if events may have been delivered since it was last ready.
+    pub fn poll_woken(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.waiter.poll_woken(cx)
     }
 
     /// The revision that the follower started after.
@@ -289,12 +335,13 @@ impl Follower {
 
     /// Delivers all published events to the feeds.
     pub fn catch_up(&self) {
-        self.table.index.lock().hand_out(&self.table);
+        self.table.dispatch();
     }
 }
 
 impl Drop for Follower {
     fn drop(&mut self) {
+        self.feed.waiters.leave(&self.waiter);
         let mut index = self.table.index.lock();
         if let Entry::Occupied(mut entry) = index.entry(&self.scope)
             && Arc::ptr_eq(&entry.get().feed, &self.feed)

@@ -28,6 +28,7 @@ pub mod settings;
 pub mod subresource;
 pub mod update;
 pub mod versions;
+mod waiters;
 pub mod watch;
 
 // The paths of the first release.

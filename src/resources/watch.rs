@@ -4,11 +4,15 @@
 //! come from the log, so a client can resume a watch from the same revision on any other replica.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::woken::WhenWoken;
 use kontiki_storage::{Compacted, Event, Record, Revision};
 use rand::Rng;
 use tokio::sync::watch as channel;
@@ -69,7 +73,17 @@ pub struct Watch {
     dismissed: CancellationToken,
     /// Cancelled when the definition of a custom type changes or is deleted.
     retired: CancellationToken,
+    /// Stays armed between events. `None` before the first wait and after it has fired.
+    alarm: Option<WhenWoken<'static, Alarm>>,
     context: Arc<Context>,
+}
+
+/// What ends the wait for an event.
+enum Alarm {
+    Dismissed,
+    Retired,
+    /// The time of a bookmark or of the end.
+    Due,
 }
 
 struct InitialEnd {
@@ -159,6 +173,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         ends: now + lasts,
         dismissed: context.dismissal.of_watch(),
         retired: context.types.retired(&request.resource),
+        alarm: None,
         context: context.clone(),
     }))
 }
@@ -168,6 +183,15 @@ fn next_bookmark(now: Instant, ends: Instant) -> Instant {
     match now + LAST_BOOKMARK_LEAD < ends {
         true => (now + BOOKMARK_INTERVAL).min(ends - LAST_BOOKMARK_LEAD),
         false => ends,
+    }
+}
+
+async fn alarm(dismissed: CancellationToken, retired: CancellationToken, due: Instant) -> Alarm {
+    tokio::select! {
+        biased;
+        () = dismissed.cancelled() => Alarm::Dismissed,
+        () = retired.cancelled() => Alarm::Retired,
+        () = tokio::time::sleep_until(due) => Alarm::Due,
     }
 }
 
@@ -196,9 +220,24 @@ impl Watch {
         Change::of(&event, &self.resource, &self.selection).map(|change| Notice::Event(event, change))
     }
 
+    /// Calls a webhook to convert the objects of an event, so that the selection can compare their fields.
+    async fn convert_and_select(&mut self, event: Arc<Event>) -> Option<Notice> {
+        let records: Vec<_> = event.previous.iter().chain(&event.record).cloned().collect();
+        match self.selection.prepare(&self.context.callouts, &self.resource, &records).await {
+            Ok(_fields) => self.select(event),
+            Err(error) => {
+                self.source = Source::Failed(error);
+                None
+            }
+        }
+    }
+
     /// Returns the next notice if it is available without waiting.
     pub fn ready(&mut self) -> Option<Notice> {
         if let Some(record) = self.initial.pop_front() {
+            if self.initial.is_empty() {
+                self.initial.shrink_to_fit();
+            }
             return Some(Notice::Initial(record));
         }
         if let Some(InitialEnd { revision, began, scope }) = self.initial_end.take() {
@@ -243,39 +282,33 @@ impl Watch {
                 return Some(notice);
             }
             if let Some(event) = self.unconverted.take() {
-                let records: Vec<_> = event.previous.iter().chain(&event.record).cloned().collect();
-                match self.selection.prepare(&self.context.callouts, &self.resource, &records).await {
-                    Ok(_fields) => {
-                        if let Some(notice) = self.select(event) {
-                            return Some(notice);
-                        }
-                    }
-                    Err(error) => self.source = Source::Failed(error),
+                // Boxed, because every idle watch would have room for this large future.
+                if let Some(notice) = Box::pin(self.convert_and_select(event)).await {
+                    return Some(notice);
                 }
                 continue;
             }
             let Source::Feed(follower) = &mut self.source else { return None };
-            let wakes = if self.bookmarks { self.next_bookmark.min(self.ends) } else { self.ends };
-            tokio::select! {
-                biased;
-                () = self.dismissed.cancelled() => return None,
-                event = follower.next() => match event {
-                    Ok(_) if self.context.types.is_replaced(&self.resource) => return None,
-                    Ok(event) if self.selection.needs_converter(&self.resource) => self.unconverted = Some(event),
-                    Ok(event) => {
-                        if let Some(notice) = self.select(event) { return Some(notice);
-                        }
-                    }
-                    Err(compacted) => self.terminate(compacted),
-                },
-                () = self.retired.cancelled() => {
+            let alarm = self.alarm.get_or_insert_with(|| {
+                let due = if self.bookmarks { self.next_bookmark.min(self.ends) } else { self.ends };
+                WhenWoken::new(alarm(self.dismissed.clone(), self.retired.clone(), due))
+            });
+            let fired = poll_fn(|cx| match alarm.poll_unpin(cx) {
+                Poll::Ready(alarm) => Poll::Ready(Some(alarm)),
+                Poll::Pending => follower.poll_woken(cx).map(|()| None),
+            });
+            let Some(fired) = fired.await else { continue };
+            self.alarm = None;
+            match fired {
+                Alarm::Dismissed => return None,
+                Alarm::Retired => {
                     follower.catch_up();
                     let notice = self.ready();
                     if notice.is_some() || self.unconverted.is_none() {
                         return notice;
                     }
                 }
-                () = tokio::time::sleep_until(wakes) => {
+                Alarm::Due => {
                     if Instant::now() >= self.ends {
                         return None;
                     }

@@ -1,0 +1,129 @@
+//! Wakes the watches of a feed.
+//!
+//! Waking a watch and writing to its socket costs ten times as much as one more event in the same write. So after the watches
+//! of a client have been woken, they are not woken again for a time that grows with their number, and then send all events of
+//! that time together. An event after a quiet time is sent at once. Only a client's own watches count, so that it can't
+//! delay the events of others.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use kontiki_limits::Owner;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::sync::futures::OwnedNotified;
+use tokio::time::{Instant, sleep_until};
+
+/// About twice the CPU time in which a woken watch sends an event.
+const INTERVAL_PER_WAITER: Duration = Duration::from_micros(50);
+/// Fewer waiters are always woken at once. Their interval would be below the resolution of timers.
+const MIN_BATCHED_WAITERS: u32 = 20;
+const MAX_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The waiters of one feed.
+#[derive(Default)]
+pub struct Waiters(Mutex<Vec<Group>>);
+
+/// The waiters of one owner.
+struct Group {
+    owner: Owner,
+    members: u32,
+    notify: Arc<Notify>,
+    /// The time of the last wake-up, or of the next one if it has been deferred.
+    woken: Option<Instant>,
+}
+
+pub struct Waiter {
+    owner: Owner,
+    notify: Arc<Notify>,
+    notified: Pin<Box<OwnedNotified>>,
+}
+
+impl Waiters {
+    /// Adds a waiter, which must be removed with [`Self::leave`].
+    pub fn join(&self, owner: Owner) -> Waiter {
+        let mut groups = self.0.lock();
+        let at = groups.iter().position(|group| group.owner == owner).unwrap_or_else(|| {
+            // Most feeds have one waiter.
+            if groups.is_empty() {
+                groups.reserve_exact(1);
+            }
+            groups.push(Group { owner, members: 0, notify: Arc::default(), woken: None });
+            groups.len() - 1
+        });
+        groups[at].members += 1;
+        let notify = groups[at].notify.clone();
+        Waiter { owner, notified: Box::pin(notify.clone().notified_owned()), notify }
+    }
+
+    pub fn leave(&self, waiter: &Waiter) {
+        let mut groups = self.0.lock();
+        let Some(at) = groups.iter().position(|group| group.owner == waiter.owner) else { return };
+        groups[at].members -= 1;
+        if groups[at].members == 0 {
+            groups.swap_remove(at);
+        }
+    }
+
+    /// Wakes all waiters, now or at the end of their interval. The timers run on `runtime`.
+    pub fn wake(&self, runtime: &Handle) {
+        let mut groups = self.0.lock();
+        let now = Instant::now();
+        for group in groups.iter_mut().filter(|group| group.woken.is_none_or(|woken| woken <= now)) {
+            let interval = (INTERVAL_PER_WAITER * group.members).min(MAX_INTERVAL);
+            let last = group.woken.filter(|_| group.members >= MIN_BATCHED_WAITERS);
+            let due = last.map_or(now, |last| now.max(last + interval));
+            group.woken = Some(due);
+            if due == now {
+                group.notify.notify_waiters();
+                continue;
+            }
+            let notify = group.notify.clone();
+            runtime.spawn(async move {
+                sleep_until(due).await;
+                notify.notify_waiters();
+            });
+        }
+    }
+}
+
+impl Waiter {
+    /// Is ready if the waiter has been woken since it was last ready.
+    pub fn poll_woken(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        ready!(self.notified.as_mut().poll(cx));
+        self.notified.set(self.notify.clone().notified_owned());
+        Poll::Ready(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    fn is_woken(waiter: &mut Waiter) -> bool {
+        waiter.poll_woken(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_wakes_many_waiters_of_one_owner_twice_and_others_each_time() {
+        let (waiters, runtime) = (Waiters::default(), Handle::current());
+        let mut many: Vec<_> = (0..500).map(|_| waiters.join(Owner(1))).collect();
+        let mut other = waiters.join(Owner(2));
+        for _ in 0..2 {
+            for event in 0..10 {
+                waiters.wake(&runtime);
+                assert!(many.iter_mut().all(|waiter| is_woken(waiter) == (event == 0)) && is_woken(&mut other));
+                tokio::time::advance(Duration::from_millis(1)).await;
+            }
+            tokio::time::sleep(MAX_INTERVAL).await;
+            assert!(many.iter_mut().all(is_woken) && !is_woken(&mut other));
+        }
+        many.iter().chain([&other]).for_each(|waiter| waiters.leave(waiter));
+        assert!(waiters.0.lock().is_empty());
+    }
+}
