@@ -1,7 +1,7 @@
 //! Wakes the watches of a feed.
 //!
 //! Waking a watch and writing to its socket costs ten times as much as one more event in the same write. So after the watches
-//! of a client have been woken, they are not woken again for a time that grows with their number, and then send all events of
+//! of a client have run, they are not woken again for a time that grows with their number, and then send all events of
 //! that time together. An event after a quiet time is sent at once. Only a client's own watches count, so that it can't
 //! delay the events of others.
 
@@ -34,10 +34,15 @@ struct Group {
     notify: Arc<Notify>,
     /// The time of the last wake-up, or of the next one if it has been deferred.
     woken: Option<Instant>,
+    ran: LastRun,
 }
+
+/// When a waiter of a group last noticed that it was woken. On a busy machine, this is long after the wake-up.
+type LastRun = Arc<Mutex<Option<Instant>>>;
 
 pub struct Waiter {
     owner: Owner,
+    ran: LastRun,
     notify: Arc<Notify>,
     notified: Pin<Box<OwnedNotified>>,
 }
@@ -51,12 +56,12 @@ impl Waiters {
             if groups.is_empty() {
                 groups.reserve_exact(1);
             }
-            groups.push(Group { owner, members: 0, notify: Arc::default(), woken: None });
+            groups.push(Group { owner, members: 0, notify: Arc::default(), woken: None, ran: Arc::default() });
             groups.len() - 1
         });
         groups[at].members += 1;
         let notify = groups[at].notify.clone();
-        Waiter { owner, notified: Box::pin(notify.clone().notified_owned()), notify }
+        Waiter { owner, ran: groups[at].ran.clone(), notified: Box::pin(notify.clone().notified_owned()), notify }
     }
 
     pub fn leave(&self, waiter: &Waiter) {
@@ -74,8 +79,8 @@ impl Waiters {
         let now = Instant::now();
         for group in groups.iter_mut().filter(|group| group.woken.is_none_or(|woken| woken <= now)) {
             let interval = (INTERVAL_PER_WAITER * group.members).min(MAX_INTERVAL);
-            let last = group.woken.filter(|_| group.members >= MIN_BATCHED_WAITERS);
-            let due = last.map_or(now, |last| now.max(last + interval));
+            let last = if group.members >= MIN_BATCHED_WAITERS { group.woken.max(*group.ran.lock()) } else { None };
+            let due = last.map_or(now, |last| (last + interval).clamp(now, now + interval));
             group.woken = Some(due);
             if due == now {
                 group.notify.notify_waiters();
@@ -94,6 +99,7 @@ impl Waiter {
     /// Is ready if the waiter has been woken since it was last ready.
     pub fn poll_woken(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.notified.as_mut().poll(cx));
+        *self.ran.lock() = Some(Instant::now());
         self.notified.set(self.notify.clone().notified_owned());
         Poll::Ready(())
     }
@@ -122,6 +128,7 @@ mod tests {
             }
             tokio::time::sleep(MAX_INTERVAL).await;
             assert!(many.iter_mut().all(is_woken) && !is_woken(&mut other));
+            tokio::time::sleep(MAX_INTERVAL).await;
         }
         many.iter().chain([&other]).for_each(|waiter| waiters.leave(waiter));
         assert!(waiters.0.lock().is_empty());
