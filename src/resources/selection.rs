@@ -12,7 +12,7 @@ use kontiki_api::kinds::{self, Selectable};
 use kontiki_api::selector::{FieldSelector, LabelSelector, Operator};
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_storage::{Event, Record};
-use kontiki_store::place_of;
+use kontiki_store::split_key;
 use serde::de::IgnoredAny;
 
 use crate::resources::feeds::Scope;
@@ -294,7 +294,7 @@ impl Selection {
 
     /// Whether the namespace, name and labels of `record` match.
     fn is_candidate(&self, resource: &Resource, record: &Record) -> bool {
-        let (namespace, name) = place_of(resource, &record.key);
+        let (namespace, name) = split_key(resource, &record.key);
         if !self.namespace.is_empty() && self.namespace != namespace {
             return false;
         }
@@ -305,7 +305,7 @@ impl Selection {
     }
 
     fn matches_fields(&self, resource: &Arc<Resource>, record: &Arc<Record>) -> bool {
-        let (namespace, name) = place_of(resource, &record.key);
+        let (namespace, name) = split_key(resource, &record.key);
         self.fields.iter().all(|wanted| {
             let equal = match &wanted.field {
                 Field::Name => wanted.value == name,

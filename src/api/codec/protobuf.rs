@@ -140,19 +140,19 @@ pub const ENVELOPE_END: &[u8] = &[3 << 3 | BYTES, 0, 4 << 3 | BYTES, 0];
 
 /// Decodes a message into a canonical object. Unknown fields are dropped.
 pub fn decode(node: Node<'_>, bytes: &[u8]) -> Result<Value, Error> {
-    message(node, bytes, Place { depth: 0, objects: &RefCell::default(), texts: None })
+    message(node, bytes, Position { depth: 0, objects: &RefCell::default(), texts: None })
 }
 
 /// Decodes a message like [`decode`]. Also returns the JSON of its raw fields as it was sent.
 pub fn decode_with_texts(node: Node<'_>, bytes: &[u8]) -> Result<(Value, Vec<String>), Error> {
     let (objects, texts) = (RefCell::default(), RefCell::default());
-    let object = message(node, bytes, Place { depth: 0, objects: &objects, texts: Some(&texts) })?;
+    let object = message(node, bytes, Position { depth: 0, objects: &objects, texts: Some(&texts) })?;
     Ok((object, texts.into_inner()))
 }
 
 /// Where a value is in a body, for the limits on bodies.
 #[derive(Clone, Copy)]
-struct Place<'c> {
+struct Position<'c> {
     /// The levels of the JSON form, not those of the protobuf messages.
     depth: usize,
     objects: &'c RefCell<Objects>,
@@ -160,9 +160,9 @@ struct Place<'c> {
     texts: Option<&'c RefCell<Vec<String>>>,
 }
 
-impl Place<'_> {
+impl Position<'_> {
     fn deeper(self) -> Result<Self, TooDeep> {
-        Ok(Place { depth: deeper(self.depth)?, ..self })
+        Ok(Position { depth: deeper(self.depth)?, ..self })
     }
 
     fn count(self, objects: usize) -> Result<(), TooManyObjects> {
@@ -263,19 +263,19 @@ pub fn raw_fields(bytes: &[u8]) -> Result<Vec<(u32, Item<'_>)>, Error> {
     Reader::all(bytes)
 }
 
-fn message(node: Node<'_>, bytes: &[u8], place: Place<'_>) -> Result<Value, Error> {
+fn message(node: Node<'_>, bytes: &[u8], position: Position<'_>) -> Result<Value, Error> {
     let Type::Struct(id) = node.ty() else { return Err(Error::Value("not a message".into())) };
-    structure(node, id, bytes, place)
+    structure(node, id, bytes, position)
 }
 
-fn structure(node: Node<'_>, id: StructId, bytes: &[u8], place: Place<'_>) -> Result<Value, Error> {
+fn structure(node: Node<'_>, id: StructId, bytes: &[u8], position: Position<'_>) -> Result<Value, Error> {
     let entry = node.struct_at(id);
     let mut map = Map::new();
-    fields(node, entry, 0, bytes, &mut map, place.deeper()?)?;
+    fields(node, entry, 0, bytes, &mut map, position.deeper()?)?;
     // A map keeps its memory when its fields are removed.
     let had_fields = !map.is_empty();
     map.retain(|name, value| entry.field(name).is_some_and(|field| !left_out(field, node.of_field(field), value)));
-    place.count(complete(node, entry, &mut map) + usize::from(had_fields || !map.is_empty()))?;
+    position.count(complete(node, entry, &mut map) + usize::from(had_fields || !map.is_empty()))?;
     Ok(Value::Object(map))
 }
 
@@ -285,7 +285,7 @@ fn fields(
     embedded: u32,
     bytes: &[u8],
     map: &mut Map<String, Value>,
-    place: Place<'_>,
+    position: Position<'_>,
 ) -> Result<(), Error> {
     let mut reader = Reader(bytes);
     while let Some((number, item)) = reader.next()? {
@@ -293,7 +293,7 @@ fn fields(
             && number < 256
             && entry.embeds.contains(&Field::nested(embedded, number))
         {
-            fields(node, entry, Field::nested(embedded, number), inner, map, place)?;
+            fields(node, entry, Field::nested(embedded, number), inner, map, position)?;
             continue;
         }
         let at = entry.fields().iter().find(|field| field.number == number && field.embedded == embedded);
@@ -302,7 +302,7 @@ fn fields(
         match inner.ty() {
             Type::List(of) if !inner.def().message => {
                 let list = map.entry(&*field.name).or_insert_with(|| Value::Array(Vec::new()));
-                let (of, place) = (inner.at(of), place.deeper()?);
+                let (of, position) = (inner.at(of), position.deeper()?);
                 if let Value::Array(list) = list {
                     match (of.ty(), item) {
                         // Repeated numbers may be packed, which Kubernetes' clients don't do. They count as objects,
@@ -310,22 +310,22 @@ fn fields(
                         (Type::Int32 | Type::Int64 | Type::Bool, Item::Bytes(packed)) => {
                             let mut packed = Reader(packed);
                             while !packed.0.is_empty() {
-                                place.count(1)?;
-                                list.push(value(of, Item::Varint(packed.varint()?), field, place)?);
+                                position.count(1)?;
+                                list.push(value(of, Item::Varint(packed.varint()?), field, position)?);
                             }
                         }
-                        (_, item) => list.push(value(of, item, field, place)?),
+                        (_, item) => list.push(value(of, item, field, position)?),
                     }
                 }
             }
             Type::Map(of) => {
                 let Item::Bytes(pair) = item else { return Err(wrong(&item, field)) };
-                let (of, place) = (inner.at(of), place.deeper()?);
+                let (of, position) = (inner.at(of), position.deeper()?);
                 let (mut key, mut content) = (String::new(), None);
                 for (number, item) in Reader::all(pair)? {
                     match (number, item) {
                         (1, Item::Bytes(text)) => key = String::from_utf8_lossy(text).into_owned(),
-                        (2, item) => content = Some(value(of, item, field, place)?),
+                        (2, item) => content = Some(value(of, item, field, position)?),
                         _ => {}
                     }
                 }
@@ -333,17 +333,17 @@ fn fields(
                     Some(content) => content,
                     None => {
                         let zero = empty(of);
-                        place.count(objects_in(&zero))?;
+                        position.count(objects_in(&zero))?;
                         zero
                     }
                 };
                 if let Value::Object(pairs) = map.entry(&*field.name).or_insert_with(|| Value::Object(Map::new())) {
-                    place.count(usize::from(pairs.is_empty()))?;
+                    position.count(usize::from(pairs.is_empty()))?;
                     pairs.insert(key, content);
                 }
             }
             _ => {
-                let value = value(inner, item, field, place)?;
+                let value = value(inner, item, field, position)?;
                 map.insert(field.name.to_string(), value);
             }
         }
@@ -363,7 +363,7 @@ fn wrong(item: &Item<'_>, field: &Field) -> Error {
     Error::Wrong(item.wire_type(), field.go_name())
 }
 
-fn value(node: Node<'_>, item: Item<'_>, field: &Field, place: Place<'_>) -> Result<Value, Error> {
+fn value(node: Node<'_>, item: Item<'_>, field: &Field, position: Position<'_>) -> Result<Value, Error> {
     match (node.ty(), item) {
         (Type::Int32, Item::Varint(n)) => Ok((n as i32).into()),
         (Type::Int64, Item::Varint(n)) => Ok((n as i64).into()),
@@ -375,19 +375,19 @@ fn value(node: Node<'_>, item: Item<'_>, field: &Field, place: Place<'_>) -> Res
         }
         (Type::String, Item::Bytes(text)) => Ok(String::from_utf8_lossy(text).into()),
         (Type::Bytes, Item::Bytes(bytes)) => Ok(BASE64.encode(bytes).into()),
-        (Type::Struct(id), Item::Bytes(bytes)) => structure(node, id, bytes, place),
+        (Type::Struct(id), Item::Bytes(bytes)) => structure(node, id, bytes, position),
         (Type::List(of), Item::Bytes(bytes)) => {
-            let (of, place) = (node.at(of), place.deeper()?);
+            let (of, position) = (node.at(of), position.deeper()?);
             let items = Reader::all(bytes)?.into_iter().filter(|(number, _)| *number == 1);
-            items.map(|(_, item)| value(of, item, field, place)).collect()
+            items.map(|(_, item)| value(of, item, field, position)).collect()
         }
-        (ty, Item::Bytes(bytes)) => itself(node, ty, Reader::all(bytes)?, place),
+        (ty, Item::Bytes(bytes)) => itself(node, ty, Reader::all(bytes)?, position),
         (_, item) => Err(wrong(&item, field)),
     }
 }
 
 /// Decodes the messages of types that have a custom JSON decoder.
-fn itself(node: Node<'_>, ty: Type, items: Vec<(u32, Item<'_>)>, place: Place<'_>) -> Result<Value, Error> {
+fn itself(node: Node<'_>, ty: Type, items: Vec<(u32, Item<'_>)>, position: Position<'_>) -> Result<Value, Error> {
     let varint = |wanted: u32| {
         items.iter().find_map(|(number, item)| match item {
             Item::Varint(n) if *number == wanted => Some(*n as i64),
@@ -425,22 +425,22 @@ fn itself(node: Node<'_>, ty: Type, items: Vec<(u32, Item<'_>)>, place: Place<'_
         }
         Type::Duration => time::print_duration(varint(1).unwrap_or_default()).into(),
         Type::FieldsV1 | Type::RawExtension | Type::Json => match bytes(1) {
-            Some(raw) if !raw.is_empty() => raw_json(raw, place)?,
+            Some(raw) if !raw.is_empty() => raw_json(raw, position)?,
             _ => Value::Null,
         },
         Type::SchemaOrBool(id) => match bytes(2) {
-            Some(schema) => structure(node, id, schema, place)?,
+            Some(schema) => structure(node, id, schema, position)?,
             None => (varint(1) == Some(1)).into(),
         },
         Type::SchemaOrArray(id) => match bytes(1) {
-            Some(schema) => structure(node, id, schema, place)?,
+            Some(schema) => structure(node, id, schema, position)?,
             None => {
-                let place = place.deeper()?;
-                each(2).map(|schema| structure(node, id, schema, place)).collect::<Result<Value, Error>>()?
+                let position = position.deeper()?;
+                each(2).map(|schema| structure(node, id, schema, position)).collect::<Result<Value, Error>>()?
             }
         },
         Type::SchemaOrStrings(id) => match bytes(1) {
-            Some(schema) => structure(node, id, schema, place)?,
+            Some(schema) => structure(node, id, schema, position)?,
             None => each(2).map(text).collect(),
         },
         _ => return Err(Error::Value("not a message".into())),
@@ -448,11 +448,11 @@ fn itself(node: Node<'_>, ty: Type, items: Vec<(u32, Item<'_>)>, place: Place<'_
 }
 
 /// Decodes the content of a RawExtension: JSON, or a protobuf body of a registered kind.
-fn raw_json(raw: &[u8], place: Place<'_>) -> Result<Value, Error> {
+fn raw_json(raw: &[u8], position: Position<'_>) -> Result<Value, Error> {
     if !raw.starts_with(PREFIX) {
-        let value = super::json::decode_within(raw, place.depth).map_err(|error| Error::Value(error.0))?;
-        place.count(objects_in(&value))?;
-        if let Some(texts) = place.texts {
+        let value = super::json::decode_within(raw, position.depth).map_err(|error| Error::Value(error.0))?;
+        position.count(objects_in(&value))?;
+        if let Some(texts) = position.texts {
             texts.borrow_mut().push(String::from_utf8_lossy(raw).into_owned());
         }
         return Ok(value);
@@ -461,7 +461,7 @@ fn raw_json(raw: &[u8], place: Place<'_>) -> Result<Value, Error> {
     let (group, version) = envelope.api_version.rsplit_once('/').unwrap_or(("", &envelope.api_version));
     let node = crate::schema::builtin().kind(group, version, &envelope.kind);
     let node = node.ok_or_else(|| Error::Value(format!("no kind {:?} is registered", envelope.kind)))?;
-    let mut object = message(node, raw, place)?;
+    let mut object = message(node, raw, position)?;
     object["apiVersion"] = envelope.api_version.as_str().into();
     object["kind"] = envelope.kind.into();
     Ok(object)
