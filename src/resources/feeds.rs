@@ -108,6 +108,17 @@ impl Feeds {
 
     /// Follows the events of `scope` after the revision `after`.
     pub fn follow(&self, resource: &Resource, scope: Scope, after: Revision) -> Result<Follower, Compacted> {
+        self.follow_for(Owner::SERVER, resource, scope, after)
+    }
+
+    /// [`Feeds::follow`] for a client. The followers of one owner are woken together.
+    pub fn follow_for(
+        &self,
+        owner: Owner,
+        resource: &Resource,
+        scope: Scope,
+        after: Revision,
+    ) -> Result<Follower, Compacted> {
         let table = self.table(resource)?;
         // Fails if events after the revision have been compacted.
         let backlog = self.store.subscribe(&resource.table, after)?;
@@ -119,7 +130,7 @@ impl Feeds {
         slot.followers += 1;
         let feed = slot.feed.clone();
         drop(index);
-        let waiter = feed.waiters.join(Owner::current());
+        let waiter = feed.waiters.join(owner);
         let events = feed.events.read();
         let backlog = (after < events.complete_after).then_some((backlog, events.complete_after));
         let next = events.dropped + events.retained.partition_point(|event| event.revision <= after) as u64;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::Owner;
 use kontiki_limits::woken::WhenWoken;
 use kontiki_storage::{Compacted, Event, Record, Revision};
 use rand::Rng;
@@ -117,7 +118,8 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         list::uint("resourceVersion", if text.is_empty() { "0" } else { text }).map_err(ApiError::bad_request)?;
     let shows_state = initial_asked.unwrap_or(revision == 0);
     let scope = options.selection.scope(&request.resource);
-    let subscribe = |after| match context.feeds.follow(&request.resource, scope, after) {
+    let subscribe = |after| match context.feeds.follow_for(Owner::user(&request.user), &request.resource, scope, after)
+    {
         Ok(follower) => Source::Feed(follower),
         Err(compacted) => Source::Failed(too_old(compacted)),
     };

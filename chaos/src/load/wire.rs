@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn events_are_the_same_wherever_the_stream_is_cut() {
-        let streams: [(Format, &[u8], [&[u8]; 2]); 2] = [
+        type Text = &'static [u8];
+        let streams: [(_, Text, [Text; 2]); 2] = [
             (Format::Json, b"one\nthree\nfi", [b"one\n", b"three\n"]),
             (Format::Protobuf, b"\0\0\0\x03one\0\0\0\x05three\0\0\0\x04fi", [b"one", b"three"]),
         ];

@@ -537,16 +537,15 @@ mod tests {
     use super::*;
 
     proptest! {
-            #[test]
-            #[inline(always)]
-    fn plain_length_matches_bytewise_scan(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
-                for start in 0..bytes.len() {
-                    let rest = &bytes[start..];
-                    let end = rest.iter().position(|byte| *byte < 32 || matches!(byte, b'"' | b'\\'));
-                    prop_assert_eq!(plain_length(rest), end.unwrap_or(rest.len()));
-                }
+        #[test]
+        fn plain_length_matches_bytewise_scan(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
+            for start in 0..bytes.len() {
+                let rest = &bytes[start..];
+                let end = rest.iter().position(|byte| *byte < 32 || matches!(byte, b'"' | b'\\'));
+                prop_assert_eq!(plain_length(rest), end.unwrap_or(rest.len()));
             }
         }
+    }
 
     #[test]
     fn syntax_errors_match_go() {

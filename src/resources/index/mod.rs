@@ -18,9 +18,12 @@ use tokio::time::Instant;
 use super::metrics::METRICS;
 use super::selection::{Attribute, Selection};
 
-/// The limits of all indexes together. An entry takes about 50 bytes. Lists that would exceed them scan.
+/// The limit of all indexes together. An entry takes about 50 bytes. Lists that would exceed a limit scan.
 const MAX_ENTRIES: usize = 1_000_000;
+/// Fields don't count: they are few, and lists by invented labels must not take the index of `spec.nodeName` from kubelets.
 const MAX_INDEXES: usize = 256;
+/// A list scans rather than wait on its thread while another builds the index.
+const MAX_LOCK_WAIT: Duration = Duration::from_millis(5);
 /// Indexes that no list has used for this time are dropped. Their events have left the history by then.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Smaller collections are scanned.
@@ -87,8 +90,11 @@ impl Indexes {
         let table = &resource.table;
         let may_build = objects >= range.view.count(&format!("{table}/")) / BUILD_DIVISOR;
         equalities.find_map(|(attribute, values)| {
+            if values.len() > max_keys {
+                return None;
+            }
             let index = self.index(table, &attribute, may_build)?;
-            let mut index = index.lock();
+            let mut index = index.try_lock_for(MAX_LOCK_WAIT)?;
             // Taken under the lock, so it is not older than the index.
             let now = self.store.view();
             let changed = now.events_after(table, range.view.revision()).filter(|events| events.len() <= max_keys)?;
@@ -125,7 +131,8 @@ impl Indexes {
         let (mut indexes, now) = (self.indexes.lock(), Instant::now());
         let idle: Vec<_> = indexes.extract_if(|_, slot| now - slot.used >= IDLE_TIMEOUT).collect();
         let name = (table.clone(), attribute.clone());
-        if may_add && indexes.len() < MAX_INDEXES && !indexes.contains_key(&name) {
+        let has_room = indexes.len() < MAX_INDEXES || matches!(attribute, Attribute::Field(..));
+        if may_add && has_room && !indexes.contains_key(&name) {
             let (entries, hasher, total) = (BTreeSet::new(), RandomState::new(), self.entries.clone());
             let index = Index { revision: None, entries, hasher, total, counted: 0 };
             indexes.insert(name.clone(), Slot { index: Arc::new(Mutex::new(index)), used: now });
@@ -149,6 +156,10 @@ impl Index {
     /// Applies the events up to `now`. Returns false if they are gone, or more than `max_events`.
     fn catch_up(&mut self, resource: &Resource, attribute: &Attribute, now: &View, max_events: usize) -> bool {
         let events = self.revision.and_then(|revision| now.events_after(&resource.table, revision));
+        if events.is_none() {
+            // Its entries would keep other indexes from being built.
+            self.clear();
+        }
         let Some(events) = events.filter(|events| events.len() <= max_events) else { return false };
         for event in events {
             let entry = |record: &Option<Arc<Record>>| self.entry(resource, attribute, record.as_ref()?);

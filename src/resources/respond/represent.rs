@@ -212,7 +212,11 @@ impl Representation {
             Shape::Object => versions::message_for(&self.resource, source, reuse),
             _ => versions::metadata_message(&self.resource, source),
         };
-        Ok(message?.bytes().clone())
+        Ok(match reuse {
+            Reuse::Soon => message?.bytes().clone(),
+            // Concurrent lists then share a message, also if the cache has no room for it.
+            Reuse::InNextList => Bytes::from_owner(Held(message?)),
+        })
     }
 
     /// Appends an object as compact JSON.
@@ -523,4 +527,12 @@ pub(super) fn or_skip<T>(outcome: Result<T>) -> Option<T> {
 fn to_yaml(json: &[u8]) -> Result<Vec<u8>> {
     let value: Value = codec::decode_untyped(json).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(codec::to_yaml(&value))
+}
+
+struct Held(Arc<versions::Derived>);
+
+impl AsRef<[u8]> for Held {
+    fn as_ref(&self) -> &[u8] {
+        self.0.bytes()
+    }
 }
