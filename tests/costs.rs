@@ -14,18 +14,19 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// The scenario of `kontiki-chaos load`, and its limits for each operation of a lone client: allocations and writes. They are
-/// about a tenth above the counts. Lower them when a change lowers the counts.
+/// The scenario of `kontiki-chaos load`, and its limits for each operation of a lone client: allocations and writes. Those for
+/// allocations are about a tenth above the counts. Writes include the wake-ups of threads, which vary more. Lower the limits when
+/// a change lowers the counts.
 const LIMITS: &[(&str, f64, f64)] = &[
-    ("get-pod", 1.0, 1.0),
-    ("create-config-map", 1.0, 1.0),
-    ("update-lease", 1.0, 1.0),
-    ("create-pod", 1.0, 1.0),
-    ("patch-pod-status", 1.0, 1.0),
+    ("get-pod", 45.0, 2.0),
+    ("create-config-map", 245.0, 7.0),
+    ("update-lease", 300.0, 7.0),
+    ("create-pod", 1120.0, 9.0),
+    ("patch-pod-status", 1410.0, 9.0),
 ];
 
-/// The difference between two runs leaves out what a scenario needs to begin and end.
-const OPERATIONS: [usize; 2] = [100, 500];
+/// The difference between two runs leaves out what a scenario needs to begin and end. A run before them fills the caches.
+const OPERATIONS: [usize; 3] = [50, 100, 600];
 
 /// The calls of `write` and its relatives. The counter of the process would include the client, once it has ended.
 fn writes() -> usize {
@@ -67,8 +68,8 @@ fn requests_need_no_more_allocations_and_writes_than_before() {
 
     let mut exceeded = Vec::new();
     for (scenario, max_allocations, max_writes) in LIMITS {
-        let [few, many] = OPERATIONS.map(|operations| cost(&kubeconfig, scenario, operations));
-        let [allocations, writes] = [0, 1].map(|at| (many[at] - few[at]) / (OPERATIONS[1] - OPERATIONS[0]) as f64);
+        let [_, few, many] = OPERATIONS.map(|operations| cost(&kubeconfig, scenario, operations));
+        let [allocations, writes] = [0, 1].map(|at| (many[at] - few[at]) / (OPERATIONS[2] - OPERATIONS[1]) as f64);
         println!("{scenario}: {allocations:.0} allocations, {writes:.1} writes");
         assert!(allocations > 1.0 && writes > 0.5, "{scenario}: nothing was counted");
         if allocations > *max_allocations || writes > *max_writes {
