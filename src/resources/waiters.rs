@@ -17,9 +17,9 @@ use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::{Instant, sleep_until};
 
-/// About twice the CPU time in which a woken watch sends an event.
-const INTERVAL_PER_WAITER: Duration = Duration::from_micros(50);
-/// Fewer waiters are always woken at once. Their interval would be below the resolution of timers.
+/// A woken watch takes about 25 µs to send an event, so the wake-ups of one client take about an eighth of a core.
+const INTERVAL_PER_WAITER: Duration = Duration::from_micros(200);
+/// Fewer waiters are always woken at once. That costs no more than the write that causes the event.
 const MIN_BATCHED_WAITERS: u32 = 20;
 const MAX_INTERVAL: Duration = Duration::from_millis(100);
 
