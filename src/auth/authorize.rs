@@ -8,6 +8,7 @@ use arc_swap::ArcSwap;
 use kontiki_api::error::ApiError;
 use kontiki_api::field::{aggregate, go_quote};
 use kontiki_base::config::ConfigError;
+use kontiki_base::metrics::Counted;
 use kontiki_base::request::RequestInfo;
 use kontiki_base::request::info::Selectors;
 use kontiki_limits::{Budget, Owner};
@@ -23,6 +24,7 @@ use super::rbac::{self, Rbac, Rule};
 use super::webhook::{Authority, Opinion};
 use super::{ANONYMOUS, MASTERS, User, administration};
 use crate::config::{Authorization, AuthorizationMode};
+use crate::metrics::METRICS;
 
 /// Timeout for confirming a denial with a read barrier.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -272,6 +274,7 @@ impl Authorizer {
     pub async fn prepare_denial(&self, replica: &Replica) -> Result<(), ApiError> {
         let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
         let unconfirmed = || ApiError::unavailable("no quorum confirmed that the request is forbidden").retry_after(1);
+        let _waiting = Counted::new(METRICS.denials_waiting.clone());
         let permit = timeout_at(deadline, self.confirmations.acquire(Owner::current(), 1)).await;
         let _permit = permit.map_err(|_| unconfirmed())?;
         let current = replica.read_barrier(deadline).await.map_err(|_| unconfirmed())?;

@@ -34,6 +34,7 @@ pub struct Metrics {
     /// The remaining lifetime of client certificates.
     pub certificates: Histogram,
     pub tokens_waiting: IntGauge,
+    pub denials_waiting: IntGauge,
 }
 
 impl Metrics {
@@ -79,6 +80,7 @@ impl Metrics {
                     360.0 * DAY,
                 ]),
             )),
+            denials_waiting: gauge("kontiki_denials_waiting", "Number of denials that wait for a read barrier."),
             tokens_waiting: gauge(
                 "kontiki_tokens_waiting_for_keys",
                 "Number of tokens that wait for new keys of their issuer.",
