@@ -5,7 +5,7 @@
 //! validation failure, and the warnings. Behaviour outside these rules isn't tested: conflicts, preconditions, most of
 //! admission, and patches that can't be applied.
 //!
-//! `GOLDEN=statefulset cargo test -p kontiki golden -- --nocapture` prints the differences in scenarios with that text
+//! `GOLDEN=statefulset cargo test -p kontiki-api golden -- --nocapture` prints the differences in scenarios with that text
 //! in their name.
 
 use std::collections::{BTreeMap, HashMap};

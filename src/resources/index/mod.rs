@@ -20,7 +20,7 @@ use super::selection::{Attribute, Selection};
 
 /// The limit of all indexes together. An entry takes about 50 bytes. Lists that would exceed a limit scan.
 const MAX_ENTRIES: usize = 1_000_000;
-/// Fields don't count: they are few, and lists by invented labels must not take the index of `spec.nodeName` from kubelets.
+/// Fields may exceed it: they are few, and lists by invented labels must not take the index of `spec.nodeName` from kubelets.
 const MAX_INDEXES: usize = 256;
 /// A list scans rather than wait on its thread while another builds the index.
 const MAX_LOCK_WAIT: Duration = Duration::from_millis(5);
