@@ -92,9 +92,11 @@ fn table(answer: &Value) -> String {
             text("lag"),
             size.unwrap_or("-".into()),
             text("version"),
+            replica.int_at(&["writtenBytesPerDay"]).map_or("-".into(), |bytes| format!("{:.2}", bytes as f64 / 1e9)),
         ]
     };
-    let header = ["NAME", "ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "REVISION", "LAG", "DB SIZE", "VERSION"];
+    let header =
+        ["NAME", "ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "REVISION", "LAG", "DB SIZE", "VERSION", "GB/DAY"];
     super::table(header, answer.list_at(&["replicas"]).iter().map(row))
 }
 
@@ -142,12 +144,13 @@ mod tests {
     fn table_has_a_row_for_each_replica() {
         let mut answer = serde_json::json!({"replicas": [
             {"name": "n1", "id": 1, "address": "127.0.0.1:7001", "role": "Leader", "term": 2, "lastLogIndex": 12,
-             "appliedIndex": 12, "revision": 7, "databaseBytes": 2_621_440, "version": "0.1.0"},
+             "appliedIndex": 12, "revision": 7, "databaseBytes": 2_621_440, "version": "0.1.0",
+             "writtenBytesPerDay": 372_000_000},
             {"name": "n2", "address": "127.0.0.1:7002", "error": "connection refused"},
         ]});
-        let expected = "NAME   ID   ADDRESS          ROLE                              TERM   APPLIED   REVISION   LAG   DB SIZE   VERSION\n\
-                        n1     1    127.0.0.1:7001   Leader                            2      12        7          0     2.5MiB    0.1.0\n\
-                        n2     -    127.0.0.1:7002   Unreachable: connection refused   -      -         -          -     -         -\n";
+        let expected = "NAME   ID   ADDRESS          ROLE                              TERM   APPLIED   REVISION   LAG   DB SIZE   VERSION   GB/DAY\n\
+                        n1     1    127.0.0.1:7001   Leader                            2      12        7          0     2.5MiB    0.1.0     0.37\n\
+                        n2     -    127.0.0.1:7002   Unreachable: connection refused   -      -         -          -     -         -         -\n";
         add_lag(&mut answer);
         assert_eq!(answer["replicas"][0]["lag"], 0);
         assert_eq!(table(&answer), expected);

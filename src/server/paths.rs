@@ -219,7 +219,8 @@ fn metrics(server: &Server) -> Response<Body> {
 
 /// The status of all replicas, as seen by this one.
 async fn status(server: &Server) -> Response<Body> {
-    let replicas = server.context.replica.cluster_status().await.into_iter().map(|replica| match replica {
+    let (replicas, wear) = tokio::join!(server.context.replica.cluster_status(), server.context.replica.cluster_wear());
+    let replicas = replicas.into_iter().map(|replica| match replica {
         Ok(status) => json!({
             "name": status.name,
             "id": status.id,
@@ -236,6 +237,7 @@ async fn status(server: &Server) -> Response<Body> {
             "stateHash": format!("{:016x}", status.state_hash),
             "diverged": status.diverged,
             "databaseBytes": status.state_bytes + status.log_bytes,
+            "writtenBytesPerDay": wear.get(&status.id),
             "version": status.announced.version,
             "level": status.level,
         }),

@@ -17,7 +17,7 @@ use super::link::{CONNECT_TIMEOUT, Link};
 use super::local::Local;
 use super::message::{
     APPEND, AppendAnswer, AppendCall, CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer,
-    READ_INDEX, STATE, STATUS, StateCall, VoteAnswer, VoteCall, WITNESS, frame,
+    READ_INDEX, STATE, STATUS, StateCall, VoteAnswer, VoteCall, WEAR, WITNESS, frame,
 };
 use super::transport::{PeerError, Transport};
 use crate::fencing::exclusion::Exclusion;
@@ -281,6 +281,15 @@ impl Peers {
             })
         });
         join_all(ask).await
+    }
+
+    /// The bytes that each peer writes in a day, if it tells.
+    pub(crate) async fn wear(&self) -> BTreeMap<NodeId, u64> {
+        let ask = self.ids().into_iter().map(|id| async move {
+            let within = self.local().allow(STATUS_TIMEOUT);
+            Some((id, self.get(id)?.control.request::<_, Option<u64>>(WEAR, &(), within).await.ok()??))
+        });
+        join_all(ask).await.into_iter().flatten().collect()
     }
 
     /// The witnesses of the peers that know the revision.

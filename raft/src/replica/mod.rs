@@ -52,6 +52,7 @@ use crate::runtime::task_group;
 use crate::runtime::tasks::Tasks;
 use crate::runtime::trace::Trace;
 use crate::runtime::watch;
+use crate::runtime::wear::{Wear, written_bytes};
 use crate::upkeep::audit::Audit;
 use crate::upkeep::contact;
 use crate::upkeep::purge::Purger;
@@ -275,6 +276,7 @@ impl Replica {
             leadership: leadership.clone(),
             quorum: route.quorum.clone(),
             divergence,
+            wear: Wear::new(),
         };
         let barrier = Barrier::new(route.clone(), store.clone(), applied_seen, metrics.clone());
         if config.peer_listen.is_some() {
@@ -456,6 +458,14 @@ impl Replica {
         all
     }
 
+    /// The bytes that members send to their storage devices in a day, at the rate of the last day or since their start.
+    /// Members that don't answer or can't count them are missing.
+    pub async fn cluster_wear(&self) -> BTreeMap<NodeId, u64> {
+        let mut all = self.0.peers.wear().await;
+        all.extend(self.0.observer.wear.bytes_per_day().map(|bytes| (self.id(), bytes)));
+        all
+    }
+
     /// Adds a peer address at which a member may answer, like [`Config::hints`].
     pub fn hint(&self, address: String) {
         self.0.peers.local().book.hint(address);
@@ -549,6 +559,7 @@ impl Inner {
         metrics.proposals_pending_bytes.set(self.proposer.pending_bytes() as i64);
         metrics.reads_waiting.set(self.barrier.waiting() as i64);
         metrics.writes_waiting.set(self.log.waiting() as i64);
+        metrics.count_written(written_bytes().unwrap_or(0));
         metrics.match_index.reset();
         for (id, matching) in raft.replication.unwrap_or_default() {
             if id != self.observer.identity.node {

@@ -12,6 +12,7 @@ use crate::model::identity::Identity;
 use crate::model::status::{Announced, Leadership, ReplicaStatus, Role};
 use crate::model::types::LogId;
 use crate::runtime::watch;
+use crate::runtime::wear::Wear;
 
 /// Reads the components that determine the status.
 #[derive(Clone)]
@@ -25,6 +26,7 @@ pub(crate) struct Observer {
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) quorum: Quorum,
     pub(crate) divergence: DivergenceRecord,
+    pub(crate) wear: Wear,
 }
 
 impl Observer {

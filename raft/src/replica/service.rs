@@ -36,8 +36,8 @@ use crate::model::types::{Batch, Image, LogId, NodeId, SnapshotMeta, TypeConfig,
 use crate::peer::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
     MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, Reply, SNAPSHOT, SNAPSHOT_BASIS,
-    STATE, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WHO,
-    WITNESS, Welcome, frame,
+    STATE, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WEAR,
+    WHO, WITNESS, Welcome, frame,
 };
 use crate::peer::receive::{Failure, receive};
 use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, full};
@@ -264,6 +264,7 @@ impl Service {
             SNAPSHOT_BASIS => encoded(&self.snapshot_basis()),
             WITNESS => encoded(&self.witness(decoded(&bytes)?).await),
             STATUS => encoded(&self.observer.status()),
+            WEAR => encoded(&self.observer.wear.bytes_per_day()),
             MANAGE => encoded(&self.manager.here(&decoded::<Operation>(&bytes)?).await),
             DISMISS => {
                 // Only earlier releases send it, right after the removal. Others show their membership in the meeting.

@@ -1,5 +1,8 @@
 //! Prometheus metrics of Raft. Counters are incremented where events happen. Gauges are read on each scrape.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{
@@ -13,11 +16,13 @@ macro_rules! metrics {
         #[derive(Clone)]
         pub(crate) struct Metrics {
             $($(#[$doc])* pub(crate) $field: $type,)*
+            /// The highest total that [`Metrics::count_written`] has seen.
+            written: Arc<AtomicU64>,
         }
 
         impl Metrics {
             pub(crate) fn new() -> Result<Metrics, prometheus::Error> {
-                Ok(Metrics { $($field: $make?,)* })
+                Ok(Metrics { $($field: $make?,)* written: Arc::default() })
             }
 
             fn all(&self) -> Vec<&dyn Collector> {
@@ -78,7 +83,15 @@ metrics! {
     state_damages: IntCounter = counter("state_damages_total", "Damage that was found in the state and repaired. Replace the disk or the memory if this increases.");
     disk_low: IntGauge = gauge("disk_low", "1 if the free disk space is below the reserve. The replica refuses writes then.");
     disk_available: Gauge = real("disk_available_bytes", "Free disk space of the data directory.");
+    disk_written: IntCounter = counter("disk_written_bytes_total", "Bytes that this process has sent to storage devices, in whole pages. The journal of the file system is missing.");
     checkpoint_seconds: Counter = seconds("checkpoint_seconds_total", "Time spent on flushing the state.");
+}
+
+impl Metrics {
+    /// Raises the counter to the kernel's total. That falls when writes are cancelled, and scrapes may overlap.
+    pub(crate) fn count_written(&self, total: u64) {
+        self.disk_written.inc_by(total.saturating_sub(self.written.fetch_max(total, Ordering::Relaxed)));
+    }
 }
 
 fn opts(name: &str, help: &str) -> Opts {

@@ -1,5 +1,5 @@
 //! What runs the other modules, and knows none of them: the async runtime that the simulator can replace (`host`,
-//! `task_group`, `watch`), the supervision of `tasks`, `metrics` and traces (`trace`).
+//! `task_group`, `watch`), the supervision of `tasks`, `metrics`, traces (`trace`) and the count of bytes written (`wear`).
 
 pub(crate) mod host;
 pub(crate) mod metrics;
@@ -7,3 +7,4 @@ pub(crate) mod task_group;
 pub(crate) mod tasks;
 pub(crate) mod trace;
 pub mod watch;
+pub(crate) mod wear;

@@ -380,13 +380,10 @@ fn disk_writes_are_counted_in_metrics() {
 /// If the page cache uses large folios, a sync writes the whole folio for a few changed bytes.
 #[test]
 fn small_write_writes_little_to_the_disk() {
-    let dir = tempfile::tempdir().unwrap();
+    // The usual directory may be in memory, where nothing is counted.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let replica = Replica::start(dir.path());
-    let written = || {
-        let io = std::fs::read_to_string(format!("/proc/{}/io", replica.process.id())).unwrap();
-        let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap();
-        bytes.parse::<u64>().unwrap()
-    };
+    let written = || metrics(&replica, ["kontiki_raft_disk_written_bytes_total"])[0] as u64;
     assert_eq!(replica.create("m", "x").0, 201);
     let before = written();
     for n in 0..100 {
@@ -394,7 +391,8 @@ fn small_write_writes_little_to_the_disk() {
     }
     let each = (written() - before) / 100;
     eprintln!("{each} bytes for each");
-    assert!(each < 24 << 10, "{each} bytes for each");
+    // A sync writes at least a page.
+    assert!((4 << 10..24 << 10).contains(&each), "{each} bytes for each");
 }
 
 #[test]

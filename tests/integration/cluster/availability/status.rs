@@ -120,6 +120,7 @@ fn distant_replicas_stay_ready_and_show_their_timing() {
     let said = check(&cluster, HEALTHY);
     assert!(said.out.contains("Measured by n1:\nNAME   ROUND TRIP"), "{said:?}");
     let answer: Value = serde_json::from_str(&status(&cluster, &["-o", "json"]).out).unwrap();
+    assert!((0..3).all(|index| answer["replicas"][index]["writtenBytesPerDay"].is_u64()), "{answer}");
     let timing = |index: usize, field: &str| answer["replicas"][index]["timing"][field].as_f64();
     assert!(timing(0, "syncSeconds") > Some(0.0) && timing(0, "roundTripSeconds").is_none(), "{answer}");
     assert!(timing(1, "roundTripSeconds") > Some(0.5) && timing(2, "timeoutSeconds") > Some(0.5), "{answer}");
