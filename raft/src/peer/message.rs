@@ -45,8 +45,8 @@ pub(crate) const READ_INDEX: &str = "/read-index";
 pub(crate) const STATUS: &str = "/status";
 /// Asks for the bytes that the replica writes in a day. Earlier releases answer that they don't know it.
 pub(crate) const WEAR: &str = "/wear";
-/// Asks for the witness of a revision.
-pub(crate) const WITNESS: &str = "/witness";
+/// Asks for the hash of the state at a revision.
+pub(crate) const STATE_HASH: &str = "/witness";
 /// Asks whether the replica can take over the leadership.
 pub(crate) const CAN_LEAD: &str = "/can-lead";
 pub(crate) const MANAGE: &str = "/manage";

@@ -17,7 +17,7 @@ use super::link::{CONNECT_TIMEOUT, Link};
 use super::local::Local;
 use super::message::{
     APPEND, AppendAnswer, AppendCall, CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer,
-    READ_INDEX, STATE, STATUS, StateCall, VoteAnswer, VoteCall, WEAR, WITNESS, frame,
+    READ_INDEX, STATE, STATE_HASH, STATUS, StateCall, VoteAnswer, VoteCall, WEAR, frame,
 };
 use super::transport::{PeerError, Transport};
 use crate::fencing::exclusion::Exclusion;
@@ -292,12 +292,12 @@ impl Peers {
         join_all(ask).await.into_iter().flatten().collect()
     }
 
-    /// The witnesses of the peers that know the revision.
-    pub(crate) async fn witnesses(&self, revision: Revision, within: Duration) -> BTreeMap<NodeId, Witness> {
+    /// The hashes of the peers that know the revision.
+    pub(crate) async fn state_hashes(&self, revision: Revision, within: Duration) -> BTreeMap<NodeId, Witness> {
         let all: Vec<_> = self.0.all.read().values().cloned().collect();
         let ask = all.iter().map(|peer| async {
-            let witness = peer.control.request::<_, Option<Witness>>(WITNESS, &revision, within).await.ok()??;
-            Some((peer.control.id, witness))
+            let hash = peer.control.request::<_, Option<Witness>>(STATE_HASH, &revision, within).await.ok()??;
+            Some((peer.control.id, hash))
         });
         join_all(ask).await.into_iter().flatten().collect()
     }

@@ -36,8 +36,8 @@ use crate::model::types::{Batch, Image, LogId, NodeId, SnapshotMeta, TypeConfig,
 use crate::peer::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
     MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, Reply, SNAPSHOT, SNAPSHOT_BASIS,
-    STATE, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WEAR,
-    WHO, WITNESS, Welcome, frame,
+    STATE, STATE_HASH, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer,
+    VoteCall, WEAR, WHO, Welcome, frame,
 };
 use crate::peer::receive::{Failure, receive};
 use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, full};
@@ -58,7 +58,7 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first message of a connection comes from a peer that may not be a member.
 const MAX_HELLO_BYTES: usize = 16 << 10;
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+const STATE_HASH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles the requests of peers.
 pub(crate) struct Service {
@@ -262,7 +262,7 @@ impl Service {
             }
             CAN_LEAD => encoded(&(!self.observer.has_diverged() && self.space.accepts_entries())),
             SNAPSHOT_BASIS => encoded(&self.snapshot_basis()),
-            WITNESS => encoded(&self.witness(decoded(&bytes)?).await),
+            STATE_HASH => encoded(&self.state_hash(decoded(&bytes)?).await),
             STATUS => encoded(&self.observer.status()),
             WEAR => encoded(&self.observer.wear.bytes_per_day()),
             MANAGE => encoded(&self.manager.here(&decoded::<Operation>(&bytes)?).await),
@@ -430,9 +430,9 @@ impl Service {
     }
 
     /// Waits for a replica that lags a little.
-    async fn witness(&self, revision: Revision) -> Option<Witness> {
+    async fn state_hash(&self, revision: Revision) -> Option<Witness> {
         // A replica that lags more has no answer.
-        let _ = timeout(WITNESS_TIMEOUT, self.barrier.reach(revision)).await;
+        let _ = timeout(STATE_HASH_TIMEOUT, self.barrier.reach(revision)).await;
         self.store.witness_at(revision)
     }
 

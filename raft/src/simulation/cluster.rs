@@ -35,8 +35,8 @@ use self::replacement::Replacement;
 use super::client::{Book, Client, Doors};
 use super::disk::{Disk, encryption};
 use super::host::Host;
+use super::invariants::Invariants;
 use super::network::{Network, Weather};
-use super::witness::Witness;
 use super::{Bug, MISHAP_BUGS};
 use crate::model::config::{Config, PeerTls, Reads, StartError};
 use crate::model::identity::Invitation;
@@ -118,12 +118,12 @@ pub(super) struct Cluster {
     /// Replicas that may join later, in the order of their places in the network.
     spares: VecDeque<Node>,
     replacement: Option<Replacement>,
-    /// Set in runs with mishaps, in which replicas may stop, and `witness` would rightly find contradictions.
+    /// Set in runs with mishaps, in which replicas may stop, and `invariants` would rightly find contradictions.
     mishaps: Option<Mishaps>,
     doors: Doors,
     clients: Runtime,
     book: Arc<Mutex<Book>>,
-    witness: Witness,
+    invariants: Invariants,
     healing: Vec<(u64, Fault)>,
     crashes: u64,
     /// The next leader crashes immediately.
@@ -252,7 +252,7 @@ impl Cluster {
             mishaps: None,
             clients: runtime(),
             book: Arc::default(),
-            witness: Witness::default(),
+            invariants: Invariants::default(),
             healing: Vec::new(),
             crashes: 0,
             ambush: false,
@@ -307,7 +307,7 @@ impl Cluster {
         if let Some(wrong) = &book.wrong {
             return Err(wrong.clone());
         }
-        self.witness.compare(&book)?;
+        self.invariants.compare(&book)?;
         check_all(book.history.iter().copied())
             .map_err(|(key, violation)| format!("key {key} is not linearizable: {violation}"))?;
         let counts = [
@@ -315,11 +315,11 @@ impl Cluster {
             self.network.delivered(),
             self.crashes,
             self.network.snapshots(),
-            self.witness.revision(),
+            self.invariants.revision(),
             book.acknowledged.len() as u64,
             book.unknown,
             book.reads,
-            self.witness.leaders(),
+            self.invariants.leaders(),
         ];
         Ok(Report { trace: self.network.trace(), counts })
     }
@@ -525,7 +525,7 @@ impl Cluster {
         }
         match &self.mishaps {
             Some(mishaps) => mishaps.agreement.check()?,
-            None => self.witness.look(at, replica)?,
+            None => self.invariants.look(at, replica)?,
         }
         let failure = node.host.run(|| futures_util::FutureExt::now_or_never(replica.failed()));
         if failure.is_some() && self.is_leaving(at) {
@@ -665,7 +665,7 @@ impl Cluster {
     /// Ends the process of a replica. A crash also loses data that was not synced.
     fn end(&mut self, at: usize, crash: bool) {
         self.doors.lock()[at] = None;
-        self.witness.forget(at);
+        self.invariants.forget(at);
         self.network.hang_up(at);
         self.nodes[at].end();
         if crash {

@@ -11,8 +11,8 @@ mod client;
 mod cluster;
 mod disk;
 pub(crate) mod host;
+mod invariants;
 mod network;
-mod witness;
 
 use std::num::NonZero;
 use std::ops::Range;

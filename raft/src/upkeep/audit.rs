@@ -47,12 +47,12 @@ impl Audit {
     /// Compares the states at a revision, and returns the number of peers that have it.
     async fn compare(&self, revision: Revision) -> usize {
         let Some(own) = self.store.witness_at(revision) else { return 0 };
-        let witnesses = self.route.peers.witnesses(revision, self.every).await;
-        if witnesses.is_empty() {
+        let answers = self.route.peers.state_hashes(revision, self.every).await;
+        if answers.is_empty() {
             return 0;
         }
         self.route.metrics.state_comparisons.inc();
-        if let Some((compacted, other)) = retains_otherwise(&own, witnesses.values()) {
+        if let Some((compacted, other)) = retains_otherwise(&own, answers.values()) {
             self.route.metrics.state_mismatches.inc();
             tracing::error!(
                 revision,
@@ -62,7 +62,7 @@ impl Audit {
             );
         }
         let hash = own.hash;
-        let others: BTreeMap<_, _> = witnesses.into_iter().map(|(id, witness)| (id, witness.hash)).collect();
+        let others: BTreeMap<_, _> = answers.into_iter().map(|(id, answer)| (id, answer.hash)).collect();
         let members = self.route.raft.metrics().borrow_watched().membership_config.nodes().count();
         let hashes: Vec<_> = others.values().copied().collect();
         match judge(hash, &hashes, members) {

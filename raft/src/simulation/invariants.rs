@@ -13,7 +13,7 @@ use crate::replica::Replica;
 type Change = (Key, Option<u64>);
 
 #[derive(Default)]
-pub(super) struct Witness {
+pub(super) struct Invariants {
     /// The hash of every entry that any log contained, and the position of the entry before it.
     entries: HashMap<LogPosition, (u64, Option<LogPosition>)>,
     /// Applied positions by index.
@@ -44,7 +44,7 @@ struct Seen {
     revision: Revision,
 }
 
-impl Witness {
+impl Invariants {
     /// Call when a replica has stopped.
     pub(super) fn forget(&mut self, replica: usize) {
         self.replicas.remove(&replica);
@@ -129,7 +129,7 @@ impl Witness {
         if *self.hashes.entry(revision).or_insert(hash) != hash {
             return Err(format!("its state at revision {revision} is not that of the others"));
         }
-        if let Some(compacted) = store.witness_at(revision).and_then(|witness| witness.compacted)
+        if let Some(compacted) = store.witness_at(revision).and_then(|summary| summary.compacted)
             && *self.compacted.entry(revision).or_insert(compacted) != compacted
         {
             return Err(format!("at revision {revision} it retained {compacted} and later ones, others did not"));
@@ -218,8 +218,8 @@ fn digest(entry: &Entry) -> u64 {
 #[test]
 fn shared_revision_is_detected_from_its_feature_level_on() {
     let pair = |value| vec![("a/1".into(), Some(value)), ("a/2".into(), Some(value))];
-    let mut witness = Witness::default();
-    witness.note(1, pair(1)).expect("the first level");
-    witness.note(2, vec![(level::KEY.into(), Some(level::DISTINCT_REVISIONS.into()))]).expect("a new level");
-    assert!(witness.note(3, pair(2)).is_err_and(|error| error.contains("can't resume")));
+    let mut invariants = Invariants::default();
+    invariants.note(1, pair(1)).expect("the first level");
+    invariants.note(2, vec![(level::KEY.into(), Some(level::DISTINCT_REVISIONS.into()))]).expect("a new level");
+    assert!(invariants.note(3, pair(2)).is_err_and(|error| error.contains("can't resume")));
 }
