@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::benchmark;
-use crate::common::{Cluster, metric, put, soon};
+use crate::common::{Cluster, metric, put, soon, until};
 use futures_util::future::join_all;
 use kontiki_raft::{BarrierError, Limits, ProposeError};
 use tokio::time::Instant;
@@ -49,6 +49,7 @@ async fn pending_proposals_are_limited_and_reads_time_out() {
         cluster.nodes[node].start().await;
     }
     replica.propose(put("c/1", "x"), soon()).await.unwrap();
-    assert_eq!(metric(&replica, "kontiki_raft_read_barriers_waiting"), 0.0);
+    // The followers ask for read indexes too.
+    until("no read waits", || metric(&replica, "kontiki_raft_read_barriers_waiting") == 0.0).await;
     cluster.agree().await;
 }
