@@ -41,6 +41,17 @@
 //! Raft assumes that a member is one process that never forgets. Copies of disks and backups break that, so replicas
 //! introduce themselves before they exchange anything else (`peer::meeting`). A replica stops only on the evidence of
 //! such a meeting (`fencing`).
+//!
+//! # A witness
+//!
+//! A witness is a voter with a log and an empty state. A cluster has one at most, so every quorum contains a replica.
+//!
+//! - Its id and its certificate show what it is (`model::identity`, `peer::tls`). Replicas answer only the requests that
+//!   a voter needs (`replica::service`), and send it neither proposals nor reads (`consensus::route`).
+//! - Its entries are encrypted (`peer::cipher`), and its snapshots are empty (`peer::network`).
+//! - It refuses its vote to a replica that lacks its entries, like any voter. Then it is elected itself, sends the
+//!   entries, and transfers the leadership (`consensus::election`).
+//! - It keeps entries until all replicas have them, within a budget (`peer::retention`, `upkeep::purge`).
 #![forbid(unsafe_code)]
 
 mod consensus;
@@ -72,7 +83,10 @@ pub use offline::recover::Survivor;
 pub use offline::resident::{Resident, resident};
 pub use offline::restore::{Created, FirstReplica, RestoreError, create_from, reserve, restore, unseen_revision};
 pub use offline::verify::{Verified, verify, verify_with_progress};
-pub use peer::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, member_common_name, member_name};
+pub use peer::{
+    MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, WITNESS_ORGANIZATION, member_common_name, member_name,
+    witness_common_name,
+};
 pub use replica::Replica;
 pub use runtime::metrics::metrics_collector;
 pub use runtime::trace::{Step, Trace, report_steps};

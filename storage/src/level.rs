@@ -9,6 +9,8 @@ pub const KEY: &str = "_raft/level";
 pub const FIRST: u32 = 1;
 /// No two events of one table share a revision.
 pub const DISTINCT_REVISIONS: u32 = 2;
+/// A member may be a witness, which votes and has no records.
+pub const WITNESSES: u32 = 3;
 
 /// The level in the record with [`KEY`].
 pub(crate) fn of(record: Option<&Record>) -> u32 {

@@ -181,6 +181,12 @@ impl Export {
         self
     }
 
+    /// A snapshot of an empty state with the same position and membership.
+    pub fn emptied(&self) -> Export {
+        let (position, membership) = (self.state.position, self.state.membership.clone());
+        Export::new(Arc::new(State { position, membership, ..State::default() }))
+    }
+
     pub fn position(&self) -> Option<LogPosition> {
         self.state.position
     }

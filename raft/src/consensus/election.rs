@@ -7,6 +7,9 @@
 //!
 //! A leader that no quorum answers steps down. Otherwise the followers that it still reaches would never agree to an
 //! election, although they may be part of a majority without it.
+//!
+//! A witness counts only the agreement of replicas with an older log. Any other one can win by itself. Once it leads, the
+//! witness sends its entries, and transfers the leadership to the first replica that has them all.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -16,14 +19,15 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::RaftError;
 use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::{RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::route::Route;
 use crate::fencing::divergence::DivergenceRecord;
+use crate::model::identity::is_witness;
 use crate::model::timing::{MAX_TIMEOUT, Measurements};
 use crate::model::types::{LeaderId, Membership, NodeId, TypeConfig, Vote, is_quorum};
 use crate::peer::detector::{Ballot, Cause, Detector};
@@ -85,6 +89,9 @@ impl Elections {
             let act = async {
                 match state {
                     ServerState::Leader if membership.nodes().count() == 1 => self.detector().leads(self.id()),
+                    ServerState::Leader if is_witness(self.id()) => {
+                        tokio::join!(self.lead(vote, &membership), self.hand_over(vote, &membership));
+                    }
                     ServerState::Leader => self.lead(vote, &membership).await,
                     ServerState::Candidate if is_only_voter => {}
                     _ if is_only_voter => self.elect_itself().await,
@@ -176,9 +183,16 @@ impl Elections {
         if Host::has_bug(Bug::CampaignsAlone) {
             return;
         }
+        let counts = |answer: VoteResponse<TypeConfig>| {
+            let is_needed = !is_witness(self.id()) || answer.last_log_id < request.last_log_id;
+            #[cfg(test)]
+            let is_needed = (is_needed || Host::has_bug(Bug::WitnessAlwaysCampaigns))
+                && !(is_witness(self.id()) && Host::has_bug(Bug::WitnessNeverCampaigns));
+            is_needed && agrees(request, &answer)
+        };
         let persuade = async |id| {
             let mut invitations = self.invitations.subscribe();
-            while !self.route.peers.pre_vote(id, request).await.is_some_and(|answer| agrees(request, &answer)) {
+            while !self.route.peers.pre_vote(id, request).await.is_some_and(counts) {
                 drop(timeout(self.measurements().floors.heartbeat, invitations.changed()).await);
             }
             id
@@ -202,6 +216,8 @@ impl Elections {
     /// Answers without Raft's core, which may be waiting for the disk.
     pub(crate) fn pre_vote(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
         let (vote, last) = (self.route.log.vote().unwrap_or(Vote::new(0, 0)), self.route.log.last());
+        #[cfg(test)]
+        let last = last.filter(|_| !self.ignores_its_log());
         if request.last_log_id < last {
             self.invitations.send_if_modified(|count| {
                 *count += 1;
@@ -219,11 +235,47 @@ impl Elections {
         // The flag skips openraft's lease and nothing else. Without a ballot that lease, which outlasts every promise,
         // refuses the vote. A leader that transfers its leadership has given up its own lease.
         request.leadership_transfer |= ballot.is_some();
+        #[cfg(test)]
+        if self.ignores_its_log() {
+            request.last_log_id = request.last_log_id.max(self.route.log.last());
+        }
         let answer = self.route.raft.vote(request).await?;
         if answer.vote_granted {
             self.detector().expect_winner(began.elapsed());
         }
         Ok(answer)
+    }
+
+    #[cfg(test)]
+    fn ignores_its_log(&self) -> bool {
+        is_witness(self.id()) && Host::has_bug(Bug::WitnessVotesForOlderLogs)
+    }
+
+    /// Ends the term of a witness. If the transfer fails, it falls silent, and the replica wins an ordinary election.
+    async fn hand_over(&self, vote: Vote, membership: &Membership) {
+        #[cfg(test)]
+        if Host::has_bug(Bug::WitnessKeepsLeading) {
+            return;
+        }
+        let Route { raft, peers, .. } = &self.route;
+        tracing::info!("this witness has entries that a replica lacks, and leads until it has sent them");
+        let catch_up = async |id: NodeId| {
+            while peers.ready_to_lead(&[id]).await.get(&id) != Some(&true) {
+                sleep(self.measurements().floors.heartbeat).await;
+            }
+            // The first entry of this term is also its last.
+            let has_all = move |raft: &RaftMetrics<TypeConfig>| {
+                let matching = raft.replication.as_ref().and_then(|all| *all.get(&id)?);
+                matching.is_some_and(|last| last.leader_id == vote.leader_id)
+            };
+            raft.wait(None).metrics(has_all, "a replica that has caught up").await.ok().map(|_| id)
+        };
+        let mut replicas: FuturesUnordered<_> =
+            membership.voter_ids().filter(|id| *id != self.id()).map(catch_up).collect();
+        if let Some(Some(to)) = replicas.next().await {
+            tracing::info!(to = peers.name_of(to), "transferring the leadership");
+            drop(self.route.transfer_leader(to).await);
+        }
     }
 
     /// Sends heartbeats until this leader steps down.

@@ -1,5 +1,5 @@
 //! The state machine that openraft drives. It applies log entries to the store, flushes the store so that the log can
-//! be purged, and exports and installs snapshots.
+//! be purged, and exports and installs snapshots. The store of a witness gets only positions and memberships.
 
 use std::borrow::Cow;
 use std::io;
@@ -21,6 +21,7 @@ use crate::model::format::{decode_membership, encode_membership};
 use crate::model::types::{
     Batch, Image, LogId, Payload, RaftSnapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
 };
+use crate::peer::Local;
 use crate::runtime::host;
 use crate::runtime::metrics::Metrics;
 use crate::runtime::trace::Trace;
@@ -43,6 +44,7 @@ pub(crate) struct Machine {
     divergence: DivergenceRecord,
     terms: Terms,
     former: Former,
+    is_witness: bool,
     metrics: Metrics,
 }
 
@@ -60,13 +62,12 @@ impl Machine {
         log: Log,
         applied: watch::Sender<Option<u64>>,
         divergence: DivergenceRecord,
-        terms: Terms,
-        former: Former,
-        metrics: Metrics,
+        local: &Local,
     ) -> Machine {
+        let (terms, former, metrics) = (local.terms.clone(), local.former.clone(), local.metrics.clone());
         // A repair may have replaced the state.
         terms.continue_at(store.applied());
-        Machine { store, log, applied, divergence, terms, former, metrics }
+        Machine { store, log, applied, divergence, terms, former, is_witness: local.is_witness(), metrics }
     }
 
     /// Call before the state gets this membership.
@@ -142,8 +143,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut run = Run::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
-            self.terms.note(&entry);
+            self.terms.note(&entry, self.is_witness);
             match entry.payload {
+                Payload::Normal(_) if self.is_witness => run.entries.push((None, responder)),
                 Payload::Normal(batch) => {
                     run.bytes += batch.unpacked();
                     run.entries.push((Some(batch), responder));

@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::route::{Route, pause};
-use crate::model::identity::joined_id;
+use crate::model::identity::{is_witness, joined_id, witness_id};
 use crate::model::operation::{ManageError, MemberInfo, Operation, Refusal, Step, TransferError};
 use crate::model::types::{Member, Membership, NodeId, Payload, StoredMembership, TypeConfig};
 use crate::peer::Peers;
@@ -110,6 +110,7 @@ impl Manager {
         let raft = &self.0.route.raft;
         let metrics = raft.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader
+            || is_witness(metrics.id)
             || !self.0.route.missing().allow_leading()
             || metrics.membership_config.log_id() != metrics.committed_membership_config.log_id()
         {
@@ -247,26 +248,8 @@ impl Situation<'_> {
     fn decide(&self, operation: &Operation) -> Result<Change, Refusal> {
         let voters: BTreeSet<NodeId> = self.metrics.membership_config.voter_ids().collect();
         match operation {
-            Operation::Add { name, address, incarnation } => {
-                let id = joined_id(name, *incarnation);
-                let learner = Member { name: name.clone(), address: address.clone() };
-                match self.nodes.get(&id) {
-                    Some(member) if **member == learner || voters.contains(&id) => return Ok(Change::None),
-                    Some(_) => return address_is_free(self.all(), id, address).map(|()| Change::Address(id, learner)),
-                    None => {}
-                }
-                // What an earlier attempt has left: with this data directory under another name, or with this name.
-                let is_left_over = |(node, member): &(NodeId, Member)| {
-                    let is_same = *node == joined_id(&member.name, *incarnation);
-                    !voters.contains(node) && (is_same || member.name == *name && !self.reaches(*node))
-                };
-                let others: Vec<_> = self.all().filter(|other| !is_left_over(other)).collect();
-                if others.iter().any(|(_, member)| member.name == *name) {
-                    return Err(Refusal::NameTaken(name.clone()));
-                }
-                address_is_free(others.iter().cloned(), id, address)?;
-                self.change(voters, others.into_iter().chain([(id, learner)]).collect())
-            }
+            Operation::Add { name, address, incarnation } => self.add(joined_id, name, address, *incarnation),
+            Operation::AddWitness { name, address, incarnation } => self.add(witness_id, name, address, *incarnation),
             Operation::Promote { name } => {
                 let (id, _) = self.named(name).ok_or_else(|| Refusal::NotFound(name.clone()))?;
                 if voters.contains(id) {
@@ -290,6 +273,9 @@ impl Situation<'_> {
                 if left.is_empty() {
                     return Err(Refusal::LastVoter(name.clone()));
                 }
+                if left.iter().copied().all(is_witness) {
+                    return Err(Refusal::LastReplica(name.clone()));
+                }
                 if voters.contains(id) {
                     self.check_quorum(&left)?;
                 }
@@ -312,6 +298,9 @@ impl Situation<'_> {
                 if *id == self.metrics.id {
                     return Ok(Change::None);
                 }
+                if is_witness(*id) {
+                    return Err(Refusal::Witness(name.clone()));
+                }
                 if !voters.contains(id) {
                     return Err(Refusal::Learner(name.clone()));
                 }
@@ -321,6 +310,36 @@ impl Situation<'_> {
                 Ok(Change::HandOver { to: Some(*id), then: Step::Done })
             }
         }
+    }
+
+    fn add(
+        &self,
+        id_of: fn(&str, u64) -> NodeId,
+        name: &str,
+        address: &str,
+        incarnation: u64,
+    ) -> Result<Change, Refusal> {
+        let voters: BTreeSet<NodeId> = self.metrics.membership_config.voter_ids().collect();
+        let (id, learner) = (id_of(name, incarnation), Member { name: name.to_owned(), address: address.to_owned() });
+        match self.nodes.get(&id) {
+            Some(member) if **member == learner || voters.contains(&id) => return Ok(Change::None),
+            Some(_) => return address_is_free(self.all(), id, address).map(|()| Change::Address(id, learner)),
+            None => {}
+        }
+        // What an earlier attempt has left: with this data directory under another name, or with this name.
+        let is_left_over = |(node, member): &(NodeId, Member)| {
+            let is_same = *node == id_of(&member.name, incarnation);
+            !voters.contains(node) && (is_same || member.name == name && !self.reaches(*node))
+        };
+        let others: Vec<_> = self.all().filter(|other| !is_left_over(other)).collect();
+        if others.iter().any(|(_, member)| member.name == name) {
+            return Err(Refusal::NameTaken(name.to_owned()));
+        }
+        if let Some((_, witness)) = others.iter().find(|(other, _)| is_witness(*other) && is_witness(id)) {
+            return Err(Refusal::SecondWitness(witness.name.clone()));
+        }
+        address_is_free(others.iter().cloned(), id, address)?;
+        self.change(voters, others.into_iter().chain([(id, learner)]).collect())
     }
 
     fn change(&self, voters: BTreeSet<NodeId>, nodes: BTreeMap<NodeId, Member>) -> Result<Change, Refusal> {
@@ -371,6 +390,11 @@ fn address_is_free(
         Some((_, Member { name, address })) => Err(Refusal::AddressTaken { name, address }),
         None => Ok(()),
     }
+}
+
+/// The voters that have a state.
+pub(crate) fn voting_replicas(membership: &StoredMembership) -> Vec<NodeId> {
+    membership.voter_ids().filter(|id| !is_witness(*id)).collect()
 }
 
 /// All members, sorted by name.

@@ -14,6 +14,7 @@ use super::quorum::Quorum;
 use crate::fencing::missing::MissingEntries;
 use crate::log::Log;
 use crate::model::format::VoteForm;
+use crate::model::identity::is_witness;
 use crate::model::status::Leadership;
 use crate::model::timing::MAX_TIMEOUT;
 use crate::model::types::{Batch, NodeId, TypeConfig, Vote, is_quorum};
@@ -97,7 +98,7 @@ impl Route {
     }
 
     /// Sends a request to the current leader. Returns `lost()` if the leader changes or the time is over, and None if
-    /// there is no leader. Marks the leadership as seen.
+    /// no replica leads. Marks the leadership as seen.
     pub(crate) async fn at_leader<T, F: Future<Output = T>>(
         &self,
         leadership: &mut watch::Receiver<Leadership>,
@@ -107,7 +108,8 @@ impl Route {
     ) -> Option<T> {
         let now = leadership.borrow_and_update().clone();
         let mut leadership = leadership.clone();
-        let leader = if now.is_leader { None } else { Some(now.leader.as_ref()?.id) };
+        let id = now.leader.as_ref().map(|leader| leader.id).filter(|id| !is_witness(*id))?;
+        let leader = (!now.is_leader).then_some(id);
         let ended = async {
             // An error means that the replica has stopped.
             drop(leadership.wait_for(|current| *current != now).await);

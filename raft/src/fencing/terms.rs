@@ -65,8 +65,8 @@ impl Terms {
         }
     }
 
-    /// Call for each entry before it is applied.
-    pub(crate) fn note(&self, entry: &Entry) {
+    /// Call for each entry before it is applied. A witness has other bytes than the replicas.
+    pub(crate) fn note(&self, entry: &Entry, is_witness: bool) {
         let mut all = self.all.lock();
         let before = all.last().copied();
         let leader = before.map(|last| log_id(last.first).leader_id);
@@ -79,7 +79,10 @@ impl Terms {
         if let (Some(last @ Term { opening: Opening::Awaited, .. }), Payload::Normal(batch)) =
             (all.last_mut(), &entry.payload)
         {
-            last.opening = Opening::Batch { index: entry.log_id.index, checksum: crc32c::crc32c(batch.bytes()) };
+            last.opening = match is_witness {
+                true => Opening::Unknown,
+                false => Opening::Batch { index: entry.log_id.index, checksum: crc32c::crc32c(batch.bytes()) },
+            };
         }
         if all.last() != before.as_ref() {
             self.log.note(ROW, &*all);

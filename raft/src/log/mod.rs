@@ -153,7 +153,7 @@ impl Log {
     }
 
     /// The last entry that is durable here. A quorum of the other replicas can commit later ones.
-    fn durable(&self) -> Option<u64> {
+    pub(crate) fn durable(&self) -> Option<u64> {
         let recent = self.0.recent.read();
         recent.durable.max(self.0.writer.durable()).max(recent.purged.map(|purged| purged.index))
     }

@@ -27,6 +27,8 @@ pub struct Config {
     /// Whether an empty data directory without an invitation becomes a new cluster. Otherwise the start fails with
     /// [`StartError::NoData`].
     pub may_found: bool,
+    /// Whether this member is a witness. Set it with [`Config::for_witness`].
+    pub is_witness: bool,
     /// Peer addresses at which members may answer, if they are no longer at the known ones.
     pub hints: Vec<String>,
     /// Certificates for connections between peers. Required with `peer_listen`.
@@ -91,6 +93,7 @@ impl Config {
             initial_cluster: Vec::new(),
             invitation: None,
             may_found: true,
+            is_witness: false,
             hints: Vec::new(),
             tls: None,
             version: String::new(),
@@ -101,6 +104,19 @@ impl Config {
             limits: Limits::default(),
             reads: Reads::default(),
         }
+    }
+
+    /// The same for a witness, which has no state to flush or to cache.
+    pub fn for_witness(self) -> Config {
+        let limits = Limits {
+            checkpoint_bytes: 4 << 20,
+            trailing_bytes: 1 << 20,
+            trailing_entries: 1000,
+            reserve_bytes: 64 << 20,
+            ..self.limits
+        };
+        let storage = kontiki_storage::Options { memory_budget: 12 << 20, ..self.storage };
+        Config { is_witness: true, may_found: false, limits, storage, ..self }
     }
 }
 
@@ -114,7 +130,7 @@ pub struct Timing {
     pub election_max: Duration,
     /// How long the transfer and installation of a snapshot may make no progress.
     pub snapshot: Duration,
-    /// How often a replica compares its state hash with its peers.
+    /// How often a replica compares its state hash with its peers, and a witness asks which entries they have.
     pub audit: Duration,
     /// How often a replica checks a part of its state for damage.
     pub scrub: Duration,
@@ -158,7 +174,7 @@ pub struct Limits {
     pub trailing_entries: u64,
     /// How large a leader lets its log grow for members that are behind or receive a snapshot. A member that needs more
     /// gets a snapshot. The default of 1 GiB lasts for 9 minutes of 2,000 writes a second of 1 KiB each, enough to send
-    /// 10 GB at 20 MB/s. On restart, it is read in a few seconds.
+    /// 10 GB at 20 MB/s. On restart, it is read in a few seconds. A witness keeps as much for a replica that is behind.
     pub catch_up_bytes: u64,
     /// A replica with less free disk space stops writing. The reserve must hold writes in progress and RocksDB's
     /// compactions. For a state above 1 GiB, the reserve is an eighth of the state, up to 512 MiB.

@@ -5,6 +5,10 @@ use sha2::{Digest, Sha256};
 
 use super::types::{Member, NodeId};
 
+/// The upper half of the ids of witnesses. The hash of one replica in four billion has it too. It is low, because
+/// the higher id wins among candidates of one term.
+const WITNESS_RANGE: u64 = 1;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) cluster: u64,
@@ -41,9 +45,19 @@ pub(crate) fn joined_id(name: &str, incarnation: u64) -> NodeId {
     hash("member", &format!("{name} {incarnation:016x}")).max(1)
 }
 
-/// Whether a replica with this name and incarnation may use the id.
+/// The id of a witness. Like [`joined_id`], but in a range of its own.
+pub(crate) fn witness_id(name: &str, incarnation: u64) -> NodeId {
+    WITNESS_RANGE << 32 | joined_id(name, incarnation) >> 32
+}
+
+/// The id tells the kind of a member. So the kind never changes, and every vote and membership shows it.
+pub(crate) fn is_witness(id: NodeId) -> bool {
+    id >> 32 == WITNESS_RANGE
+}
+
+/// Whether a member with this name and incarnation may use the id.
 pub(crate) fn fits(name: &str, incarnation: u64, node: NodeId) -> bool {
-    node == node_id(name) || node == joined_id(name, incarnation)
+    [node_id(name), joined_id(name, incarnation), witness_id(name, incarnation)].contains(&node)
 }
 
 pub(crate) fn hash(kind: &str, text: &str) -> u64 {

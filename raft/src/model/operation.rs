@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::identity::is_witness;
 use super::types::{Member, NodeId};
 
 /// A change of the membership or the leadership. Every operation can be retried if its outcome is unknown.
@@ -30,6 +31,12 @@ pub enum Operation {
     /// Transfers the leadership to this voter, or to any voter except the current leader.
     Lead {
         name: Option<String>,
+    },
+    /// Like [`Operation::Add`], for a witness.
+    AddWitness {
+        name: String,
+        address: String,
+        incarnation: u64,
     },
 }
 
@@ -65,6 +72,14 @@ pub enum Refusal {
     NotTakenOver,
     #[error("{0} can't lead: it does not answer, its disk is full, or it has diverged")]
     NotReady(String),
+    #[error("{0} is a witness: only a replica can lead")]
+    Witness(String),
+    #[error("{0} is the witness of this cluster, which can have only one; remove it first (kontiki member remove {0})")]
+    SecondWitness(String),
+    #[error("{0} is the only replica that votes and can't be removed: a witness has no objects")]
+    LastReplica(String),
+    #[error("a witness needs feature level {needed}, and the cluster is at {has}: upgrade all replicas first")]
+    Level { needed: u32, has: u32 },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -94,6 +109,12 @@ pub struct MemberInfo {
     pub member: Member,
     pub voter: bool,
     pub leader: bool,
+}
+
+impl MemberInfo {
+    pub fn is_witness(&self) -> bool {
+        is_witness(self.id)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -3,6 +3,7 @@
 use kontiki_storage::Revision;
 use serde::{Deserialize, Serialize};
 
+use super::identity::is_witness;
 use super::types::NodeId;
 
 /// The current leader, as far as this replica knows.
@@ -63,6 +64,13 @@ pub struct ReplicaStatus {
     /// Size on disk of the state and the log.
     pub state_bytes: u64,
     pub log_bytes: u64,
+}
+
+impl ReplicaStatus {
+    /// A witness has an empty state, so its revision, hash and feature level say nothing about the cluster.
+    pub fn is_witness(&self) -> bool {
+        is_witness(self.id)
+    }
 }
 
 /// A member that did not answer, and the error.

@@ -7,7 +7,7 @@ use rand::Rng;
 
 use crate::log::{IDENTITY, Log};
 use crate::model::config::{Config, StartError};
-use crate::model::identity::{Identity, Invitation, hash, joined_id, node_id};
+use crate::model::identity::{Identity, Invitation, hash, is_witness, joined_id, node_id, witness_id};
 use crate::model::types::{Member, NodeId};
 use crate::runtime::host;
 #[cfg(test)]
@@ -69,6 +69,14 @@ pub(crate) fn read(config: &Config, founders: &Founders, log: &Log) -> Result<Op
         let detail = format!("this is the data directory of replica {0}: start it with --name {0}", identity.name);
         return Err(StartError::Foreign { path: path.clone(), detail });
     }
+    if is_witness(identity.node) != config.is_witness {
+        let detail = match config.is_witness {
+            true => "this is the data directory of a replica: start it without --witness",
+            false => "this is the data directory of a witness: start it with --witness",
+        };
+        let detail = format!("{detail}. To change its kind, remove the member and let it join with an empty directory");
+        return Err(StartError::Foreign { path: path.clone(), detail });
+    }
     if config.invitation.is_some() && identity.cluster != founders.cluster {
         let (own, other) = (identity.cluster, founders.cluster);
         let detail = format!("this data directory belongs to cluster {own:016x}, and the one to join is {other:016x}");
@@ -100,10 +108,13 @@ pub(crate) fn other_members(config: &Config) -> StartError {
 /// Writes a new identity durably.
 pub(crate) async fn found(config: &Config, founders: &Founders, log: &Log) -> Result<Identity, StartError> {
     let (node, incarnation) = match &config.invitation {
-        Some(Invitation { incarnation, .. }) => (joined_id(&config.name, *incarnation), *incarnation),
+        Some(Invitation { incarnation, .. }) => {
+            let id = if config.is_witness { witness_id } else { joined_id };
+            (id(&config.name, *incarnation), *incarnation)
+        }
         #[cfg(test)]
         None if Host::has_bug(Bug::FoundsAgain) => (node_id(&config.name), host::rng().random()),
-        None if config.may_found => (node_id(&config.name), host::rng().random()),
+        None if config.may_found && !config.is_witness => (node_id(&config.name), host::rng().random()),
         None => return Err(StartError::NoData { path: config.data_dir.clone() }),
     };
     let identity = Identity { cluster: founders.cluster, node, name: config.name.clone(), incarnation };

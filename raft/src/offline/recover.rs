@@ -19,7 +19,7 @@ use crate::fencing::missing::{self, Recorded};
 use crate::log::{self, DIVERGENCE, IDENTITY};
 use crate::model::config::StartError;
 use crate::model::format::decode_membership;
-use crate::model::identity::{Identity, node_id};
+use crate::model::identity::{Identity, is_witness, node_id};
 use crate::model::types::{Batch, Entry, LeaderId, LogId, Member, Membership, NodeId, Payload, StoredMembership, Vote};
 use crate::runtime::host;
 #[cfg(test)]
@@ -80,6 +80,9 @@ impl Survivor {
         loss.filter(|_| !accept_loss).map_or(Ok(()), Err)?;
         let identity = log::note::<Identity>(&db, IDENTITY).map_err(unreadable("the replica's identity"))?;
         let identity = identity.ok_or_else(|| foreign("there is no identity"))?;
+        if is_witness(identity.node) {
+            return Err(foreign("this is the data directory of a witness, which has no objects: recover a replica"));
+        }
         let mut damaged = None;
         let state = Store::survey(&state_dir, &Options::with(encryption), |error| damaged = Some(error))?;
         if let Some(error) = damaged {

@@ -40,7 +40,7 @@ pub(crate) async fn repair(damage: StartError, log: &Log, store: &Store, peers: 
     if let Some(purged) = log.purged() {
         let members = members(log)?;
         peers.update(members.nodes());
-        if peers.ids().is_empty() {
+        if peers.replicas().is_empty() {
             return Err(damage);
         }
         tracing::error!(error = %damage, "the state is damaged; fetching it from another replica");
@@ -65,7 +65,7 @@ async fn fetch(purged: u64, store: &Store, peers: &Peers) -> Result<(), StartErr
     let mut logged: Option<Instant> = None;
     loop {
         let mut errors = Vec::new();
-        for id in peers.ids() {
+        for id in peers.replicas() {
             let error = match peers.fetch_state(id, &staged.basis(), purged).await {
                 Err(error) => error.to_string(),
                 Ok(mut frames) => match receive(staged, &mut frames, || true).await {

@@ -6,13 +6,14 @@ use std::path::Path;
 use super::restore::UNFINISHED;
 use crate::log::{self, IDENTITY};
 use crate::model::config::StartError;
-use crate::model::identity::Identity;
+use crate::model::identity::{Identity, is_witness};
 
 /// The replica to which a data directory belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resident {
     pub cluster: u64,
     pub name: String,
+    pub is_witness: bool,
 }
 
 /// None if the directory has no data. Fails if only a part of the data is there.
@@ -24,7 +25,9 @@ pub fn resident(data_dir: &Path) -> Result<Option<Resident>, StartError> {
     }
     let identity = log::note::<Identity>(&log::open_read_only(&log_dir)?, IDENTITY);
     match identity.map_err(|error| StartError::unreadable(data_dir, "the replica's identity", error))? {
-        Some(Identity { cluster, name, .. }) => Ok(Some(Resident { cluster, name })),
+        Some(Identity { cluster, name, node, .. }) => {
+            Ok(Some(Resident { cluster, name, is_witness: is_witness(node) }))
+        }
         None if has_rows(&data_dir.join("state")) => Err(lacks_log(data_dir)),
         None => Ok(None),
     }

@@ -9,7 +9,7 @@ use super::lock::idle;
 use crate::log::{self, IDENTITY, Notes};
 use crate::model::config::StartError;
 use crate::model::format::decode_membership;
-use crate::model::identity::Identity;
+use crate::model::identity::{Identity, is_witness};
 use crate::model::types::{LogId, Payload};
 
 /// Further defects are only counted.
@@ -103,6 +103,8 @@ fn read_log(
         Err(error) => verified.defect(format!("{}: the replica's identity: {error}", path.display())),
     }
     let (mut first, mut last, mut entries) = (None, None, 0);
+    // A witness can't decrypt its entries, and has only their checksums.
+    let can_decode = !verified.identity.as_ref().is_some_and(|(_, _, node)| is_witness(*node));
     let mut unreadable = Vec::new();
     let mut defects = Vec::new();
     let notes = log::scan(
@@ -119,6 +121,7 @@ fn read_log(
             entries += 1;
             progress.fetch_add(1, Ordering::Relaxed);
             if let Payload::Normal(batch) = &entry.payload
+                && can_decode
                 && let Err(error) = batch.proposals()
             {
                 unreadable.push(format!("{}: log entry {}: {error}", path.display(), entry.log_id.index));

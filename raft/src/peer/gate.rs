@@ -139,7 +139,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn caller_is_rationed_until_it_is_accepted() {
-        let (named, caller) = (Named::default(), Arc::new(Caller::new("n1".into())));
+        let (named, caller) = (Named::default(), Arc::new(Caller::new(crate::peer::transport::Subject::replica("n1"))));
         assert!(named.set(caller.clone()).is_ok());
         let exhausted = IntCounter::new("exhausted", "Rations.").unwrap();
         let mut gate = Gate::rationed(repeat(0), Isolation::default(), named, exhausted.clone());

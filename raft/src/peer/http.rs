@@ -28,7 +28,7 @@ use super::gate::{Gate, Isolation, Named};
 use super::group::Group;
 use super::slots::{Slot, Slots};
 use super::tls;
-use super::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Transport};
+use super::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Subject, Transport};
 use crate::model::config::{Config, PeerTls, StartError};
 use crate::runtime::metrics::Metrics;
 use crate::runtime::trace::Trace;
@@ -55,6 +55,7 @@ struct Ends {
 }
 
 pub(crate) struct Http {
+    own: Subject,
     /// None for a cluster of one.
     ends: Option<Arc<Mutex<Ends>>>,
     listener: Mutex<Option<TcpListener>>,
@@ -66,9 +67,10 @@ pub(crate) struct Http {
 impl Http {
     /// Binds the peer address. Connections are accepted once [`Transport::serve`] runs.
     pub(crate) async fn listen(config: &Config) -> Result<Http, StartError> {
+        let own = Subject { name: config.name.clone(), is_witness: config.is_witness };
         let ends = match &config.tls {
             Some(tls) => {
-                let ends = tls::Ends::new(tls, &config.name)?;
+                let ends = tls::Ends::new(tls, &own)?;
                 Some(Arc::new(Mutex::new(Ends { tls: tls.clone(), ends })))
             }
             None => None,
@@ -77,7 +79,13 @@ impl Http {
             Some(address) => Some(bind(address).await?),
             None => None,
         };
-        Ok(Http { ends, listener: Mutex::new(listener), runtime: Handle::current(), isolation: Isolation::default() })
+        Ok(Http {
+            own,
+            ends,
+            listener: Mutex::new(listener),
+            runtime: Handle::current(),
+            isolation: Isolation::default(),
+        })
     }
 
     async fn dial(&self, address: &str, patience: Duration, ended: Ended) -> Result<Dialed, String> {
@@ -92,7 +100,7 @@ impl Http {
         let stream = TlsConnector::from(client).connect(name, socket).await.map_err(at)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let certificate = certificate.ok_or_else(|| format!("{address} has no certificate"))?;
-        let name = tls::member_name(certificate).map_err(|error| format!("{address}: {error}"))?;
+        let subject = tls::subject(certificate).map_err(|error| format!("{address}: {error}"))?;
         let (group, stream) = (Group::new(), Coalesced::new(stream));
         let (sender, connection) = hyper::client::conn::http2::Builder::new(group.clone())
             .timer(TokioTimer::new())
@@ -105,7 +113,7 @@ impl Http {
             .await
             .map_err(|error| format!("{address}: {error}"))?;
         tokio::spawn(async move { ended(group.run(connection, stream).await.err()) });
-        Ok(Dialed { address: address.to_owned(), name, connection: Arc::new(sender) })
+        Ok(Dialed { address: address.to_owned(), subject, connection: Arc::new(sender) })
     }
 }
 
@@ -123,12 +131,12 @@ impl Transport for Http {
         }))
     }
 
-    fn renew(&self, tls: &PeerTls, name: &str) -> Result<bool, StartError> {
+    fn renew(&self, tls: &PeerTls) -> Result<bool, StartError> {
         let Some(current) = &self.ends else { return Ok(false) };
         if current.lock().tls == *tls {
             return Ok(false);
         }
-        *current.lock() = Ends { tls: tls.clone(), ends: tls::Ends::new(tls, name)? };
+        *current.lock() = Ends { tls: tls.clone(), ends: tls::Ends::new(tls, &self.own)? };
         Ok(true)
     }
 
@@ -254,8 +262,8 @@ async fn serve_one(
     let stream = stream.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let certificate = certificate.ok_or("there is no certificate")?;
-    let name = tls::member_name(certificate).map_err(|error| error.to_string())?;
-    let caller = named.get_or_init(|| Arc::new(Caller::new(name))).clone();
+    let subject = tls::subject(certificate).map_err(|error| error.to_string())?;
+    let caller = named.get_or_init(|| Arc::new(Caller::new(subject))).clone();
     slot.authenticated(&caller);
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         let (handler, caller) = (handler.clone(), caller.clone());

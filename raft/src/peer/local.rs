@@ -9,10 +9,12 @@ use parking_lot::Mutex;
 use rand::Rng;
 
 use super::book::Book;
+use super::cipher::Cipher;
 use super::confirmations::Confirmations;
 use super::detector::Detector;
 use super::message::{Hello, Probe};
 use super::pace::Pace;
+use super::retention::Retention;
 use super::transport::Transport;
 use crate::fencing::exclusion::Exclusion;
 use crate::fencing::former::Former;
@@ -21,6 +23,7 @@ use crate::fencing::terms::Terms;
 use crate::fencing::uptime::Uptime;
 use crate::log::Log;
 use crate::model::config::{Config, Reads, StartError};
+use crate::model::identity::is_witness;
 use crate::model::timing::Measurements;
 use crate::model::types::{NodeId, Vote};
 use crate::runtime::host;
@@ -47,6 +50,8 @@ pub(crate) struct Local {
     pub(crate) measurements: Arc<Measurements>,
     pub(crate) detector: Detector,
     pub(crate) confirmations: Confirmations,
+    pub(crate) cipher: Cipher,
+    pub(crate) retention: Retention,
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
     /// The rate limit for all snapshots.
     pub(super) pace: Arc<Pace>,
@@ -100,6 +105,8 @@ impl Local {
             uptime: Uptime::read(&log)?,
             detector: Detector::new(measurements.clone(), config.reads == Reads::Lease),
             confirmations: Confirmations::default(),
+            cipher: Cipher::new(store.clone()),
+            retention: Retention::read(&log)?,
             measurements,
             log,
             store,
@@ -108,6 +115,10 @@ impl Local {
             catch_up_bytes: config.limits.catch_up_bytes,
             metrics,
         })
+    }
+
+    pub(crate) fn is_witness(&self) -> bool {
+        is_witness(self.hello.node)
     }
 
     /// The timeout of an exchange with peers that takes at most `floor` with fast links and disks.

@@ -20,6 +20,7 @@ use super::transport::{Connection, Dialed, PeerError, collect, full};
 use crate::fencing::exclusion::Exclusion;
 use crate::fencing::history::History;
 use crate::fencing::uptime::Claim;
+use crate::model::identity::is_witness;
 use crate::model::types::NodeId;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
@@ -58,7 +59,7 @@ impl Local {
             }
             reply => reply?,
         };
-        introduction.hello.check(&dialed.name).map_err(Unmet::Refused)?;
+        introduction.hello.check(&dialed.subject).map_err(Unmet::Refused)?;
         match self.weigh(&introduction, &dialed.address) {
             // Initial members that were wiped together have a quorum and a history of their own, but no right to it.
             Err(Refusal::Forked) if matches!(objection, Some(Objection::Wiped)) => {}
@@ -96,13 +97,13 @@ impl Local {
     async fn greet(&self, dialed: &Dialed) -> Result<Hello, Unmet> {
         let text = match ask(&*dialed.connection, HELLO, &self.hello).await? {
             Welcome::Hello(hello) => {
-                hello.check(&dialed.name).map_err(Unmet::Refused)?;
+                hello.check(&dialed.subject).map_err(Unmet::Refused)?;
                 self.admit(&hello).await?;
                 self.seat(&hello, None, Some(dialed)).await?;
                 return Ok(hello);
             }
             Welcome::Stranger => Refusal::Stranger.to_string(),
-            Welcome::Wiped => self.exclude(Exclusion::Wiped { peer: dialed.name.clone() }),
+            Welcome::Wiped => self.exclude(Exclusion::Wiped { peer: dialed.subject.name.clone() }),
             // It may be an image from before this replica joined.
             Welcome::Removed(_) => "it does not count this replica as a member".into(),
         };
@@ -153,7 +154,10 @@ impl Local {
         self.metrics.peers_refused.with_label_values(&["other_cluster"]).inc();
         // The revision of a replica that still catches up says nothing about its cluster.
         let has_state = own.members.contains(&self.hello.node);
-        if has_state && self.heeds(&peer.hello.name, own) && peer.claim.prevails_over(&self.claim(own)) {
+        // Nor does that of a witness. The replicas of both clusters decide among themselves.
+        let are_replicas = !self.is_witness() && !is_witness(peer.hello.node);
+        if has_state && are_replicas && self.heeds(&peer.hello.name, own) && peer.claim.prevails_over(&self.claim(own))
+        {
             let (peer, own, other) = (peer.hello.name.clone(), self.hello.cluster, peer.hello.cluster);
             self.exclude(Exclusion::Replaced { peer, address: address.to_owned(), own, other });
         }

@@ -14,7 +14,7 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::transport::{Body, MAX_MESSAGE_BYTES};
+use super::transport::{Body, MAX_MESSAGE_BYTES, Subject};
 use crate::fencing::history::History;
 use crate::fencing::uptime::Claim;
 use crate::model::format::{EntryForm, VoteForm};
@@ -51,6 +51,8 @@ pub(crate) const STATE_HASH: &str = "/witness";
 pub(crate) const CAN_LEAD: &str = "/can-lead";
 pub(crate) const MANAGE: &str = "/manage";
 pub(crate) const DISMISS: &str = "/dismiss";
+/// A witness names the stranded replicas, and asks up to which entry the receiver no longer needs its log.
+pub(crate) const RETENTION: &str = "/retention";
 
 /// The identity of a replica.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -70,11 +72,12 @@ impl Hello {
         Hello { cluster, node, name: identity.name.clone(), incarnation, level, announced }
     }
 
-    /// Whether the holder of a certificate for `name` may send this.
-    pub(crate) fn check(&self, name: &str) -> Result<(), String> {
-        match self.name == name && identity::fits(name, self.incarnation, self.node) {
+    /// Whether the holder of a certificate for `subject` may send this.
+    pub(crate) fn check(&self, subject: &Subject) -> Result<(), String> {
+        let claimed = Subject { name: self.name.clone(), is_witness: identity::is_witness(self.node) };
+        match claimed == *subject && identity::fits(&self.name, self.incarnation, self.node) {
             true => Ok(()),
-            false => Err(format!("the certificate is for {name}, but the hello is from {}", self.name)),
+            false => Err(format!("the certificate is for {subject}, but the hello is from {claimed}")),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod book;
 mod chunks;
+pub(crate) mod cipher;
 mod coalesce;
 mod confirmations;
 pub(crate) mod detector;
@@ -18,6 +19,7 @@ mod pace;
 mod peers;
 mod piggyback;
 pub(crate) mod receive;
+mod retention;
 mod slots;
 mod tls;
 pub(crate) mod transport;
@@ -25,6 +27,9 @@ pub(crate) mod transport;
 pub(crate) use self::chunks::chunks;
 pub(crate) use self::http::Http;
 pub(crate) use self::local::{Local, Refusal};
-pub(crate) use self::network::Network;
+pub(crate) use self::network::{Network, export_for};
 pub(crate) use self::peers::Peers;
-pub use self::tls::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, member_common_name, member_name};
+pub use self::tls::{
+    MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, WITNESS_ORGANIZATION, member_common_name, member_name,
+    witness_common_name,
+};

@@ -35,9 +35,12 @@ use super::peers::{Peer, Peers};
 use super::piggyback::piggyback;
 use super::transport::PeerError;
 use crate::model::format::VoteForm;
+use crate::model::identity::is_witness;
 use crate::model::types::{Image, Member, NodeId, RaftSnapshot, TypeConfig, Vote, trace_of};
 use crate::runtime::trace::Trace;
 use crate::runtime::watch;
+#[cfg(test)]
+use crate::simulation::{Bug, Host};
 
 /// How long the next heartbeat waits for the answer to the last one.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -117,13 +120,14 @@ impl Client {
         let rest = stream::once(async { proceeds.await.ok().map(|()| input) }).filter_map(ready).flatten();
         let (peer, local) = (self.peer(), self.peers.local());
         let unanswered: Arc<Mutex<VecDeque<Unanswered>>> = Arc::default();
-        let (sent, sender) = (unanswered.clone(), local.clone());
+        let (sent, sender, id) = (unanswered.clone(), local.clone(), self.id);
         let messages =
-            stream::iter([first]).chain(piggyback(rest.boxed(), peer.awaited.subscribe())).map(move |request| {
+            stream::iter([first]).chain(piggyback(rest.boxed(), peer.awaited.subscribe())).map(move |mut request| {
                 let traces =
                     request.entries.iter().filter_map(trace_of).map(|trace| (trace, std::time::Instant::now()));
                 let stamp = sender.confirmations.stamp(request.vote.leader_id);
                 sent.lock().push_back(Unanswered { stamp, traces: traces.collect() });
+                encrypt_for(id, &sender, &mut request).map_err(io::Error::other)?;
                 codec::encode(&AppendCall::of(&request)).map(|message| frame(&message)).map_err(io::Error::other)
             });
         // A new leader searches for the end of a member's log with one stream for each step. Waiting for the member to end
@@ -207,10 +211,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+        mut rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let (local, start) = (self.peers.local(), Instant::now());
+        encrypt_for(self.id, local, &mut rpc)?;
         let stamp = local.confirmations.stamp(rpc.vote.leader_id);
         let answer: AppendAnswer =
             self.peer().control.request(APPEND, &AppendCall::of(&rpc), local.allow(HEARTBEAT_TIMEOUT)).await?;
@@ -257,6 +262,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
         };
         let (peer, local) = (self.peer(), self.peers.local());
         let name = &peer.bulk.member.name;
+        let has_state = !local.is_witness();
+        #[cfg(test)]
+        let has_state = has_state || Host::has_bug(Bug::WitnessSendsSnapshots);
+        if !has_state {
+            return Err(Unreachable::from_string("a witness has no state to send").into());
+        }
+        let export = export_for(self.id, export);
         let start = Instant::now();
         // The log is retained from here on, until the transfer has failed or the peer has newer entries.
         peer.snapshot.store(export.position().map_or(0, |position| position.index + 1), Ordering::Relaxed);
@@ -290,6 +302,19 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let answer: TransferAnswer = self.peer().control.request(TRANSFER, &call, option.hard_ttl()).await?;
         Ok(answer.to(&request))
     }
+}
+
+fn encrypt_for(id: NodeId, local: &Local, append: &mut AppendEntriesRequest<TypeConfig>) -> Result<(), PeerError> {
+    if is_witness(id) { local.cipher.encrypt(&mut append.entries).map_err(PeerError::Unreachable) } else { Ok(()) }
+}
+
+/// What a member may have of a state.
+pub(crate) fn export_for(id: NodeId, export: Export) -> Export {
+    #[cfg(test)]
+    if Host::has_bug(Bug::WitnessGetsState) {
+        return export;
+    }
+    if is_witness(id) { export.emptied() } else { export }
 }
 
 /// The requests before the first one with a gap, and the error for the caller that waits for its answer. openraft may

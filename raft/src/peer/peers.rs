@@ -17,13 +17,14 @@ use super::link::{CONNECT_TIMEOUT, Link};
 use super::local::Local;
 use super::message::{
     APPEND, AppendAnswer, AppendCall, CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer,
-    READ_INDEX, STATE, STATE_HASH, STATUS, StateCall, VoteAnswer, VoteCall, WEAR, frame,
+    READ_INDEX, RETENTION, STATE, STATE_HASH, STATUS, StateCall, VoteAnswer, VoteCall, WEAR, frame,
 };
 use super::transport::{PeerError, Transport};
 use crate::fencing::exclusion::Exclusion;
 use crate::log::Log;
 use crate::model::config::{Config, StartError};
 use crate::model::format::VoteForm;
+use crate::model::identity::is_witness;
 use crate::model::operation::{Operation, Step};
 use crate::model::status::{ReplicaStatus, Unreachable};
 use crate::model::timing::{MAX_TIMEOUT, PROBE_INTERVAL};
@@ -229,6 +230,11 @@ impl Peers {
         self.0.all.read().keys().copied().collect()
     }
 
+    /// The same without a witness.
+    pub(crate) fn replicas(&self) -> Vec<NodeId> {
+        self.0.all.read().keys().copied().filter(|id| !is_witness(*id)).collect()
+    }
+
     /// The read index from the leader. None if that replica doesn't lead or can't be reached. `vote` is this replica's
     /// vote after the readers arrived.
     pub(crate) async fn read_index(&self, leader: NodeId, vote: VoteForm) -> Option<u64> {
@@ -294,12 +300,24 @@ impl Peers {
 
     /// The hashes of the peers that know the revision.
     pub(crate) async fn state_hashes(&self, revision: Revision, within: Duration) -> BTreeMap<NodeId, Witness> {
-        let all: Vec<_> = self.0.all.read().values().cloned().collect();
+        let all: Vec<_> = self.replicas().into_iter().filter_map(|id| self.get(id)).collect();
         let ask = all.iter().map(|peer| async {
             let hash = peer.control.request::<_, Option<Witness>>(STATE_HASH, &revision, within).await.ok()??;
             Some((peer.control.id, hash))
         });
         join_all(ask).await.into_iter().flatten().collect()
+    }
+
+    /// On a witness, asks these replicas what they have.
+    pub(crate) async fn ask_retention(&self, replicas: &[NodeId]) {
+        let (local, within) = (self.local(), self.local().allow(STATUS_TIMEOUT));
+        // First, so that the answers are newer.
+        let (purged, stranded) = (local.log.purged(), local.retention.stranded());
+        let ask = async |id: &NodeId| {
+            self.get(*id)?.control.request::<_, Option<u64>>(RETENTION, &stranded, within).await.ok()?
+        };
+        let answers = join_all(replicas.iter().map(ask)).await;
+        local.retention.update(purged, replicas.iter().copied().zip(answers));
     }
 
     /// The replicas that answer, and whether each can take over the leadership.

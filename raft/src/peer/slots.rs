@@ -84,7 +84,7 @@ impl Slots {
             task.abort();
         }
         self.dropped.inc();
-        let member = closed.member.map(|member| member.name.clone());
+        let member = closed.member.map(|member| member.subject.name.clone());
         tracing::debug!(from = %closed.address, member, "closing a peer connection, because all slots are taken");
     }
 }
@@ -105,7 +105,7 @@ impl Slot {
         if state.known.len() > MAX_KNOWN_ADDRESSES {
             state.known.pop_front();
         }
-        let same = |other: &Connection| other.member.as_ref().is_some_and(|other| other.name == member.name);
+        let same = |other: &Connection| other.member.as_ref().is_some_and(|other| other.subject == member.subject);
         let silent = |other: &Connection| {
             other.id != self.id
                 && same(other)
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     fn caller(name: &str) -> Arc<Caller> {
-        Arc::new(Caller::new(name.to_owned()))
+        Arc::new(Caller::new(crate::peer::transport::Subject::replica(name)))
     }
 
     fn address(last: u8) -> IpAddr {

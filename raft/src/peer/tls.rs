@@ -1,6 +1,7 @@
 //! Mutual TLS between replicas. A peer must present a certificate signed by the cluster's CA with the organization
 //! [`MEMBER_ORGANIZATION`], the common name [`member_common_name`], and the DNS name [`MEMBER_DNS_NAME`], valid for
-//! server and client authentication. Other certificates of this CA are refused.
+//! server and client authentication. A witness has [`WITNESS_ORGANIZATION`] and [`witness_common_name`] instead,
+//! so that it can't pose as a replica, also not to an earlier release. Other certificates of this CA are refused.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,12 +23,15 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::time::Instant;
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
+use super::transport::Subject;
 use crate::model::config::{PeerTls, StartError};
 
 pub const MEMBER_ORGANIZATION: &str = "kontiki:members";
+pub const WITNESS_ORGANIZATION: &str = "kontiki:witnesses";
 /// All members share this DNS name, because their addresses may change. The common name identifies the member.
 pub const MEMBER_DNS_NAME: &str = "member.kontiki";
 const COMMON_NAME_PREFIX: &str = "kontiki:member:";
+const WITNESS_NAME_PREFIX: &str = "kontiki:witness:";
 const PROTOCOL: &[u8] = b"h2";
 /// The minimum time between warnings about the dates of certificates. Peers connect again several times a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,21 +41,38 @@ pub fn member_common_name(name: &str) -> String {
     format!("{COMMON_NAME_PREFIX}{name}")
 }
 
+/// The common name in the certificate of a witness.
+pub fn witness_common_name(name: &str) -> String {
+    format!("{WITNESS_NAME_PREFIX}{name}")
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the certificate is not a member's: {0}")]
 pub struct NotMember(String);
 
-/// The member's name in a certificate. TLS has already verified the signature.
+/// The replica's name in a certificate. TLS has already verified the signature.
 pub fn member_name(certificate: &CertificateDer) -> Result<String, NotMember> {
+    name_in(certificate, MEMBER_ORGANIZATION, COMMON_NAME_PREFIX)
+}
+
+/// The replica or the witness that a certificate names.
+pub(super) fn subject(certificate: &CertificateDer) -> Result<Subject, NotMember> {
+    match name_in(certificate, WITNESS_ORGANIZATION, WITNESS_NAME_PREFIX) {
+        Ok(name) => Ok(Subject { name, is_witness: true }),
+        Err(_) => member_name(certificate).map(|name| Subject { name, is_witness: false }),
+    }
+}
+
+fn name_in(certificate: &CertificateDer, organization: &str, prefix: &str) -> Result<String, NotMember> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| NotMember(error.to_string()))?;
     let subject = parsed.subject();
-    if !subject.iter_organization().any(|organization| organization.as_str() == Ok(MEMBER_ORGANIZATION)) {
-        return Err(NotMember(format!("its organization is not {MEMBER_ORGANIZATION}")));
+    if !subject.iter_organization().any(|found| found.as_str() == Ok(organization)) {
+        return Err(NotMember(format!("its organization is not {organization}")));
     }
     let mut names = subject.iter_common_name().filter_map(|name| name.as_str().ok());
-    match (names.next().and_then(|name| name.strip_prefix(COMMON_NAME_PREFIX)), names.next()) {
+    match (names.next().and_then(|name| name.strip_prefix(prefix)), names.next()) {
         (Some(name), None) if !name.is_empty() => Ok(name.to_owned()),
-        _ => Err(NotMember(format!("its common name is not {COMMON_NAME_PREFIX} and a name"))),
+        _ => Err(NotMember(format!("its common name is not {prefix} and a name"))),
     }
 }
 
@@ -63,14 +84,14 @@ pub(super) struct Ends {
 }
 
 impl Ends {
-    /// Fails if the certificate is not for `name`.
-    pub(super) fn new(tls: &PeerTls, name: &str) -> Result<Ends, StartError> {
+    /// Fails if the certificate is not for `own`.
+    pub(super) fn new(tls: &PeerTls, own: &Subject) -> Result<Ends, StartError> {
         let wrong = |what: &str, error: &dyn fmt::Display| StartError::Tls(format!("{what}: {error}"));
         let chain = certificates(&tls.chain).map_err(|error| wrong("the member's certificate", &error))?;
         let leaf = chain.first().ok_or_else(|| StartError::Tls("the member has no certificate".into()))?;
-        let member = member_name(leaf).map_err(|error| wrong("the member's certificate", &error))?;
-        if member != name {
-            return Err(StartError::Tls(format!("the member's certificate is for {member}, and this is {name}")));
+        let member = subject(leaf).map_err(|error| wrong("the member's certificate", &error))?;
+        if member != *own {
+            return Err(StartError::Tls(format!("the member's certificate is for {member}, and this is {own}")));
         }
         let key = private_key(&tls.key).map_err(|error| wrong("the member's key", &error))?;
         let mut roots = RootCertStore::empty();
@@ -164,7 +185,7 @@ fn out_of_date(
         let time = time.to_datetime();
         format!("{}T{:02}:{:02}:{:02}Z", time.date(), time.hour(), time.minute(), time.second())
     });
-    Some(OutOfDate { name: member_name(certificate).ok()?, begin, end, now })
+    Some(OutOfDate { name: subject(certificate).ok()?.name, begin, end, now })
 }
 
 impl ServerCertVerifier for Dated<WebPkiServerVerifier> {

@@ -1,5 +1,6 @@
 //! Carries requests to peers and their answers. Replicas use HTTP/2 (`http`). The simulator has its own network.
 
+use std::fmt;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -36,7 +37,7 @@ pub(crate) trait Transport: Send + Sync {
     ) -> BoxFuture<'a, Result<Dialed, String>>;
 
     /// Replaces the certificates for new connections. Returns whether they have changed.
-    fn renew(&self, _tls: &PeerTls, _name: &str) -> Result<bool, StartError> {
+    fn renew(&self, _tls: &PeerTls) -> Result<bool, StartError> {
         Ok(false)
     }
 
@@ -47,11 +48,30 @@ pub(crate) trait Transport: Send + Sync {
     fn serve(&self, handler: Arc<dyn Handler>, metrics: &Metrics) -> BoxFuture<'static, ()>;
 }
 
+/// The member that a certificate names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Subject {
+    pub(crate) name: String,
+    pub(crate) is_witness: bool,
+}
+
+impl Subject {
+    #[cfg(test)]
+    pub(crate) fn replica(name: &str) -> Subject {
+        Subject { name: name.to_owned(), is_witness: false }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", if self.is_witness { "the witness " } else { "" }, self.name)
+    }
+}
+
 /// A connection that this replica has opened.
 pub(crate) struct Dialed {
     pub(crate) address: String,
-    /// The member name in the certificate at the other end.
-    pub(crate) name: String,
+    pub(crate) subject: Subject,
     pub(crate) connection: Arc<dyn Connection>,
 }
 
@@ -68,8 +88,7 @@ pub(crate) trait Handler: Send + Sync {
 
 /// The peer at the other end of a connection.
 pub(crate) struct Caller {
-    /// The member name in its certificate.
-    pub(crate) name: String,
+    pub(crate) subject: Subject,
     /// The id in its hello, once it was accepted.
     pub(crate) greeted: OnceLock<NodeId>,
     /// The process in its introduction, once it was accepted. Earlier releases have none.
@@ -77,8 +96,8 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    pub(crate) fn new(name: String) -> Caller {
-        Caller { name, greeted: OnceLock::new(), process: OnceLock::new() }
+    pub(crate) fn new(subject: Subject) -> Caller {
+        Caller { subject, greeted: OnceLock::new(), process: OnceLock::new() }
     }
 }
 

@@ -36,7 +36,7 @@ use crate::log::{Log, MEMBERS};
 use crate::model::config::{Config, PeerTls, StartError};
 use crate::model::format::decode_membership;
 use crate::model::identity::Invitation;
-use crate::model::operation::{ManageError, MemberInfo, Operation, TransferError};
+use crate::model::operation::{ManageError, MemberInfo, Operation, Refusal, TransferError};
 use crate::model::status::{Announced, Leadership, ReplicaStatus, Unreachable};
 use crate::model::timing::{MAX_TIMEOUT, Timings};
 use crate::model::types::{NodeId, log_id};
@@ -45,7 +45,7 @@ use crate::offline::repair;
 use crate::offline::resident;
 use crate::peer::message::Hello;
 use crate::peer::transport::Transport;
-use crate::peer::{Http, Network, Peers};
+use crate::peer::{Http, Network, Peers, cipher};
 use crate::runtime::host;
 use crate::runtime::metrics::{Metrics, Scrape};
 use crate::runtime::task_group;
@@ -57,6 +57,7 @@ use crate::upkeep::audit::Audit;
 use crate::upkeep::contact;
 use crate::upkeep::purge::Purger;
 use crate::upkeep::raise::Raise;
+use crate::upkeep::redundancy;
 use crate::upkeep::reseal::Resealer;
 use crate::upkeep::scrub::Scrubber;
 use crate::upkeep::space::{Space, SpaceMonitor};
@@ -162,9 +163,7 @@ impl Replica {
         }
         let (applied, applied_seen) = watch::channel(store.applied().map(|position| position.index));
         let divergence = DivergenceRecord::read(&log)?;
-        let (terms, former) = (peers.local().terms.clone(), peers.local().former.clone());
-        let machine =
-            Machine::new(store.clone(), log.clone(), applied, divergence.clone(), terms, former, metrics.clone());
+        let machine = Machine::new(store.clone(), log.clone(), applied, divergence.clone(), peers.local());
         let network = Network::new(peers.clone());
         if config.peer_listen.is_some() && log.vote().is_some() {
             // The replica may have promised a lease to a leader before it stopped. It must not vote until that lease
@@ -250,9 +249,6 @@ impl Replica {
             tasks.spawn_endless(monitor::check_core(route.clone())),
             tasks.spawn_endless(purger.run()),
             tasks.spawn_endless(space_monitor.run()),
-            tasks.spawn_endless(audit.run()),
-            tasks.spawn_endless(scrubber.run()),
-            tasks.spawn_endless(resealer.run()),
             tasks.spawn_endless(monitor::watch_quorum(route.clone())),
             tasks.spawn_endless(monitor::watch_progress(route.clone(), manager.clone(), store.clone())),
         ];
@@ -265,7 +261,16 @@ impl Replica {
             node: identity.node,
             level: config.level,
         };
-        running.push(tasks.spawn_endless(raise.run()));
+        if config.is_witness {
+            running.push(tasks.spawn_endless(redundancy::watch(raft.clone(), peers.clone(), config.timing.audit)));
+        } else {
+            running.extend([
+                tasks.spawn_endless(audit.run()),
+                tasks.spawn_endless(scrubber.run()),
+                tasks.spawn_endless(resealer.run()),
+                tasks.spawn_endless(raise.run()),
+            ]);
+        }
         let observer = Observer {
             identity,
             level: config.level,
@@ -323,6 +328,10 @@ impl Replica {
 
     pub fn id(&self) -> NodeId {
         self.0.observer.identity.node
+    }
+
+    pub fn is_witness(&self) -> bool {
+        self.0.peers.local().is_witness()
     }
 
     pub fn store(&self) -> &Store {
@@ -473,7 +482,7 @@ impl Replica {
 
     /// Replaces the certificates for new connections to peers. Returns whether they have changed.
     pub fn renew_tls(&self, tls: &PeerTls) -> Result<bool, StartError> {
-        self.0.transport.renew(tls, self.name())
+        self.0.transport.renew(tls)
     }
 
     /// All members by name, as far as this replica knows. Complete after a [`Replica::read_barrier`].
@@ -482,8 +491,21 @@ impl Replica {
         membership::list(&raft.committed_membership_config, raft.current_leader)
     }
 
+    /// The replicas that lack entries which the witness has purged, as it has last reported. While there is one, the cluster
+    /// may not survive the loss of another replica.
+    pub fn stranded(&self) -> Vec<String> {
+        redundancy::stranded(&self.0.raft, &self.0.peers)
+    }
+
     /// Changes the membership or the leadership through the current leader.
     pub async fn manage(&self, operation: Operation, deadline: Instant) -> Result<(), ManageError> {
+        if let Operation::AddWitness { .. } = operation {
+            let (needed, has) = (level::WITNESSES, self.0.store.level());
+            if has < needed {
+                return Err(ManageError::Refused(Refusal::Level { needed, has }));
+            }
+            self.propose(cipher::create_key(), deadline).await.map_err(|_| ManageError::NotDone)?;
+        }
         self.0.manager.execute(&operation, deadline).await
     }
 
@@ -554,6 +576,7 @@ impl Inner {
         metrics.purged_index.set(index(&raft.purged) as i64);
         metrics.state_diverged.set(self.observer.has_diverged().into());
         metrics.feature_level.set(self.store.level().into());
+        metrics.stranded_replicas.set(redundancy::stranded(&self.raft, &self.peers).len() as i64);
         metrics.log_bytes.set(self.log.size() as i64);
         metrics.proposals_pending.set(self.proposer.pending() as i64);
         metrics.proposals_pending_bytes.set(self.proposer.pending_bytes() as i64);

@@ -31,17 +31,18 @@ use crate::fencing::exclusion::Exclusion;
 use crate::fencing::history::contradicts;
 use crate::log::Log;
 use crate::model::format::{VoteForm, decode_membership};
+use crate::model::identity::is_witness;
 use crate::model::operation::Operation;
 use crate::model::types::{Batch, Image, LogId, NodeId, SnapshotMeta, TypeConfig, Vote, log_id};
 use crate::peer::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
-    MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, Reply, SNAPSHOT, SNAPSHOT_BASIS,
-    STATE, STATE_HASH, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer,
-    VoteCall, WEAR, WHO, Welcome, frame,
+    MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, RETENTION, Reply, SNAPSHOT,
+    SNAPSHOT_BASIS, STATE, STATE_HASH, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE,
+    VoteAnswer, VoteCall, WEAR, WHO, Welcome, frame,
 };
 use crate::peer::receive::{Failure, receive};
 use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, full};
-use crate::peer::{Local, Peers, Refusal, chunks};
+use crate::peer::{Local, Peers, Refusal, chunks, export_for};
 use crate::runtime::host;
 use crate::runtime::tasks::{Tasks, message_of};
 use crate::runtime::trace::Trace;
@@ -149,7 +150,7 @@ impl Handler for Service {
             let answered = AssertUnwindSafe(self.route(caller, path, trace, body)).catch_unwind().await;
             let answered = answered.unwrap_or_else(|panic| {
                 let message = message_of(&*panic);
-                tracing::error!(peer = caller.name, path, message, "a request of a peer panicked");
+                tracing::error!(peer = caller.subject.name, path, message, "a request of a peer panicked");
                 Err(Rejected(StatusCode::INTERNAL_SERVER_ERROR, "the request panicked".into()))
             });
             match answered {
@@ -186,8 +187,12 @@ impl Service {
         if self.local().former.contains(node) {
             return Err(Rejected(StatusCode::GONE, "the caller was removed from the cluster".into()));
         }
-        if caller.process.get().is_some_and(|process| !self.local().still_accepts(node, &caller.name, *process)) {
+        if caller.process.get().is_some_and(|process| !self.local().still_accepts(node, &caller.subject.name, *process))
+        {
             return Err(forbidden("the caller is no longer accepted as this member"));
+        }
+        if !may_ask(node, self.local().hello.node, path) {
+            return Err(forbidden("a witness neither sends nor answers this request"));
         }
         // A replica that lags may not know its leader, and can't ask anybody else. It judges the leader by its vote.
         let can_wait = matches!(path, VOTE | PRE_VOTE | PROPOSE | READ_INDEX | STATUS | MANAGE | STATE);
@@ -204,7 +209,7 @@ impl Service {
             return self.snapshot(caller.process.get().copied(), body).await;
         }
         if path == STATE {
-            return self.state(body).await;
+            return self.state(node, body).await;
         }
         let Ok(_permit) = self.requests.try_acquire() else {
             self.local().metrics.peer_requests_rejected.inc();
@@ -238,7 +243,7 @@ impl Service {
             }
             PRE_VOTE => encoded(&VoteAnswer::from(self.elections.pre_vote(&decoded::<VoteCall>(&bytes)?.into()))),
             APPEND => {
-                let append = AppendCall::decode(&bytes).map_err(malformed)?;
+                let append = self.decode_append(node, &bytes).map_err(malformed)?;
                 if !append.entries.is_empty() && !self.space.accepts_entries() {
                     return Err(no_space());
                 }
@@ -260,12 +265,22 @@ impl Service {
                 let transfer = self.raft.handle_transfer_leader(decoded::<TransferCall>(&bytes)?.into()).await;
                 encoded(&TransferAnswer::from(transfer.map_err(stopped)?))
             }
+            CAN_LEAD if self.local().is_witness() => encoded(&false),
             CAN_LEAD => encoded(&(!self.observer.has_diverged() && self.space.accepts_entries())),
             SNAPSHOT_BASIS => encoded(&self.snapshot_basis()),
             STATE_HASH => encoded(&self.state_hash(decoded(&bytes)?).await),
             STATUS => encoded(&self.observer.status()),
             WEAR => encoded(&self.observer.wear.bytes_per_day()),
-            MANAGE => encoded(&self.manager.here(&decoded::<Operation>(&bytes)?).await),
+            MANAGE => match decoded(&bytes)? {
+                operation if !is_witness(node) || matches!(operation, Operation::Move { id, .. } if id == node) => {
+                    encoded(&self.manager.here(&operation).await)
+                }
+                _ => Err(forbidden("a witness may only change its own address")),
+            },
+            RETENTION if is_witness(node) => {
+                self.local().retention.hear(decoded(&bytes)?);
+                encoded(&self.store.applied().map(|applied| applied.index).min(self.log.durable()))
+            }
             DISMISS => {
                 // Only earlier releases send it, right after the removal. Others show their membership in the meeting.
                 if !self.local().knows_history_of(node) {
@@ -279,7 +294,7 @@ impl Service {
 
     async fn meet(&self, caller: &Caller, peer: Introduction) -> Result<Reply, Rejected> {
         let (local, node) = (self.local(), peer.hello.node);
-        peer.hello.check(&caller.name).map_err(forbidden)?;
+        peer.hello.check(&caller.subject).map_err(forbidden)?;
         let accepted = async {
             // First, because this replica may be the one that is out of date.
             local.weigh(&peer, &peer.hello.announced.address)?;
@@ -306,7 +321,7 @@ impl Service {
     /// The meeting with an earlier release, which believes any report of its removal.
     async fn hello(&self, caller: &Caller, hello: Hello) -> Result<Welcome, Rejected> {
         let local = self.local();
-        hello.check(&caller.name).map_err(forbidden)?;
+        hello.check(&caller.subject).map_err(forbidden)?;
         if hello.cluster == local.hello.cluster {
             if local.former.contains(hello.node) {
                 return Ok(Welcome::Removed(local.hello.clone()));
@@ -357,6 +372,14 @@ impl Service {
         applied.is_ok_and(|membership| membership.log_id().is_some() && membership.get_node(&node).is_none())
     }
 
+    fn decode_append(&self, leader: NodeId, bytes: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, String> {
+        let mut append = AppendCall::decode(bytes).map_err(|error| error.to_string())?;
+        if is_witness(leader) {
+            self.local().cipher.decrypt(&mut append.entries)?;
+        }
+        Ok(append)
+    }
+
     fn check_append(&self, append: &AppendEntriesRequest<TypeConfig>, process: Option<u64>) -> Result<(), Rejected> {
         let entries = append.prev_log_id.into_iter().chain(append.entries.iter().map(|entry| entry.log_id));
         self.check_entries(&append.vote, entries)?;
@@ -392,7 +415,7 @@ impl Service {
         let requests = stream::unfold((Frames::new(body), service), move |(mut frames, service)| async move {
             // After an error, the leader opens another stream.
             let request = match frames.next().await {
-                Ok(bytes) => AppendCall::decode(&bytes?).map_err(|error| error.to_string()),
+                Ok(bytes) => service.decode_append(leader, &bytes?),
                 Err(error @ (FrameError::Broken(_) | FrameError::Short)) => {
                     tracing::debug!(%error, "a stream of appends was interrupted");
                     return None;
@@ -516,20 +539,36 @@ impl Service {
         }
     }
 
-    /// Sends the local state to a replica whose own state is damaged.
-    async fn state(&self, body: Body) -> Result<Body, Rejected> {
+    /// Sends the local state to a member whose own state is damaged.
+    async fn state(&self, node: NodeId, body: Body) -> Result<Body, Rejected> {
         let call = first(&mut Frames::new(body)).await?;
         let StateCall { basis, least } = decoded(&call)?;
         if self.observer.has_diverged() {
             return Err(Rejected(StatusCode::CONFLICT, "its state has diverged".into()));
         }
-        let export = self.store.export();
+        let export = export_for(node, self.store.export());
         let applied = export.position().map_or(0, |position| position.index);
         if applied < least {
             return Err(Rejected(StatusCode::CONFLICT, format!("it has applied entry {applied}, but not {least}")));
         }
         let chunks = chunks(export.leave_out(basis), self.local().clone());
         Ok(StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync())
+    }
+}
+
+/// A witness can't be trusted with objects, and has none. So it gets only what a voter needs, and is not asked for more.
+fn may_ask(caller: NodeId, callee: NodeId, path: &str) -> bool {
+    let is_for_voters = matches!(path, PROBE | PRE_VOTE | VOTE | APPEND | APPEND_STREAM | TRANSFER | CAN_LEAD | MANAGE);
+    #[cfg(test)]
+    if Host::has_bug(Bug::WitnessSendsSnapshots) {
+        return true;
+    }
+    match (is_witness(caller), is_witness(callee)) {
+        (false, false) => true,
+        (true, false) => is_for_voters || matches!(path, READ_INDEX | STATE | RETENTION),
+        (false, true) => is_for_voters || matches!(path, SNAPSHOT_BASIS | SNAPSHOT | STATUS | WEAR),
+        // One of them was removed.
+        (true, true) => false,
     }
 }
 

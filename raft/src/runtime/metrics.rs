@@ -66,6 +66,7 @@ metrics! {
     snapshot_bytes_sent: IntCounter = counter("snapshot_bytes_sent_total", "Bytes of snapshots that were sent to peers.");
     snapshot_pace: Gauge = real("snapshot_pace_bytes", "The current rate limit for snapshots in bytes a second. 0 if none is being sent.");
     log_given_up: IntCounter = counter("log_given_up_total", "Members whose log entries were purged because they lagged too much. They need a snapshot.");
+    stranded_replicas: IntGauge = gauge("stranded_replicas", "Replicas that lack log entries which the witness has purged. Above 0, there is no redundancy.");
     reencrypting: IntGauge = gauge("reencrypting", "1 while stored data is encrypted again after a change of the keys.");
     reencrypted_rows: IntCounter = counter("reencrypted_rows_total", "Stored rows that were encrypted again after a change of the keys.");
     snapshots_installed: IntCounter = counter("snapshots_installed_total", "Snapshots that this replica has installed.");

@@ -764,7 +764,7 @@ impl Node {
             self.data_keys += 1;
         }
         let runtime = runtime();
-        let starting = runtime.spawn(Replica::start_on(self.config.clone(), network.of(at)));
+        let starting = runtime.spawn(Replica::start_on(self.config.clone(), network.of(at, self.config.is_witness)));
         self.life = Some(Life { replica: None, starting: Some(starting), stopping: None, paused: None, runtime });
     }
 

@@ -87,6 +87,22 @@ pub(crate) enum Bug {
     KeepsOldAddresses,
     /// Two clusters with one CA both continue after they have met.
     ToleratesOtherClusters,
+    /// A witness gets entries that are not encrypted.
+    WitnessReadsEntries,
+    /// A witness gets snapshots with records.
+    WitnessGetsState,
+    /// A witness lets a replica lead that lacks its entries.
+    WitnessVotesForOlderLogs,
+    /// A witness never transfers the leadership.
+    WitnessKeepsLeading,
+    /// A witness sends its empty state to a replica. A scenario detects this and the next ones (`cluster::witness`).
+    WitnessSendsSnapshots,
+    /// A witness never starts an election.
+    WitnessNeverCampaigns,
+    /// A witness starts an election although a replica could win it.
+    WitnessAlwaysCampaigns,
+    /// A witness purges its log regardless of the replicas.
+    WitnessPurgesNeededEntries,
 }
 
 /// The bugs that only mishaps reveal (`cluster::mishaps`).
@@ -279,7 +295,7 @@ fn log_failure_stops_the_replica() {
     let host = Host::new(0, Arc::new(Disk::new(dir.path())), None);
     let network = Network::new(0, vec!["n1".into()], CALM, None);
     let run = async {
-        let replica = Replica::start_on(Config::new("n1", dir.path()), network.of(0)).await.expect("a replica");
+        let replica = Replica::start_on(Config::new("n1", dir.path()), network.of(0, false)).await.expect("a replica");
         host.disk.fails.store(true, Ordering::Relaxed);
         assert!(replica.log().put(b"m/row", Vec::new()).await.is_err());
         let reason = timeout(Duration::from_secs(10), replica.failed()).await;

@@ -26,7 +26,7 @@ use super::Bug;
 use super::cluster::Field;
 use crate::model::types::Batch;
 use crate::peer::message::{APPEND_STREAM, PROPOSE, SNAPSHOT, STATE, STATUS};
-use crate::peer::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Transport, full};
+use crate::peer::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Subject, Transport, full};
 use crate::runtime::metrics::Metrics;
 use crate::runtime::trace::Trace;
 
@@ -59,8 +59,7 @@ struct State {
     now: u64,
     rng: StdRng,
     weather: Weather,
-    /// The names in the replicas' certificates.
-    names: Vec<String>,
+    subjects: Vec<Subject>,
     addresses: Vec<String>,
     /// Whether messages from one replica to another are dropped.
     cut: Vec<Vec<bool>>,
@@ -131,8 +130,8 @@ impl Network {
             field: Field::NONE,
             wires: Vec::new(),
             endpoints: names.iter().map(|_| Endpoint::default()).collect(),
-            addresses: names.clone(),
-            names,
+            subjects: names.iter().map(|name| Subject::replica(name)).collect(),
+            addresses: names,
             parcels: BTreeMap::new(),
             sent: 0,
             lost: Vec::new(),
@@ -144,7 +143,8 @@ impl Network {
     }
 
     /// The transport of a replica.
-    pub(crate) fn of(&self, at: usize) -> Arc<dyn Transport> {
+    pub(crate) fn of(&self, at: usize, is_witness: bool) -> Arc<dyn Transport> {
+        self.0.lock().subjects[at].is_witness = is_witness;
         Arc::new(End { network: self.clone(), at })
     }
 
@@ -152,11 +152,11 @@ impl Network {
     pub(crate) fn assign(&self, at: usize, name: &str, address: &str) {
         let mut state = self.0.lock();
         state.addresses.iter_mut().filter(|other| *other == address).for_each(String::clear);
-        (state.names[at], state.addresses[at]) = (name.to_owned(), address.to_owned());
+        (state.subjects[at].name, state.addresses[at]) = (name.to_owned(), address.to_owned());
     }
 
     pub(crate) fn outside(&self) -> usize {
-        self.0.lock().names.len()
+        self.0.lock().subjects.len()
     }
 
     pub(crate) fn weather(&self, weather: Weather) {
@@ -329,7 +329,7 @@ impl State {
         let delayed = self.rng.random_bool(self.weather.delayed);
         let (low, high) = if delayed { self.weather.long_delay } else { self.weather.delay };
         let (near, Field { round_trip, loss, .. }) = (self.rng.random_range(low..=high), self.field);
-        if round_trip == 0 || from.max(to) == self.names.len() {
+        if round_trip == 0 || from.max(to) == self.subjects.len() {
             return near;
         }
         let retransmission = if self.rng.random_bool(loss) { round_trip + MIN_RETRANSMISSION_MILLIS } else { 0 };
@@ -382,14 +382,14 @@ impl Transport for End {
                 if state.rejected[from][to] {
                     return Err(format!("a firewall refuses {address}"));
                 }
-                (to, state.names[from].clone())
+                (to, state.subjects[from].clone())
             };
             let (reply, answer) = oneshot::channel();
             let back = network.clone();
             network.send(from, to, "connect", 0, move || {
                 let life = back.life(to);
                 let listens = back.listener(to, life).is_some();
-                let name = back.0.lock().names[to].clone();
+                let name = back.0.lock().subjects[to].clone();
                 back.send(to, from, "accept", listens.into(), move || {
                     // An error means that the caller has given up.
                     let _ = reply.send(listens.then_some((life, name)));
@@ -400,7 +400,7 @@ impl Transport for End {
             let wire = Arc::new(Wire { from, to, ended: Mutex::new(Some(ended)) });
             network.0.lock().wires.push(Arc::downgrade(&wire));
             let link = Link { network: network.clone(), from, to, life, caller, wire };
-            Ok(Dialed { address: address.to_owned(), name: callee, connection: Arc::new(link) })
+            Ok(Dialed { address: address.to_owned(), subject: callee, connection: Arc::new(link) })
         }
         .boxed()
     }

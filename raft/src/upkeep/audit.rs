@@ -3,6 +3,8 @@
 //! records the divergence, transfers the leadership and starts no elections. It serves no requests until a snapshot
 //! replaces its state. Its log is not affected, so it continues to store entries and to vote.
 //!
+//! A witness doesn't count. So two replicas that differ have no majority, and only report it.
+//!
 //! The oldest retained revision is compared too. A difference there is only reported, because reads are correct and the
 //! next compaction resolves it.
 
@@ -16,6 +18,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::consensus::route::Route;
 use crate::fencing::divergence::{Divergence, DivergenceRecord};
+use crate::model::identity::is_witness;
 use crate::model::types::NodeId;
 
 pub(crate) struct Audit {
@@ -32,12 +35,17 @@ impl Audit {
         loop {
             ticks.tick().await;
             let revision = self.store.applied_revision();
-            if self.compare(revision).await == self.route.peers.ids().len() {
+            if self.compare(revision).await == self.route.peers.replicas().len() {
                 continue;
             }
             // A peer may never reach this revision, if this replica has writes that the cluster has lost.
             let statuses = self.route.peers.statuses().await;
-            let lower: BTreeSet<_> = statuses.into_iter().flatten().map(|status| status.revision).collect();
+            let lower: BTreeSet<_> = statuses
+                .into_iter()
+                .flatten()
+                .filter(|status| !status.is_witness())
+                .map(|status| status.revision)
+                .collect();
             for revision in lower.into_iter().filter(|lower| *lower < revision) {
                 self.compare(revision).await;
             }
@@ -63,7 +71,8 @@ impl Audit {
         }
         let hash = own.hash;
         let others: BTreeMap<_, _> = answers.into_iter().map(|(id, answer)| (id, answer.hash)).collect();
-        let members = self.route.raft.metrics().borrow_watched().membership_config.nodes().count();
+        let members = self.route.raft.metrics().borrow_watched().membership_config.clone();
+        let members = members.nodes().filter(|(id, _)| !is_witness(**id)).count();
         let hashes: Vec<_> = others.values().copied().collect();
         match judge(hash, &hashes, members) {
             Verdict::Agreed => {}

@@ -1,6 +1,6 @@
 //! Flushes the state and purges the log when it has grown. A leader retains entries that members lack, within a budget.
 //! A member that was away for a short time therefore needs no snapshot, and one that receives a snapshot can continue
-//! from the log.
+//! from the log. A witness does the same for the replicas, whoever leads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::space::Space;
 use crate::consensus::machine::Raft;
+use crate::consensus::membership::voting_replicas;
 use crate::log::Log;
 use crate::model::config::Limits;
 use crate::model::types::{NodeId, TypeConfig};
@@ -86,7 +87,8 @@ impl Purger {
         {
             self.raft.trigger().purge_log(upto).await?;
         }
-        for (id, first) in late {
+        // A witness reports the consequence instead (`upkeep::redundancy`).
+        for (id, first) in late.into_iter().filter(|_| !self.peers.local().is_witness()) {
             if first {
                 let (peer, bytes) = (self.peers.name_of(id), self.log.size());
                 tracing::warn!(
@@ -102,9 +104,17 @@ impl Purger {
         Ok(())
     }
 
-    /// The progress of all other members if this replica leads.
+    /// The progress of all other members if this replica leads, or that of the replicas if this is a witness.
     fn progress(&self) -> Vec<Progress> {
-        let raft = self.raft.metrics().borrow_watched().clone();
+        let (raft, local) = (self.raft.metrics().borrow_watched().clone(), self.peers.local());
+        if local.is_witness() {
+            #[cfg(test)]
+            if Host::has_bug(Bug::WitnessPurgesNeededEntries) {
+                return Vec::new();
+            }
+            let replicas = voting_replicas(&raft.membership_config).into_iter();
+            return replicas.map(|id| Progress { id, has: local.retention.has(id) }).collect();
+        }
         let others = raft.replication.into_iter().flatten().filter(|(id, _)| *id != raft.id);
         let progress = |(id, matching): (NodeId, Option<_>)| {
             let matching = matching.map(|id: crate::model::types::LogId| id.index);

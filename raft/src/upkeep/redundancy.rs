@@ -1,0 +1,41 @@
+//! On a witness, asks the replicas what they have (`peer::retention`), and logs when it can no longer catch one up.
+
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::time::sleep;
+
+use crate::consensus::machine::Raft;
+use crate::consensus::membership::voting_replicas;
+use crate::model::identity::is_witness;
+use crate::peer::Peers;
+
+pub(crate) async fn watch(raft: Raft, peers: Peers, every: Duration) {
+    let mut logged = Vec::new();
+    loop {
+        let replicas = voting_replicas(&raft.server_metrics().borrow_watched().membership_config);
+        peers.ask_retention(&replicas).await;
+        let now = stranded(&raft, &peers);
+        if now != logged && now.is_empty() {
+            tracing::info!("there is redundancy again: this witness has every entry that a replica lacks");
+        } else if now != logged {
+            tracing::warn!(
+                replicas = now.join(", "),
+                "no redundancy: these replicas lack entries that this witness has purged, so only another replica can \
+                 catch them up"
+            );
+        }
+        logged = now;
+        sleep(every).await;
+    }
+}
+
+/// The names of the stranded replicas. A report ends with the membership of its witness.
+pub(crate) fn stranded(raft: &Raft, peers: &Peers) -> Vec<String> {
+    let (members, stranded) =
+        (raft.server_metrics().borrow_watched().membership_config.clone(), peers.local().retention.stranded());
+    if !members.voter_ids().any(is_witness) {
+        return Vec::new();
+    }
+    stranded.iter().filter_map(|id| Some(members.get_node(id)?.name.clone())).collect()
+}
