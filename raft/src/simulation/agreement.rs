@@ -85,7 +85,9 @@ impl Agreement {
             // The server refuses requests once the state has diverged.
             while replica.divergence().borrow().is_none() {
                 this.read(at, &replica, &mut checked).await;
-                this.write(&replica).await;
+                if !replica.is_witness() {
+                    this.write(&replica).await;
+                }
                 sleep(PROBE_INTERVAL).await;
             }
         }
@@ -102,7 +104,7 @@ impl Agreement {
         let mut records = self.records.lock();
         records.reads.insert(at, began);
         records.count += 1;
-        if records.is_suspended || records.epoch != epoch {
+        if records.is_suspended || records.epoch != epoch || replica.is_witness() {
             return;
         }
         let from = if checked.0 == epoch { checked.1 } else { 0 };

@@ -238,7 +238,7 @@ impl Client {
         let (network, doors, keys, bug) = (self.network.clone(), self.doors.clone(), self.keys, self.bug);
         let outside = network.outside();
         self.network.send(outside, replica, question.name(), self.id, move || {
-            let door = doors.lock()[replica].clone();
+            let door = doors.lock()[replica].clone().filter(|(member, _)| !member.is_witness());
             // The replica is down, so it can't have received the request.
             let Some((replica_there, handle)) = door else { return drop(reply.send(Answer::NotDone)) };
             handle.spawn(async move {

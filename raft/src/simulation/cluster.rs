@@ -9,6 +9,7 @@ mod operator;
 mod plan;
 mod replacement;
 mod scenarios;
+mod witness;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -22,7 +23,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -32,12 +33,13 @@ use self::mishaps::Mishaps;
 pub(super) use self::plan::Field;
 use self::plan::{Epilogue, Latecomer, Plan, calm};
 use self::replacement::Replacement;
+use self::witness::WITNESS;
 use super::client::{Book, Client, Doors};
 use super::disk::{Disk, encryption};
 use super::host::Host;
 use super::invariants::Invariants;
 use super::network::{Network, Weather};
-use super::{Bug, MISHAP_BUGS};
+use super::{Bug, MISHAP_BUGS, WITNESS_BUGS};
 use crate::model::config::{Config, PeerTls, Reads, StartError};
 use crate::model::identity::Invitation;
 use crate::model::operation::Operation;
@@ -172,6 +174,9 @@ impl Cluster {
     pub(super) fn new(seed: u64, bug: Option<Bug>) -> Cluster {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut plan = Plan::draw(&mut rng);
+        if bug.map_or(seed % 7 < 2 || std::env::var_os("WITNESS").is_some(), |bug| WITNESS_BUGS.contains(&bug)) {
+            (plan.replicas, plan.has_witness) = (3, true);
+        }
         if bug.map_or(seed % MISHAPS_EVERY == 2, |bug| MISHAP_BUGS.contains(&bug)) {
             return Cluster::with_mishaps(plan, rng, bug);
         }
@@ -181,7 +186,7 @@ impl Cluster {
             plan.limits.catch_up_bytes = plan.limits.catch_up_bytes.max(100_000);
         }
         plan.encrypted = seed % 3 == 1;
-        if bug.is_none() && seed.is_multiple_of(SINGLE_REPLICA_EVERY) {
+        if bug.is_none() && !plan.has_witness && seed.is_multiple_of(SINGLE_REPLICA_EVERY) {
             (plan.replicas, plan.latecomer, plan.spares) = (1, Latecomer::Nobody, 0);
         }
         if bug.is_none() && plan.replicas > 1 && (seed % FIELD_EVERY == 4 || std::env::var_os("FIELD").is_some()) {
@@ -215,7 +220,8 @@ impl Cluster {
         let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
         let dir = dir.expect("a directory");
         let mut names: Vec<_> = (1..=plan.replicas).map(|n| format!("n{n}")).collect();
-        let founders: Vec<_> = names.iter().map(|name| (name.clone(), name.clone())).collect();
+        let founders = names.iter().take(if plan.has_witness { WITNESS } else { names.len() });
+        let founders: Vec<_> = founders.map(|name| (name.clone(), name.clone())).collect();
         let spares = plan.spares + usize::from(plan.latecomer == Latecomer::Joins);
         names.extend((1..=spares).map(|n| format!("new{n}")));
         let network = Network::new(rng.random(), names.clone(), plan.weather, bug);
@@ -243,6 +249,10 @@ impl Cluster {
             Node { host, config, data_keys, life: None, wakes: 0, gone: false, damaged: false, rate, credit: 0 }
         };
         let mut nodes: Vec<_> = names.iter().map(node).collect();
+        if plan.has_witness {
+            nodes[WITNESS].gone = true;
+            nodes[WITNESS].set_witness(true);
+        }
         let spares = nodes.split_off(plan.replicas).into();
         Cluster {
             doors: Arc::new(Mutex::new(names.iter().map(|_| None).collect())),
@@ -284,8 +294,10 @@ impl Cluster {
     }
 
     fn play(&mut self) -> Result<Report, String> {
+        self.add_witness()?;
+        self.plan.length += self.network.now();
         let working: Vec<_> = (0..self.plan.clients as u64).map(|id| self.client(id)).collect();
-        let mut next_fault = self.rng.random_range(200..self.plan.quiet + 200);
+        let mut next_fault = self.network.now() + self.rng.random_range(200..self.plan.quiet + 200);
         while self.network.now() < self.plan.length {
             if self.network.now() >= next_fault {
                 let until = self.fault();
@@ -399,7 +411,7 @@ impl Cluster {
         let node = self.spares.pop_front().ok_or("there is nobody to join")?;
         let name = node.config.name.clone();
         let incarnation = self.rng.random();
-        let (member, runs_on) = self.doors.lock().iter().flatten().next().cloned().ok_or("nobody can be asked")?;
+        let (member, runs_on) = self.open_doors().into_iter().next().ok_or("nobody can be asked")?;
         let add = Operation::Add { name: name.clone(), address: name, incarnation };
         let asked = member.clone();
         let adding = runs_on.spawn(async move { asked.manage(add, Instant::now() + Duration::from_secs(10)).await });
@@ -420,6 +432,16 @@ impl Cluster {
 
     fn members(&self) -> impl Iterator<Item = usize> {
         self.nodes.iter().enumerate().filter(|(_, node)| !node.gone).map(|(at, _)| at)
+    }
+
+    /// The members that are no witness.
+    fn replicas(&self) -> Vec<usize> {
+        self.members().filter(|at| !self.nodes[*at].config.is_witness).collect()
+    }
+
+    /// The running replicas with their runtimes.
+    fn open_doors(&self) -> Vec<(Replica, Handle)> {
+        self.doors.lock().iter().flatten().filter(|(replica, _)| !replica.is_witness()).cloned().collect()
     }
 
     /// Whether the replica lacks only a few entries.
@@ -449,8 +471,7 @@ impl Cluster {
 
     /// Reads all keys at every replica.
     fn read_all(&mut self) -> Result<(), String> {
-        let members: Vec<_> = self.members().collect();
-        for replica in members {
+        for replica in self.replicas() {
             let client = self.new_client(u64::MAX);
             let mut rng = StdRng::seed_from_u64(0);
             // After a lost answer, all readers of a replica wait for a second.
@@ -655,8 +676,9 @@ impl Cluster {
 
     /// Crashes a replica and damages its state. One at a time, because the others must have what it lacks.
     fn damage(&mut self, at: usize, until: u64) {
+        let has_copy = if self.plan.has_witness { self.has_a_copy(at) } else { self.nodes.len() >= 3 };
         self.crash(at, until);
-        if self.nodes.len() >= 3 && !self.nodes.iter().any(|node| node.damaged && !node.gone) && !self.nodes[at].gone {
+        if has_copy && !self.nodes.iter().any(|node| node.damaged && !node.gone) && !self.nodes[at].gone {
             let node = &mut self.nodes[at];
             node.damaged = node.host.disk.damage_state(&mut self.rng).expect("files that can be changed");
         }
@@ -732,7 +754,7 @@ impl Cluster {
         let Some(replicas) = replicas else { return false };
         let applied = replicas[0].store().applied();
         let last = replicas[0].log().last();
-        replicas.iter().any(|replica| replica.is_leader())
+        replicas.iter().any(|replica| replica.is_leader() && !replica.is_witness())
             && replicas.iter().all(|replica| {
                 replica.store().applied() == applied
                     && replica.log().last() == last

@@ -14,8 +14,8 @@ type Change = (Key, Option<u64>);
 
 #[derive(Default)]
 pub(super) struct Invariants {
-    /// The hash of every entry that any log contained, and the position of the entry before it.
-    entries: HashMap<LogPosition, (u64, Option<LogPosition>)>,
+    /// The hash of every entry that any log contained, unless it was encrypted, and the position of the entry before it.
+    entries: HashMap<LogPosition, (Option<u64>, Option<LogPosition>)>,
     /// Applied positions by index.
     applied: BTreeMap<u64, LogPosition>,
     changes: BTreeMap<Revision, Vec<Change>>,
@@ -96,9 +96,15 @@ impl Invariants {
         for entry in read(from, last.index + 1)? {
             let before = seen.log.last().copied().filter(|before| before.index + 1 == entry.log_id.index);
             let at = position(&entry.log_id);
-            let found = (digest(&entry), before);
-            let known = self.entries.entry(at).or_insert(found);
-            if known.0 != found.0 {
+            let found = match &entry.payload {
+                Payload::Normal(batch) if replica.is_witness() && batch.proposals().is_ok() => {
+                    return Err(format!("the witness can read entry {at:?}"));
+                }
+                Payload::Normal(_) if replica.is_witness() => None,
+                _ => Some(digest(&entry)),
+            };
+            let known = self.entries.entry(at).or_insert((found, before));
+            if found.is_some_and(|found| *known.0.get_or_insert(found) != found) {
                 return Err(format!("entry {at:?} says something else here"));
             }
             match (known.1, before) {
@@ -122,6 +128,9 @@ impl Invariants {
             }
         }
         let (revision, hash) = store.state_hash();
+        if replica.is_witness() {
+            return if (revision, hash) == (0, 0) { Ok(()) } else { Err("the witness has records".into()) };
+        }
         if revision < seen.revision {
             return Err(format!("its revision went back from {} to {revision}", seen.revision));
         }

@@ -4,7 +4,8 @@
 //!
 //! `cargo test -p kontiki-raft simulation` runs 250 seeds. `SEEDS=1000..3000` runs others on all cores. `SEED=7`
 //! repeats a single one, and with `RUST_LOG=kontiki_raft=info` and `-- --nocapture` it prints the replicas' logs.
-//! `FIELD=1` gives the conditions of the field to all seeds that can have them, instead of to every tenth.
+//! `FIELD=1` gives the conditions of the field to all seeds that can have them, instead of to every tenth. `WITNESS=1` gives
+//! all clusters two replicas and a witness, instead of two in seven.
 
 mod agreement;
 mod client;
@@ -116,6 +117,10 @@ const MISHAP_BUGS: [Bug; 7] = [
     Bug::ToleratesOtherClusters,
 ];
 
+/// The bugs that only runs with a witness reveal.
+const WITNESS_BUGS: [Bug; 4] =
+    [Bug::WitnessReadsEntries, Bug::WitnessGetsState, Bug::WitnessVotesForOlderLogs, Bug::WitnessKeepsLeading];
+
 const BUGS: [Bug; 10] = [
     Bug::AcknowledgesBeforeSync,
     Bug::VotesBeforeSync,
@@ -155,7 +160,9 @@ fn run_here(seed: u64) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
     tracing_subscriber::fmt().without_time().with_writer(std::io::stderr).with_env_filter(filter).init();
     let bug = std::env::var("BUG").ok();
-    let bug = bug.and_then(|name| BUGS.into_iter().chain(MISHAP_BUGS).find(|bug| format!("{bug:?}") == name));
+    let bug = bug.and_then(|name| {
+        BUGS.into_iter().chain(MISHAP_BUGS).chain(WITNESS_BUGS).find(|bug| format!("{bug:?}") == name)
+    });
     let mut cluster = Cluster::new(seed, bug);
     match cluster.run() {
         Ok(report) => {
@@ -238,6 +245,11 @@ fn planted_bugs_are_detected() {
 #[test]
 fn planted_bugs_in_the_handling_of_mishaps_are_detected() {
     detect(&MISHAP_BUGS);
+}
+
+#[test]
+fn planted_bugs_of_a_witness_are_detected() {
+    detect(&WITNESS_BUGS);
 }
 
 fn detect(bugs: &[Bug]) {

@@ -63,10 +63,10 @@ async fn certificate_authority_can_be_rotated() {
     assert!(matches!(wrong, Err(StartError::Tls(_))), "{wrong:?}");
 }
 
-type Connection = SendRequest<Full<Bytes>>;
+pub type Connection = SendRequest<Full<Bytes>>;
 
 /// Connects to a peer port with this certificate, or without one.
-async fn connect(address: SocketAddr, tls: &PeerTls, shows: bool) -> Result<Connection, String> {
+pub async fn connect(address: SocketAddr, tls: &PeerTls, shows: bool) -> Result<Connection, String> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&tls.ca).unwrap()).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -88,7 +88,7 @@ async fn connect(address: SocketAddr, tls: &PeerTls, shows: bool) -> Result<Conn
     Ok(sender)
 }
 
-async fn ask(peer: &mut Connection, path: &str, message: &impl Serialize) -> Result<StatusCode, String> {
+pub async fn ask(peer: &mut Connection, path: &str, message: &impl Serialize) -> Result<StatusCode, String> {
     let message = codec::encode(message).unwrap();
     let request = Request::post(path).body(Full::from(message)).unwrap();
     peer.send_request(request).await.map(|response| response.status()).map_err(|e| e.to_string())

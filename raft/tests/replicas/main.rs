@@ -27,3 +27,4 @@ mod single;
 mod skip;
 mod strangers;
 mod upgrade;
+mod witness;

@@ -17,7 +17,8 @@ impl Cluster {
     /// Creates a new cluster of one replica, which must have all records.
     pub(super) fn epilogue(&mut self) -> Result<(), String> {
         let all: Vec<_> = self.members().collect();
-        let at = all[self.rng.random_range(0..all.len())];
+        let replicas = self.replicas();
+        let at = replicas[self.rng.random_range(0..replicas.len())];
         let Some(replica) = self.nodes[at].replica().cloned() else { return Err("a replica is down".into()) };
         // Its disk may have been slower than those of the others.
         let end = self.network.now() + RECOVERY_MILLIS;

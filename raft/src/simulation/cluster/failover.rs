@@ -23,10 +23,10 @@ const WARM_UP_MILLIS: u64 = 6_000;
 
 /// The times at which the requests of one client have succeeded.
 #[derive(Clone, Default)]
-struct Successes(Arc<Mutex<Vec<u64>>>);
+pub(super) struct Successes(Arc<Mutex<Vec<u64>>>);
 
 #[derive(Clone, Copy)]
-enum Request {
+pub(super) enum Request {
     Write,
     Read,
 }
@@ -38,8 +38,8 @@ pub(super) fn play(
 ) -> Result<(), String> {
     (0..SEEDS).try_for_each(|seed| {
         let mut cluster = Cluster::with(plan(), StdRng::seed_from_u64(seed), bug);
-        let result =
-            cluster.settle(&[]).and_then(|()| cluster.pass(WARM_UP_MILLIS)).and_then(|()| scenario(&mut cluster));
+        let result = cluster.add_witness().and_then(|()| cluster.settle(&[]));
+        let result = result.and_then(|()| cluster.pass(WARM_UP_MILLIS)).and_then(|()| scenario(&mut cluster));
         let result = result.map_err(|error| format!("seed {seed}: {error}\n{}", cluster.describe()));
         cluster.nodes.iter_mut().for_each(|node| node.end());
         result
@@ -57,7 +57,7 @@ fn under(field: Field) -> impl Fn() -> Plan {
 }
 
 impl Cluster {
-    fn pass(&mut self, millis: u64) -> Result<(), String> {
+    pub(super) fn pass(&mut self, millis: u64) -> Result<(), String> {
         (0..millis).try_for_each(|_| self.step())
     }
 
@@ -66,7 +66,7 @@ impl Cluster {
     }
 
     /// Starts a client inside a replica, which sends one request after the other.
-    fn repeat(&self, at: usize, request: Request) -> Successes {
+    pub(super) fn repeat(&self, at: usize, request: Request) -> Successes {
         let (successes, network) = (Successes::default(), self.network.clone());
         let (replica, runtime) = self.doors.lock()[at].clone().expect("a running replica");
         let times = successes.0.clone();
@@ -85,7 +85,7 @@ impl Cluster {
     }
 
     /// Fails if the client goes longer than `limit` without a success while `millis` pass.
-    fn expect_gaps(&mut self, client: &Successes, millis: u64, limit: u64) -> Result<(), String> {
+    pub(super) fn expect_gaps(&mut self, client: &Successes, millis: u64, limit: u64) -> Result<(), String> {
         let began = self.network.now();
         self.pass(millis)?;
         let mut times = client.0.lock().clone();
@@ -96,7 +96,10 @@ impl Cluster {
         if longest > limit { Err(format!("a gap of {longest} ms exceeds {limit} ms")) } else { Ok(()) }
     }
 
-    fn expect_no_election(&mut self, scenario: impl FnOnce(&mut Cluster) -> Result<(), String>) -> Result<(), String> {
+    pub(super) fn expect_no_election(
+        &mut self,
+        scenario: impl FnOnce(&mut Cluster) -> Result<(), String>,
+    ) -> Result<(), String> {
         let before = (self.term(), self.leader());
         scenario(self)?;
         let after = (self.term(), self.leader());
@@ -118,11 +121,11 @@ impl Cluster {
     }
 }
 
-fn kill(cluster: &mut Cluster, at: usize) {
+pub(super) fn kill(cluster: &mut Cluster, at: usize) {
     cluster.crash(at, u64::MAX);
 }
 
-fn silence(cluster: &mut Cluster, at: usize) {
+pub(super) fn silence(cluster: &mut Cluster, at: usize) {
     cluster.pause(at, u64::MAX);
 }
 

@@ -41,8 +41,8 @@ impl Cluster {
     /// The last machine is a spare one, for clones and restores.
     pub(super) fn with_mishaps(drawn: Plan, rng: StdRng, bug: Option<Bug>) -> Cluster {
         let weather = Weather { delayed: 0.0, lost: 0.0, ..drawn.weather };
-        let Plan { limits, reads, clocks, .. } = drawn;
-        let plan = Plan { replicas: drawn.replicas + 1, weather, limits, reads, clocks, ..calm() };
+        let Plan { has_witness, limits, reads, clocks, .. } = drawn;
+        let plan = Plan { replicas: drawn.replicas + 1, has_witness, weather, limits, reads, clocks, ..calm() };
         let mut cluster = Cluster::with(plan, rng, bug);
         cluster.nodes.iter_mut().for_each(|node| node.gone = true);
         cluster.mishaps = Some(Mishaps {
@@ -95,13 +95,23 @@ impl Cluster {
         (0..self.spare()).collect()
     }
 
+    fn is_witness(&self, at: usize) -> bool {
+        self.nodes[at].config.is_witness
+    }
+
+    /// The first of these machines that is no witness.
+    fn replica_among(&self, machines: &[usize]) -> usize {
+        machines.iter().copied().find(|at| !self.is_witness(*at)).unwrap_or_default()
+    }
+
     fn others(&self, at: usize) -> Vec<usize> {
         (0..self.spare()).filter(|other| *other != at).collect()
     }
 
     /// Founds the cluster with all machines, or with the first one, which the others join.
     fn found(&mut self) -> Result<(), String> {
-        let founders = if self.rng.random_bool(0.3) { self.machines() } else { vec![0] };
+        let mut founders = if self.rng.random_bool(0.3) { self.machines() } else { vec![0] };
+        founders.retain(|at| !self.is_witness(*at));
         let initial = if founders.len() > 1 { founders.len() } else { 0 };
         self.nodes.iter_mut().for_each(|node| node.config.initial_cluster.truncate(initial));
         founders.iter().for_each(|at| self.switch_on(*at));
@@ -167,6 +177,7 @@ impl Cluster {
         let (at, kind) = (self.rng.random_range(0..self.spare()), self.rng.random_range(0..10));
         self.network.note(("mishap", kind, at));
         tracing::info!(now = self.network.now(), kind, at, "mishap");
+        let replica = self.replica_among(&[at]);
         let intact = match kind {
             0 => self.old_image_returns(false)?,
             1 => self.old_image_returns(true)?,
@@ -179,9 +190,9 @@ impl Cluster {
                 self.others(at)
             }
             5 => self.clone_starts(at)?,
-            6 => self.backup_is_restored(at)?,
-            7 => self.lost_members_return(at)?,
-            8 => self.members_join_a_successor(at)?,
+            6 => self.backup_is_restored(replica)?,
+            7 => self.lost_members_return(replica)?,
+            8 => self.members_join_a_successor(replica)?,
             _ => {
                 self.renumber();
                 self.until("the membership has the new addresses", Cluster::has_current_addresses)?;
@@ -192,7 +203,7 @@ impl Cluster {
         self.until_ready(&intact)?;
         for stopped in self.machines() {
             if self.nodes[stopped].gone {
-                self.rejoin(stopped, intact[0])?;
+                self.rejoin(stopped, self.replica_among(&intact))?;
             }
         }
         self.until_ready(&self.machines())?;
@@ -275,7 +286,9 @@ impl Cluster {
     }
 
     fn restore_beside(&mut self, source: usize, target: usize) -> Result<(), String> {
-        let Some(replica) = self.nodes[source].replica().cloned() else { return Ok(()) };
+        let Some(replica) = self.nodes[source].replica().filter(|source| !source.is_witness()).cloned() else {
+            return Ok(());
+        };
         self.restore_backup(target, replica)?;
         if target == self.spare() {
             self.nodes[target].config.hints = self.addresses();
@@ -293,7 +306,10 @@ impl Cluster {
         self.until_ready(&[survivor])?;
         self.resume_agreement(&[survivor]);
         self.others(survivor).into_iter().for_each(|at| self.switch_on(at));
-        self.others(survivor).into_iter().try_for_each(|at| self.until_stopped(at))?;
+        for at in self.others(survivor) {
+            // A witness of the old cluster lingers without a quorum, until the operator stops it.
+            if self.is_witness(at) { self.switch_off(at) } else { self.until_stopped(at)? }
+        }
         // They belong to the old cluster, and would only be refused.
         self.mishaps().images.clear();
         self.keep_image(survivor);

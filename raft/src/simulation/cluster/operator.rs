@@ -8,8 +8,10 @@ use std::time::Duration;
 use rand::Rng;
 use tokio::time::Instant;
 
+use super::witness::WITNESS;
 use super::{Cluster, RECOVERY_MILLIS};
 use crate::model::config::Config;
+use crate::model::identity::fits;
 use crate::model::operation::{ManageError, Operation, Refusal};
 use crate::offline::recover::Survivor;
 use crate::offline::restore::{FirstReplica, restore};
@@ -55,7 +57,9 @@ impl Cluster {
         let node = &mut self.nodes[at];
         (node.gone, node.wakes) = (false, 0);
         self.network.assign(at, &node.config.name, &node.config.peer_address);
-        self.mishaps().stopped.remove(&at);
+        if let Some(mishaps) = &mut self.mishaps {
+            mishaps.stopped.remove(&at);
+        }
     }
 
     /// A name that was not used before, for a directory or an address.
@@ -124,6 +128,7 @@ impl Cluster {
         let restored = node.host.run(|| restore(&first, || Ok(&*bytes)));
         restored.map_err(|error| format!("the snapshot can't be restored: {error}"))?;
         self.replace_disk(at, data_dir);
+        self.nodes[at].set_witness(false);
         let config = &mut self.nodes[at].config;
         (config.name, config.initial_cluster, config.invitation) = (name, Vec::new(), None);
         Ok(())
@@ -150,18 +155,23 @@ impl Cluster {
     /// Lets a machine join with an empty disk, through a replica that is ready, in the place of any member of its name.
     pub(super) fn rejoin(&mut self, at: usize, through: usize) -> Result<(), String> {
         self.switch_off(at);
-        let (name, incarnation) = (format!("n{}", at + 1), self.rng.random());
-        let address = self.nodes[at].config.peer_address.clone();
+        let (name, data_dir) = (format!("n{}", at + 1), self.fresh_dir());
         self.manage(through, Operation::Remove { name: name.clone() })?;
-        self.manage(through, Operation::Add { name: name.clone(), address, incarnation })?;
+        self.replace_disk(at, data_dir);
+        self.nodes[at].set_witness(self.plan.has_witness && at == WITNESS);
+        self.enter(at, name, through)
+    }
+
+    /// Makes a machine that is off, and has an empty disk, a voter.
+    pub(super) fn enter(&mut self, at: usize, name: String, through: usize) -> Result<(), String> {
+        let incarnation = self.rng.random();
+        self.manage(through, self.nodes[at].addition(&name, incarnation))?;
         let knows = |cluster: &Cluster| {
             let members = cluster.nodes[through].replica().map(Replica::members).unwrap_or_default();
-            members.iter().any(|info| info.id == crate::model::identity::joined_id(&name, incarnation))
+            members.iter().any(|info| fits(&name, incarnation, info.id) && !info.voter)
         };
         self.until("the new member is known", knows)?;
         let invitation = self.nodes[through].replica().map(|replica| replica.invite(incarnation));
-        let data_dir = self.fresh_dir();
-        self.replace_disk(at, data_dir);
         let config = &mut self.nodes[at].config;
         (config.name, config.initial_cluster, config.invitation) = (name.clone(), Vec::new(), invitation);
         self.switch_on(at);

@@ -13,6 +13,8 @@ use crate::simulation::network::Weather;
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) replicas: usize,
+    /// Whether the third member is a witness. It joins the two others before the run.
+    pub(super) has_witness: bool,
     pub(super) clients: usize,
     pub(super) keys: usize,
     /// The longest pause between two requests of a client.
@@ -100,6 +102,7 @@ impl Plan {
         let reads = if rng.random_bool(0.4) { Reads::Lease } else { Reads::Quorum };
         Plan {
             replicas: if rng.random_bool(0.35) { 5 } else { 3 },
+            has_witness: false,
             clients: rng.random_range(2..8),
             keys: rng.random_range(1..5),
             pause: [5, 20, 100][rng.random_range(0..3)],
@@ -144,6 +147,7 @@ impl Plan {
 pub(super) fn calm() -> Plan {
     Plan {
         replicas: 3,
+        has_witness: false,
         clients: 0,
         keys: 1,
         pause: 0,

@@ -29,9 +29,11 @@ impl Cluster {
         if self.replacement.is_some() || self.spares.len() <= reserved {
             return;
         }
-        let Some(node) = self.spares.pop_front() else { return };
+        let Some(mut node) = self.spares.pop_front() else { return };
+        // A replica may have replaced the witness.
+        node.set_witness(self.plan.has_witness && self.replicas().len() == self.members().count());
         let (name, incarnation) = (node.config.name.clone(), self.rng.random());
-        let operation = Operation::Add { name: name.clone(), address: name.clone(), incarnation };
+        let operation = node.addition(&name, incarnation);
         self.replacement = Some(Replacement { new: Some(node), name, incarnation, operation, attempt: None });
     }
 
@@ -49,7 +51,7 @@ impl Cluster {
         };
         if done {
             now.operation = match now.operation {
-                Operation::Add { .. } => Operation::Promote { name: now.name.clone() },
+                Operation::Add { .. } | Operation::AddWitness { .. } => Operation::Promote { name: now.name.clone() },
                 Operation::Promote { .. } => {
                     let old: Vec<_> = self.members().filter(|at| self.nodes[*at].config.name != now.name).collect();
                     let old = old[self.rng.random_range(0..old.len())];
@@ -63,7 +65,7 @@ impl Cluster {
                 }
             };
         }
-        let doors: Vec<_> = self.doors.lock().iter().flatten().cloned().collect();
+        let doors = self.open_doors();
         if now.attempt.is_none() && !doors.is_empty() {
             let (member, runs_on) = doors[self.rng.random_range(0..doors.len())].clone();
             if matches!(now.operation, Operation::Promote { .. })

@@ -67,6 +67,10 @@ impl Ca {
         PeerTls { chain, key: key.serialize_pem().into_bytes(), ca: self.0.pem().into_bytes() }
     }
 
+    pub fn witness(&self, name: &str) -> PeerTls {
+        self.sign(kontiki_raft::WITNESS_ORGANIZATION, &kontiki_raft::witness_common_name(name))
+    }
+
     pub fn member(&self, name: &str) -> PeerTls {
         self.sign(MEMBER_ORGANIZATION, &member_common_name(name))
     }
@@ -236,13 +240,10 @@ impl Cluster {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let member = self.nodes[self.leader().await].replica();
         let incarnation = rand::random();
-        let operation = Operation::Add { name: name.into(), address: address.to_string(), incarnation };
-        member.manage(operation, soon()).await?;
         let mut node = Node {
             config: Config {
                 peer_listen: Some(address),
                 peer_address: address.to_string(),
-                invitation: Some(member.invite(incarnation)),
                 tls: Some(self.ca.member(name)),
                 limits: self.nodes[0].config.limits,
                 ..Config::new(name, self.dir.path().join(format!("{name}-{incarnation}")))
@@ -252,6 +253,13 @@ impl Cluster {
             ending: Vec::new(),
         };
         with(&mut node.config);
+        let (name, address) = (name.to_owned(), address.to_string());
+        let operation = match node.config.is_witness {
+            true => Operation::AddWitness { name, address, incarnation },
+            false => Operation::Add { name, address, incarnation },
+        };
+        member.manage(operation, soon()).await?;
+        node.config.invitation = Some(member.invite(incarnation));
         node.start().await;
         self.nodes.push(node);
         Ok(self.nodes.len() - 1)

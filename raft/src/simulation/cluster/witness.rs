@@ -1,0 +1,195 @@
+//! Clusters of two replicas and a witness: how the witness joins, and scenarios for its rules.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::failover::{Request, check, kill, play, silence};
+use super::{Cluster, Node, Plan, calm};
+use crate::model::config::{Limits, Timing};
+use crate::model::operation::Operation;
+use crate::replica::Replica;
+use crate::simulation::Bug;
+
+/// The number of the first witness's machine.
+pub(super) const WITNESS: usize = 2;
+/// Runs are too short for the default.
+const RETENTION_INTERVAL: Duration = Duration::from_millis(300);
+/// The entries that are written while a replica is down. Logs retain far fewer for themselves.
+const MISSED_ENTRIES: u64 = 300;
+
+impl Node {
+    pub(super) fn set_witness(&mut self, is_witness: bool) {
+        self.config.is_witness = is_witness;
+        self.config.timing.audit = if is_witness { RETENTION_INTERVAL } else { Timing::default().audit };
+    }
+
+    /// The operation that adds this machine.
+    pub(super) fn addition(&self, name: &str, incarnation: u64) -> Operation {
+        let (name, address) = (name.to_owned(), self.config.peer_address.clone());
+        match self.config.is_witness {
+            true => Operation::AddWitness { name, address, incarnation },
+            false => Operation::Add { name, address, incarnation },
+        }
+    }
+}
+
+impl Cluster {
+    /// Lets the witness join, if the plan has one.
+    pub(super) fn add_witness(&mut self) -> Result<(), String> {
+        if !self.plan.has_witness {
+            return Ok(());
+        }
+        self.enter(WITNESS, self.nodes[WITNESS].config.name.clone(), 0)
+    }
+
+    /// Whether another replica has all that this member has purged. Otherwise its state is the only copy.
+    pub(super) fn has_a_copy(&self, at: usize) -> bool {
+        let Some(purged) = self.nodes[at].replica().map(|member| member.log().purged()) else { return false };
+        let has_it =
+            |other: &Replica| other.store().applied().map(|last| last.index).min(other.log().durable()) >= purged;
+        self.replicas().into_iter().any(|other| other != at && self.nodes[other].replica().is_some_and(has_it))
+    }
+
+    fn member(&self, at: usize) -> &Replica {
+        self.nodes[at].replica().expect("a running member")
+    }
+
+    /// Crashes the follower, and lets the leader commit with the witness alone. Returns the two replicas.
+    fn write_without_the_follower(&mut self) -> Result<(usize, usize), String> {
+        let (leader, follower) = (self.leader(), 1 - self.leader());
+        kill(self, follower);
+        let stop = self.load(12, 1000);
+        self.writes(leader, MISSED_ENTRIES)?;
+        stop.store(true, Ordering::Relaxed);
+        self.pass(2_000)?;
+        Ok((leader, follower))
+    }
+
+    fn until_stranded(&mut self, at: usize, expected: &[&str]) -> Result<(), String> {
+        self.until(&format!("member {at} calls {expected:?} stranded"), |cluster| {
+            cluster.nodes[at].replica().is_some_and(|member| member.stranded() == expected)
+        })
+    }
+}
+
+/// Logs that are purged soon, with this budget for others.
+fn with_budget(catch_up_bytes: u64) -> impl Fn() -> Plan {
+    move || {
+        let limits = Limits { checkpoint_entries: 20, trailing_entries: 10, catch_up_bytes, ..calm().limits };
+        Plan { has_witness: true, limits, ..calm() }
+    }
+}
+
+fn plan() -> Plan {
+    with_budget(1 << 30)()
+}
+
+fn detects(plan: impl Fn() -> Plan, bug: Bug, scenario: impl Fn(&mut Cluster) -> Result<(), String>, symptom: &str) {
+    let planted = play(plan, Some(bug), scenario);
+    assert!(planted.as_ref().is_err_and(|error| error.contains(symptom)), "{bug:?}: {planted:?}");
+}
+
+/// The limits are 1.5 times those of three replicas (`failover`).
+#[test]
+fn loss_of_any_member_interrupts_writes_briefly() {
+    for (fault, limit) in [(kill as fn(&mut Cluster, usize), 90), (silence, 465)] {
+        for victim in [|leader| leader, |leader| 1 - leader, |_| WITNESS] {
+            check(play(plan, None, |cluster| {
+                let victim: usize = victim(cluster.leader());
+                let writer = cluster.repeat(usize::from(victim == 0), Request::Write);
+                cluster.pass(limit)?;
+                fault(cluster, victim);
+                cluster.expect_gaps(&writer, 2 * limit + 200, limit)
+            }));
+        }
+    }
+}
+
+#[test]
+fn commits_do_not_wait_for_the_witness() {
+    check(play(plan, None, |cluster| {
+        cluster.expect_no_election(|cluster| {
+            cluster.nodes[WITNESS].host.disk.sync_takes.store(200, Ordering::Relaxed);
+            let writer = cluster.repeat(1 - cluster.leader(), Request::Write);
+            cluster.expect_gaps(&writer, 2_000, 25)
+        })
+    }));
+}
+
+#[test]
+fn witness_leaves_the_election_to_a_replica_that_can_win() {
+    let scenario = |cluster: &mut Cluster| {
+        let (leader, registry) = (cluster.leader(), prometheus::Registry::new());
+        cluster.member(WITNESS).register_metrics(&registry).map_err(|error| error.to_string())?;
+        silence(cluster, leader);
+        cluster.until("the other replica leads", |cluster| cluster.member(1 - leader).is_leader())?;
+        let elections = registry.gather().into_iter().find(|family| family.name() == "kontiki_raft_elections_total");
+        match elections.map(|family| family.get_metric()[0].get_counter().get_value()) {
+            Some(0.0) => Ok(()),
+            elections => Err(format!("the witness has campaigned: {elections:?}")),
+        }
+    };
+    check(play(plan, None, scenario));
+    detects(plan, Bug::WitnessAlwaysCampaigns, scenario, "has campaigned");
+}
+
+#[test]
+fn witness_catches_up_the_replica_that_survives() {
+    let scenario = |cluster: &mut Cluster| {
+        let (leader, follower) = cluster.write_without_the_follower()?;
+        let state = cluster.member(leader).store().state_hash();
+        kill(cluster, leader);
+        // It retains the entries also without knowing what the replicas have.
+        cluster.crash(WITNESS, 0);
+        cluster.pass(2_000)?;
+        cluster.nodes[follower].wakes = 0;
+        cluster.until("the follower leads with all writes", |cluster| {
+            cluster.nodes[follower].replica().is_some_and(|new| new.is_leader() && new.store().state_hash() == state)
+        })?;
+        let writer = cluster.repeat(follower, Request::Write);
+        cluster.expect_gaps(&writer, 200, 50)
+    };
+    check(play(plan, None, scenario));
+    for bug in [Bug::WitnessNeverCampaigns, Bug::WitnessPurgesNeededEntries, Bug::WitnessKeepsLeading] {
+        detects(plan, bug, scenario, "until the follower leads");
+    }
+}
+
+#[test]
+fn witness_purges_what_both_replicas_have() {
+    check(play(plan, None, |cluster| {
+        let (leader, follower) = cluster.write_without_the_follower()?;
+        let missed = cluster.member(leader).store().applied().map(|last| last.index - MISSED_ENTRIES / 2);
+        cluster.nodes[follower].wakes = 0;
+        cluster.until("the witness has purged", |cluster| cluster.member(WITNESS).log().purged() >= missed)?;
+        cluster.pass(1_000)?;
+        cluster.until_stranded(leader, &[])
+    }));
+}
+
+#[test]
+fn witness_beyond_its_budget_reports_it_and_loses_no_write() {
+    let scenario = |cluster: &mut Cluster| {
+        let (leader, follower) = cluster.write_without_the_follower()?;
+        let name = cluster.nodes[follower].config.name.clone();
+        cluster.until_stranded(leader, &[&name])?;
+        let state = cluster.member(leader).store().state_hash();
+        kill(cluster, leader);
+        cluster.crash(WITNESS, 0);
+        cluster.pass(2_000)?;
+        cluster.until_stranded(WITNESS, &[&name])?;
+        cluster.nodes[follower].wakes = 0;
+        cluster.pass(5_000)?;
+        if cluster.member(follower).is_leader() || cluster.member(follower).has_quorum() {
+            return Err("a replica serves without acknowledged writes".into());
+        }
+        cluster.nodes[leader].wakes = 0;
+        cluster.settle(&[])?;
+        if cluster.member(follower).store().state_hash() != state {
+            return Err("writes were lost".into());
+        }
+        (0..=WITNESS).try_for_each(|at| cluster.until_stranded(at, &[]))
+    };
+    check(play(with_budget(10_000), None, scenario));
+    detects(with_budget(10_000), Bug::WitnessSendsSnapshots, scenario, "its revision went back");
+}
