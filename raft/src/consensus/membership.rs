@@ -24,6 +24,8 @@ const REACHABLE_WITHIN: Duration = Duration::from_millis(1500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// A learner that lacks more entries is not promoted, because commits would wait for it.
 const MAX_LAG_ENTRIES: u64 = 1000;
+/// How long the addition of a member waits for a flush of the state.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leader waits for another replica to take over.
 pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a leader whose disk is full or hangs tries to transfer the leadership.
@@ -145,6 +147,9 @@ impl Manager {
                 answer(raft.change_membership_if(change, true, [unchanged]).await.map(drop))
             }
             Change::To(membership) => {
+                if matches!(operation, Operation::Add { .. }) {
+                    self.purge_start().await;
+                }
                 let unchanged =
                     Precondition::LastMembershipLogId { last_membership_log_id: *metrics.membership_config.log_id() };
                 answer(raft.append_membership(membership, Payload::Blank, [unchanged]).await.map(drop))
@@ -160,6 +165,21 @@ impl Manager {
             }
         }
         step
+    }
+
+    /// Makes a new member begin with a snapshot if the history was compacted. The log of a young cluster is still complete, and
+    /// replaying it would build up all that history again, which may not fit into the member's memory.
+    async fn purge_start(&self) {
+        let Route { raft, log, peers, .. } = &self.0.route;
+        if log.purged().is_some() || peers.local().store.compacted_revision() == 0 {
+            return;
+        }
+        // If this fails, the member gets the log. The change of the membership reports a Raft that has stopped.
+        if raft.trigger().snapshot().await.is_ok()
+            && raft.wait(Some(FLUSH_TIMEOUT)).metrics(|metrics| metrics.snapshot.is_some(), "flush").await.is_ok()
+        {
+            let _ = raft.trigger().purge_log(1).await;
+        }
     }
 
     /// Transfers the leadership to `to`, or else to the voter with the longest log, and waits until it has taken over.

@@ -60,7 +60,7 @@ pub(crate) struct Batch(Arc<Inner>);
 
 struct Inner {
     bytes: Bytes,
-    /// Present if the batch was created or checked here. Otherwise it is decoded when it is applied.
+    /// Present if the batch was created here, or checked here and is small. Otherwise it is decoded when it is applied.
     proposals: Option<Vec<Proposal>>,
     /// Memory used, in bytes.
     weight: usize,
@@ -74,6 +74,9 @@ struct Inner {
 const COMPRESSED: u8 = 0;
 /// Smaller batches are not compressed, in bytes.
 const MIN_COMPRESSED_BYTES: usize = 1 << 10;
+/// A larger batch from a peer is decoded again when it is applied. The size of a message limits only compressed bytes, and a
+/// replica that catches up would hold many times as much.
+const MAX_KEPT_BYTES: usize = 256 << 10;
 /// The highest compression ratio of LZ4.
 const MAX_COMPRESSION_RATIO: usize = 255;
 
@@ -89,8 +92,8 @@ impl Batch {
     /// Decodes a batch from a peer, so that a malformed one is never appended.
     pub(crate) fn check(bytes: Bytes, trace: Option<Trace>) -> Result<Batch, CodecError> {
         let encoded = unpack(&bytes)?;
-        let proposals = Some(codec::decode(&encoded)?);
-        let weight = encoded.len() + bytes.len();
+        let proposals = Some(codec::decode(&encoded)?).filter(|_| encoded.len() <= MAX_KEPT_BYTES);
+        let weight = bytes.len() + if proposals.is_some() { encoded.len() } else { 0 };
         Ok(Batch(Arc::new(Inner { bytes, proposals, weight, trace })))
     }
 

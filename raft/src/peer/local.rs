@@ -36,7 +36,7 @@ pub(crate) struct Local {
     pub(crate) process: u64,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) log: Log,
-    pub(super) store: Store,
+    pub(crate) store: Store,
     /// The incarnations of peers.
     known: Mutex<BTreeMap<NodeId, u64>>,
     pub(super) levels: Mutex<BTreeMap<NodeId, u32>>,
