@@ -5,5 +5,6 @@
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> std::process::ExitCode {
+    kontiki_limits::allocator::tune();
     kontiki::cli::run()
 }

@@ -94,6 +94,27 @@ tests:
           - { labels: '{alertname="KontikiDiskLow",instance="n2"}', value: 1 }
           - { labels: '{alertname="KontikiStateDiverged",instance="n3"}', value: 1 }
 
+  - name: objects that outgrow the memory are reported before they are refused
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_memory_objects_bytes{job="kontiki",instance="n1"}', values: 0+1x105 99x30 }
+      - { series: 'kontiki_memory_objects_budget_bytes{job="kontiki",instance="n1"}', values: 100x136 }
+      - { series: 'kontiki_memory_refused_writes_total{job="kontiki",instance="n1"}', values: 0x100 0+1x12 12x22 }
+    promql_expr_test:
+      - { expr: 'ALERTS', eval_time: 69m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 76m
+        exp_samples: [{ labels: '{alertname="KontikiMemoryFillsUp"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 100m
+        exp_samples: [{ labels: '{alertname="KontikiMemoryFull"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 108m
+        exp_samples: [{ labels: '{alertname="KontikiMemoryFull"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 130m
+        exp_samples: [{ labels: '{alertname="KontikiMemoryFillsUp"}', value: 1 }]
+
   - name: slow disks are reported
     interval: 1m
     input_series:

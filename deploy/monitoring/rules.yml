@@ -134,6 +134,33 @@ groups:
           description: >-
             The disk is too slow to flush and compact what is written to the database "{{ $labels.database }}".
 
+  - name: kontiki-memory
+    rules:
+      - alert: KontikiMemoryFillsUp
+        # All replicas report the budget of the smallest.
+        expr: >-
+          max by (job) (kontiki_memory_objects_bytes{job="kontiki"} / kontiki_memory_objects_budget_bytes{job="kontiki"})
+          >= 0.7 < 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Objects take {{ $value | humanizePercentage }} of the memory that the smallest replica has for them
+          description: >-
+            At 100%, creates are refused. `kontiki status` names the replica. Delete objects, or restart it with a higher
+            memory limit. See docs/memory.md.
+
+      - alert: KontikiMemoryFull
+        # Expiring events keep a full state around its budget, so refusals count too.
+        expr: >-
+          max by (job) (kontiki_memory_objects_bytes{job="kontiki"} / kontiki_memory_objects_budget_bytes{job="kontiki"})
+          >= 1 or sum by (job) (increase(kontiki_memory_refused_writes_total{job="kontiki"}[10m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: The smallest replica has no memory for more objects
+          description: >-
+            Creates are refused. Reads, deletes and leases work. `kontiki status` names the replica. Delete objects, or
+            restart it with a higher memory limit. See docs/memory.md.
+
   - name: kontiki-certificates
     rules:
       - alert: KontikiCertificateExpires

@@ -14,8 +14,6 @@ use super::metrics::AUDITED;
 use super::webhook::Receiver;
 use crate::config::{AuditDelivery, AuditMode};
 
-/// Maximum size of all events in a queue, in bytes.
-const MAX_QUEUED_BYTES: usize = 256 << 20;
 /// Maximum number of events that are written at once, if the mode doesn't limit it.
 const MAX_WRITTEN_EVENTS: usize = 1000;
 /// Maximum number of batches that are sent to a webhook at the same time.
@@ -36,6 +34,7 @@ pub struct Queue {
     mode: AuditMode,
     entries: mpsc::Sender<Entry>,
     room: Arc<Semaphore>,
+    max_bytes: usize,
     runtime: Handle,
 }
 
@@ -48,15 +47,15 @@ pub enum Wait {
 }
 
 impl Queue {
-    /// Returns a queue and its receiving end.
-    pub fn new(plugin: &'static str, delivery: &AuditDelivery) -> (Queue, mpsc::Receiver<Entry>) {
+    /// Returns a queue and its receiving end. `max_bytes` limits the size of all events in it.
+    pub fn new(plugin: &'static str, delivery: &AuditDelivery, max_bytes: usize) -> (Queue, mpsc::Receiver<Entry>) {
         let (entries, receiver) = mpsc::channel(delivery.buffer_events.max(1));
-        let room = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
-        (Queue { plugin, mode: delivery.mode, entries, room, runtime: Handle::current() }, receiver)
+        let room = Arc::new(Semaphore::new(max_bytes));
+        (Queue { plugin, mode: delivery.mode, entries, room, max_bytes, runtime: Handle::current() }, receiver)
     }
 
-    fn bytes(text: &Bytes) -> u32 {
-        text.len().min(MAX_QUEUED_BYTES) as u32
+    fn bytes(&self, text: &Bytes) -> u32 {
+        text.len().min(self.max_bytes) as u32
     }
 
     /// Sends an event. Returns false if the mode requires that the request fails, because the event is lost.
@@ -70,7 +69,7 @@ impl Queue {
             true => Some(oneshot::channel()).unzip(),
             false => (None, None),
         };
-        let Ok(room) = self.room.clone().acquire_many_owned(Queue::bytes(&text)).await else { return !is_strict };
+        let Ok(room) = self.room.clone().acquire_many_owned(self.bytes(&text)).await else { return !is_strict };
         if self.entries.send(Entry { text, written, _room: room }).await.is_err() {
             AUDITED.lost(self.plugin, 1);
             return !is_strict;
@@ -94,7 +93,7 @@ impl Queue {
 
     /// Returns the event if the queue is full.
     fn try_send(&self, text: Bytes) -> Result<(), Bytes> {
-        match self.room.clone().try_acquire_many_owned(Queue::bytes(&text)) {
+        match self.room.clone().try_acquire_many_owned(self.bytes(&text)) {
             Ok(room) => {
                 let sent = self.entries.try_send(Entry { text, written: None, _room: room });
                 sent.map_err(|error| error.into_inner().text)
@@ -254,7 +253,7 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let delivery = delivery(AuditMode::Blocking, 10);
-        let (queue, entries) = Queue::new("log", &delivery);
+        let (queue, entries) = Queue::new("log", &delivery, crate::DEFAULT_QUEUE_BYTES);
         for event in ["a", "b"] {
             assert!(queue.send(event.into(), Wait::Queued).await);
         }
@@ -272,7 +271,7 @@ pub(super) mod tests {
             [(AuditMode::Batch, true), (AuditMode::Blocking, true), (AuditMode::BlockingStrict, false)]
         {
             let delivery = delivery(mode, 1);
-            let (queue, entries) = Queue::new("log", &delivery);
+            let (queue, entries) = Queue::new("log", &delivery, crate::DEFAULT_QUEUE_BYTES);
             // Writing to this device fails as if the disk were full.
             let full = log(std::path::Path::new("/dev/full"), &delivery);
             let stopping = CancellationToken::new();
@@ -285,7 +284,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn full_queue_loses_events_in_batch_mode() {
-        let (queue, mut entries) = Queue::new("log", &delivery(AuditMode::Batch, 2));
+        let (queue, mut entries) = Queue::new("log", &delivery(AuditMode::Batch, 2), crate::DEFAULT_QUEUE_BYTES);
         for event in ["a", "b", "c"] {
             assert!(queue.send(event.into(), Wait::Written).await);
         }
@@ -296,7 +295,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn full_queue_delays_events_in_blocking_mode() {
-        let (queue, mut entries) = Queue::new("log", &delivery(AuditMode::Blocking, 1));
+        let (queue, mut entries) = Queue::new("log", &delivery(AuditMode::Blocking, 1), crate::DEFAULT_QUEUE_BYTES);
         ["a", "b", "c"].into_iter().for_each(|event| queue.send_unattended(event.into()));
         for expected in ["a", "b", "c"] {
             let received = tokio::time::timeout(Duration::from_secs(10), entries.recv()).await;

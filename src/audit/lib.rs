@@ -67,6 +67,9 @@ struct Sink {
     truncation: Option<AuditTruncation>,
 }
 
+/// The limit of each queue if the caller names none.
+const DEFAULT_QUEUE_BYTES: usize = 256 << 20;
+
 /// A request whose audit begins.
 pub struct Received<'a> {
     pub head: &'a Parts,
@@ -80,8 +83,12 @@ pub struct Received<'a> {
 }
 
 impl Audit {
-    /// Must be called within the runtime that does the server's I/O.
-    pub fn through(egress: &Egress, config: &config::Audit) -> std::result::Result<Audit, ConfigError> {
+    /// Must be called within the runtime that does the server's I/O. `queue_bytes` limits the queue of each backend.
+    pub fn through(
+        egress: &Egress,
+        config: &config::Audit,
+        queue_bytes: usize,
+    ) -> std::result::Result<Audit, ConfigError> {
         let mut audit = Audit {
             policy: None,
             sinks: Arc::default(),
@@ -93,7 +100,7 @@ impl Audit {
         audit.policy = Some(follow_policy(path, &audit.stopping)?);
         let mut sinks = Vec::new();
         let sink = |plugin, delivery: &AuditDelivery, format| {
-            let (queue, entries) = Queue::new(plugin, delivery);
+            let (queue, entries) = Queue::new(plugin, delivery, queue_bytes);
             (Sink { queue, format, truncation: delivery.truncation }, entries)
         };
         if let Some(log) = &config.log {
@@ -123,7 +130,7 @@ impl Audit {
 
     #[doc(hidden)]
     pub fn start(config: &config::Audit) -> std::result::Result<Audit, ConfigError> {
-        Audit::through(&EGRESS, config)
+        Audit::through(&EGRESS, config, DEFAULT_QUEUE_BYTES)
     }
 
     /// Begins the record of a request. If nothing is recorded, the trail ignores everything.
@@ -243,7 +250,7 @@ mod tests {
     #[tokio::test]
     async fn last_events_of_disconnected_clients_are_sent() {
         let delivery = delivery(AuditMode::Blocking, 1);
-        let (queue, mut entries) = Queue::new("log", &delivery);
+        let (queue, mut entries) = Queue::new("log", &delivery, crate::DEFAULT_QUEUE_BYTES);
         let sinks = Arc::new(vec![Sink { queue, format: AuditFormat::Json, truncation: None }]);
         let events = ["a", "b", "c"].map(|event| vec![Some(Bytes::from(event))]);
         // The queue has room for one event. The request ends before there is more.

@@ -470,7 +470,7 @@ mod tests {
 
     /// Begins the record of a request. Returns its events, too.
     fn begin(level: Level, uri: &str, max_event_bytes: usize) -> (Trail, mpsc::Receiver<Entry>) {
-        let (queue, events) = Queue::new("log", &delivery(AuditMode::Batch, 10));
+        let (queue, events) = Queue::new("log", &delivery(AuditMode::Batch, 10), crate::DEFAULT_QUEUE_BYTES);
         let truncation = Some(AuditTruncation { max_event_bytes, max_batch_bytes: max_event_bytes });
         let sinks = Arc::new(vec![Sink { queue, format: AuditFormat::Json, truncation }]);
         let (head, ()) = http::Request::post(uri).body(()).unwrap().into_parts();

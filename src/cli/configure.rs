@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use kontiki_api::features::{self, Gates};
+use kontiki_limits::MemoryLimit;
 use kontiki_store::backup::Location;
 use kontiki_store::backup::cipher::Key;
 
@@ -38,6 +39,7 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
     }
     let settings = settings(&flags)?;
     let kubelets = kubelets(&flags);
+    let memory_limit = flags.memory_limit.unwrap_or_else(MemoryLimit::of_process);
     Ok(Config {
         // `kontiki serve` adds them.
         flags: BTreeMap::new(),
@@ -45,7 +47,11 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
         settings,
         name: flags.name,
         data_dir: flags.data_dir,
-        storage_memory_budget: flags.storage_memory_budget,
+        memory_limit,
+        storage_memory_budget: match flags.storage_memory_budget {
+            0 => memory_limit.database(),
+            bytes => bytes,
+        },
         encryption_file: non_empty(flags.encryption_provider_config),
         cluster,
         join,
@@ -356,6 +362,7 @@ mod tests {
             ("--peer-hint b:1", "--peer-hint", "set --peer-address"),
             ("--service-cluster-ip-range 10.0.0.0/30", "--service-cluster-ip-range", "larger"),
             ("--storage-memory-budget 1Mi", "--storage-memory-budget", "48Mi"),
+            ("--memory-limit 96", "--memory-limit", "at least 96M"),
             ("--event-ttl 1", "--event-ttl", "1h30m"),
             ("--service-node-port-range 5-1", "--service-node-port-range", "30000-32767"),
             ("--tls-cert-file x", "--tls-private-key-file", "provided"),

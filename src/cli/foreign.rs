@@ -46,7 +46,7 @@ const IGNORED: &[(&str, Syntax, &str)] = &[
     ("stderrthreshold", Value, "logs go to stderr"),
     ("storage-initialization-timeout", Value, "requests wait until the replica is ready"),
     ("storage-media-type", Value, "objects are stored as JSON"),
-    ("target-ram-mb", Value, "use --storage-memory-budget"),
+    ("target-ram-mb", Value, "use --memory-limit"),
     ("vmodule", Value, "use RUST_LOG to set the log level of a module"),
     ("watch-cache", Switch, "there is no watch cache: every replica holds the state in memory"),
     ("watch-cache-sizes", Value, "there is no watch cache: every replica holds the state in memory"),

@@ -11,6 +11,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args};
 use ipnet::IpNet;
 use kontiki_api::quantity::Quantity;
+use kontiki_limits::sizing::{MIN_LIMIT_BYTES, MemoryLimit};
 use kontiki_outgoing::credentials::join_token::Token;
 
 use super::audit_flags::AuditFlags;
@@ -68,9 +69,13 @@ pub struct ServeFlags {
     #[arg(long, requires = "join", help_heading = REPLICA)]
     pub learner: bool,
 
+    /// Memory from which this replica derives its budgets for objects, caches and buffers. Default: the limit of its
+    /// cgroup, or the memory of the machine
+    #[arg(long, value_name = "bytes", value_parser = memory_limit, help_heading = REPLICA)]
+    pub memory_limit: Option<MemoryLimit>,
     /// Memory for the caches and write buffers of the database. Objects and their history are kept in memory in
-    /// addition to this
-    #[arg(long, value_name = "bytes", default_value = "48Mi", value_parser = bytes, help_heading = REPLICA)]
+    /// addition to this. auto means 1/16 of the memory limit, from 8Mi to 48Mi
+    #[arg(long, value_name = "bytes", default_value = "auto", value_parser = storage_budget, help_heading = REPLICA)]
     pub storage_memory_budget: usize,
     /// File with an EncryptionConfiguration: which resources are encrypted on disk, and with which keys. It is reloaded when it
     /// changes
@@ -313,11 +318,19 @@ fn streams(text: &str) -> Result<u32, std::num::ParseIntError> {
     Ok(if streams > 0 { u32::try_from(streams).unwrap_or(u32::MAX) } else { 100 })
 }
 
-fn bytes(text: &str) -> Result<usize, String> {
-    let bytes = Quantity::parse(text).ok().and_then(|quantity| usize::try_from(quantity.value()).ok());
-    bytes
-        .filter(|bytes| *bytes >= 8 << 20)
-        .ok_or_else(|| "expected an amount of memory like 48Mi, at least 8Mi".to_owned())
+fn bytes(text: &str) -> Option<usize> {
+    usize::try_from(Quantity::parse(text).ok()?.value()).ok()
+}
+
+/// Takes 0 for `auto`.
+fn storage_budget(text: &str) -> Result<usize, &'static str> {
+    let bytes = if text == "auto" { Some(0) } else { bytes(text).filter(|bytes| *bytes >= 8 << 20) };
+    bytes.ok_or("expected auto or an amount of memory like 48Mi, at least 8Mi")
+}
+
+fn memory_limit(text: &str) -> Result<MemoryLimit, &'static str> {
+    let bytes = bytes(text).map(|bytes| bytes as u64).filter(|bytes| *bytes >= MIN_LIMIT_BYTES);
+    bytes.map(MemoryLimit).ok_or("expected an amount of memory like 512Mi, at least 96M")
 }
 
 fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
@@ -376,7 +389,7 @@ pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow:
 }
 
 pub fn start(config: Config) -> anyhow::Result<()> {
-    let runtimes = Runtimes::start(config.cluster.peer_address.is_some())?;
+    let runtimes = Runtimes::within(config.memory_limit, config.cluster.peer_address.is_some())?;
     runtimes.threads.serving.runtime().block_on(replica::run(config, runtimes.threads.clone()))
 }
 

@@ -5,6 +5,7 @@ mod tolerance;
 
 use clap::Args;
 use kontiki_api::object::Fields;
+use kontiki_store::quota::{Pressure, Usage};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -48,6 +49,9 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
             print!("{}{}", table(&answer), timing(&answer));
             let level = answer.int_at(&["featureLevel"]).unwrap_or(0);
             println!("\nFeature level {level}: the newest format that all replicas support");
+            if let Some(usage) = answer.at(&["memory"]).map(Usage::deserialize).transpose()? {
+                println!("{}: {usage}", if usage.pressure() == Pressure::Low { "Memory" } else { "\nWarning" });
+            }
             let differences = answer.list_at(&["settingDifferences"]);
             if !differences.is_empty() {
                 println!("\nThe members differ in settings that must agree:");

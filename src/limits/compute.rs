@@ -38,8 +38,6 @@ pub const MANY: usize = 100;
 const NICENESS: i32 = 5;
 /// More than one, so that long-running work of one user leaves threads to other users.
 const THREADS_PER_CORE: usize = 4;
-/// Limit on the memory of decoded objects at a time, in bytes for every two cores. A request needs up to three copies.
-const DECODED_BYTES_PER_TWO_CORES: usize = 64 << 20;
 
 /// CPU time after which a decision counts as lengthy. It holds up a thread that also serves connections.
 const LENGTHY: Duration = Duration::from_millis(5);
@@ -63,8 +61,9 @@ thread_local! {
 }
 
 impl Pool {
-    /// Starts the threads for a machine with this many cores. They end with the runtime.
-    pub fn start(cores: usize) -> io::Result<(Pool, Runtime)> {
+    /// Starts the threads for a machine with this many cores. They end with the runtime. `decoded_bytes` limits the decoded
+    /// objects at a time. A request needs up to three copies of them.
+    pub fn start(cores: usize, decoded_bytes: usize) -> io::Result<(Pool, Runtime)> {
         // The threads exist before the pool that they enter.
         let started = Arc::new(OnceLock::<Pool>::new());
         let own = started.clone();
@@ -76,7 +75,7 @@ impl Pool {
             own.wait().enter();
         });
         let runtime = runtime.build()?;
-        let kilobytes = (DECODED_BYTES_PER_TWO_CORES >> 10) * cores.div_ceil(2);
+        let kilobytes = decoded_bytes >> 10;
         let pool = Pool(Arc::new(Shared {
             scheduler: Scheduler::new(runtime.handle().clone(), THREADS_PER_CORE * cores / 2),
             memory: Budget::per_owner(kilobytes / 2).with_total(kilobytes),
@@ -226,14 +225,16 @@ mod tests {
 
     use super::*;
 
+    const DECODED_BYTES: usize = 64 << 20;
+
     /// The memory that one user can have.
-    const HALF: usize = DECODED_BYTES_PER_TWO_CORES / 2;
+    const HALF: usize = DECODED_BYTES / 2;
 
     /// A pool for two cores, which the thread of the test has entered.
     struct Entered(Option<Runtime>);
 
     fn enter() -> Entered {
-        let (pool, runtime) = Pool::start(2).unwrap();
+        let (pool, runtime) = Pool::start(2, DECODED_BYTES).unwrap();
         pool.enter();
         Entered(Some(runtime))
     }

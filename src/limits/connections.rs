@@ -26,6 +26,7 @@ use crate::memory::{Account, Charge, Memory};
 use crate::metrics::METRICS;
 use crate::owner::Owner;
 use crate::scheduler::{self, Scheduler};
+use crate::sizing::MemoryLimit;
 
 // The names and paths of the first release.
 #[doc(hidden)]
@@ -34,8 +35,6 @@ pub use {
     crate::memory::{Charge as Kept, Kind},
 };
 
-/// The maximum number of connections, independent of the limit of file descriptors.
-const MAX_CONNECTIONS: usize = 16_384;
 /// Reserved for connections from this machine, so that a kubelet can always probe its server.
 const RESERVED_LOCAL: usize = 64;
 /// At most 1/N of the connections may be unauthenticated.
@@ -129,7 +128,12 @@ pub struct InFlight(Arc<Connection>);
 impl Connections {
     /// `descriptors` is the number of file descriptors for clients.
     pub fn new(descriptors: usize, listener: Scheduler, serving: Scheduler) -> Connections {
-        let limit = (descriptors.saturating_sub(RESERVED_LOCAL) * 15 / 16).min(MAX_CONNECTIONS);
+        Connections::within(MemoryLimit::NONE, descriptors, listener, serving)
+    }
+
+    /// [`Connections::new`] with the budgets of a memory limit.
+    pub fn within(memory: MemoryLimit, descriptors: usize, listener: Scheduler, serving: Scheduler) -> Connections {
+        let limit = (descriptors.saturating_sub(RESERVED_LOCAL) * 15 / 16).min(memory.connections());
         // The remaining sockets are for closing connections.
         let max_sockets = limit + limit / 15 + RESERVED_LOCAL;
         Connections(Arc::new(Shared {
@@ -140,7 +144,7 @@ impl Connections {
             listener,
             serving,
             began: Instant::now(),
-            memory: Arc::new(Memory::new()),
+            memory: Arc::new(Memory::new(memory.clients())),
             long_lines: Arc::new(Semaphore::new(MAX_LONG_LINES)),
         }))
     }

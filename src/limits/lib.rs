@@ -3,9 +3,13 @@
 //! Work is charged to an [`Owner`]. A [`Budget`] limits how much of a resource an owner holds, and makes it wait for more.
 //! Two limits are no budgets: `memory` counts bytes that are allocated already, and `long_running` refuses requests, which
 //! must never happen because two users share a bucket.
+//!
+//! The sizes of all budgets follow from the [`MemoryLimit`] of the process.
 
+pub mod allocator;
 pub mod body;
 pub mod budget;
+pub mod cgroup;
 pub mod compute;
 pub mod connections;
 pub mod descriptors;
@@ -14,8 +18,10 @@ pub mod memory;
 pub mod metrics;
 pub mod owner;
 pub mod scheduler;
+pub mod sizing;
 pub mod window;
 pub mod woken;
 
 pub use budget::Budget;
 pub use owner::Owner;
+pub use sizing::MemoryLimit;

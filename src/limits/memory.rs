@@ -14,10 +14,6 @@ use tokio::sync::Notify;
 use crate::metrics::METRICS;
 use crate::owner::{ByOwner, Owner};
 
-/// The limit in bytes for all clients. A single client gets half of it.
-const MAX_CLIENT_BYTES: usize = 256 << 20;
-/// Above this, memory is short: an owner may be out of room.
-const SHORT_BYTES: usize = MAX_CLIENT_BYTES / 2;
 /// The number of byte counters of owners.
 const BUCKETS: usize = 4096;
 /// The longest time between two looks of a connection that waits for room.
@@ -31,6 +27,8 @@ pub enum Kind {
 
 /// The memory of all clients.
 pub(crate) struct Memory {
+    /// In bytes. A single client gets half of it. Above that half, memory is short: an owner may be out of room.
+    limit: usize,
     used: AtomicUsize,
     by_owner: ByOwner<AtomicUsize>,
     freed: Notify,
@@ -57,8 +55,9 @@ pub struct Charge {
 }
 
 impl Memory {
-    pub fn new() -> Memory {
+    pub fn new(limit: usize) -> Memory {
         Memory {
+            limit,
             used: AtomicUsize::new(0),
             by_owner: ByOwner::with_buckets(BUCKETS, AtomicUsize::default),
             freed: Notify::new(),
@@ -72,7 +71,7 @@ impl Memory {
 
     /// The bytes that have to be freed until memory is no longer short.
     pub fn excess(&self) -> usize {
-        self.used().saturating_sub(SHORT_BYTES)
+        self.used().saturating_sub(self.limit / 2)
     }
 }
 
@@ -90,7 +89,7 @@ impl Account {
     }
 
     pub fn has_room(&self, owner: Owner) -> bool {
-        self.memory.by_owner.of(owner).load(Relaxed) <= MAX_CLIENT_BYTES.saturating_sub(self.memory.used())
+        self.memory.by_owner.of(owner).load(Relaxed) <= self.memory.limit.saturating_sub(self.memory.used())
     }
 
     /// Waits for room. The owner of a connection can change meanwhile.
@@ -146,7 +145,7 @@ impl Drop for Charge {
             unread.fetch_sub(self.bytes, Relaxed);
             read.fetch_add(self.bytes, Relaxed);
         }
-        let was_short = memory.used.fetch_sub(self.bytes, Relaxed) > SHORT_BYTES;
+        let was_short = memory.used.fetch_sub(self.bytes, Relaxed) > memory.limit / 2;
         memory.by_owner.of(self.owner).fetch_sub(self.bytes, Relaxed);
         memory.gauges[self.kind as usize].sub(self.bytes as i64);
         if was_short {
@@ -172,9 +171,9 @@ mod tests {
 
     #[tokio::test]
     async fn client_memory_is_limited_to_the_free_half() {
-        let (greedy, other, memory) = (Owner(1), Owner(2), Arc::new(Memory::new()));
+        let (greedy, other, memory) = (Owner(1), Owner(2), Arc::new(Memory::new(1000)));
         let account = Arc::new(Account::new(memory.clone()));
-        let half = account.charge(greedy, Kind::Response, MAX_CLIENT_BYTES / 2);
+        let half = account.charge(greedy, Kind::Response, 500);
         assert!(account.has_room(greedy));
         let more = account.charge(greedy, Kind::Request, 1);
         assert!(!account.has_room(greedy) && account.has_room(other));

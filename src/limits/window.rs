@@ -11,11 +11,10 @@ use tokio::time::{Instant, sleep};
 use crate::budget::{Budget, Permit};
 use crate::metrics::METRICS;
 use crate::owner::Owner;
+use crate::sizing::MemoryLimit;
 
 /// Enough for 250 pods. A larger transaction takes the whole window.
 const WINDOW_BYTES: usize = 1 << 20;
-/// The limit for the transactions of one owner that wait for the window.
-const MAX_WAITING_BYTES: usize = 64 << 20;
 /// A transaction that took longer has waited for something other than its size, such as an election.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
@@ -35,11 +34,15 @@ pub struct Reservation {
 
 impl Default for Windows {
     fn default() -> Windows {
-        Windows { proposed: Budget::per_owner(WINDOW_BYTES), waiting: Budget::per_owner(MAX_WAITING_BYTES) }
+        Windows::within(MemoryLimit::NONE)
     }
 }
 
 impl Windows {
+    pub fn within(memory: MemoryLimit) -> Windows {
+        Windows { proposed: Budget::per_owner(WINDOW_BYTES), waiting: Budget::per_owner(memory.waiting_writes()) }
+    }
+
     /// Waits until the transaction fits into the window of its owner. Returns `None` if too many bytes are waiting.
     pub async fn reserve(&self, owner: Owner, transaction: &Transaction) -> Option<Reservation> {
         let sizes = transaction.writes.iter().map(|write| match write {
@@ -102,7 +105,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_bytes_are_limited() {
         let windows = Windows::default();
-        let (owner, half) = (Owner(3), put(MAX_WAITING_BYTES / 2));
+        let (owner, half) = (Owner(3), put(MemoryLimit::NONE.waiting_writes() / 2));
         let _running = windows.reserve(owner, &half).await;
         let mut waiting = Box::pin(windows.reserve(owner, &half));
         assert!((&mut waiting).now_or_never().is_none());

@@ -252,6 +252,7 @@ async fn add(config: &Config, join: &Join, joining: &Joining) -> anyhow::Result<
         name: config.name.clone(),
         peer_address: config.cluster.peer_address.clone().unwrap_or_default(),
         incarnation: joining.incarnation,
+        memory_limit: Some(config.memory_limit.0),
     };
     ask(join, Some(&request), JOIN_TIMEOUT).await
 }

@@ -1,17 +1,21 @@
-//! Keeps what is written down about a running replica current: its settings in the store, its notes, and its record among
+//! Keeps what is written down about a running replica current: its settings and its memory limit in the store, its notes, and its record among
 //! the credentials.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_raft::Replica;
 use kontiki_storage::Outcome;
 use kontiki_store::Proposer;
+use kontiki_store::quota::Quota;
 use tokio::time::{Instant, sleep};
 
+use super::memory::Monitor;
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::settings::InForce;
+use crate::resources::Context;
 use crate::server::config::Config;
 use crate::server::settings::{Difference, Published, shown};
 
@@ -23,6 +27,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Keeper {
     replica: Replica,
     proposer: Proposer,
+    quota: Arc<Quota>,
+    memory: Monitor,
     config: Config,
     in_force: InForce,
     notes: Notes,
@@ -36,14 +42,16 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    pub fn new(proposer: Proposer, config: Config, in_force: InForce, notes: Notes) -> Keeper {
-        let replica = proposer.replica.clone();
+    pub fn new(context: &Context, config: Config, in_force: InForce, notes: Notes) -> Keeper {
+        let replica = context.replica.clone();
         let former_addresses = MemberRecord::former_addresses(&MemberRecord::all(&config), replica.cluster());
         let (failures, differences) = Default::default();
         let alone_in = MemberRecord::alone_in(&config);
         Keeper {
             replica,
-            proposer,
+            proposer: context.proposer.clone(),
+            quota: context.quota.clone(),
+            memory: Monitor::default(),
             config,
             in_force,
             notes,
@@ -76,7 +84,8 @@ impl Keeper {
         {
             tracing::warn!(%error, "failed to publish the settings of this replica");
         }
-        let (_, differences) = Published::of(&self.replica);
+        let (published, differences) = Published::of(&self.replica);
+        self.memory.check(&self.replica, self.config.memory_limit, &published, &self.quota);
         for difference in differences.iter().filter(|difference| !self.differences.contains(difference)) {
             tracing::warn!("the members differ in a setting that must agree: {difference}");
         }
@@ -87,7 +96,8 @@ impl Keeper {
         let (replica, deadline) = (&self.replica, Instant::now() + WRITE_TIMEOUT);
         let change = |view: &kontiki_storage::View| {
             let before = Published::read(view);
-            let after = before.with(replica.cluster(), replica.id(), self.in_force.values(), &replica.members());
+            let mut after = before.with(replica.cluster(), replica.id(), self.in_force.values(), &replica.members());
+            after.memory_limits.insert(replica.id(), self.config.memory_limit.0);
             (before != after).then_some((before, after))
         };
         while change(&replica.store().view()).is_some() {

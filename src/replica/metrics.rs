@@ -7,4 +7,5 @@ pub fn register() {
     LazyLock::force(&crate::resources::metrics::METRICS);
     LazyLock::force(&kontiki_auth::metrics::METRICS);
     LazyLock::force(&kontiki_limits::metrics::METRICS);
+    LazyLock::force(&kontiki_store::quota::METRICS);
 }

@@ -9,6 +9,7 @@ pub mod join;
 mod keeper;
 mod kubeadm;
 pub mod loops;
+mod memory;
 pub mod metrics;
 pub mod pki;
 mod records;
@@ -39,13 +40,15 @@ use kontiki_base::traces;
 use kontiki_limits::compute::Pool;
 use kontiki_limits::connections::Connections;
 use kontiki_limits::descriptors::{Descriptors, raise_limit};
-use kontiki_limits::long_running::{LongRunning, MAX_WATCHES_OF_SINGLE_USER};
+use kontiki_limits::long_running::LongRunning;
 use kontiki_limits::scheduler::Scheduler;
+use kontiki_limits::window::Windows;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::egress::Egress;
 use kontiki_raft::{BarrierError, Replica, StartError, TransferError, lock};
 use kontiki_store::Proposer;
+use kontiki_store::quota::Quota;
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
 use tokio::net::TcpListener;
@@ -54,11 +57,11 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::proxy::Backends;
-use crate::resources::Context;
 use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
 use crate::resources::index::Indexes;
 use crate::resources::registry::Types;
+use crate::resources::{Context, versions};
 use crate::server::aggregator::Aggregator;
 use crate::server::browsers::BrowserHeaders;
 use crate::server::config::{Config, ConfigError};
@@ -95,6 +98,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     }
     let mut signals = StopSignals::listen()?;
     let descriptors = divide_descriptors();
+    memory::log_limit(&config);
     let _lock = lock(&config.data_dir).map_err(|error| no_directory(&config, error))?;
     let identity = start_telemetry(&config)?;
     // The next start continues an interrupted one.
@@ -121,10 +125,11 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     if let Some(file) = authorization_file {
         follow_authorization(&server, &config, file);
     }
-    let connections = Connections::new(descriptors.clients, threads.listener.clone(), threads.serving);
+    let connections =
+        Connections::within(config.memory_limit, descriptors.clients, threads.listener.clone(), threads.serving);
     accept(&server, &egress, &config, listener, tls, &threads.listener, &connections)?;
 
-    let keeper = Keeper::new(server.context.proposer.clone(), config.clone(), in_force, notes);
+    let keeper = Keeper::new(&server.context, config.clone(), in_force, notes);
     let stopped = tokio::select! {
         Err(error) = get_ready(&server, &config, &pki, &identity, joining, keeper) => Err(error),
         reason = replica.failed() => Err(anyhow::anyhow!("the replicated store has failed: {reason}")),
@@ -197,14 +202,18 @@ fn assemble(
     let start_nodes =
         move || NodeAuthorizer::follow_with(&store, &until, bootstrap::rules_with("system:node", gates), gates);
     let serving = stopping.child_token();
+    let memory = config.memory_limit;
+    versions::limit_cache(memory.encoded_objects());
     let context = Arc::new(Context {
         replica: replica.clone(),
-        proposer: Proposer::new(replica.clone(), Arc::default()),
+        proposer: Proposer::new(replica.clone(), Arc::new(Windows::within(memory))),
+        memory_limit: memory,
+        quota: Arc::new(Quota::new(replica.clone(), memory)),
         allow_privileged: config.allow_privileged,
         feeds: Feeds::new(replica.store().clone()),
-        indexes: Indexes::new(replica.store().clone()),
+        indexes: Indexes::new(replica.store().clone(), memory.index_entries()),
         types: Types::follow_with(&config.settings, replica.store(), stopping),
-        watches: LongRunning::new(MAX_WATCHES_OF_SINGLE_USER),
+        watches: LongRunning::new(memory.watches_of_a_user()),
         settings: config.settings.clone(),
         authenticator,
         authorizer: Authorizer::through(&egress, &config.authorization, &authorization, rbac.clone(), start_nodes)?,
@@ -225,7 +234,7 @@ fn assemble(
     Ok(Arc::new(Server {
         aggregator: Aggregator::new(context.clone(), front_proxy, stopping),
         context,
-        openapi: OpenApi::new(config.settings.gates),
+        openapi: OpenApi::with_caches(config.settings.gates, memory.openapi()),
         making_openapi: Default::default(),
         address: config.advertise.to_string(),
         shared_pki: pki.cluster.dir.clone(),

@@ -100,7 +100,7 @@ impl Prepared {
         let authorization_file = config.authorization.file.as_deref().map(authorization_config::file);
         let authorization = authorization_file.as_ref().map(File::content).transpose()?.unwrap_or_default();
         let authorizers = watch::Sender::new(settings::authorizers(&config.authorization, &authorization)?);
-        let admission = Plugins::new(&config.admission)?;
+        let admission = Plugins::new(&config.admission)?.with_params_cache(config.memory_limit.policy_params());
         let providers = config.encryption_file.as_deref().map(Providers::read).transpose()?;
         let encrypted = providers.map(|providers| providers.encrypted()).unwrap_or_default();
         let in_force = InForce::new(config, &authenticator, &admission, authorizers.subscribe(), encrypted);
@@ -129,7 +129,7 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     notes.inherited = settings::inherit(&mut config, offered.unwrap_or(&notes.inherited));
     let mut prepared = Prepared::new(&config, &egress).await?;
     offered.map(|cluster| prepared.in_force.check(cluster)).transpose()?;
-    let audit = Audit::through(&egress, &config.audit)?;
+    let audit = Audit::through(&egress, &config.audit, config.memory_limit.audit_events())?;
     let listener = bind(config.listen, threads)?;
     // Raft binds this address itself, but only after the cluster has added the replica.
     if let Some(address) = addresses::peer_listen(&config.cluster) {
@@ -177,6 +177,7 @@ fn is_just_restored(replica: &Replica) -> bool {
 fn raft_config(config: &Config, pki: &Pki, joining: Option<&Joining>, may: Permission) -> kontiki_raft::Config {
     let mut raft = kontiki_raft::Config::new(&config.name, &config.data_dir);
     raft.storage.memory_budget = config.storage_memory_budget;
+    raft.limits.pending_bytes = config.memory_limit.proposals();
     raft.version = version::OWN.into();
     raft.may_found = may.cluster;
     raft.invitation = joining.and_then(|joining| joining.invitation.clone());

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use kontiki_limits::MemoryLimit;
 use kontiki_limits::compute::Pool;
 use kontiki_limits::scheduler::Scheduler;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -34,8 +35,13 @@ impl Runtimes {
     /// Without peers there are no heartbeats, so Raft shares the serving threads. That saves CPU time.
     /// All threads, and the calling one, send their long work to the same compute pool.
     pub fn start(has_peers: bool) -> io::Result<Runtimes> {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let (compute, compute_runtime) = Pool::start(cores)?;
+        Runtimes::within(MemoryLimit::NONE, has_peers)
+    }
+
+    /// [`Runtimes::start`] with the budgets of a memory limit.
+    pub fn within(memory: MemoryLimit, has_peers: bool) -> io::Result<Runtimes> {
+        let cores = memory.cores();
+        let (compute, compute_runtime) = Pool::start(cores, memory.decoded_objects(cores))?;
         let start = |name: &str, threads: usize| {
             let (mut builder, compute) = (Builder::new_multi_thread(), compute.clone());
             builder.thread_name(name).worker_threads(threads).on_thread_start(move || compute.enter());

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
+use kontiki_base::request::Verb;
 use kontiki_base::traces::Span;
 use kontiki_limits::{Owner, compute};
 use kontiki_outgoing::external::{Decided, Undecided};
 use kontiki_storage::{Condition, Key, Outcome, Record, Revision, Transaction, View, Write};
-use kontiki_store::{TIMED_OUT, rules};
+use kontiki_store::{TIMED_OUT, quota, rules};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -93,6 +94,7 @@ pub async fn commit(
             planned => planned.map(Ok),
         };
         let plan = request.decide(attempt).await?;
+        let plan = plan.and_then(|plan| check_quota(request, &view, &plan).map(|()| plan));
         let writes = plan.as_ref().is_ok_and(|plan| !plan.transaction.writes.is_empty()) && !dry_run;
         if !writes && !fresh {
             let now = request.fresh_view().await?;
@@ -103,13 +105,16 @@ pub async fn commit(
                 continue;
             }
         }
-        let mut plan = plan?;
+        let mut plan = plan.inspect_err(quota::count_refusal)?;
         if !writes {
             return answer(request, plan.reply, plan.unchanged);
         }
         plan.transaction.conditions.extend(preconditions(request, &view));
         drop(std::mem::take(&mut admission));
         let begun = Instant::now();
+        if request.context.quota.must_compact(&view) {
+            Box::pin(request.context.quota.compact(request.deadline)).await;
+        }
         let proposal = Span::begin(request.trace, "propose");
         let (proposer, owner) = (&request.context.proposer, Owner::user(&request.user));
         let outcome = proposer.propose_for(owner, plan.transaction, request.deadline, proposal.trace()).await;
@@ -136,6 +141,13 @@ pub async fn commit(
             }
         }
     }
+}
+
+/// A deletion always passes, although marking an object as deleted makes it larger.
+fn check_quota(request: &Request, view: &View, plan: &Plan) -> Result<()> {
+    let deletes =
+        matches!(request.info.verb, Verb::Delete | Verb::DeleteCollection) || request.info.subresource == "eviction";
+    if deletes { Ok(()) } else { request.context.quota.check(view, &plan.transaction) }
 }
 
 /// Conditions on what every decision depends on: the rules of the cluster, the namespace and its labels, and the

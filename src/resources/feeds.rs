@@ -27,6 +27,8 @@ use crate::resources::waiters::{Waiter, Waiters};
 
 /// How often feeds drop events that the store has compacted.
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
+/// The same while a table is written. A short history is compacted often, and quiet feeds would hold many times its size.
+const BUSY_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A subset of a table's events.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,12 +170,14 @@ async fn run(table: Weak<Table>) {
     let Some(news) = table.upgrade().map(|table| table.store.news(&table.name)) else { return };
     let mut trims = interval_at(Instant::now() + TRIM_INTERVAL, TRIM_INTERVAL);
     let mut must_trim = false;
+    let mut trimmed = (0, Instant::now());
     loop {
         let more = news.next();
         let Some(table) = table.upgrade() else { return };
         table.dispatch();
-        if must_trim {
-            let compacted = table.store.compacted_revision();
+        let compacted = table.store.compacted_revision();
+        if must_trim || compacted > trimmed.0 && trimmed.1.elapsed() >= BUSY_TRIM_INTERVAL {
+            trimmed = (compacted, Instant::now());
             table.index.lock().slots().for_each(|slot| slot.feed.events.write().trim(compacted));
         }
         drop(table);

@@ -62,11 +62,13 @@ use kontiki_auth::{Attributes, Authenticator, Authorizer, Decision, User};
 use kontiki_base::request::seed::Seed;
 use kontiki_base::request::{Accept, Query, RequestInfo, Verb};
 use kontiki_base::traces::Trace;
+use kontiki_limits::MemoryLimit;
 use kontiki_limits::long_running::LongRunning;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::external::{self, Calls, Decided};
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
+use kontiki_store::quota::Quota;
 use kontiki_store::{Proposer, checked_key};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -87,6 +89,8 @@ use crate::resources::versions::Source;
 pub struct Context {
     pub replica: Replica,
     pub proposer: Proposer,
+    pub memory_limit: MemoryLimit,
+    pub quota: Arc<Quota>,
     /// Event feeds for watches.
     pub feeds: Feeds,
     /// Indexes for lists by label or field.

@@ -18,7 +18,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::schema::builtin;
 use kontiki_api::table::{self, Row};
-use kontiki_limits::compute;
+use kontiki_limits::{MemoryLimit, compute};
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_storage::{Event, Record};
 use kontiki_store::decode_stored;
@@ -31,8 +31,6 @@ use crate::resources::convert::Call;
 use crate::resources::metrics::METRICS;
 use crate::resources::{Answer, Object, Request, selection};
 
-/// Maximum size of the cache, in bytes.
-const MAX_CACHED_BYTES: usize = 128 << 20;
 /// Overhead of a cache entry, in bytes.
 const ENTRY_BYTES: usize = 160;
 /// A full cache admits one in this many objects of a list, so that it still follows what clients list.
@@ -196,7 +194,12 @@ impl Slot {
     }
 }
 
-static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(|| Mutex::new(Cache::new(MAX_CACHED_BYTES)));
+static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(|| Mutex::new(Cache::new(MemoryLimit::NONE.encoded_objects())));
+
+/// Sets the size of the cache in bytes.
+pub fn limit_cache(bytes: usize) {
+    CACHE.lock().max_bytes = bytes;
+}
 
 /// Owns the entries that the slots refer to.
 struct Cache {

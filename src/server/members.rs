@@ -13,11 +13,13 @@ use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::time::parse_duration;
 use kontiki_base::request::Query;
+use kontiki_limits::MemoryLimit;
 use kontiki_outgoing::credentials::join_token::{self, Token};
 use kontiki_outgoing::credentials::pki;
 use kontiki_raft::{BarrierError, Invitation, ManageError, Operation, Refusal};
 use kontiki_storage::Outcome;
 use kontiki_store::internal;
+use kontiki_store::quota::{self, Pressure, Usage};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -64,6 +66,9 @@ pub struct Request {
     pub name: String,
     pub peer_address: String,
     pub incarnation: u64,
+    /// In bytes. `None` if the replica holds no objects, or has an earlier release.
+    #[serde(default)]
+    pub memory_limit: Option<u64>,
 }
 
 /// The response to a replica that joins.
@@ -238,7 +243,7 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
         let offer = Offer { cluster, voters, settings: published.agreed, files };
         return Ok(with_type("application/json", serde_json::to_vec(&offer).map_err(ApiError::internal)?.into()));
     }
-    let Request { name, peer_address: address, incarnation } =
+    let Request { name, peer_address: address, incarnation, memory_limit } =
         serde_json::from_slice(&body).map_err(|error| ApiError::bad_request(error.to_string()))?;
     // `kontiki serve` has validated both. Another client could add a member that is unreachable or can't be removed.
     if !is_name(&name) || !is_address(&address) || is_wildcard(&address) {
@@ -251,8 +256,24 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
         );
         return Err(ApiError::new(409, "Conflict", text));
     }
+    if let Some(limit) = memory_limit {
+        prepare_for(server, Usage::new(&view, name.clone(), MemoryLimit(limit))).await?;
+    }
     tracing::info!(name, address, ?token, "a replica is joining");
     manage(server, Operation::Add { name, address, incarnation }).await?;
     let welcome = Welcome { invitation: server.context.replica.invite(incarnation), files };
     Ok(with_type("application/json", serde_json::to_vec(&welcome).map_err(ApiError::internal)?.into()))
+}
+
+/// Makes sure that the state fits into the memory of a replica that joins. It can publish its limit only once it has the state.
+async fn prepare_for(server: &Server, usage: Usage) -> Result<()> {
+    let (replica, limit) = (&server.context.replica, MemoryLimit(usage.limit_bytes));
+    // A full cluster can still replace a member with one of the same size.
+    let is_smallest = limit.0 < server.context.quota.usage(&replica.store().view()).limit_bytes;
+    if is_smallest && usage.pressure() == Pressure::Full {
+        let text = format!("too little memory to join: {}. Start it with a higher memory limit", usage.summary());
+        return Err(ApiError::new(409, "Conflict", text));
+    }
+    let fitted = quota::fit_history(replica, limit, Instant::now() + OPERATION_TIMEOUT).await;
+    fitted.map_err(|error| ApiError::unavailable(format!("failed to compact the history: {error}")))
 }

@@ -245,9 +245,13 @@ async fn status(server: &Server) -> Response<Body> {
     });
     let mut replicas: Vec<Value> = replicas.collect();
     let timing = server.context.replica.timing();
+    let (published, differences) = Published::of(&server.context.replica);
     for info in server.context.replica.members() {
         if let Some(replica) = replicas.iter_mut().find(|replica| replica.text_at(&["name"]) == info.member.name) {
             replica.set(&["voter"], info.voter);
+            if let Some(limit) = published.memory_limit(&server.context.replica, info.id) {
+                replica.set(&["memoryLimitBytes"], limit.0);
+            }
             if let Some(peer) = timing.peers.get(&info.id) {
                 replica.set(&["timing", "roundTripSeconds"], peer.round_trip.as_secs_f64());
                 replica.set(&["timing", "syncSeconds"], peer.sync.as_secs_f64());
@@ -258,12 +262,12 @@ async fn status(server: &Server) -> Response<Body> {
         }
     }
     replicas.sort_by(|a, b| a.text_at(&["name"]).cmp(b.text_at(&["name"])));
-    let (published, differences) = Published::of(&server.context.replica);
     pretty(&json!({
         "cluster": format!("{:016x}", server.context.replica.cluster()),
         "reportedBy": server.context.replica.name(),
         "replicas": replicas,
         "featureLevel": server.context.replica.status().feature_level,
+        "memory": server.context.quota.usage(&server.context.replica.store().view()),
         "settings": published.agreed,
         "settingDifferences": differences,
     }))

@@ -6,6 +6,7 @@ use std::fmt::{self, Write as _};
 
 use kontiki_api::features::{Gate, Gates, Stage};
 use kontiki_base::metrics::family;
+use kontiki_limits::MemoryLimit;
 use kontiki_raft::{MemberInfo, NodeId, Replica};
 use kontiki_storage::{Condition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,8 @@ pub struct Published {
     pub agreed: Values,
     /// Members with an older release publish nothing, or fewer settings.
     pub members: BTreeMap<NodeId, Values>,
+    /// In bytes. They need not agree: the lowest one limits the state (`kontiki_store::quota`).
+    pub memory_limits: BTreeMap<NodeId, u64>,
 }
 
 /// A setting that some members don't share with the cluster.
@@ -69,7 +72,9 @@ impl Published {
     /// The record with these values of a member, and without former members.
     pub fn with(&self, cluster: u64, own: NodeId, values: Values, members: &[MemberInfo]) -> Published {
         let mut next = Published { cluster, ..self.clone() };
-        next.members.retain(|id, _| self.cluster == cluster && members.iter().any(|member| member.id == *id));
+        let is_member = |id: &NodeId| self.cluster == cluster && members.iter().any(|member| member.id == *id);
+        next.members.retain(|id, _| is_member(id));
+        next.memory_limits.retain(|id, _| is_member(id));
         next.members.insert(own, values.clone());
         for (setting, value) in values {
             let all_agree =
@@ -78,6 +83,11 @@ impl Published {
             next.agreed.insert(setting, kept.unwrap_or(value));
         }
         next
+    }
+
+    /// The limit that a member of the replica's cluster has published.
+    pub fn memory_limit(&self, replica: &Replica, member: NodeId) -> Option<MemoryLimit> {
+        self.memory_limits.get(&member).filter(|_| self.cluster == replica.cluster()).copied().map(MemoryLimit)
     }
 
     /// Writes this record, unless the stored one has changed since `view`.

@@ -31,6 +31,10 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
     if decodes && let Some(memory) = takes_long(&request, width) {
         // The estimate reads the objects, which takes milliseconds if they are large.
         let memory = compute::run(memory).await;
+        if let Err(error) = fits_alone(&request, memory) {
+            let response = respond::answer(&request, Err(error), &connection);
+            return (request, response);
+        }
         // If the client disconnects, the pool still runs the request until it waits for something.
         let open = request.trail.open();
         let work = async move {
@@ -57,6 +61,19 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
         (request, response)
     };
     compute::request(&user, 0, work).await
+}
+
+/// Refuses a write whose decoded objects could exhaust the memory of this replica. Deletions are always tried.
+fn fits_alone(request: &Request, bytes: usize) -> Result<(), ApiError> {
+    let budget = request.context.memory_limit.decoded_write();
+    if bytes <= budget || matches!(request.info.verb, Verb::Delete | Verb::DeleteCollection) {
+        return Ok(());
+    }
+    let (needed, budget, name) = (bytes.div_ceil(1 << 20), budget >> 20, request.context.replica.name());
+    Err(ApiError::too_large(format!(
+        "Request entity too large: decoding it takes {needed} MiB, and replica {name} has {budget} MiB for that. \
+         Restart the replica with a higher memory limit"
+    )))
 }
 
 /// Whether a write takes long. Returns a function that estimates the memory for its objects when they are decoded.

@@ -1,11 +1,12 @@
 //! The replicated store as requests use it: the keys of objects, linearizable views, transactions, and errors as API
 //! errors. `informer` keeps decoded objects current, and `internal` plans the server's own writes. `encryption` has the
-//! keys for data at rest, and `backup` the places and ciphers of snapshots.
+//! keys for data at rest, and `backup` the places and ciphers of snapshots. `quota` keeps the state within memory.
 
 pub mod backup;
 pub mod encryption;
 pub mod informer;
 pub mod internal;
+pub mod quota;
 pub mod rules;
 
 use std::sync::{Arc, LazyLock};

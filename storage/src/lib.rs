@@ -57,4 +57,4 @@ pub use staged::Staged;
 pub use state::{HistoryBound, Witness};
 pub use store::{Stats, Store, TableStats};
 pub use survey::Survey;
-pub use view::View;
+pub use view::{Size, View};

@@ -48,6 +48,9 @@ pub(crate) struct State {
     pub(crate) compacted: Revision,
     /// The sum of the hashes of all records.
     pub(crate) hash: u64,
+    /// The number of all records, and the size of their keys and values.
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
     pub(crate) tables: OrdMap<Key, Arc<Table>>,
     /// The events of all tables.
     pub(crate) history: Arc<History>,
@@ -232,6 +235,8 @@ impl State {
             }
         }
         let added = record.as_ref().map_or(0, |record| record.weight());
+        self.records += u64::from(record.is_some());
+        self.bytes += added;
         let table = self.table_mut(key.table());
         let previous = match record {
             Some(record) => table.rows.insert(key.clone(), record),
@@ -240,6 +245,8 @@ impl State {
         table.bytes += added;
         if let Some(previous) = previous {
             table.bytes -= previous.weight();
+            self.records -= 1;
+            self.bytes -= previous.weight();
             self.hash = self.hash.wrapping_sub(previous.hash());
             let now = self.get(key.as_str()).and_then(|record| record.expires_at);
             if let Some(at) = previous.expires_at.filter(|at| now != Some(*at)) {
@@ -302,6 +309,11 @@ impl State {
     /// Trims the history a little below its bound, so that this is rarely necessary and always fast.
     fn shrink(&mut self, bound: HistoryBound, changes: &mut Changes) {
         let (events, bytes) = (bound.events - bound.events / 128, bound.bytes - bound.bytes / 128);
+        self.compact(self.compaction_to(HistoryBound { events, bytes }), changes);
+    }
+
+    /// The oldest revision after which the history is within a bound.
+    pub(crate) fn compaction_to(&self, HistoryBound { events, bytes }: HistoryBound) -> Revision {
         let (mut left, mut weight) = (self.history.events.len(), self.history_bytes);
         let mut revision = self.compacted;
         for event in self.history.events.iter() {
@@ -312,7 +324,7 @@ impl State {
             weight -= event.weight();
             revision = event.revision;
         }
-        self.compact(revision, changes);
+        revision
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<&Arc<Record>> {

@@ -8,13 +8,23 @@ use crate::event::Event;
 use crate::key::{Key, Revision, table_of};
 use crate::record::Record;
 use crate::rows::Rows;
-use crate::state::{State, Table};
+use crate::state::{HistoryBound, State, Table};
 
 /// An immutable view of the state at one revision. It keeps all its records in memory.
 #[derive(Debug, Clone)]
 pub struct View {
     pub(crate) state: Arc<State>,
     past: Option<Arc<Past>>,
+}
+
+/// What a state holds in memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Size {
+    pub records: u64,
+    /// Their keys and values.
+    pub bytes: u64,
+    /// Superseded records and their events.
+    pub history_bytes: u64,
 }
 
 /// An earlier revision of a state. Tables that have changed since are reconstructed on first access.
@@ -140,6 +150,16 @@ impl View {
             }
             None => self.prefix(prefix).count(),
         }
+    }
+
+    /// Takes constant time. For a view of an earlier revision, it may be that of a later one.
+    pub fn size(&self) -> Size {
+        Size { records: self.state.records, bytes: self.state.bytes, history_bytes: self.state.history_bytes }
+    }
+
+    /// The revision of the compaction that leaves at most this many bytes of history.
+    pub fn compaction_to(&self, bytes: u64) -> Revision {
+        self.state.compaction_to(HistoryBound { events: usize::MAX, bytes })
     }
 
     /// The names of all tables that are not empty.

@@ -173,6 +173,11 @@ impl Plugins {
         })
     }
 
+    /// Limits the cache of the parameters of policies, in bytes.
+    pub fn with_params_cache(self, bytes: usize) -> Plugins {
+        Plugins { params: Params::new(bytes), ..self }
+    }
+
     /// Whether a plugin runs unless it is disabled.
     pub fn is_default(name: &str) -> bool {
         CHAIN.iter().any(|(known, when, _)| *known == name && *when == ByDefault)

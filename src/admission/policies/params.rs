@@ -7,6 +7,7 @@ use kontiki_api::cache::Cache;
 use kontiki_api::codec::{Media, bounds};
 use kontiki_api::discovery::Resource;
 use kontiki_base::metrics::gauge;
+use kontiki_limits::MemoryLimit;
 use kontiki_outgoing::external::Decided;
 use kontiki_storage::{Condition, Key, Record, Revision};
 use prometheus::IntGauge;
@@ -14,9 +15,6 @@ use serde_json::Value;
 
 use super::compiled::ParamRef;
 use crate::admission::subject::Subject;
-
-/// Maximum memory of cached parameters, in bytes.
-const MAX_CACHED_BYTES: usize = 16 << 20;
 
 static CACHED_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge("kontiki_policy_params_bytes", "Estimated memory of the cached parameters of admission policies.")
@@ -42,23 +40,30 @@ impl Param {
 }
 
 /// Finds parameters in the snapshot that a write is based on, and caches decoded ones.
-pub struct Params(Cache<VersionedKey, (Revision, Arc<Value>)>);
+pub struct Params {
+    cache: Cache<VersionedKey, (Revision, Arc<Value>)>,
+    max_bytes: usize,
+}
 
 /// The key of a record, and the version that it was decoded to.
 type VersionedKey = (Key, String);
 
 impl Default for Params {
     fn default() -> Params {
-        Params(Cache::new("policy_params", MAX_CACHED_BYTES))
+        Params::new(MemoryLimit::NONE.policy_params())
     }
 }
 
 impl Params {
+    pub fn new(max_bytes: usize) -> Params {
+        Params { cache: Cache::new("policy_params", max_bytes), max_bytes }
+    }
+
     fn insert(&self, key: VersionedKey, record: &Record, object: Arc<Value>) {
         // A larger parameter is kept too, or every write would decode it.
-        let bytes = bounds::decoded_size(Media::Json, &record.value).min(MAX_CACHED_BYTES / 10 * 9);
-        self.0.insert_sized(key, (record.modified, object), bytes);
-        CACHED_BYTES.set(self.0.size() as i64);
+        let bytes = bounds::decoded_size(Media::Json, &record.value).min(self.max_bytes / 10 * 9);
+        self.cache.insert_sized(key, (record.modified, object), bytes);
+        CACHED_BYTES.set(self.cache.size() as i64);
     }
 
     /// Returns the parameters that a binding refers to, ordered by key, or the error in the reference.
@@ -98,7 +103,7 @@ impl Params {
     pub fn object(&self, param: &Param, subject: &Subject<'_>) -> Decided<Arc<Value>> {
         let Param { record, resource } = param;
         let key = (record.key.clone(), resource.api_version());
-        if let Some((_, object)) = self.0.get(&key).filter(|known| known.0 == record.modified) {
+        if let Some((_, object)) = self.cache.get(&key).filter(|known| known.0 == record.modified) {
             return Ok(object);
         }
         let object = Arc::new(subject.request.converter().to_version(resource, kontiki_store::decode_stored(record)?)?);
@@ -115,12 +120,12 @@ mod tests {
     #[test]
     fn cached_parameters_are_limited_by_their_memory() {
         let (_dir, store) = fixtures::open();
-        fixtures::put(&store, [("configmaps/a/b", " ".repeat(MAX_CACHED_BYTES / 3 - 100))]);
+        fixtures::put(&store, [("configmaps/a/b", " ".repeat(Params::default().max_bytes / 3 - 100))]);
         let (view, params) = (store.view(), Params::default());
         let record = view.get("configmaps/a/b").unwrap();
         let sizes = (0..5).map(|n| {
             params.insert((n.to_string().into(), "v1".into()), record, Arc::default());
-            params.0.size() / bounds::decoded_size(Media::Json, &record.value) as u64
+            params.cache.size() / bounds::decoded_size(Media::Json, &record.value) as u64
         });
         assert_eq!(sizes.collect::<Vec<_>>(), [1, 2, 3, 3, 3]);
     }

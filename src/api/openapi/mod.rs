@@ -33,7 +33,7 @@ use crate::schema::builtin;
 use components::{Components, Kinds, reference};
 use descriptions::Descriptions;
 
-/// The maximum size of the compressed documents of custom resources, for each version of OpenAPI.
+/// The default limit of the compressed documents of custom resources, for each version of OpenAPI.
 const MAX_CACHED_BYTES: usize = 128 << 20;
 
 /// The two versions of OpenAPI. They differ in the schemas that they support.
@@ -170,11 +170,16 @@ impl Default for OpenApi {
 
 impl OpenApi {
     pub fn new(gates: Gates) -> OpenApi {
+        OpenApi::with_caches(gates, MAX_CACHED_BYTES)
+    }
+
+    /// `bytes` limits the cache of each version of OpenAPI.
+    pub fn with_caches(gates: Gates, bytes: usize) -> OpenApi {
         OpenApi {
             gates,
             builtin: OnceLock::new(),
-            custom: Cache::new("openapi_v3", MAX_CACHED_BYTES),
-            parts: Cache::new("openapi_v2", MAX_CACHED_BYTES),
+            custom: Cache::new("openapi_v3", bytes),
+            parts: Cache::new("openapi_v2", bytes),
             whole: Mutex::default(),
         }
     }

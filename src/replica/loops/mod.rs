@@ -23,6 +23,7 @@ use futures_util::future::join_all;
 use kontiki_api::features::Gate;
 use kontiki_api::time::unix_now;
 use kontiki_storage::{Condition, Revision, Transaction, Write};
+use kontiki_store::quota;
 use tokio::time::{Duration, Instant, MissedTickBehavior, sleep};
 
 pub use endpoints::ensure_service;
@@ -42,8 +43,6 @@ const MAX_EXPIRED_PER_ROUND: usize = 1024;
 /// Watches and lists can use revisions up to this age, unless the history exceeds its size limit.
 const HISTORY_RETENTION: Duration = Duration::from_secs(300);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
-/// The number of revisions that one command compacts. This bounds the time for which writes are blocked.
-const COMPACTION_STEP: u64 = 2048;
 
 /// Starts the tasks. They run until the server stops or its state has diverged.
 pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Snapshots>) {
@@ -110,6 +109,7 @@ async fn lead(server: Arc<Server>, identity: Arc<Identity>) {
         }
         expire(&server).await;
         history.compact(&server).await;
+        server.context.quota.compact(Instant::now() + WRITE_TIMEOUT).await;
     }
 }
 
@@ -143,18 +143,8 @@ impl History {
         self.samples.push_back((now, store.applied_revision()));
         let old = self.samples.iter().rposition(|(at, _)| now - *at >= HISTORY_RETENTION);
         let Some((_, before)) = old.and_then(|index| self.samples.drain(..=index).next_back()) else { return };
-        let mut compacted = store.compacted_revision();
-        while compacted < before {
-            match server
-                .context
-                .replica
-                .compact(before.min(compacted + COMPACTION_STEP), Instant::now() + WRITE_TIMEOUT)
-                .await
-            {
-                Ok(revision) => compacted = revision,
-                Err(error) => return tracing::debug!(%error, "failed to compact the history"),
-            }
-            tracing::debug!(compacted, "compacted the history");
+        if let Err(error) = quota::compact(&server.context.replica, before, now + SAMPLE_INTERVAL / 2).await {
+            tracing::debug!(%error, "failed to compact the history");
         }
     }
 }

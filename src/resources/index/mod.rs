@@ -18,8 +18,6 @@ use tokio::time::Instant;
 use super::metrics::METRICS;
 use super::selection::{Attribute, Selection};
 
-/// The limit of all indexes together. An entry takes about 50 bytes. Lists that would exceed a limit scan.
-const MAX_ENTRIES: usize = 1_000_000;
 /// Fields may exceed it: they are few, and lists by invented labels must not take the index of `spec.nodeName` from kubelets.
 const MAX_INDEXES: usize = 256;
 /// A list scans rather than wait on its thread while another builds the index.
@@ -73,8 +71,9 @@ pub struct Range<'r> {
 }
 
 impl Indexes {
-    pub fn new(store: Store) -> Indexes {
-        Indexes { store, indexes: Mutex::default(), entries: Arc::default(), max_entries: MAX_ENTRIES }
+    /// `max_entries` limits all indexes together. Lists that would exceed a limit scan.
+    pub fn new(store: Store, max_entries: usize) -> Indexes {
+        Indexes { store, indexes: Mutex::default(), entries: Arc::default(), max_entries }
     }
 
     /// Returns sorted keys of the range, among which are those of all selected objects. Returns `None` if the range has to

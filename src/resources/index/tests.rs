@@ -27,7 +27,7 @@ fn selection(pods: &Resource, namespace: &str, labels: &str, fields: &str) -> Se
 
 /// Indexes that have no room, so that every list scans.
 fn without_room(store: &Store) -> Indexes {
-    Indexes { max_entries: 0, ..Indexes::new(store.clone()) }
+    Indexes::new(store.clone(), 0)
 }
 
 fn apply(store: &Store, command: Command) {
@@ -45,7 +45,7 @@ fn lists_are_the_same_as_scans() {
     for seed in 0..4 {
         let mut rng = StdRng::seed_from_u64(seed);
         let (_dir, store) = fixtures::open();
-        let (indexes, none) = (Indexes::new(store.clone()), without_room(&store));
+        let (indexes, none) = (Indexes::new(store.clone(), usize::MAX), without_room(&store));
         let key = |n: usize| format!("pods/{}/p{n}", ["a", "a-b"][n % 2]);
         let any_pod =
             |rng: &mut StdRng| pod(Some(rng.random_range(0..30)).filter(|app| *app < 25), rng.random_range(0..20));
@@ -98,7 +98,7 @@ fn lists_are_the_same_as_scans() {
 #[test]
 fn a_list_evaluates_only_the_objects_with_its_value() {
     let (pods, (_dir, store)) = (pods(), fixtures::open());
-    let indexes = Indexes::new(store.clone());
+    let indexes = Indexes::new(store.clone(), usize::MAX);
     fixtures::put(&store, (0..2000).map(|n| (format!("pods/a/p{n}"), pod(Some(n % 20), n % 100))));
     let counts = |labels, fields, limit| {
         let list = page(&indexes, &pods, &store.view(), &selection(&pods, "", labels, fields), Start::default(), limit);
@@ -113,7 +113,7 @@ fn a_list_evaluates_only_the_objects_with_its_value() {
 #[tokio::test(start_paused = true)]
 async fn entries_are_limited_and_idle_indexes_are_dropped() {
     let (pods, (_dir, store)) = (pods(), fixtures::open());
-    let indexes = Indexes { max_entries: 500, ..Indexes::new(store.clone()) };
+    let indexes = Indexes::new(store.clone(), 500);
     let add = |numbers: std::ops::Range<usize>| {
         fixtures::put(&store, numbers.map(|n| (format!("pods/a/p{n}"), pod(Some(n), n))));
     };

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use kontiki_limits::MemoryLimit;
 use kontiki_outgoing::credentials::join_token::Token;
 use kontiki_store::backup::Location;
 use kontiki_store::backup::cipher::Key;
@@ -28,6 +29,7 @@ pub struct Config {
     pub told: BTreeSet<String>,
     pub name: String,
     pub data_dir: PathBuf,
+    pub memory_limit: MemoryLimit,
     pub storage_memory_budget: usize,
     /// `--encryption-provider-config`. `None`: data is not encrypted.
     pub encryption_file: Option<PathBuf>,

@@ -2,4 +2,5 @@
 
 mod attacks;
 mod fairness;
+mod memory;
 mod tunnels;

@@ -177,6 +177,7 @@ fn loss_of_the_leader_fires_alerts_that_resolve() {
         "docs/egress.md",
         "docs/encryption.md",
         "docs/limits.md",
+        "docs/memory.md",
         "docs/monitoring.md",
         "docs/tracing.md",
     ] {

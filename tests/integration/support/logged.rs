@@ -1,5 +1,6 @@
 //! Processes of `kontiki` whose output goes to a file, and replicas that can be started again on the same ports.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -78,12 +79,21 @@ pub struct Replica {
     pub port: u16,
     pub peer_address: String,
     pub environment: Vec<(&'static str, PathBuf)>,
+    /// The program, and the arguments before `serve`.
+    pub command: Vec<OsString>,
 }
 
 impl Replica {
     pub fn new(parent: &Path, name: &str) -> Replica {
         let peer_address = format!("127.0.0.1:{}", free_port());
-        Replica { name: name.into(), dir: parent.join(name), port: free_port(), peer_address, environment: Vec::new() }
+        Replica {
+            name: name.into(),
+            dir: parent.join(name),
+            port: free_port(),
+            peer_address,
+            environment: Vec::new(),
+            command: vec![KONTIKI.into()],
+        }
     }
 
     pub fn url(&self) -> String {
@@ -95,7 +105,8 @@ impl Replica {
     }
 
     pub fn spawn(&self, flags: &[&str]) -> Logged {
-        let mut command = kontiki();
+        let mut command = Command::new(&self.command[0]);
+        command.args(&self.command[1..]);
         command.args(["serve", "--name", &self.name, "--bind-address=127.0.0.1", "--peer-address", &self.peer_address]);
         command.args(["--secure-port", &self.port.to_string(), "--data-dir"]).arg(&self.dir).args(flags);
         Logged::start(command.envs(self.environment.clone()), self.dir.with_extension("log"))

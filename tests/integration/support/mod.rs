@@ -2,6 +2,7 @@
 
 pub mod benchmark;
 pub mod browser;
+pub mod cgroup;
 mod cluster;
 pub mod https;
 pub mod logged;

@@ -1,0 +1,36 @@
+//! Settings of the allocators for a process with little memory.
+//!
+//! By default, jemalloc keeps freed pages for 10 s, in four arenas for each core. RocksDB uses glibc's allocator, which keeps
+//! them in eight. That saves system calls and waiting, but a burst then takes twice the memory that is in use. Both read
+//! their settings from the environment, before `main`.
+
+use std::env;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use crate::cgroup::memory_limit;
+
+/// Below this limit, the settings apply.
+const SMALL_BYTES: u64 = 512 << 20;
+
+const JEMALLOC: &str = "_RJEM_MALLOC_CONF";
+const SETTINGS: [(&str, &str); 4] = [
+    (JEMALLOC, "narenas:2,dirty_decay_ms:0,tcache_max:4096,thp:never"),
+    ("MALLOC_ARENA_MAX", "2"),
+    // With these set, glibc no longer raises them when a large block is freed.
+    ("MALLOC_MMAP_THRESHOLD_", "65536"),
+    ("MALLOC_TRIM_THRESHOLD_", "131072"),
+];
+
+/// If memory is small, executes this program again with the settings. Call it first in `main`. Variables that are set stay as
+/// they are.
+pub fn tune() {
+    if env::var_os(JEMALLOC).is_some() || memory_limit().is_none_or(|limit| limit >= SMALL_BYTES) {
+        return;
+    }
+    let mut arguments = env::args_os();
+    let (Ok(program), Some(name)) = (env::current_exe(), arguments.next()) else { return };
+    let settings = SETTINGS.into_iter().filter(|(variable, _)| env::var_os(variable).is_none());
+    let error = Command::new(program).arg0(name).args(arguments).envs(settings).exec();
+    eprintln!("warning: can't restart with the allocator's settings for little memory: {error}");
+}

@@ -1,0 +1,113 @@
+//! Divides the memory limit of a replica among its objects, caches and buffers.
+//!
+//! Each budget is a share of the limit, up to a size beyond which more is of no use. The shares add up to more than the
+//! whole, because the buffers for clients are never all full at once. docs/memory.md has the table.
+
+use crate::cgroup::memory_limit;
+use crate::long_running::MAX_WATCHES_OF_SINGLE_USER;
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+
+/// The lowest limit with which a replica is tested: 96 MB, which the kernel rounds down to pages.
+pub const MIN_LIMIT_BYTES: u64 = 91 * MIB;
+/// What a replica needs without objects: its code, its types, and the generation of OpenAPI documents.
+const BASE_BYTES: u64 = 64 * MIB;
+const CONNECTION_BYTES: u64 = 32 * KIB;
+const WATCH_BYTES: u64 = 6 * KIB;
+const INDEX_ENTRY_BYTES: u64 = 50;
+/// Each core gets six threads, with their stacks and the allocator's caches.
+const CORE_BYTES: u64 = 64 * MIB;
+
+/// The memory limit of a replica in bytes. Its methods are the budgets, in bytes unless they name something to count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MemoryLimit(pub u64);
+
+impl MemoryLimit {
+    pub const NONE: MemoryLimit = MemoryLimit(i64::MAX as u64);
+
+    pub fn of_process() -> MemoryLimit {
+        memory_limit().map_or(MemoryLimit::NONE, MemoryLimit)
+    }
+
+    /// All objects, with what is derived from each.
+    pub fn objects(self) -> u64 {
+        (self.0.saturating_sub(BASE_BYTES) / 2).max(4 * MIB)
+    }
+
+    /// Superseded objects, for watches. The store has a bound of its own.
+    pub fn history(self) -> u64 {
+        self.0 / 16
+    }
+
+    /// RocksDB's caches and write buffers, for the state and the log.
+    pub fn database(self) -> usize {
+        self.share(16, 8 * MIB, 48 * MIB)
+    }
+
+    /// The cache of objects in protobuf, in other versions and as table rows.
+    pub fn encoded_objects(self) -> usize {
+        self.share(32, MIB, 128 * MIB)
+    }
+
+    /// The cache of each version of OpenAPI.
+    pub fn openapi(self) -> usize {
+        self.share(32, 2 * MIB, 128 * MIB)
+    }
+
+    /// The cache of decoded parameters of admission policies.
+    pub fn policy_params(self) -> usize {
+        self.share(64, MIB, 16 * MIB)
+    }
+
+    pub fn index_entries(self) -> usize {
+        self.share(64 * INDEX_ENTRY_BYTES, 0, 1_000_000)
+    }
+
+    /// Request bodies and unread responses. A client gets half of it, which must hold the largest body.
+    pub fn clients(self) -> usize {
+        self.share(16, 8 * MIB, 256 * MIB)
+    }
+
+    /// The decoded objects of all large requests that run.
+    pub fn decoded_objects(self, cores: usize) -> usize {
+        self.share(16, MIB, 64 * MIB * cores.div_ceil(2) as u64)
+    }
+
+    /// The decoded objects of one write, even if it runs alone.
+    pub fn decoded_write(self) -> usize {
+        self.share(4, 0, u64::MAX)
+    }
+
+    /// The writes of one user that wait for its window in the log.
+    pub fn waiting_writes(self) -> usize {
+        self.share(32, 2 * MIB, 64 * MIB)
+    }
+
+    /// Proposals without an outcome. The largest one must fit.
+    pub fn proposals(self) -> usize {
+        self.share(32, 16 * MIB, 64 * MIB)
+    }
+
+    /// The queue of each audit backend.
+    pub fn audit_events(self) -> usize {
+        self.share(16, MIB, 256 * MIB)
+    }
+
+    pub fn connections(self) -> usize {
+        self.share(8 * CONNECTION_BYTES, 256, 16_384)
+    }
+
+    pub fn watches_of_a_user(self) -> usize {
+        self.share(8 * WATCH_BYTES, 1024, MAX_WATCHES_OF_SINGLE_USER as u64)
+    }
+
+    /// The number of cores for which threads are started.
+    pub fn cores(self) -> usize {
+        self.share(CORE_BYTES, 2, u64::MAX).min(std::thread::available_parallelism().map_or(1, usize::from))
+    }
+
+    fn share(self, divisor: u64, least: u64, most: u64) -> usize {
+        usize::try_from((self.0 / divisor).clamp(least, most)).unwrap_or(usize::MAX)
+    }
+}

@@ -1,0 +1,207 @@
+//! Replicas with little memory, in cgroups whose limit the kernel enforces.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use http::{Method, StatusCode};
+use kontiki::credentials::client::{self, Failed};
+use kontiki::credentials::kubeconfig::Kubeconfig;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::support::cgroup::Cgroup;
+use crate::support::logged::{Replica, run};
+use crate::support::single::get;
+use crate::support::{KONTIKI, assert_has, eventually, kubectl_program, program, wait_until};
+
+const LIMIT_BYTES: u64 = 96_000_000;
+const LARGE_BYTES: usize = 500_000;
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+
+/// On a disk, because the files of a tmpfs would count as memory.
+fn directory() -> TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
+
+/// A cached page is charged to the cgroup that has read it first. So the replica gets a copy of the program that isn't cached.
+fn confined(dir: &Path, name: &str, cgroup: &Cgroup) -> Replica {
+    let copy = dir.join(format!("kontiki-{name}"));
+    run(Command::new("dd")
+        .args([format!("if={KONTIKI}"), format!("of={}", copy.display())])
+        .args(["bs=1M", "conv=fsync"]))
+    .unwrap();
+    fs::set_permissions(&copy, fs::metadata(KONTIKI).unwrap().permissions()).unwrap();
+    run(Command::new("dd").arg(format!("if={}", copy.display())).args(["iflag=nocache", "count=0"])).unwrap();
+    Replica { command: cgroup.command(&copy), ..Replica::new(dir, name) }
+}
+
+fn access(replica: &Replica) -> Kubeconfig {
+    Kubeconfig::read(&replica.kubeconfig()).unwrap()
+}
+
+/// Returns the response, or the code and the message of a refusal.
+#[tokio::main(flavor = "current_thread")]
+async fn send(server: &Kubeconfig, method: Method, path: &str, body: Value) -> Result<Value, (StatusCode, String)> {
+    let body = if body.is_null() { Default::default() } else { body.to_string().into() };
+    match client::send(server, method, path, body).await {
+        Ok(response) => Ok(serde_json::from_slice(&client::body(response).await.unwrap()).unwrap()),
+        Err(error) => Err((error.downcast_ref::<Failed>().expect("a response").code, format!("{error:#}"))),
+    }
+}
+
+fn create(server: &Kubeconfig, name: &str, bytes: usize) -> Result<Value, (StatusCode, String)> {
+    send(server, Method::POST, CONFIG_MAPS, config_map(name, bytes))
+}
+
+fn config_map(name: &str, bytes: usize) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "x".repeat(bytes)}})
+}
+
+fn status(replica: &Replica) -> Value {
+    serde_json::from_str(&replica.admin(&["status", "-o", "json"]).unwrap()).unwrap()
+}
+
+/// Lists in JSON and as a table, and gets the documents whose generation takes most memory. Returns the number of objects.
+fn read(replica: &Replica, resource: &str) -> usize {
+    let server = access(replica);
+    for path in ["/openapi/v3", "/openapi/v2"] {
+        get(&server, path);
+    }
+    let mut kubectl = kubectl_program();
+    kubectl.args(["get", resource, "--all-namespaces", "--no-headers", "--cache-dir="]);
+    let table = run(kubectl.arg("--kubeconfig").arg(replica.kubeconfig())).unwrap();
+    let list: Value = serde_json::from_str(&get(&server, &format!("/api/v1/{resource}"))).unwrap();
+    assert_eq!(list["items"].as_array().unwrap().len(), table.lines().count());
+    table.lines().count()
+}
+
+/// Creates config maps until one is refused.
+fn fill(server: &Kubeconfig, writer: usize) -> (StatusCode, String) {
+    const BYTES: usize = 20_000;
+    let mut numbers = 0..LIMIT_BYTES as usize / BYTES;
+    numbers.find_map(|number| create(server, &format!("c{writer}-{number}"), BYTES).err()).expect("a refusal")
+}
+
+/// Replaces one object until its versions are larger than the limit.
+fn rewrite(server: &Kubeconfig) {
+    for number in 0..LIMIT_BYTES as usize / LARGE_BYTES {
+        let mut object = config_map("rewritten", LARGE_BYTES);
+        object["data"]["number"] = format!("{number:06}").into();
+        send(server, Method::PUT, &format!("{CONFIG_MAPS}/rewritten"), object).unwrap();
+    }
+}
+
+#[test]
+fn ten_nodes_with_300_pods_lists_and_a_join_fit_into_96_mb() {
+    let Some((first, second)) = Cgroup::new("first", LIMIT_BYTES).zip(Cgroup::new("second", LIMIT_BYTES)) else {
+        return;
+    };
+    let dir = directory();
+    let (n1, n2) = (confined(dir.path(), "n1", &first), confined(dir.path(), "n2", &second));
+    let _n1 = n1.start(&[]);
+    let limit = n1.metric("kontiki_memory_limit_bytes").unwrap() as u64;
+    assert_eq!(limit >> 16, LIMIT_BYTES >> 16, "the kernel rounds to pages");
+
+    // Its nodes and controllers list and watch in protobuf.
+    let mut load = Command::new(program("kontiki-chaos"));
+    load.args(["load", "--scenario=cluster", "--nodes=10", "--duration=2", "--keep", "--output=json"]);
+    load.arg("--kubeconfig").arg(n1.kubeconfig()).arg("--ca-key").arg(n1.dir.join("pki/ca.key"));
+    let report: Value = serde_json::from_str(&run(&mut load).unwrap()).unwrap();
+    assert!(report["errors"] == 0 && report["undeliveredWrites"] == 0, "{report}");
+
+    let _n2 = n2.join(&n1, &[]);
+    for replica in [&n1, &n2] {
+        assert!(read(replica, "pods") >= 300);
+        assert_eq!(read(replica, "nodes"), 10);
+    }
+    assert_has(&n2.admin(&["status"]).unwrap(), &["Memory: objects take", "memory limit of 92 MiB"]);
+    assert_eq!([first.kills(), second.kills()], [0, 0]);
+}
+
+#[test]
+fn state_beyond_the_limit_of_the_smallest_replica_is_refused_by_all() {
+    let Some(cgroup) = Cgroup::new("small", LIMIT_BYTES) else { return };
+    let dir = directory();
+    let (large, small) = (Replica::new(dir.path(), "large"), confined(dir.path(), "small", &cgroup));
+    let mut large_process = large.start(&["--memory-limit=4Gi"]);
+    let server = access(&large);
+    let mut held = config_map("held", 0);
+    held["metadata"]["finalizers"] = json!(["example.com/hold"]);
+    send(&server, Method::POST, CONFIG_MAPS, held).unwrap();
+    create(&server, "rewritten", LARGE_BYTES).unwrap();
+
+    // The history is too large for the replica that joins.
+    rewrite(&server);
+    assert!(large.metric("kontiki_store_history_bytes").unwrap() > 0.9 * LIMIT_BYTES as f64);
+    let small_process = small.join(&large, &[]);
+    wait_until("the limit is known", || status(&large)["memory"]["member"] == "small");
+
+    for number in 0..18 {
+        create(&server, &format!("large{number}"), LARGE_BYTES).unwrap();
+    }
+    large_process.wait_for(&["WARN", "memory is running short", "replica small"]);
+    assert_has(&large.admin(&["status"]).unwrap(), &["Warning: memory is running short"]);
+
+    std::thread::scope(|scope| {
+        let server = &server;
+        for writer in [0, 1, 2, 3].map(|writer| scope.spawn(move || fill(server, writer))) {
+            let (code, error) = writer.join().unwrap();
+            assert_eq!(code, StatusCode::INSUFFICIENT_STORAGE, "{error}");
+            assert_has(&error, &["out of memory for objects", "limit of 92 MiB", "Delete objects, or restart small"]);
+        }
+    });
+    large_process.wait_for(&["ERROR", "out of memory for objects"]);
+    assert_eq!(large.metric("kontiki_memory_refused_writes_total"), Some(4.0));
+    assert!(large.metric("kontiki_memory_objects_bytes") >= large.metric("kontiki_memory_objects_budget_bytes"));
+    let grown = send(&server, Method::PUT, &format!("{CONFIG_MAPS}/held"), config_map("held", LARGE_BYTES));
+    assert_eq!(grown.unwrap_err().0, StatusCode::INSUFFICIENT_STORAGE);
+
+    // Other updates, leases and reads continue, and so does a restart.
+    rewrite(&server);
+    let mut lease = send(&server, Method::POST, LEASES, json!({"metadata": {"name": "a"}})).unwrap();
+    lease["spec"]["holderIdentity"] = "a controller".into();
+    send(&server, Method::PUT, &format!("{LEASES}/a"), lease).unwrap();
+    let count = read(&small, "configmaps");
+    drop(small_process);
+    let _small_process = small.start(&[]);
+    assert_eq!(read(&small, "configmaps"), count);
+
+    for name in ["held", "large0"] {
+        send(&server, Method::DELETE, &format!("{CONFIG_MAPS}/{name}"), Value::Null).unwrap();
+    }
+    create(&server, "again", 100).unwrap();
+    eventually(|| {
+        let status = status(&large);
+        let [first, second] = [0, 1].map(|index| &status["replicas"][index]["stateHash"]);
+        (first == second && first.is_string()).then_some(()).ok_or(status.to_string())
+    });
+    assert_eq!(cgroup.kills(), 0);
+}
+
+#[test]
+fn replica_that_is_too_small_for_the_objects_is_not_added() {
+    let dir = directory();
+    let (large, small) = (Replica::new(dir.path(), "large"), Replica::new(dir.path(), "small"));
+    let _large = large.start(&["--memory-limit=128Mi"]);
+    let server = access(&large);
+    for number in 0..15 {
+        create(&server, &format!("c{number}"), 1_000_000).unwrap();
+    }
+    let mut refused = small.spawn(&["--memory-limit=96M", "--join", &large.url(), "--token", &large.token()]);
+    refused.wait_for(&["too little memory to join", "replica small", "higher memory limit"]);
+    assert_eq!(status(&large)["replicas"].as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn write_that_is_too_large_to_decode_is_refused() {
+    let dir = directory();
+    let replica = Replica::new(dir.path(), "n1");
+    let _process = replica.start(&["--memory-limit=96Mi"]);
+    let mut wide = config_map("wide", 0);
+    wide["unknown"] = vec![json!({"a": 0}); 90_000].into();
+    let (code, error) = send(&access(&replica), Method::POST, CONFIG_MAPS, wide).unwrap_err();
+    assert_eq!(code, StatusCode::PAYLOAD_TOO_LARGE);
+    assert_has(&error, &["replica n1 has 24 MiB", "higher memory limit"]);
+}
