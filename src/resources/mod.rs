@@ -415,23 +415,29 @@ pub async fn run(request: &mut Request) -> Result<Answer> {
             request.trail.annotate("k8s.io/removed-release", || release.to_owned());
         }
     }
+    // The futures of handlers take up to 8 KB. Without boxes, every request would copy the largest one several times.
     if connect::connects(&request.info) {
-        return connect::connect(request).await;
+        return Box::pin(connect::connect(request)).await;
     }
     let answer = match request.info.verb {
-        Verb::Get | Verb::List if &*request.resource.table == components::TABLE => components::answer(request).await,
-        Verb::Get => get::get(request).await,
-        Verb::List => list::list(request).await,
-        Verb::Watch if request.resource.verbs.has(Verbs::WATCH) => watch::watch(request).await,
+        Verb::Get | Verb::List if &*request.resource.table == components::TABLE => {
+            Box::pin(components::answer(request)).await
+        }
+        Verb::Get => Box::pin(get::get(request)).await,
+        Verb::List => Box::pin(list::list(request)).await,
+        Verb::Watch if request.resource.verbs.has(Verbs::WATCH) => Box::pin(watch::watch(request)).await,
         Verb::Watch => Err(unwatched(request)),
         Verb::Create => post(request).await,
-        Verb::Update => update::update(request).await,
-        Verb::Patch => patch::patch(request).await,
-        Verb::Delete => delete::delete(request).await,
-        Verb::DeleteCollection => delete_collection::delete_collection(request).await,
+        Verb::Update => Box::pin(update::update(request)).await,
+        Verb::Patch => Box::pin(patch::patch(request)).await,
+        Verb::Delete => Box::pin(delete::delete(request)).await,
+        Verb::DeleteCollection => Box::pin(delete_collection::delete_collection(request)).await,
         _ => Err(ApiError::method_not_allowed()),
     };
-    versions::converted(request, answer?).await
+    match request.resource.custom().is_some() {
+        true => Box::pin(versions::converted(request, answer?)).await,
+        false => answer,
+    }
 }
 
 /// Builds the error for a watch of a resource that supports only lists.
@@ -447,11 +453,11 @@ async fn post(request: &mut Request) -> Result<Answer> {
     let resource = &request.resource;
     let core = if resource.group.is_empty() { &*resource.plural } else { "" };
     match (core, request.info.subresource.as_str()) {
-        ("bindings", "") | ("pods", "binding") => pods::binding(request).await,
-        ("pods", "eviction") => pods::eviction(request).await,
-        ("serviceaccounts", "token") => tokens::create(request).await,
-        (_, "") if request.resource.stored.is_some() => create::create(request).await,
-        (_, "") => reviews::review(request).await,
+        ("bindings", "") | ("pods", "binding") => Box::pin(pods::binding(request)).await,
+        ("pods", "eviction") => Box::pin(pods::eviction(request)).await,
+        ("serviceaccounts", "token") => Box::pin(tokens::create(request)).await,
+        (_, "") if request.resource.stored.is_some() => Box::pin(create::create(request)).await,
+        (_, "") => Box::pin(reviews::review(request)).await,
         _ => Err(ApiError::method_not_allowed()),
     }
 }

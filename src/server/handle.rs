@@ -215,7 +215,7 @@ impl Exchange {
         };
         if members::is_for_joining(&self.info.path) {
             self.known = true;
-            let joining = members::joining(&self.server, &self.head, &self.info.path, take(body)?);
+            let joining = Box::pin(members::joining(&self.server, &self.head, &self.info.path, take(body)?));
             let answered = tokio::time::timeout_at(end, joining).await;
             return answered.unwrap_or_else(|_| Err(ApiError::timeout("timed out adding the replica")));
         }
@@ -360,7 +360,7 @@ impl Exchange {
             }
         }
         if let Some(service) = self.server.aggregator.route(&self.info.path) {
-            return self.delegate(&service, user, peer, body, queue_timeout).await;
+            return Box::pin(self.delegate(&service, user, peer, body, queue_timeout)).await;
         }
         // The server calls itself for webhooks that are aggregated APIs. Whoever configures webhooks must not reach anything
         // else with its permissions.
@@ -379,7 +379,7 @@ impl Exchange {
                 Ok(seat) => seat,
                 Err(rejected) => return Ok(self.reject(rejected)),
             };
-            let answered = paths::answer(&self.server, &self.head, &self.info, &self.query).await;
+            let answered = Box::pin(paths::answer(&self.server, &self.head, &self.info, &self.query)).await;
             self.known = matches!(&answered, Ok(Some(_)));
             return answered.map(|response| response.unwrap_or_else(not_found));
         }

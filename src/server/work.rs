@@ -46,7 +46,7 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
             drop(open);
             (request, response)
         };
-        return compute::request(&user, memory, work).await;
+        return compute::request(&user, memory, Box::pin(work)).await;
     }
     let answer = resources::run(&mut request).await;
     if !respond::takes_long(&request, &answer) {
@@ -60,7 +60,7 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
         let response = respond::answer(&request, answer, &connection);
         (request, response)
     };
-    compute::request(&user, 0, work).await
+    compute::request(&user, 0, Box::pin(work)).await
 }
 
 /// Refuses a write whose decoded objects could exhaust the memory of this replica. Deletions are always tried.
