@@ -18,12 +18,15 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
 
-use super::{TICK, WRITE_TIMEOUT};
+use super::{TICK, WRITE_TIMEOUT, change_of};
+use crate::resources::registry::DEFINITIONS;
 use crate::server::Server;
 use crate::server::aggregator::Schedule;
 use crate::server::aggregator::availability::{self, Condition};
 use crate::server::aggregator::services::{AUTOMANAGED, ApiService, TABLE};
 
+/// The tables on which API services and their availability depend.
+const INPUTS: [&str; 4] = [TABLE, DEFINITIONS, "services", "endpointslices.discovery.k8s.io"];
 /// The interval at which available servers are checked, and the delay after the first failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const FIRST_RETRY: Duration = Duration::from_millis(250);
@@ -41,7 +44,8 @@ kontiki_base::catalog_metrics!(UNAVAILABLE);
 
 /// Runs on all replicas, and does something on the leader.
 pub async fn keep(server: Arc<Server>) {
-    let mut revisions = server.context.replica.store().revisions();
+    let tables = INPUTS.map(|table| server.context.replica.store().news(table));
+    let mut change = change_of(&tables);
     let mut schedule = Schedule::new(FIRST_RETRY, CHECK_INTERVAL);
     let mut checks: JoinSet<(String, bool)> = JoinSet::new();
     // The registry whose definitions have their API services, and the services at that time.
@@ -50,17 +54,17 @@ pub async fn keep(server: Arc<Server>) {
         // A replica can become the leader without a new revision.
         let latest = Instant::now() + TICK;
         tokio::select! {
-            changed = revisions.changed() => if changed.is_err() { return },
+            _ = change => {}
             () = sleep_until(schedule.next().map_or(latest, |next| next.min(latest))) => {}
             Some(Ok((name, succeeded))) = checks.join_next() => schedule.done(&name, succeeded, Instant::now()),
         }
         sleep(BATCH_INTERVAL).await;
-        revisions.borrow_and_update();
+        change = change_of(&tables);
         if !server.context.replica.is_leader() || !server.context.replica.has_quorum() {
             (schedule, checks, registered) = (Schedule::new(FIRST_RETRY, CHECK_INTERVAL), JoinSet::new(), None);
             continue;
         }
-        let (registry, view) = (server.context.registry(), server.context.replica.store().view());
+        let (registry, view) = (server.context.types.current(), server.context.replica.store().view());
         let (services, generation) = server.aggregator.services();
         let is_registered =
             registered.as_ref().is_some_and(|(known, at)| Arc::ptr_eq(known, &registry) && *at == generation);

@@ -13,7 +13,7 @@ use kontiki_store::internal;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
-use super::{TICK, WRITE_TIMEOUT};
+use super::{TICK, WRITE_TIMEOUT, change_of};
 use crate::server::Server;
 
 const SCHEMAS: &str = "flowschemas.flowcontrol.apiserver.k8s.io/";
@@ -29,15 +29,14 @@ type Version = (usize, Revision);
 /// Updates the status shortly after a flow schema or priority level has changed, so that clients that read an object
 /// after writing it find its final state.
 pub async fn keep(server: Arc<Server>) {
-    let mut revisions = server.context.replica.store().revisions();
+    let tables = [SCHEMAS, LEVELS].map(|prefix| server.context.replica.store().news(prefix.trim_end_matches('/')));
+    let mut change = change_of(&tables);
     let mut settled = None;
     loop {
         // A replica can become the leader without a new revision.
-        if let Ok(Err(_)) = tokio::time::timeout(TICK, revisions.changed()).await {
-            return;
-        }
+        let _ = tokio::time::timeout(TICK, change).await;
         tokio::time::sleep(BATCH_INTERVAL).await;
-        revisions.borrow_and_update();
+        change = change_of(&tables);
         if !server.context.replica.is_leader() || !server.context.replica.has_quorum() {
             settled = None;
             continue;

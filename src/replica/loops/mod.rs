@@ -19,10 +19,10 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 use kontiki_api::features::Gate;
 use kontiki_api::time::unix_now;
-use kontiki_storage::{Condition, Revision, Transaction, Write};
+use kontiki_storage::{Condition, News, Revision, Transaction, Write};
 use kontiki_store::quota;
 use tokio::time::{Duration, Instant, MissedTickBehavior, sleep};
 
@@ -60,6 +60,12 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
         keep_running(server, move |server| snapshots::keep(server.context.replica.clone(), config.clone()));
     }
     keep_running(server, move |server| lead(server, identity.clone()));
+}
+
+/// Resolves when one of the tables changes after this call. A task that waited for any revision would wake the serving threads
+/// of every replica for every write.
+fn change_of(tables: &[News]) -> impl Future {
+    select_all(tables.iter().map(|news| Box::pin(news.next())))
 }
 
 /// Starts a task, and starts it again if it panics.
