@@ -329,6 +329,10 @@ impl Cluster {
         self.until_ready(&[survivor])?;
         self.resume_agreement(&[survivor]);
         others[1..].iter().try_for_each(|at| self.rejoin(*at, survivor))?;
+        // The word of a witness stops no replica of another cluster.
+        if let Some(lingering) = self.nodes[others[0]].replica().filter(|_| self.plan.has_witness) {
+            lingering.hint(self.nodes[survivor].config.peer_address.clone());
+        }
         self.until_stopped(others[0])?;
         self.mishaps().images.clear();
         self.keep_image(survivor);
