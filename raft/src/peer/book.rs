@@ -52,6 +52,10 @@ impl Book {
         self.0.lock().recorded.values().any(|member| member.name == name)
     }
 
+    pub(super) fn has_id(&self, id: NodeId) -> bool {
+        self.0.lock().recorded.contains_key(&id)
+    }
+
     pub(crate) fn hint(&self, address: String) {
         self.0.lock().hints.insert(address);
     }

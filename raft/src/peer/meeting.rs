@@ -54,7 +54,9 @@ impl Local {
     /// Meets whoever is at the other end. Succeeds if both accept each other.
     pub(super) async fn meet(&self, dialed: &Dialed) -> Result<Hello, Unmet> {
         let Reply { introduction, objection } = match ask(&*dialed.connection, MEET, &self.introduction()?).await {
-            Err(PeerError::Refused { status: StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, .. }) => {
+            Err(PeerError::Refused { status: StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, .. })
+                if !dialed.subject.is_witness =>
+            {
                 return self.greet(dialed).await;
             }
             reply => reply?,
@@ -125,6 +127,10 @@ impl Local {
             return Err(Refusal::Itself);
         }
         self.check(hello)?;
+        // A stolen witness keeps its certificate. After its removal, it must not stop a replica under a new id.
+        if is_witness(hello.node) && self.former.had_name(&hello.name) && !self.book.has_id(hello.node) {
+            return Err(Refusal::Removed);
+        }
         if self.heeds(&hello.name, &own) {
             self.compare_histories(peer, &own)?;
         }
