@@ -278,10 +278,13 @@ impl Situation<'_> {
                 if !self.reaches(*id) {
                     return Err(Refusal::Unreachable(name.clone()));
                 }
-                let last = self.metrics.last_log_index.unwrap_or(0);
-                let entries = last.saturating_sub(self.matching(*id).unwrap_or(0));
-                if entries > MAX_LAG_ENTRIES {
-                    return Err(Refusal::Behind { name: name.clone(), entries });
+                self.check_has(*id, self.metrics.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES))?;
+                // A witness can catch up only a replica that has the key, which precedes the membership with the witness.
+                let with_key = self.metrics.membership_config.log_id().map_or(0, |id| id.index);
+                if is_witness(*id) {
+                    voters.iter().try_for_each(|replica| self.check_has(*replica, with_key))?;
+                } else if voters.iter().copied().any(is_witness) {
+                    self.check_has(*id, with_key)?;
                 }
                 let voters = voters.into_iter().chain([*id]).collect();
                 self.check_quorum(&voters)?;
@@ -376,6 +379,15 @@ impl Situation<'_> {
 
     fn named(&self, name: &str) -> Option<(&NodeId, &Member)> {
         self.nodes.iter().find(|(_, member)| member.name == name).map(|(id, member)| (*id, *member))
+    }
+
+    /// Fails unless the member has the entries up to `index`.
+    fn check_has(&self, id: NodeId, index: u64) -> Result<(), Refusal> {
+        let (has, last) = (self.matching(id).unwrap_or(0), self.metrics.last_log_index.unwrap_or(0));
+        if has >= index || id == self.metrics.id {
+            return Ok(());
+        }
+        Err(Refusal::Behind { name: self.peers.name_of(id), entries: last.saturating_sub(has) })
     }
 
     fn check_quorum(&self, voters: &BTreeSet<NodeId>) -> Result<(), Refusal> {

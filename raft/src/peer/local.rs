@@ -105,7 +105,7 @@ impl Local {
             uptime: Uptime::read(&log)?,
             detector: Detector::new(measurements.clone(), config.reads == Reads::Lease),
             confirmations: Confirmations::default(),
-            cipher: Cipher::new(store.clone()),
+            cipher: Cipher::new(store.clone(), log.clone()),
             retention: Retention::read(&log)?,
             measurements,
             log,
