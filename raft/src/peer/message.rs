@@ -1,6 +1,7 @@
 //! Messages between peers. Each message is encoded by `kontiki_storage::codec`, and starts with a format version. In
 //! streams, each message follows its length.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -136,6 +137,13 @@ pub(crate) struct Probe {
     pub(crate) uses_lease: bool,
     /// The vote of a leader whose heartbeats are late.
     pub(crate) leads: Option<VoteForm>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RetentionCall {
+    /// The last entry that the witness has purged.
+    pub(crate) purged: Option<LogPosition>,
+    pub(crate) stranded: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

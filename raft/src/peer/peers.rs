@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream;
 use hyper::StatusCode;
-use kontiki_storage::{Basis, Revision, Store, Witness, codec};
+use kontiki_storage::{Basis, LogPosition, Revision, Store, Witness, codec};
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
@@ -17,7 +17,7 @@ use super::link::{CONNECT_TIMEOUT, Link};
 use super::local::Local;
 use super::message::{
     APPEND, AppendAnswer, AppendCall, CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer,
-    READ_INDEX, RETENTION, STATE, STATE_HASH, STATUS, StateCall, VoteAnswer, VoteCall, WEAR, frame,
+    READ_INDEX, RETENTION, RetentionCall, STATE, STATE_HASH, STATUS, StateCall, VoteAnswer, VoteCall, WEAR, frame,
 };
 use super::transport::{PeerError, Transport};
 use crate::fencing::exclusion::Exclusion;
@@ -309,15 +309,14 @@ impl Peers {
     }
 
     /// On a witness, asks these replicas what they have.
-    pub(crate) async fn ask_retention(&self, replicas: &[NodeId]) {
+    pub(crate) async fn ask_retention(&self, replicas: &[NodeId], purged: Option<LogPosition>) {
         let (local, within) = (self.local(), self.local().allow(STATUS_TIMEOUT));
-        // First, so that the answers are newer.
-        let (purged, stranded) = (local.log.purged(), local.retention.stranded());
+        let call = RetentionCall { purged, stranded: local.retention.stranded() };
         let ask = async |id: &NodeId| {
-            self.get(*id)?.control.request::<_, Option<u64>>(RETENTION, &stranded, within).await.ok()?
+            self.get(*id)?.control.request::<_, Option<u64>>(RETENTION, &call, within).await.ok()?
         };
         let answers = join_all(replicas.iter().map(ask)).await;
-        local.retention.update(purged, replicas.iter().copied().zip(answers));
+        local.retention.update(purged.map(|purged| purged.index), replicas.iter().copied().zip(answers));
     }
 
     /// The replicas that answer, and whether each can take over the leadership.

@@ -36,9 +36,9 @@ use crate::model::operation::Operation;
 use crate::model::types::{Batch, Image, LogId, NodeId, SnapshotMeta, TypeConfig, Vote, log_id};
 use crate::peer::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
-    MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, RETENTION, Reply, SNAPSHOT,
-    SNAPSHOT_BASIS, STATE, STATE_HASH, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE,
-    VoteAnswer, VoteCall, WEAR, WHO, Welcome, frame,
+    MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, RETENTION, Reply, RetentionCall,
+    SNAPSHOT, SNAPSHOT_BASIS, STATE, STATE_HASH, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer,
+    TransferCall, VOTE, VoteAnswer, VoteCall, WEAR, WHO, Welcome, frame,
 };
 use crate::peer::receive::{Failure, receive};
 use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, full};
@@ -277,10 +277,7 @@ impl Service {
                 }
                 _ => Err(forbidden("a witness may only change its own address")),
             },
-            RETENTION if is_witness(node) => {
-                self.local().retention.hear(decoded(&bytes)?);
-                encoded(&self.store.applied().map(|applied| applied.index).min(self.log.durable()))
-            }
+            RETENTION if is_witness(node) => encoded(&self.retention(decoded(&bytes)?).map_err(stopped)?),
             DISMISS => {
                 // Only earlier releases send it, right after the removal. Others show their membership in the meeting.
                 if !self.local().knows_history_of(node) {
@@ -468,6 +465,20 @@ impl Service {
         let vouches = if bytes.is_empty() { None } else { Some((node, decoded::<VoteForm>(bytes)?.into())) };
         let index = self.barrier.confirm(vouches, Instant::now() + self.local().allow(READ_INDEX_TIMEOUT)).await;
         Ok(index.inspect(|index| self.peers.awaits(node, *index)))
+    }
+
+    /// The last committed entry on this replica's disk.
+    fn retention(&self, RetentionCall { purged, stranded }: RetentionCall) -> io::Result<Option<u64>> {
+        self.local().retention.hear(stranded);
+        let mut committed = self.store.applied().map(|applied| applied.index);
+        // After a restart, this replica may not know that its last entries are committed.
+        if let Some(purged) = purged.filter(|purged| Some(purged.index) > committed) {
+            let own = self.log.read(purged.index, purged.index.saturating_add(1), usize::MAX)?;
+            if own.first().is_some_and(|own| own.log_id == log_id(purged)) {
+                committed = Some(purged.index);
+            }
+        }
+        Ok(committed.min(self.log.durable()))
     }
 
     fn snapshot_basis(&self) -> Basis {

@@ -8,13 +8,15 @@ use tokio::time::sleep;
 use crate::consensus::machine::Raft;
 use crate::consensus::membership::voting_replicas;
 use crate::model::identity::is_witness;
+use crate::model::types::position;
 use crate::peer::Peers;
 
 pub(crate) async fn watch(raft: Raft, peers: Peers, every: Duration) {
     let mut logged = Vec::new();
     loop {
         let replicas = voting_replicas(&raft.server_metrics().borrow_watched().membership_config);
-        peers.ask_retention(&replicas).await;
+        let purged = raft.metrics().borrow_watched().purged;
+        peers.ask_retention(&replicas, purged.as_ref().map(position)).await;
         let now = stranded(&raft, &peers);
         if now != logged && now.is_empty() {
             tracing::info!("there is redundancy again: this witness has every entry that a replica lacks");
@@ -30,11 +32,11 @@ pub(crate) async fn watch(raft: Raft, peers: Peers, every: Duration) {
     }
 }
 
-/// The names of the stranded replicas. A report ends with the membership of its witness.
+/// The names of the stranded replicas. A report counts only while its witness votes and answers.
 pub(crate) fn stranded(raft: &Raft, peers: &Peers) -> Vec<String> {
     let (members, stranded) =
         (raft.server_metrics().borrow_watched().membership_config.clone(), peers.local().retention.stranded());
-    if !members.voter_ids().any(is_witness) {
+    if !members.voter_ids().any(|id| is_witness(id) && (id == peers.local().hello.node || peers.is_connected(id))) {
         return Vec::new();
     }
     stranded.iter().filter_map(|id| Some(members.get_node(id)?.name.clone())).collect()
