@@ -250,7 +250,6 @@ impl Replica {
             tasks.spawn_endless(purger.run()),
             tasks.spawn_endless(space_monitor.run()),
             tasks.spawn_endless(monitor::watch_quorum(route.clone())),
-            tasks.spawn_endless(monitor::watch_progress(route.clone(), manager.clone(), store.clone())),
         ];
         let proposer = Proposer::new(route.clone(), config.limits, metrics.clone());
         let raise = Raise {
@@ -269,6 +268,7 @@ impl Replica {
                 tasks.spawn_endless(scrubber.run()),
                 tasks.spawn_endless(resealer.run()),
                 tasks.spawn_endless(raise.run()),
+                tasks.spawn_endless(monitor::watch_progress(route.clone(), manager.clone(), store.clone())),
             ]);
         }
         let observer = Observer {

@@ -21,7 +21,7 @@ use crate::runtime::metrics::Metrics;
 
 /// How often the free space is checked. The reserve must hold what other processes write in between.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The same if a fast disk needs more time than this to fill the free space.
+/// The same if a fast disk needs more time than this to fill the free space, and on a witness that is not short of it.
 const AMPLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const AMPLE_BYTES: u64 = 8 << 30;
 /// The share of the state that is reserved if it exceeds the reserve in [`crate::Limits`]. Two concurrent compactions
@@ -80,7 +80,7 @@ impl SpaceMonitor {
                 Ok(stat) => {
                     let available = stat.f_bavail.saturating_mul(stat.f_frsize);
                     self.found(available);
-                    if available >= AMPLE_BYTES {
+                    if available >= AMPLE_BYTES || self.peers.local().is_witness() && self.space.is_ample() {
                         pause = AMPLE_CHECK_INTERVAL;
                     }
                 }
