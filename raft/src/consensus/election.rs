@@ -187,7 +187,8 @@ impl Elections {
             let is_needed = !is_witness(self.id()) || answer.last_log_id < request.last_log_id;
             #[cfg(test)]
             let is_needed = (is_needed || Host::has_bug(Bug::WitnessAlwaysCampaigns))
-                && !(is_witness(self.id()) && Host::has_bug(Bug::WitnessNeverCampaigns));
+                && !(is_witness(self.id()) && Host::has_bug(Bug::WitnessNeverCampaigns))
+                && !self.ignores_its_log();
             is_needed && agrees(request, &answer)
         };
         let persuade = async |id| {

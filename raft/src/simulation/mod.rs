@@ -92,12 +92,12 @@ pub(crate) enum Bug {
     WitnessReadsEntries,
     /// A witness gets snapshots with records.
     WitnessGetsState,
-    /// A witness lets a replica lead that lacks its entries.
-    WitnessVotesForOlderLogs,
     /// A witness never transfers the leadership.
     WitnessKeepsLeading,
     /// A witness sends its empty state to a replica. A scenario detects this and the next ones (`cluster::witness`).
     WitnessSendsSnapshots,
+    /// A witness lets a replica lead that lacks its entries.
+    WitnessVotesForOlderLogs,
     /// A witness never starts an election.
     WitnessNeverCampaigns,
     /// A witness starts an election although a replica could win it.
@@ -118,8 +118,7 @@ const MISHAP_BUGS: [Bug; 7] = [
 ];
 
 /// The bugs that only runs with a witness reveal.
-const WITNESS_BUGS: [Bug; 4] =
-    [Bug::WitnessReadsEntries, Bug::WitnessGetsState, Bug::WitnessVotesForOlderLogs, Bug::WitnessKeepsLeading];
+const WITNESS_BUGS: [Bug; 3] = [Bug::WitnessReadsEntries, Bug::WitnessGetsState, Bug::WitnessKeepsLeading];
 
 const BUGS: [Bug; 10] = [
     Bug::AcknowledgesBeforeSync,

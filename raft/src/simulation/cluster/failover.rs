@@ -115,7 +115,7 @@ impl Cluster {
         self.expect_gaps(&writer, 2 * limit + 200, limit)
     }
 
-    fn part(&mut self, one: usize, other: usize) {
+    pub(super) fn part(&mut self, one: usize, other: usize) {
         self.set(Fault::Cut(one, other), true);
         self.set(Fault::Cut(other, one), true);
     }

@@ -7,6 +7,7 @@ use super::failover::{Request, check, kill, play, silence};
 use super::{Cluster, Node, Plan, calm};
 use crate::model::config::{Limits, Timing};
 use crate::model::operation::Operation;
+use crate::model::types::log_id;
 use crate::replica::Replica;
 use crate::simulation::Bug;
 
@@ -153,6 +154,26 @@ fn witness_catches_up_the_replica_that_survives() {
     for bug in [Bug::WitnessNeverCampaigns, Bug::WitnessPurgesNeededEntries, Bug::WitnessKeepsLeading] {
         detects(plan, bug, scenario, "until the follower leads");
     }
+}
+
+/// The follower has not met the witness since, and so doesn't know that it lacks entries.
+#[test]
+fn follower_that_has_just_missed_entries_does_not_lead_without_them() {
+    let scenario = |cluster: &mut Cluster| {
+        let (leader, follower) = (cluster.leader(), 1 - cluster.leader());
+        cluster.part(leader, follower);
+        cluster.repeat(leader, Request::Write);
+        cluster.pass(50)?;
+        let committed = cluster.member(leader).store().applied().map(log_id);
+        silence(cluster, leader);
+        cluster.until("the follower leads", |cluster| cluster.member(follower).is_leader())?;
+        let index = committed.map_or(0, |id| id.index);
+        let own =
+            cluster.member(follower).log().read(index, index + 1, usize::MAX).map_err(|error| error.to_string())?;
+        if own.first().map(|entry| entry.log_id) == committed { Ok(()) } else { Err("writes were lost".into()) }
+    };
+    check(play(plan, None, scenario));
+    detects(plan, Bug::WitnessVotesForOlderLogs, scenario, "writes were lost");
 }
 
 #[test]
