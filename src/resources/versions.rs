@@ -2,13 +2,15 @@
 //! table row. Get, list and watch all use this module.
 //!
 //! JSON in the storage version is the stored bytes. Other representations are encoded once and cached with the record,
-//! as long as the cache has room. A list of all pods in protobuf, or the same event for a thousand watches, is then a
+//! as long as the cache has room and they are used. A list of all pods in protobuf, or the same event for a thousand watches, is then a
 //! copy.
 
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_api::codec::{encode_for_store, protobuf};
@@ -37,6 +39,8 @@ const ENTRY_BYTES: usize = 160;
 const LIST_ADMISSION_DIVISOR: u32 = 16;
 /// With each new entry, this many random ones are evicted if their objects are gone.
 const SWEPT_ENTRIES: usize = 3;
+/// An entry is evicted after one to two times this without a use. Informers list once, and most events are sent only once.
+const IDLE_INTERVAL: Duration = Duration::from_secs(120);
 
 /// A stored object to return to a client.
 #[derive(Clone)]
@@ -149,9 +153,15 @@ pub struct Derived {
     form: Form,
     content: Content,
     size: usize,
+    /// Whether it was created or found since the last [`Cache::take_idle`].
+    is_used: AtomicBool,
 }
 
 impl Derived {
+    fn new(resource: &Arc<Resource>, form: Form, content: Content, size: usize) -> Arc<Derived> {
+        Arc::new(Derived { resource: resource.clone(), form, content, size, is_used: AtomicBool::new(true) })
+    }
+
     pub fn bytes(&self) -> &Bytes {
         static NONE: Bytes = Bytes::new();
         match &self.content {
@@ -183,7 +193,9 @@ impl Slot {
     fn find(&self, resource: &Arc<Resource>, form: Form) -> Option<Arc<Derived>> {
         let entries = self.0.lock();
         let mut alive = entries.iter().filter_map(Weak::upgrade);
-        alive.find(|entry| entry.form == form && Arc::ptr_eq(&entry.resource, resource))
+        let found = alive.find(|entry| entry.form == form && Arc::ptr_eq(&entry.resource, resource))?;
+        found.is_used.store(true, Relaxed);
+        Some(found)
     }
 
     fn add(&self, derived: &Arc<Derived>) {
@@ -201,6 +213,21 @@ pub fn limit_cache(bytes: usize) {
     CACHE.lock().max_bytes = bytes;
 }
 
+/// Frees the entries of the cache that are no longer used. Never returns.
+pub async fn evict_idle() {
+    loop {
+        tokio::time::sleep(IDLE_INTERVAL).await;
+        compute::run(|| {
+            let mut cache = CACHE.lock();
+            let idle = cache.take_idle();
+            METRICS.derived_bytes.set(cache.bytes as i64);
+            drop(cache);
+            drop(idle);
+        })
+        .await;
+    }
+}
+
 /// Owns the entries that the slots refer to.
 struct Cache {
     entries: Vec<Arc<Derived>>,
@@ -211,6 +238,15 @@ struct Cache {
 impl Cache {
     fn new(max_bytes: usize) -> Cache {
         Cache { entries: Vec::new(), bytes: 0, max_bytes }
+    }
+
+    /// Removes the entries that were not used since the last call.
+    fn take_idle(&mut self) -> Vec<Arc<Derived>> {
+        let (used, idle): (Vec<_>, Vec<_>) =
+            self.entries.drain(..).partition(|entry| entry.is_used.swap(false, Relaxed));
+        self.entries = used;
+        self.bytes -= idle.iter().map(|entry| entry.size).sum::<usize>();
+        idle
     }
 
     /// Evicts random entries. If the oldest entries were evicted, reading a list larger than the cache would always
@@ -263,7 +299,7 @@ fn derive_for(
         Content::Row(row) => row.size(),
         Content::Fields(fields) => fields.iter().map(|field| field.len() + size_of::<String>()).sum(),
     };
-    let derived = Arc::new(Derived { resource: resource.clone(), form, content, size: size + ENTRY_BYTES });
+    let derived = Derived::new(resource, form, content, size + ENTRY_BYTES);
     if let Some(slot) = slot {
         slot.add(&derived);
         let mut cache = CACHE.lock();
@@ -676,7 +712,7 @@ mod tests {
         let is_hit = slot.find(resource, Form::Json).is_some();
         if !is_hit {
             let content = Content::Bytes(Bytes::new());
-            let derived = Arc::new(Derived { resource: resource.clone(), form: Form::Json, content, size: 300 });
+            let derived = Derived::new(resource, Form::Json, content, 300);
             slot.add(&derived);
             cache.add(derived, reuse);
         }
@@ -700,12 +736,23 @@ mod tests {
     }
 
     #[test]
+    fn entries_that_are_not_used_for_an_interval_leave_the_cache() {
+        let (pods, mut cache) = (pods(), Cache::new(usize::MAX));
+        let [used, idle] = [(); 2].map(|()| Slot::default());
+        assert!(!hits(&mut cache, &used, &pods, Reuse::Soon) && !hits(&mut cache, &idle, &pods, Reuse::Soon));
+        assert!(cache.take_idle().is_empty());
+        assert!(hits(&mut cache, &used, &pods, Reuse::Soon));
+        assert_eq!((cache.take_idle().len(), cache.bytes), (1, 300));
+        assert!(hits(&mut cache, &used, &pods, Reuse::Soon) && !hits(&mut cache, &idle, &pods, Reuse::Soon));
+    }
+
+    #[test]
     fn cache_size_is_limited() {
         let (pods, slot) = (pods(), Slot::default());
         let mut cache = Cache::new(1000);
         for _ in 0..50 {
             let content = Content::Bytes(Bytes::new());
-            let derived = Arc::new(Derived { resource: pods.clone(), form: Form::Json, content, size: 300 });
+            let derived = Derived::new(&pods, Form::Json, content, 300);
             slot.add(&derived);
             cache.add(derived, Reuse::Soon);
             assert!(cache.bytes <= 1000 && cache.bytes == cache.entries.len() * 300);

@@ -30,6 +30,7 @@ pub use endpoints::ensure_service;
 pub use identity::Identity;
 
 use crate::replica::bootstrap::{self, Scope};
+use crate::resources::versions;
 use crate::server::config::Snapshots;
 use crate::server::{Server, aggregator};
 
@@ -56,6 +57,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
         keep_running(server, elections::keep);
     }
     keep_running(server, controller_manager::warn_if_absent);
+    keep_running(server, |_| versions::evict_idle());
     if let Some(config) = snapshots {
         keep_running(server, move |server| snapshots::keep(server.context.replica.clone(), config.clone()));
     }
