@@ -55,6 +55,9 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
         encryption_file: non_empty(flags.encryption_provider_config),
         cluster,
         join,
+        witness: flags
+            .witness
+            .then_some(Witness { metrics_address: flags.metrics_bind_address, log_budget: flags.witness_log_budget }),
         pki_dir: flags.pki_dir,
         // Only under the name kube-apiserver.
         kubeadm: None,
@@ -269,6 +272,18 @@ fn join(flags: &ServeFlags) -> Result<Option<Join>, ConfigError> {
     if flags.peer_address.is_none() {
         return Err(error("--peer-address", "other replicas must reach this one", "set it to host:port"));
     }
+    match (flags.witness, token.is_for_witness()) {
+        (true, false) => {
+            let problem = "this token gives access to the cluster's keys, which a witness must not have";
+            let fix = "revoke it with `kontiki token delete`, and use one from `kontiki token create --witness`";
+            return Err(error("--token", problem, fix));
+        }
+        (false, true) => {
+            let fix = "add --witness, or use a token from `kontiki token create`";
+            return Err(error("--token", "this token admits only a witness", fix));
+        }
+        _ => {}
+    }
     Ok(Some(Join { url, token, learner: flags.learner }))
 }
 
@@ -295,6 +310,10 @@ fn check_address(flag: &'static str, address: &str) -> Result<(), ConfigError> {
 }
 
 fn advertise(flags: &ServeFlags) -> IpAddr {
+    // It has no clients.
+    if flags.witness {
+        return Ipv4Addr::UNSPECIFIED.into();
+    }
     let given = [flags.advertise_address, Some(flags.bind_address)].into_iter().flatten();
     given.map(|address| address.to_canonical()).find(|address| !address.is_unspecified()).unwrap_or_else(|| {
         // The endpoints of the kubernetes service need an address of its family.

@@ -133,6 +133,7 @@ pub fn run(call: Call) -> anyhow::Result<()> {
     };
     let flags = Flags::from_arg_matches(&matches)?;
     let mut config = serve::prepare(ServeFlags::from_arg_matches(&matches)?, &matches, notes)?;
+    anyhow::ensure!(config.witness.is_none(), "--witness: a witness is no API server; run `kontiki serve --witness`");
     let is_given = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     let etcd_flags = ["servers", "servers_overrides", "cafile", "certfile", "keyfile", "prefix"];
     for flag in etcd_flags.into_iter().filter(|flag| is_given(&format!("etcd_{flag}"))) {

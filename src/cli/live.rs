@@ -173,6 +173,9 @@ fn frame(now: &Sample, before: Option<&Sample>) -> String {
     }
     let answering = replicas.iter().filter(|replica| replica.text_at(&["error"]).is_empty()).count();
     let header = ["NAME", "ROLE", "TERM", "LAG", "WRITES/S", "REQS/S", "LATENCY", "ELECTIONS", "FREE DISK"];
+    if let Some(warning) = super::status::no_redundancy(&now.status) {
+        errors += &format!("\n{warning}");
+    }
     format!("{answering} of {} replicas answer\n\n{}{errors}", replicas.len(), super::table(header, rows))
 }
 

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use http::Method;
+use http::{Method, StatusCode};
 use kontiki_api::object::Fields;
+use kontiki_outgoing::credentials::client::Failed;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::kubeconfig::{KubeconfigFlag, ask};
 use super::{Output, duration, table};
-use crate::server::members::{LEADER, MEMBERS, TOKENS};
+use crate::server::members::{LEADER, MEMBERS, TOKENS, WITNESS_TOKENS};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -29,7 +30,7 @@ pub struct MemberCommand {
 
 #[derive(Subcommand)]
 enum Member {
-    /// List the members. Learners serve requests, but have no vote
+    /// List the members. Learners serve requests, but have no vote. A witness votes, but serves none
     List(Common),
     /// Remove a replica from the cluster. Refused if the remaining voters would have no quorum
     Remove(Named),
@@ -73,8 +74,10 @@ pub struct TokenCommand {
 
 #[derive(Subcommand)]
 enum Token {
-    /// Create a join token. It gives access to the cluster's keys: keep it secret
-    #[command(after_help = "Examples:\n  kontiki token create\n  kontiki token create --ttl 10m")]
+    /// Create a join token. Without --witness, it gives access to the cluster's keys: keep it secret
+    #[command(
+        after_help = "Examples:\n  kontiki token create\n  kontiki token create --ttl 10m\n  kontiki token create --witness"
+    )]
     Create(Create),
     /// List the valid join tokens by their ids
     List(Common),
@@ -95,6 +98,9 @@ struct Create {
     /// Time until the token expires
     #[arg(long, value_name = "duration", default_value = "24h", value_parser = lifetime, allow_hyphen_values = true)]
     ttl: Duration,
+    /// Create a token that admits one witness, and gives access to no keys
+    #[arg(long)]
+    witness: bool,
     #[command(flatten)]
     common: Common,
 }
@@ -158,17 +164,7 @@ pub fn run_leader(command: LeaderCommand) -> anyhow::Result<()> {
 
 pub fn run_token(command: TokenCommand) -> anyhow::Result<()> {
     match command.command {
-        Token::Create(Create { ttl, common }) => {
-            common.run(Method::POST, &format!("{TOKENS}?ttl={}s", ttl.as_secs()), |answer| {
-                let (token, server) = (answer.text_at(&["token"]), answer.text_at(&["server"]));
-                format!(
-                    "{token}\n\nValid until {}. On the machine of the new replica, run:\n\n  \
-                     kontiki serve --name NAME --data-dir DIR --peer-address HOST:PORT \\\n    \
-                     --join {server} --token {token}\n",
-                    answer.text_at(&["expires"])
-                )
-            })
-        }
+        Token::Create(create) => create_token(create),
         Token::List(common) => common.run(Method::GET, TOKENS, tokens),
         Token::Delete(Deleted { token, common }) => {
             let id = token.split('.').next().unwrap_or_default();
@@ -177,8 +173,34 @@ pub fn run_token(command: TokenCommand) -> anyhow::Result<()> {
     }
 }
 
+fn create_token(Create { ttl, witness, common }: Create) -> anyhow::Result<()> {
+    let (path, kind, flag) = if witness { (WITNESS_TOKENS, "witness", " --witness") } else { (TOKENS, "replica", "") };
+    let created = common.run(Method::POST, &format!("{path}?ttl={}s", ttl.as_secs()), |answer| {
+        let (token, server) = (answer.text_at(&["token"]), answer.text_at(&["server"]));
+        format!(
+            "{token}\n\nValid until {}. On the machine of the new {kind}, run:\n\n  \
+             kontiki serve{flag} --name NAME --data-dir DIR --peer-address HOST:PORT \\\n    \
+             --join {server} --token {token}\n",
+            answer.text_at(&["expires"])
+        )
+    });
+    created.map_err(|error| match error.downcast_ref::<Failed>() {
+        Some(failed) if witness && failed.code == StatusCode::METHOD_NOT_ALLOWED => {
+            anyhow::anyhow!("the server runs a release without witnesses: upgrade all replicas first")
+        }
+        _ => error,
+    })
+}
+
+/// What follows a role or an id in a table, if it is that of a witness.
+pub fn witness_mark(row: &Value) -> &'static str {
+    if row.bool_at(&["witness"]) == Some(true) { " (witness)" } else { "" }
+}
+
 fn tokens(answer: &Value) -> String {
-    let row = |token: &Value| ["id", "expires"].map(|field| token.text_at(&[field]).to_owned());
+    let row = |token: &Value| {
+        [token.text_at(&["id"]).to_owned() + witness_mark(token), token.text_at(&["expires"]).to_owned()]
+    };
     table(["ID", "EXPIRES"], answer.list_at(&["tokens"]).iter().map(row))
 }
 
@@ -193,7 +215,13 @@ fn members(answer: &Value) -> String {
             |field: &str| Some(member.text_at(&[field])).filter(|text| !text.is_empty()).unwrap_or("-").to_owned();
         let leads = member.at(&["leader"]) == Some(&Value::Bool(true));
         let id = member.at(&["id"]).map(Value::to_string).unwrap_or_default();
-        [text("name"), id, text("peerAddress"), text("role"), if leads { "yes" } else { "" }.to_owned()]
+        [
+            text("name"),
+            id,
+            text("peerAddress"),
+            text("role") + witness_mark(member),
+            if leads { "yes" } else { "" }.to_owned(),
+        ]
     };
     let header = ["NAME", "ID", "PEER ADDRESS", "ROLE", "LEADER"];
     let note = match answer.at(&["confirmed"]) {

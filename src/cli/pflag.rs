@@ -30,6 +30,8 @@ pub struct Notes {
     pub warnings: Vec<String>,
     /// Lists that were given without items.
     pub empty_lists: Vec<String>,
+    /// The names of all flags that were given, also of those that are ignored or empty.
+    pub given: Vec<String>,
 }
 
 /// `--name=value`.
@@ -61,6 +63,7 @@ pub fn read(mut cli: Command, mut arguments: Vec<OsString>) -> Result<Line, Erro
     flags.extend(given);
     let mut notes = Notes::default();
     let mut flags = last_values(command, flags, &mut notes);
+    notes.given = flags.iter().map(|flag| flag.name.clone()).collect();
     if cli.get_name() == "kube-apiserver" {
         foreign::replace_admission_control(&mut flags)
             .map_err(|conflict| command.error(ErrorKind::ArgumentConflict, conflict))?;

@@ -21,7 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 #[command(after_help = "\
     Choose the surviving replica with the newest log: `kontiki verify` shows its last term and entry. Writes that only \
     the lost replicas had are gone. The cluster continues at a much higher revision, so that clients list all objects \
-    again.\n\n\
+    again. A witness can't be recovered. If it answers, but has purged entries that the surviving replica lacks, stop it \
+    first.\n\n\
     Examples:\n  \
     # Show which members answer, and change nothing\n  \
     kontiki recover --data-dir ./data --dry-run\n  \
@@ -84,7 +85,8 @@ pub fn run(flags: RecoverFlags) -> anyhow::Result<()> {
         };
         bail!(
             "{name} was not recovered: {others}. Start it again, and no data is lost. If its data is damaged, remove it from \
-             the cluster and let it join anew. --abandon-quorum recovers it nevertheless"
+             the cluster and let it join anew. --abandon-quorum recovers it nevertheless, which is necessary if \
+             `kontiki status` reports no redundancy and only a witness is left"
         );
     }
     if let Some(found) = survivor.divergence

@@ -32,6 +32,9 @@ use crate::server::config::{AuthorizationMode, Config, TlsVersion, serving};
     --initial-cluster n1=127.0.0.1:7001,n2=127.0.0.1:7002,n3=127.0.0.1:7003\n\n  \
     # Join an existing cluster; `kontiki token create` prints this command\n  \
     kontiki serve --name n4 --data-dir ./n4 --peer-address 192.168.10.4:7001 \\\n      \
+    --join https://192.168.10.1:6443 --token …\n\n  \
+    # Join as a witness; `kontiki token create --witness` prints this command\n  \
+    kontiki serve --witness --name w1 --data-dir ./w1 --peer-address 192.168.10.3:7001 \\\n      \
     --join https://192.168.10.1:6443 --token …")]
 pub struct ServeFlags {
     #[command(flatten)]
@@ -68,6 +71,17 @@ pub struct ServeFlags {
     /// Join as a permanent learner, which serves requests but has no vote
     #[arg(long, requires = "join", help_heading = REPLICA)]
     pub learner: bool,
+    /// Run a witness, which votes but holds no objects and serves no API. It joins with a token from `kontiki token create
+    /// --witness`, and refuses the flags that only concern replicas
+    #[arg(long, requires = "peer_address", help_heading = REPLICA)]
+    pub witness: bool,
+    /// Size of the log that a witness keeps for a replica that is down or behind. Beyond it, the cluster has no redundancy
+    /// until that replica has caught up. Default: 1Gi
+    #[arg(long, value_name = "bytes", value_parser = log_budget, requires = "witness", help_heading = REPLICA)]
+    pub witness_log_budget: Option<u64>,
+    /// Address on which a witness serves /metrics, /livez and /readyz over HTTP. Default: none
+    #[arg(long, value_name = "ip:port", requires = "witness", help_heading = REPLICA)]
+    pub metrics_bind_address: Option<SocketAddr>,
 
     /// Memory from which this replica derives its budgets for objects, caches and buffers. Default: the limit of its
     /// cgroup, or the memory of the machine
@@ -304,6 +318,23 @@ const MISC: &str = "Misc flags";
 const EGRESS: &str = "Egress selector flags";
 const TRACES: &str = "Traces flags";
 
+/// All flags that a witness has.
+const WITNESS_FLAGS: [&str; 13] = [
+    "config",
+    "data-dir",
+    "name",
+    "peer-address",
+    "peer-bind-address",
+    "peer-hint",
+    "join",
+    "token",
+    "witness",
+    "witness-log-budget",
+    "metrics-bind-address",
+    "v",
+    "logging-format",
+];
+
 /// Whether an empty value means that a flag is not set, as in kube-apiserver. For Kontiki's own flags it is an error: an
 /// unset variable in `--join=$URL` must not found a cluster. Flags that are repeated for each item have no empty items.
 pub fn may_be_empty(flag: &Arg) -> bool {
@@ -331,6 +362,11 @@ fn storage_budget(text: &str) -> Result<usize, &'static str> {
 fn memory_limit(text: &str) -> Result<MemoryLimit, &'static str> {
     let bytes = bytes(text).map(|bytes| bytes as u64).filter(|bytes| *bytes >= MIN_LIMIT_BYTES);
     bytes.map(MemoryLimit).ok_or("expected an amount of memory like 512Mi, at least 96M")
+}
+
+fn log_budget(text: &str) -> Result<u64, &'static str> {
+    let bytes = bytes(text).map(|bytes| bytes as u64).filter(|bytes| *bytes >= 1 << 20);
+    bytes.ok_or("expected a size like 256Mi, at least 1Mi")
 }
 
 fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
@@ -381,6 +417,12 @@ pub fn run(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Res
 pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<Config> {
     flags.logging.start();
     flags.file.log();
+    if flags.witness
+        && let Some(other) = notes.given.iter().find(|name| !WITNESS_FLAGS.contains(&name.as_str()))
+    {
+        let problem = format!("--{other} does not apply to a witness, which holds no objects and serves no API");
+        return Err(configure::error("--witness", problem, "remove that flag").into());
+    }
     for what in notes.warnings {
         tracing::warn!("{what}");
     }
@@ -389,6 +431,9 @@ pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow:
 }
 
 pub fn start(config: Config) -> anyhow::Result<()> {
+    if let Some(witness) = &config.witness {
+        return replica::witness::run(&config, witness);
+    }
     let runtimes = Runtimes::within(config.memory_limit, config.cluster.peer_address.is_some())?;
     runtimes.threads.serving.runtime().block_on(replica::run(config, runtimes.threads.clone()))
 }

@@ -10,10 +10,12 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::kubeconfig::KubeconfigFlag;
+use super::member::witness_mark;
 use super::{Output, live};
 use crate::server::settings::Difference;
 use search::Found;
 use tolerance::Tolerance;
+pub use tolerance::no_redundancy;
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \
@@ -89,7 +91,7 @@ fn table(answer: &Value) -> String {
             text("name"),
             text("id"),
             text("address"),
-            if error.is_empty() { role(replica) } else { format!("Unreachable: {error}") },
+            if error.is_empty() { role(replica) } else { format!("Unreachable{}: {error}", witness_mark(replica)) },
             text("term"),
             text("appliedIndex"),
             text("revision"),
@@ -123,12 +125,13 @@ fn timing(answer: &Value) -> String {
 
 /// The role of a replica that answers, or why it serves no requests.
 pub fn role(replica: &Value) -> String {
-    match replica.text_at(&["role"]) {
+    let role = match replica.text_at(&["role"]) {
         "" => "unreachable".to_owned(),
         "NoQuorum" => "no quorum".to_owned(),
         role if replica.bool_at(&["diverged"]) == Some(true) => format!("{role} (diverged)"),
         role => role.to_owned(),
-    }
+    };
+    role + witness_mark(replica)
 }
 
 pub fn size(bytes: f64) -> String {

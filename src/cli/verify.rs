@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use kontiki_raft::{Verified, verify_with_progress};
+use kontiki_raft::{Verified, resident, verify_with_progress};
 use serde_json::{Value, json};
 
 use super::encryption::{EncryptionFlags, runtime};
@@ -34,14 +34,16 @@ pub fn run(flags: VerifyFlags) -> anyhow::Result<()> {
     let step = flags.progress.step("checking", Unit::Items("log entries and objects"), None);
     let verified = verify_with_progress(&flags.data_dir, &encryption, step.counter()).context("--data-dir")?;
     drop(step);
-    let (mut text, mut outdated) = (lines(&verified), Vec::new());
+    // An unreadable identity is among the defects.
+    let is_witness = matches!(resident(&flags.data_dir), Ok(Some(resident)) if resident.is_witness);
+    let (mut text, mut outdated) = (lines(&verified, is_witness), Vec::new());
     for (table, rows) in encryption.outdated() {
         text += &format!(
             "encryption  {rows} rows of {table} are not stored as configured; the replica will rewrite them\n"
         );
         outdated.push(json!({ "table": table, "rows": rows }));
     }
-    flags.output.print(&text, &shown(&verified, &outdated));
+    flags.output.print(&text, &shown(&verified, is_witness, &outdated));
     for defect in &verified.defects {
         eprintln!("defect: {defect}");
     }
@@ -58,11 +60,11 @@ pub fn run(flags: VerifyFlags) -> anyhow::Result<()> {
     }
 }
 
-fn shown(verified: &Verified, outdated: &[Value]) -> Value {
+fn shown(verified: &Verified, is_witness: bool, outdated: &[Value]) -> Value {
     let replica = verified
         .identity
         .as_ref()
-        .map(|(name, cluster, id)| json!({ "name": name, "id": id, "cluster": format!("{cluster:016x}") }));
+        .map(|(name, cluster, id)| json!({ "name": name, "id": id, "cluster": format!("{cluster:016x}"), "witness": is_witness }));
     let (first, last) = verified.log.unzip();
     let state = verified.state.as_ref().map(|state| {
         json!({
@@ -85,10 +87,11 @@ fn shown(verified: &Verified, outdated: &[Value]) -> Value {
     })
 }
 
-fn lines(verified: &Verified) -> String {
+fn lines(verified: &Verified, is_witness: bool) -> String {
     let mut text = String::new();
     if let Some((name, cluster, id)) = &verified.identity {
-        text += &format!("replica   {name}, id {id}, of cluster {cluster:016x}\n");
+        let kind = if is_witness { "witness" } else { "replica" };
+        text += &format!("{kind}   {name}, id {id}, of cluster {cluster:016x}\n");
     }
     text += &match verified.log {
         Some((first, last)) => {
@@ -96,7 +99,7 @@ fn lines(verified: &Verified) -> String {
         }
         None => format!("log       no entries, term {}\n", verified.term),
     };
-    if let Some(state) = &verified.state {
+    if let Some(state) = verified.state.as_ref().filter(|_| !is_witness) {
         let applied = state.position.map_or(0, |position| position.index);
         text += &format!(
             "state     {} objects at revision {}, applied index {applied}, hash {:016x}\n\

@@ -4,6 +4,8 @@
 //! and checks its flags. Then the cluster adds it as a learner. It catches up and is promoted to a voter. `join.json` in
 //! the data directory records the progress, so that the procedure can be repeated after a failure at any point, also
 //! with other flags.
+//!
+//! A witness takes the same steps. It receives neither keys nor settings, but a certificate for its own key.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,8 +14,9 @@ use std::time::Duration;
 use anyhow::Context;
 use http::{Method, StatusCode};
 use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
+use kontiki_outgoing::credentials::pki::witness as credentials;
 use kontiki_outgoing::credentials::tls::trusting;
-use kontiki_raft::{Invitation, ManageError, Operation, Resident};
+use kontiki_raft::{Invitation, ManageError, Operation, Replica, Resident};
 use kontiki_store::encryption;
 use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
@@ -26,6 +29,7 @@ use crate::server::Server;
 use crate::server::config::{Config, ConfigError, Join};
 use crate::server::members::{AUTHORITY, JOIN, Offer, Request, Welcome};
 use crate::server::settings::Values;
+use crate::server::witness::{Promotion, WitnessRequest, WitnessWelcome};
 
 /// The time to look for a replica that accepts the request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -105,10 +109,40 @@ impl Joining {
         if !self.learner {
             promote(&server, &config.name).await;
         }
-        if let Err(error) = std::fs::remove_file(file(&config.data_dir)) {
-            tracing::warn!(%error, "failed to remove join.json; the next start repeats the last step");
-        }
+        remove_file(&config.data_dir);
     }
+
+    /// The same for a witness, which only a replica can promote.
+    pub(super) async fn finish_as_witness(self, replica: &Replica, config: &Config) {
+        let (promotion, mut reminder) = (Promotion { name: config.name.clone() }, Reminder::default());
+        while !is_voter(replica) {
+            let promoted = match &config.join {
+                Some(join) => ask::<()>(join, Method::PUT, Some(&promotion), JOIN_TIMEOUT).await,
+                None => Err(anyhow::anyhow!("there is no --join")),
+            };
+            let Err(error) = promoted else { break };
+            if reminder.is_due(Instant::now()) && !is_voter(replica) {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "this witness is not promoted yet. Without a valid token, run `kontiki member promote {}`",
+                    config.name
+                );
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        tracing::info!("this witness has caught up and was promoted to a voter");
+        remove_file(&config.data_dir);
+    }
+}
+
+fn remove_file(data_dir: &Path) {
+    if let Err(error) = std::fs::remove_file(file(data_dir)) {
+        tracing::warn!(%error, "failed to remove join.json; the next start repeats the last step");
+    }
+}
+
+fn is_voter(replica: &Replica) -> bool {
+    replica.members().iter().any(|info| info.id == replica.id() && info.voter)
 }
 
 /// Limits repeated log messages: the interval doubles from one second.
@@ -178,10 +212,10 @@ pub(super) async fn prepare(config: &Config, resident: Option<&Resident>) -> any
     joining.write(&config.data_dir)?;
 
     let authority = std::fs::read_to_string(config.shared_pki().join("ca.crt")).unwrap_or_default();
-    let can_continue = is_added && target::is_of(join, &authority);
+    let can_continue = is_added && (config.witness.is_some() || target::is_of(join, &authority));
     let has_moved = joining.address.is_some() && joining.address != config.cluster.peer_address;
     let limit = if can_continue && !has_moved { REPEAT_TIMEOUT } else { JOIN_TIMEOUT };
-    let offer = match ask::<Offer>(join, None, limit).await {
+    let offer = match ask::<Offer>(join, Method::GET, None::<&()>, limit).await {
         Ok(offer) => offer,
         // The token may have expired meanwhile.
         Err(error) if can_continue => {
@@ -189,7 +223,11 @@ pub(super) async fn prepare(config: &Config, resident: Option<&Resident>) -> any
             return Ok(Some(Attempt { joining, settings: None }));
         }
         // An older release sends the files only when it adds the replica, and tells no settings.
-        Err(error) if resident.is_none() && code(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
+        Err(error)
+            if resident.is_none()
+                && config.witness.is_none()
+                && code(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) =>
+        {
             let Welcome { invitation, files } = add(config, join, &joining).await?;
             Offer { cluster: invitation.cluster, files, ..Offer::default() }
         }
@@ -235,39 +273,59 @@ impl Attempt {
     pub async fn enter(self, config: &Config, notes: &mut Notes) -> anyhow::Result<Joining> {
         let Attempt { mut joining, settings } = self;
         if let (Some(join), Some(_)) = (&config.join, settings) {
-            let Welcome { invitation, .. } = add(config, join, &joining).await?;
+            let invitation = match config.witness {
+                None => add(config, join, &joining).await?.invitation,
+                Some(_) => add_witness(config, join, &joining).await?,
+            };
             (notes.cluster, notes.past) = (Some(hex(invitation.cluster)), Past::Shared);
             notes.write(&config.data_dir)?;
             (joining.invitation, joining.name) = (Some(invitation), Some(config.name.clone()));
             joining.address.clone_from(&config.cluster.peer_address);
             joining.write(&config.data_dir)?;
-            tracing::info!("the cluster has added this replica as a learner");
+            tracing::info!("the cluster has added this member as a learner");
         }
         Ok(joining)
     }
 }
 
-async fn add(config: &Config, join: &Join, joining: &Joining) -> anyhow::Result<Welcome> {
-    let request = Request {
+fn request(config: &Config, joining: &Joining) -> Request {
+    Request {
         name: config.name.clone(),
         peer_address: config.cluster.peer_address.clone().unwrap_or_default(),
         incarnation: joining.incarnation,
         memory_limit: Some(config.memory_limit.0),
-    };
-    ask(join, Some(&request), JOIN_TIMEOUT).await
+    }
+}
+
+async fn add(config: &Config, join: &Join, joining: &Joining) -> anyhow::Result<Welcome> {
+    ask(join, Method::POST, Some(&request(config, joining)), JOIN_TIMEOUT).await
+}
+
+async fn add_witness(config: &Config, join: &Join, joining: &Joining) -> anyhow::Result<Invitation> {
+    let dir = config.own_pki();
+    let request = WitnessRequest { member: request(config, joining), public_key: credentials::public_key(&dir)? };
+    let welcome: WitnessWelcome = ask(join, Method::POST, Some(&request), JOIN_TIMEOUT).await?;
+    credentials::store(&dir, &welcome.certificate, &welcome.authority)?;
+    Ok(welcome.invitation)
 }
 
 fn code(error: &anyhow::Error) -> Option<StatusCode> {
     error.downcast_ref::<Failed>().map(|failed| failed.code)
 }
 
-/// Asks for the offer of the cluster, or with a request to be added.
-async fn ask<T: DeserializeOwned>(join: &Join, request: Option<&Request>, limit: Duration) -> anyhow::Result<T> {
+/// Sends a request with the token, and repeats it until the limit unless it is refused.
+async fn ask<T: DeserializeOwned>(
+    join: &Join,
+    method: Method,
+    request: Option<&impl Serialize>,
+    limit: Duration,
+) -> anyhow::Result<T> {
+    let body = request.map(serde_json::to_vec).transpose()?.unwrap_or_default();
     let end = Instant::now() + limit;
     let mut reminder = Reminder::default();
     loop {
         // Connecting to an unassigned address can take minutes.
-        let asked = timeout_at(end, ask_once(join, request)).await;
+        let asked = timeout_at(end, ask_once(join, method.clone(), body.clone())).await;
         match asked.unwrap_or_else(|_| Err(anyhow::anyhow!("timed out"))) {
             Ok(answer) => return Ok(answer),
             Err(error) => {
@@ -294,7 +352,7 @@ async fn ask<T: DeserializeOwned>(join: &Join, request: Option<&Request>, limit:
 #[error("{0}")]
 struct Untrusted(String);
 
-async fn ask_once<T: DeserializeOwned>(join: &Join, request: Option<&Request>) -> anyhow::Result<T> {
+async fn ask_once<T: DeserializeOwned>(join: &Join, method: Method, body: Vec<u8>) -> anyhow::Result<T> {
     // The cluster's CA signs this name for API servers, and for nodes, which `exchange` refuses.
     let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
     // Any server may answer this request. The hash in the token verifies the CA.
@@ -306,10 +364,6 @@ async fn ask_once<T: DeserializeOwned>(join: &Join, request: Option<&Request>) -
         return Err(Untrusted(text.into()).into());
     };
     let pinned = trusting(Some(vec![authority]))?.with_no_client_auth();
-    let (method, body) = match request {
-        Some(request) => (Method::POST, serde_json::to_vec(request)?),
-        None => (Method::GET, Vec::new()),
-    };
     let asked = client::exchange(&join.url, pinned, name, method, JOIN, Some(&join.token.to_string()), body).await;
     let response = match asked {
         Err(error) if client::tls_error(&error).is_some() => {

@@ -129,7 +129,7 @@ impl Keeper {
             published.agreed.get(setting).inspect(|agreed| value.clone_from(agreed));
         }
         self.former_addresses.retain(|address| members.iter().all(|info| info.member.address != *address));
-        let awaited = members.iter().filter(|info| info.id != self.replica.id());
+        let awaited = members.iter().filter(|info| info.id != self.replica.id() && !info.is_witness());
         let awaited = awaited.filter(|info| !published.members.contains_key(&info.id));
         let record = MemberRecord {
             cluster: hex(cluster),

@@ -19,6 +19,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 pub mod threads;
+pub mod witness;
 
 use std::convert::Infallible;
 use std::future::pending;

@@ -114,6 +114,11 @@ impl Prepared {
 /// The data directory must be locked. `told` has the flags as they were given.
 pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> {
     let resident = resident(&told.data_dir).map_err(|error| no_start(told, error))?;
+    if let Some(resident) = resident.as_ref().filter(|resident| resident.is_witness) {
+        let problem = format!("{} belongs to the witness {}", told.data_dir.display(), resident.name);
+        let fix = "start it with --witness, or use an empty directory for a replica".into();
+        return Err(ConfigError { flag: "--data-dir", problem, fix }.into());
+    }
     addresses::check_peers(told, resident.is_some())?;
     let egress = kontiki_outgoing::released::configured().unwrap_or_default();
     told.egress_file.as_deref().map(|file| egress.configure(file)).transpose()?;
@@ -131,10 +136,7 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     offered.map(|cluster| prepared.in_force.check(cluster)).transpose()?;
     let audit = Audit::through(&egress, &config.audit, config.memory_limit.audit_events())?;
     let listener = bind(config.listen, threads)?;
-    // Raft binds this address itself, but only after the cluster has added the replica.
-    if let Some(address) = addresses::peer_listen(&config.cluster) {
-        std::net::TcpListener::bind(address).map_err(|error| no_peer_listener(&config, address, &error))?;
-    }
+    check_peer_listener(&config)?;
     let mut joining = match attempt {
         Some(attempt) => Some(attempt.enter(&config, &mut notes).await?),
         None => None,
@@ -207,8 +209,19 @@ fn bind(address: SocketAddr, threads: &Threads) -> Result<TcpListener, ConfigErr
     listen::bind_dual_stack(address).map_err(|error| no_listener("--secure-port", "--bind-address", address, &error))
 }
 
+/// Raft binds this address itself, but only after the cluster has added the member.
+pub(super) fn check_peer_listener(config: &Config) -> Result<(), ConfigError> {
+    let Some(address) = addresses::peer_listen(&config.cluster) else { return Ok(()) };
+    std::net::TcpListener::bind(address).map(drop).map_err(|error| no_peer_listener(config, address, &error))
+}
+
 /// `port` and `host` are the flags of the port and the address.
-fn no_listener(port: &'static str, host: &'static str, address: SocketAddr, error: &io::Error) -> ConfigError {
+pub(super) fn no_listener(
+    port: &'static str,
+    host: &'static str,
+    address: SocketAddr,
+    error: &io::Error,
+) -> ConfigError {
     let (flag, problem, fix) = match error.kind() {
         io::ErrorKind::AddrInUse => {
             (port, format!("{address} is in use"), "stop the other process or choose another port")
@@ -226,9 +239,10 @@ fn no_peer_listener(config: &Config, address: SocketAddr, error: &io::Error) -> 
     no_listener(flag, flag, address, error)
 }
 
-fn no_start(config: &Config, error: StartError) -> anyhow::Error {
+pub(super) fn no_start(config: &Config, error: StartError) -> anyhow::Error {
     match error {
         StartError::Listen { address, source } => no_peer_listener(config, address, &source).into(),
+        error if config.witness.is_some() => anyhow::Error::new(error).context("failed to start the witness"),
         error => anyhow::Error::new(error).context("failed to start the replica"),
     }
 }

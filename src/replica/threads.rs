@@ -11,7 +11,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// One for Raft's core, which is a single task, and one for the connections to peers.
 const RAFT_THREADS: usize = 2;
 /// A blocked thread, for instance one that waits for a disk, must not prevent the exit.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where a replica runs its tasks.
 #[derive(Clone)]

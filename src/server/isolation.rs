@@ -93,7 +93,9 @@ async fn others_may_work(replica: &Replica) -> bool {
     // Read after the answers, which may be older than the progress of this replica.
     let applied = replica.store().applied().map_or(0, |position| position.index);
     let is_ahead = |other: &ReplicaStatus| {
-        matches!(other.role, Role::Leader | Role::Follower) && other.leader.is_some() && other.applied_index > applied
+        // A witness leads only to catch a replica up, and nobody serves meanwhile.
+        let works = other.role == Role::Follower || other.role == Role::Leader && !other.is_witness();
+        works && other.leader.is_some() && other.applied_index > applied
     };
     let voters: Vec<_> = replica.members().into_iter().filter(|member| member.voter).collect();
     let silent = voters.iter().filter(|voter| answers.iter().all(|answer| answer.id != voter.id)).count();

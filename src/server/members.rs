@@ -20,6 +20,7 @@ use kontiki_raft::{BarrierError, Invitation, ManageError, Operation, Refusal};
 use kontiki_storage::Outcome;
 use kontiki_store::internal;
 use kontiki_store::quota::{self, Pressure, Usage};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -28,6 +29,7 @@ use super::faults::{self, FAULTS};
 use super::health::CLUSTER_HEADER;
 use super::paths::{pretty, with_type};
 use super::settings::{Published, Values};
+use super::witness;
 use crate::resources::respond::Body;
 use crate::server::Server;
 use crate::server::config::{is_address, is_name, is_wildcard};
@@ -35,12 +37,15 @@ use crate::server::config::{is_address, is_name, is_wildcard};
 pub const MEMBERS: &str = "/kontiki/members";
 pub const LEADER: &str = "/kontiki/leader";
 pub const TOKENS: &str = "/kontiki/tokens";
+/// POST creates a token for a witness. An older release would ignore a parameter, and return a token for its keys.
+pub const WITNESS_TOKENS: &str = "/kontiki/tokens/witness";
 
 /// Returns the CA certificates, which a join token is pinned to. Public.
 pub const AUTHORITY: &str = "/kontiki/authority";
 /// Its response names the cluster, and in this header the peer address of the replica.
 pub const PEER_ADDRESS_HEADER: HeaderName = HeaderName::from_static("kontiki-peer-address");
-/// GET returns an [`Offer`], and POST adds a replica to the cluster. The join token is the only credential.
+/// GET returns an [`Offer`], and POST adds a replica to the cluster. The join token is the only credential. With the
+/// token of a witness, [`witness`] answers.
 pub const JOIN: &str = "/kontiki/join";
 
 /// Timeout for an operation, which may have to wait for the election of a leader.
@@ -84,6 +89,11 @@ pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) ->
     if let Some(rest) = path.strip_prefix(FAULTS) {
         return faults::answer(server, head, rest, query).await;
     }
+    if path == WITNESS_TOKENS {
+        allow(head, &Method::POST)?;
+        witness::check_level(server).await?;
+        return create_token(server, query, Token::for_witness).await.map(Some);
+    }
     if let Some(id) = path.strip_prefix(TOKENS).and_then(|rest| rest.strip_prefix('/')) {
         allow(head, &Method::DELETE)?;
         delete_token(server, id).await?;
@@ -98,7 +108,7 @@ pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) ->
         (TOKENS, _) if head.method == Method::GET => return tokens(server).await.map(Some),
         (TOKENS, _) => {
             allow(head, &Method::POST)?;
-            return create_token(server, query).await.map(Some);
+            return create_token(server, query, |token| token).await.map(Some);
         }
         (LEADER, _) => {
             allow(head, &Method::POST)?;
@@ -135,12 +145,13 @@ async fn list(server: &Server) -> Result<Response<Body>> {
             "peerAddress": info.member.address,
             "role": if info.voter { "Voter" } else { "Learner" },
             "leader": info.leader,
+            "witness": info.is_witness(),
         })
     });
     Ok(pretty(&json!({ "confirmed": confirmed, "members": members.collect::<Vec<Value>>() })))
 }
 
-async fn manage(server: &Server, operation: Operation) -> Result<()> {
+pub(super) async fn manage(server: &Server, operation: Operation) -> Result<()> {
     server.context.replica.manage(operation, Instant::now() + OPERATION_TIMEOUT).await.map_err(|error| match error {
         ManageError::Refused(refusal @ Refusal::NotFound(_)) => ApiError::new(404, "NotFound", refusal.to_string()),
         ManageError::Refused(refusal) => ApiError::new(409, "Conflict", refusal.to_string()),
@@ -149,7 +160,7 @@ async fn manage(server: &Server, operation: Operation) -> Result<()> {
     })
 }
 
-async fn create_token(server: &Server, query: &Query) -> Result<Response<Body>> {
+async fn create_token(server: &Server, query: &Query, restrict: fn(Token) -> Token) -> Result<Response<Body>> {
     let lifetime = match query.text("ttl") {
         "" => TOKEN_LIFETIME,
         text => parse_duration(text)
@@ -160,7 +171,7 @@ async fn create_token(server: &Server, query: &Query) -> Result<Response<Body>> 
             .ok_or_else(|| ApiError::bad_request(format!("ttl: {text:?} is not a duration like 90s, 5m or 24h")))?,
     };
     let authority = pki::read(&server.shared_pki.join("ca.crt")).map_err(ApiError::internal)?;
-    let token = Token::new(&authority).map_err(ApiError::internal)?;
+    let token = restrict(Token::new(&authority).map_err(ApiError::internal)?);
     let (transaction, expires) = token.keep(lifetime);
     match server.context.replica.propose(transaction, Instant::now() + OPERATION_TIMEOUT).await {
         Ok(Outcome::Committed { .. }) => {}
@@ -178,11 +189,13 @@ async fn create_token(server: &Server, query: &Query) -> Result<Response<Body>> 
 async fn tokens(server: &Server) -> Result<Response<Body>> {
     let view = kontiki_store::fresh_view(&server.context.replica, Instant::now() + OPERATION_TIMEOUT).await?;
     let tokens = join_token::list(&view).into_iter();
-    let tokens = tokens.map(|(id, expires)| json!({ "id": id, "expires": expires.to_string() }));
+    let tokens = tokens.map(|(id, expires)| {
+        json!({ "id": id, "expires": expires.to_string(), "witness": join_token::is_for_witness(&view, &id) })
+    });
     Ok(pretty(&json!({ "tokens": tokens.collect::<Vec<Value>>() })))
 }
 
-async fn delete_token(server: &Server, id: &str) -> Result<()> {
+pub(super) async fn delete_token(server: &Server, id: &str) -> Result<()> {
     let deadline = Instant::now() + OPERATION_TIMEOUT;
     let view = kontiki_store::fresh_view(&server.context.replica, deadline).await?;
     let unknown = || ApiError::new(404, "NotFound", format!("token {id:?} not found"));
@@ -211,9 +224,12 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
         }
         return Ok(response);
     }
-    allow(head, &Method::POST).or_else(|_| allow(head, &Method::GET))?;
     let token = head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.strip_prefix("Bearer ")).and_then(|text| text.parse::<Token>().ok());
+    let is_promotion = head.method == Method::PUT && token.as_ref().is_some_and(Token::is_for_witness);
+    if !is_promotion {
+        allow(head, &Method::POST).or_else(|_| allow(head, &Method::GET))?;
+    }
     let unknown = || {
         let text =
             "unknown token: it has expired or belongs to another cluster; create a new one with `kontiki token create`";
@@ -237,16 +253,28 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     // Sequential and only with a valid token, because a response contains the keys of the cluster and nobody needs many
     // of them.
     let _turn = server.joining.lock().await;
+    if token.is_for_witness() {
+        return witness::admit(server, &token, &head.method, &body).await;
+    }
     let files = pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
     if head.method == Method::GET {
-        let voters = server.context.replica.members().into_iter().map(|info| (info.member.name, info.voter)).collect();
-        let offer = Offer { cluster, voters, settings: published.agreed, files };
-        return Ok(with_type("application/json", serde_json::to_vec(&offer).map_err(ApiError::internal)?.into()));
+        return json(&Offer { cluster, voters: voters(server), settings: published.agreed, files });
     }
-    let Request { name, peer_address: address, incarnation, memory_limit } =
-        serde_json::from_slice(&body).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let request = parse(&body)?;
+    check_request(server, &request)?;
+    let Request { name, peer_address: address, incarnation, memory_limit } = request;
+    if let Some(limit) = memory_limit {
+        prepare_for(server, Usage::new(&view, name.clone(), MemoryLimit(limit))).await?;
+    }
+    tracing::info!(name, address, ?token, "a replica is joining");
+    manage(server, Operation::Add { name, address, incarnation }).await?;
+    json(&Welcome { invitation: server.context.replica.invite(incarnation), files })
+}
+
+pub(super) fn check_request(server: &Server, request: &Request) -> Result<()> {
+    let Request { name, peer_address: address, .. } = request;
     // `kontiki serve` has validated both. Another client could add a member that is unreachable or can't be removed.
-    if !is_name(&name) || !is_address(&address) || is_wildcard(&address) {
+    if !is_name(name) || !is_address(address) || is_wildcard(address) {
         return Err(ApiError::bad_request(format!("invalid replica name {name:?} or address {address:?}")));
     }
     if let Some(info) = server.context.replica.members().iter().find(|info| info.member.address.is_empty()) {
@@ -256,13 +284,19 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
         );
         return Err(ApiError::new(409, "Conflict", text));
     }
-    if let Some(limit) = memory_limit {
-        prepare_for(server, Usage::new(&view, name.clone(), MemoryLimit(limit))).await?;
-    }
-    tracing::info!(name, address, ?token, "a replica is joining");
-    manage(server, Operation::Add { name, address, incarnation }).await?;
-    let welcome = Welcome { invitation: server.context.replica.invite(incarnation), files };
-    Ok(with_type("application/json", serde_json::to_vec(&welcome).map_err(ApiError::internal)?.into()))
+    Ok(())
+}
+
+pub(super) fn voters(server: &Server) -> BTreeMap<String, bool> {
+    server.context.replica.members().into_iter().map(|info| (info.member.name, info.voter)).collect()
+}
+
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
+    serde_json::from_slice(body).map_err(|error| ApiError::bad_request(error.to_string()))
+}
+
+pub(super) fn json(answer: &impl Serialize) -> Result<Response<Body>> {
+    Ok(with_type("application/json", serde_json::to_vec(answer).map_err(ApiError::internal)?.into()))
 }
 
 /// Makes sure that the state fits into the memory of a replica that joins. It can publish its limit only once it has the state.

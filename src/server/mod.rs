@@ -14,6 +14,7 @@ pub mod isolation;
 pub mod listen;
 pub mod members;
 pub mod metrics;
+pub mod monitor;
 pub mod openapi;
 pub mod outgoing;
 pub mod paths;
@@ -24,6 +25,7 @@ pub mod sni;
 pub mod socket;
 pub mod target;
 pub mod tls;
+pub mod witness;
 pub mod work;
 pub mod zpages;
 

@@ -249,6 +249,10 @@ async fn status(server: &Server) -> Response<Body> {
     for info in server.context.replica.members() {
         if let Some(replica) = replicas.iter_mut().find(|replica| replica.text_at(&["name"]) == info.member.name) {
             replica.set(&["voter"], info.voter);
+            replica.set(&["witness"], info.is_witness());
+            if let Some(fields) = replica.as_object_mut().filter(|_| info.is_witness()) {
+                fields.retain(|field, _| !matches!(field.as_str(), "revision" | "stateHash"));
+            }
             if let Some(limit) = published.memory_limit(&server.context.replica, info.id) {
                 replica.set(&["memoryLimitBytes"], limit.0);
             }
@@ -266,6 +270,7 @@ async fn status(server: &Server) -> Response<Body> {
         "cluster": format!("{:016x}", server.context.replica.cluster()),
         "reportedBy": server.context.replica.name(),
         "replicas": replicas,
+        "stranded": server.context.replica.stranded(),
         "featureLevel": server.context.replica.status().feature_level,
         "memory": server.context.quota.usage(&server.context.replica.store().view()),
         "settings": published.agreed,

@@ -1,26 +1,10 @@
-//! The metrics of the balancer, and the HTTP server for them.
+//! The metrics and the health of the balancer.
 
-use std::convert::Infallible;
-use std::sync::Arc;
-use std::time::Duration;
-
-use bytes::Bytes;
-use http::{Request, Response, StatusCode};
-use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_base::metrics::register;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
-use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 
 use super::pool::Pool;
-
-/// The maximum number of concurrent connections for metrics.
-const MAX_SCRAPERS: usize = 16;
-const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::server::monitor::Monitored;
 
 pub struct Metrics {
     registry: Registry,
@@ -98,41 +82,16 @@ impl Metrics {
     }
 }
 
-/// Serves `/metrics`, `/livez`, and `/readyz`, which succeeds if a replica is ready.
-pub async fn serve(listener: TcpListener, pool: Arc<Pool>) {
-    let slots = Arc::new(Semaphore::new(MAX_SCRAPERS));
-    while let Ok(slot) = slots.clone().acquire_owned().await {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(_) => {
-                tokio::time::sleep(super::ACCEPT_RETRY_INTERVAL).await;
-                continue;
-            }
-        };
-        let pool = pool.clone();
-        tokio::spawn(async move {
-            let answer = service_fn(|request| std::future::ready(Ok::<_, Infallible>(answer(&pool, &request))));
-            let mut builder = http1::Builder::new();
-            builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-            // An error concerns only this client.
-            let _ = builder.serve_connection(TokioIo::new(stream), answer).await;
-            drop(slot);
-        });
+impl Monitored for Pool {
+    fn metrics(&self) -> anyhow::Result<String> {
+        Ok(TextEncoder::new().encode_to_string(&self.metrics.registry.gather())?)
     }
-}
 
-fn answer(pool: &Pool, request: &Request<Incoming>) -> Response<Full<Bytes>> {
-    let (code, text) = match request.uri().path() {
-        "/metrics" => match TextEncoder::new().encode_to_string(&pool.metrics.registry.gather()) {
-            Ok(text) => (StatusCode::OK, text),
-            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
-        },
-        "/livez" => (StatusCode::OK, "ok".into()),
-        "/readyz" if pool.is_ready() => (StatusCode::OK, "ok".into()),
-        "/readyz" => (StatusCode::SERVICE_UNAVAILABLE, "no replica is ready\n".into()),
-        _ => (StatusCode::NOT_FOUND, "404 page not found\n".into()),
-    };
-    let mut response = Response::new(Full::new(text.into()));
-    *response.status_mut() = code;
-    response
+    fn check_live(&self) -> Result<(), &'static str> {
+        Ok(())
+    }
+
+    fn check_ready(&self) -> Result<(), &'static str> {
+        self.is_ready().then_some(()).ok_or("no replica is ready")
+    }
 }

@@ -28,7 +28,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::server::{listen, service};
+use crate::server::{listen, monitor, service};
 use pool::Pool;
 
 /// The maximum number of forwarded connections. Each needs two file descriptors.
@@ -82,7 +82,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let scraped = config.metrics_address.map(|address| bind("--metrics-bind-address", address)).transpose()?;
     let pool = Pool::start(config);
     if let Some(scraped) = scraped {
-        tokio::spawn(metrics::serve(scraped, pool.clone()));
+        tokio::spawn(monitor::serve(scraped, pool.clone()));
     }
     tracing::info!(address = %listener.local_addr()?, limit, "forwarding connections");
     service::notify(service::READY);

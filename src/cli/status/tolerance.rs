@@ -46,24 +46,63 @@ fn is_voter(replica: &Value) -> bool {
     replica.bool_at(&["voter"]).unwrap_or(replica.text_at(&["role"]) != "Learner")
 }
 
+fn is_witness(member: &Value) -> bool {
+    member.bool_at(&["witness"]) == Some(true)
+}
+
+/// The replicas that lack entries which the witness has purged.
+fn stranded(status: &Value) -> Vec<&str> {
+    status.list_at(&["stranded"]).iter().filter_map(Value::as_str).collect()
+}
+
+/// A warning if only a replica can catch up another one.
+pub fn no_redundancy(status: &Value) -> Option<String> {
+    let names = stranded(status).join(", ");
+    (!names.is_empty()).then(|| {
+        format!("There is no redundancy until {names} has caught up: the witness has purged entries that it lacks.")
+    })
+}
+
+/// A warning if replicas have different states, and no majority has told which of them has diverged.
+fn disagreement(status: &Value) -> Option<String> {
+    let all = status.list_at(&["replicas"]).iter();
+    let serving = all.filter(|one| one.at(&["stateHash"]).is_some() && Condition::of(one) != Condition::Diverged);
+    let [one, other] = serving.collect::<Vec<_>>()[..] else { return None };
+    let is_same = |field| one.at(&[field]) == other.at(&[field]);
+    (is_same("revision") && !is_same("stateHash")).then(|| {
+        format!(
+            "The states of {} and {} differ, and both serve: see \"Two replicas differ\" in docs/witness.md.",
+            one.text_at(&["name"]),
+            other.text_at(&["name"])
+        )
+    })
+}
+
 impl Tolerance {
     /// `status` includes the lag of each replica.
     pub fn of(status: &Value) -> Tolerance {
         let (voters, learners): (Vec<&Value>, Vec<&Value>) =
             status.list_at(&["replicas"]).iter().partition(|replica| is_voter(replica));
+        let stranded = stranded(status);
+        let condition_of = |voter: &Value| match Condition::of(voter) {
+            Condition::Healthy if stranded.contains(&voter.text_at(&["name"])) => Condition::Behind,
+            condition => condition,
+        };
         let named = |condition| -> Vec<&str> {
-            let found = voters.iter().filter(|voter| Condition::of(voter) == condition);
+            let found = voters.iter().filter(|voter| condition_of(voter) == condition);
             found.map(|voter| voter.text_at(&["name"])).collect()
         };
         let (count, healthy, down) = (voters.len(), named(Condition::Healthy).len(), named(Condition::Down));
         let (quorum, answering) = (count / 2 + 1, count - down.len());
         let has_quorum = voters.iter().any(|voter| voter.text_at(&["role"]) == "Leader") && answering >= quorum;
         let failures = if has_quorum { healthy.saturating_sub(quorum) } else { 0 };
-        let summary = if has_quorum {
+        let has_witness = status.list_at(&["replicas"]).iter().any(is_witness);
+        let mut summary = if has_quorum {
+            let kind = if has_witness { "member" } else { "replica" };
             let verdict = match failures {
                 0 => "no further failure".to_owned(),
-                1 => "the failure of 1 more replica".to_owned(),
-                more => format!("the failure of {more} more replicas"),
+                1 => format!("the failure of 1 more {kind}"),
+                more => format!("the failure of {more} more {kind}s"),
             };
             let mut summary = format!("The cluster tolerates {verdict} (healthy voters: {healthy} of {count}).");
             for (condition, before, after) in [
@@ -87,8 +126,17 @@ impl Tolerance {
                     Some(learner) => format!("run `kontiki member promote {}`.", learner.text_at(&["name"])),
                     None => "add a replica with `kontiki token create` and `kontiki serve --join`.".to_owned(),
                 };
+                if count == 2 && !has_witness {
+                    summary += " A small machine can be the third: `kontiki token create --witness`.";
+                }
             }
             summary
+        } else if answering >= quorum && !stranded.is_empty() && !down.is_empty() {
+            format!(
+                "The cluster has no leader (answering voters: {answering} of {count}). Start or reconnect {}; only if it is \
+                 lost for good, see `kontiki recover --help`.",
+                down.join(", ")
+            )
         } else if answering >= quorum {
             format!(
                 "The cluster has no leader (answering voters: {answering} of {count}). If the election doesn't end, check \
@@ -101,6 +149,33 @@ impl Tolerance {
                 down.join(", ")
             )
         };
+        for warning in no_redundancy(status).into_iter().chain(disagreement(status)) {
+            summary += &format!(" {warning}");
+        }
         Tolerance { has_quorum, voters: count, healthy_voters: healthy, failures, summary }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn with_witness(second_hash: &str, stranded: &[&str]) -> Tolerance {
+        Tolerance::of(&json!({"stranded": stranded, "replicas": [
+            {"name": "n1", "role": "Leader", "revision": 7, "stateHash": "a"},
+            {"name": "n2", "role": "Follower", "revision": 7, "stateHash": second_hash},
+            {"name": "w1", "role": "Follower", "witness": true},
+        ]}))
+    }
+
+    #[test]
+    fn witness_is_a_voter_without_a_state() {
+        let healthy = with_witness("a", &[]);
+        assert_eq!(healthy.summary, "The cluster tolerates the failure of 1 more member (healthy voters: 3 of 3).");
+        let stranded = with_witness("a", &["n2"]);
+        assert!(stranded.failures == 0 && stranded.summary.contains("no redundancy until n2"), "{}", stranded.summary);
+        assert!(with_witness("b", &[]).summary.contains("The states of n1 and n2 differ"));
     }
 }

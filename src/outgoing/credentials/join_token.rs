@@ -1,5 +1,7 @@
 //! Join tokens. A token contains a secret, of which the cluster stores a hash until it expires, and the hash of the
 //! public key of the cluster's CA, which lets the new replica verify the cluster (like the discovery hash of kubeadm).
+//!
+//! The token of a witness ends in `.witness`. The stored hash has this mark too, so the token is void without it.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -16,6 +18,7 @@ use super::{pem, text};
 
 /// The internal table that stores the tokens.
 const TABLE: &str = "_tokens";
+const WITNESS_MARK: &str = ".witness";
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
@@ -24,6 +27,7 @@ pub struct Token {
     secret: String,
     /// The hash of the CA's public key.
     authority: String,
+    is_for_witness: bool,
 }
 
 impl fmt::Debug for Token {
@@ -34,7 +38,7 @@ impl fmt::Debug for Token {
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.id, self.secret, self.authority)
+        write!(f, "{}.{}.{}{}", self.id, self.secret, self.authority, self.mark())
     }
 }
 
@@ -42,7 +46,8 @@ impl FromStr for Token {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Token, String> {
-        let mut parts = text.trim().split('.').map(str::to_owned);
+        let unmarked = text.trim().strip_suffix(WITNESS_MARK);
+        let mut parts = unmarked.unwrap_or(text.trim()).split('.').map(str::to_owned);
         let hex = |part: &String, digits: usize| {
             part.len() == digits && part.bytes().all(|b| b.is_ascii_digit() || matches!(b, b'a'..=b'f'))
         };
@@ -50,7 +55,7 @@ impl FromStr for Token {
             (Some(id), Some(secret), Some(authority), None)
                 if hex(&id, 8) && hex(&secret, 32) && hex(&authority, 64) =>
             {
-                Ok(Token { id, secret, authority })
+                Ok(Token { id, secret, authority, is_for_witness: unmarked.is_some() })
             }
             _ => Err("not a join token; create one with `kontiki token create`".into()),
         }
@@ -61,7 +66,29 @@ impl Token {
     /// `authority` is the signing certificate of the cluster's CA in PEM.
     pub fn new(authority: &str) -> Result<Token, String> {
         let (id, secret): ([u8; 4], [u8; 16]) = rand::random();
-        Ok(Token { id: hex(&id), secret: hex(&secret), authority: key_hash(&signer(authority)?)? })
+        Ok(Token {
+            id: hex(&id),
+            secret: hex(&secret),
+            authority: key_hash(&signer(authority)?)?,
+            is_for_witness: false,
+        })
+    }
+
+    /// Makes this a token that admits only a witness, and yields no keys.
+    pub fn for_witness(self) -> Token {
+        Token { is_for_witness: true, ..self }
+    }
+
+    pub fn is_for_witness(&self) -> bool {
+        self.is_for_witness
+    }
+
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn mark(&self) -> &'static str {
+        if self.is_for_witness { WITNESS_MARK } else { "" }
     }
 
     /// Returns the CA of the token if it is among these PEM certificates. Other certificates must not be trusted,
@@ -99,13 +126,18 @@ impl Token {
 
     /// The secret is random and long, so a plain hash is safe.
     fn hash(&self) -> String {
-        hex(&Sha256::digest(format!("kontiki token {}", self.secret)))
+        hex(&Sha256::digest(format!("kontiki token {}", self.secret))) + self.mark()
     }
 }
 
 /// The key of the stored token with this id.
 pub fn key(id: &str) -> Key {
     format!("{TABLE}/{id}").into()
+}
+
+/// Whether the stored token with this id is that of a witness.
+pub fn is_for_witness(view: &View, id: &str) -> bool {
+    view.get(key(id).as_str()).is_some_and(|record| record.value.ends_with(WITNESS_MARK.as_bytes()))
 }
 
 /// The ids and expiration times of all valid tokens.
@@ -149,6 +181,9 @@ mod tests {
         let (own, other) = (authority("a"), authority("b"));
         let token = Token::new(&own).unwrap();
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
+        let marked = token.clone().for_witness();
+        assert_eq!(marked.to_string().parse(), Ok(marked.clone()));
+        assert_ne!(marked.hash(), token.hash());
         assert_eq!(token.authority(other.as_bytes()), Ok(None));
         // Only the CA with the matching hash is returned, wherever it is in the bundle.
         let trusted = token.authority(format!("{other}{own}").as_bytes());

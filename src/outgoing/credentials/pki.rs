@@ -6,6 +6,7 @@
 //! CAs and are in its data directory. Files are replaced atomically, and private keys have mode 0600.
 
 mod users;
+pub mod witness;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -71,6 +72,22 @@ struct Leaf<'a> {
     /// DNS names and IP addresses.
     hosts: &'a [String],
     uses: &'a [ExtendedKeyUsagePurpose],
+}
+
+impl Leaf<'_> {
+    fn params(&self, lifetime: Duration) -> Result<CertificateParams, rcgen::Error> {
+        let mut params = CertificateParams::new(self.hosts)?;
+        params.distinguished_name.remove(DnType::CommonName);
+        if let Some(organization) = self.organization {
+            params.distinguished_name.push(DnType::OrganizationName, organization);
+        }
+        params.distinguished_name.push(DnType::CommonName, self.name);
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = self.uses.to_vec();
+        dates::set_for_leaf(&mut params, lifetime);
+        Ok(params)
+    }
 }
 
 /// The type of the keys that other programs get to see: those of the administrator and of service account tokens.
@@ -347,17 +364,7 @@ impl Authority {
             return Err(fail(&self.path, "the private key is missing, so no certificate can be signed"));
         };
         let key = generate()?;
-        let mut params = CertificateParams::new(leaf.hosts).map_err(wrong)?;
-        params.distinguished_name.remove(DnType::CommonName);
-        if let Some(organization) = leaf.organization {
-            params.distinguished_name.push(DnType::OrganizationName, organization);
-        }
-        params.distinguished_name.push(DnType::CommonName, leaf.name);
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = leaf.uses.to_vec();
-        dates::set_for_leaf(&mut params, lifetime);
-        let certificate = params.signed_by(&key, issuer).map_err(wrong)?;
+        let certificate = leaf.params(lifetime).and_then(|params| params.signed_by(&key, issuer)).map_err(wrong)?;
         Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 

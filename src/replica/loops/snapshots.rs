@@ -135,7 +135,7 @@ pub async fn keep(replica: Replica, config: Snapshots) {
 
 /// Followers are preferred, and the replica that took the last snapshot, because it may store them on its own disk.
 fn yield_delay(replica: &Replica, schedule: &Schedule) -> Duration {
-    if replica.members().len() < 2 {
+    if replica.members().iter().filter(|info| !info.is_witness()).count() < 2 {
         return Duration::ZERO;
     }
     let is_other = !schedule.replica.is_empty() && schedule.replica != replica.name();

@@ -35,6 +35,8 @@ pub struct Config {
     pub encryption_file: Option<PathBuf>,
     pub cluster: Cluster,
     pub join: Option<Join>,
+    /// Present for a witness, which uses only `name`, `data_dir`, `cluster` and `join` besides.
+    pub witness: Option<Witness>,
     pub pki_dir: Option<PathBuf>,
     pub kubeadm: Option<Kubeadm>,
     /// `--cert-dir`, where clients expect the serving certificate. Only without `serving_files`.
@@ -131,6 +133,14 @@ pub struct Kubeadm {
     pub pki_dir: PathBuf,
     /// `host:port` of the load balancer in front of the replicas. `None`: the control plane has one machine.
     pub endpoint: Option<String>,
+}
+
+/// The flags that only a witness has.
+#[derive(Debug, Clone)]
+pub struct Witness {
+    pub metrics_address: Option<SocketAddr>,
+    /// The size of the log that it keeps for a replica that is behind, if that differs from the default.
+    pub log_budget: Option<u64>,
 }
 
 /// An existing cluster to join.

@@ -110,6 +110,9 @@ fn member(replica: &Replica, name: &str) -> Result<String> {
             .find(|info| info.member.name == name)
             .ok_or_else(|| ApiError::new(404, "NotFound", format!("replica {name:?} is not a member")))?,
     };
+    if found.is_witness() {
+        return Err(conflict(format!("{} is a witness, which carries out no faults", found.member.name)));
+    }
     Ok(found.member.name)
 }
 

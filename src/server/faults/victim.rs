@@ -120,13 +120,18 @@ async fn try_to_close(
 
 /// Checks that the cluster can bear the fault now.
 pub async fn check_cluster(replica: &Replica, order: &Order) -> Result<(), String> {
-    let voters = replica.members().into_iter().filter(|info| info.voter);
+    // A witness counts for a quorum, but can't take over the leadership.
+    let voters = replica
+        .members()
+        .into_iter()
+        .filter(|info| info.voter && !(info.is_witness() && order.fault == Fault::Transfer));
     let voters: Vec<String> = voters.map(|info| info.member.name).collect();
-    let own = replica.status();
+    let (own, stranded) = (replica.status(), replica.stranded());
     let statuses = replica.cluster_status().await.into_iter().flatten();
     let is_healthy = |status: &ReplicaStatus| {
         matches!(status.role, Role::Leader | Role::Follower)
             && !status.diverged
+            && !stranded.contains(&status.name)
             && status.leader.is_some()
             && status.leader == own.leader
             && status.last_log_index + MAX_LAG_ENTRIES >= own.committed_index

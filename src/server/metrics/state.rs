@@ -193,7 +193,7 @@ fn cache_metrics(text: &mut String) -> fmt::Result {
 }
 
 /// Read from `/proc`, which needs neither unsafe code nor another library.
-fn process_metrics(text: &mut String) -> fmt::Result {
+pub fn process_metrics(text: &mut String) -> fmt::Result {
     // `USER_HZ` is 100 and pages are 4 KiB on all supported platforms.
     const TICKS: f64 = 100.0;
     const PAGE: u64 = 4096;

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use http::Method;
@@ -43,13 +43,23 @@ pub struct Machine {
     pub port: u16,
     /// Empty for a replica without a peer address.
     pub peer: String,
+    /// A witness has its health checks and metrics at `port`.
+    pub is_witness: bool,
     process: Option<Child>,
 }
 
 pub fn machines<const N: usize>(root: &Path) -> [Machine; N] {
     std::array::from_fn(|index| {
         let (name, peer) = (format!("n{}", index + 1), format!("127.0.0.1:{}", free_port()));
-        Machine { root: root.into(), data: root.join(&name), name, port: free_port(), peer, process: None }
+        Machine {
+            root: root.into(),
+            data: root.join(&name),
+            name,
+            port: free_port(),
+            peer,
+            is_witness: false,
+            process: None,
+        }
     })
 }
 
@@ -64,7 +74,10 @@ impl Machine {
     pub fn spawn(&mut self, flags: &str) {
         assert!(self.process.is_none(), "{} runs", self.name);
         let Machine { name, port, peer, .. } = &*self;
-        let line = format!("serve --name {name} --bind-address 127.0.0.1 --secure-port {port}");
+        let line = match self.is_witness {
+            true => format!("serve --name {name} --witness --metrics-bind-address 127.0.0.1:{port}"),
+            false => format!("serve --name {name} --bind-address 127.0.0.1 --secure-port {port}"),
+        };
         let line = if peer.is_empty() { line } else { format!("{line} --peer-address {peer}") };
         let log = File::create(self.data.with_extension("log")).unwrap();
         let mut command = command(&self.root, &format!("{line} {flags}"));
@@ -123,6 +136,11 @@ impl Machine {
         assert!(Command::new("kill").args([signal, &process]).status().unwrap().success());
     }
 
+    pub fn stop(&mut self) -> ExitStatus {
+        self.signal("-TERM");
+        self.process.take().unwrap().wait().unwrap()
+    }
+
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             let _ = process.kill();
@@ -168,10 +186,13 @@ impl Machine {
         format!("--join https://127.0.0.1:{} --token {}", self.port, self.admin("token create").lines().next().unwrap())
     }
 
+    pub fn request(&self, method: Method, path: &str, body: &str) -> Result<String, String> {
+        Machine::request_as(&self.kubeconfig(), method, path, body)
+    }
+
     #[tokio::main(flavor = "current_thread")]
-    pub async fn request(&self, method: Method, path: &str, body: &str) -> Result<String, String> {
-        let answer =
-            async { client::body(client::send(&self.kubeconfig(), method, path, body.to_owned().into()).await?).await };
+    pub async fn request_as(access: &Kubeconfig, method: Method, path: &str, body: &str) -> Result<String, String> {
+        let answer = async { client::body(client::send(access, method, path, body.to_owned().into()).await?).await };
         let body = tokio::time::timeout(TIMEOUT, answer).await.unwrap().map_err(|error| format!("{error:#}"))?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }

@@ -8,3 +8,4 @@ mod machine;
 mod mishaps;
 mod settings;
 mod versions;
+mod witness;

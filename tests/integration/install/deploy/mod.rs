@@ -164,6 +164,31 @@ fn runbook_works_on_fresh_machines() {
 }
 
 #[test]
+fn runbook_for_a_witness_works_on_fresh_machines() {
+    if !rustix::process::geteuid().is_root() {
+        return skip::skip("containers need root");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let package = build("package", dir.path());
+    let system = std::env::var_os("DEBIAN_ROOT").expect("set by tests/tools.sh if it runs as root");
+    let network = Network::new(Path::new(&system));
+    let start =
+        |(name, host): (&str, u8)| (name.to_owned(), network.start(name, host, &[(&package, "/root/kontiki.deb")]));
+    let document = std::fs::read_to_string(repository().join("docs/witness.md")).unwrap();
+    let machines = [("n1", 1), ("n2", 2), ("w1", 3)].map(start);
+    let mut runbook = Runbook { blocks: blocks(&document), machines: machines.into(), token: String::new() };
+
+    for (section, tolerated) in
+        [("Install", "member"), ("A witness by a replica", "replica"), ("A replica by a witness", "member")]
+    {
+        runbook.follow(section, None);
+        runbook.machines["n1"].run_until("kontiki status", &format!("the failure of 1 more {tolerated} "));
+    }
+    network.unplug("n1");
+    runbook.machines["n2"].run_until("kontiki token create", "Valid until");
+}
+
+#[test]
 fn image_contains_all_that_the_binary_needs() {
     if !rustix::process::geteuid().is_root() {
         return skip::skip("chroot needs root");

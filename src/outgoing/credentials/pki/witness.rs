@@ -1,0 +1,99 @@
+//! The credentials of a witness: a key that never leaves it, and a certificate of the peer CA.
+
+use std::path::{Path, PathBuf};
+
+use kontiki_raft::{MEMBER_DNS_NAME, PeerTls, WITNESS_ORGANIZATION, witness_common_name};
+use kontiki_storage::create_private_dir;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{KeyPair, SubjectPublicKeyInfo};
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::{Authority, Error, Leaf, SHARED, fail, first_der, is_absent, read, write};
+use crate::credentials::dates::LEAF_LIFETIME;
+use crate::credentials::pem;
+
+const KEY: &str = "peer.key";
+const CERTIFICATE: &str = "peer.crt";
+const AUTHORITY: &str = "peer-ca.crt";
+
+/// The public key of a witness.
+pub struct PublicKey(SubjectPublicKeyInfo);
+
+impl PublicKey {
+    pub fn from_pem(text: &str) -> Result<PublicKey, String> {
+        SubjectPublicKeyInfo::from_pem(text).map(PublicKey).map_err(|error| format!("invalid public key: {error}"))
+    }
+}
+
+/// Signs the certificate of a witness with the peer CA in `dir`. Returns it and the certificates of that CA, in PEM.
+///
+/// A witness has no key of a CA and no access to the API, so it can't renew its certificate. That ends with the CA's.
+pub fn certify(dir: &Path, name: &str, key: &PublicKey) -> Result<(String, String), Error> {
+    let Authority { path, certificate: authority, issuer } = Authority::open(dir, "peer-ca")?;
+    let Some(issuer) = issuer else {
+        let problem =
+            "is missing, so the certificate of a witness can't be signed: put it there until the join has ended";
+        return Err(fail(&path.with_extension("key"), problem));
+    };
+    let leaf = Leaf {
+        name: &witness_common_name(name),
+        organization: Some(WITNESS_ORGANIZATION),
+        hosts: &[MEMBER_DNS_NAME.to_owned()],
+        uses: &[ServerAuth, ClientAuth],
+    };
+    let mut params = leaf.params(LEAF_LIFETIME).map_err(|e| fail(&path, e))?;
+    let der = first_der(&authority).map_err(|e| fail(&path, e))?;
+    params.not_after =
+        X509Certificate::from_der(&der).map_err(|e| fail(&path, e))?.1.validity().not_after.to_datetime();
+    let certificate = params.signed_by(&key.0, &issuer).map_err(|e| fail(&path, e))?;
+    Ok((certificate.pem(), authority))
+}
+
+/// The public key of the witness whose credentials are in `dir`, in PEM. The first call creates the key.
+pub fn public_key(dir: &Path) -> Result<String, Error> {
+    let path = dir.join(KEY);
+    if is_absent(&path) {
+        create_private_dir(dir).map_err(|e| fail(dir, e))?;
+        write(&path, &KeyPair::generate().map_err(|e| fail(&path, e))?.serialize_pem(), 0o600)?;
+    }
+    Ok(pem::private_key(&read(&path)?).map_err(|e| fail(&path, e))?.public_key_pem())
+}
+
+/// Stores the result of [`certify`].
+pub fn store(dir: &Path, certificate: &str, authority: &str) -> Result<(), Error> {
+    write(&dir.join(AUTHORITY), authority, 0o644)?;
+    write(&dir.join(CERTIFICATE), certificate, 0o644)
+}
+
+pub fn open(dir: &Path) -> Result<PeerTls, Error> {
+    let bytes = |name| read(&dir.join(name)).map(String::into_bytes);
+    Ok(PeerTls { chain: bytes(CERTIFICATE)?, key: bytes(KEY)?, ca: bytes(AUTHORITY)? })
+}
+
+/// A private key in `dir` that only replicas may have.
+pub fn shared_key(dir: &Path) -> Option<PathBuf> {
+    SHARED.iter().filter(|(name, _)| name.ends_with(".key")).map(|(name, _)| dir.join(name)).find(|path| path.exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{ClusterPki, expires};
+    use super::*;
+
+    #[test]
+    fn certificate_lasts_as_long_as_its_ca_and_needs_its_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let (shared, own) = (dir.path().join("pki"), dir.path().join("w1"));
+        let cluster = ClusterPki::create(&shared).unwrap();
+        let text = public_key(&own).unwrap();
+        assert_eq!(public_key(&own).unwrap(), text);
+        let key = PublicKey::from_pem(&text).unwrap();
+        let (certificate, authority) = certify(&shared, "w1", &key).unwrap();
+        assert_eq!(authority, cluster.peer_authority.certificate);
+        assert_eq!(expires(&certificate), expires(&authority));
+        assert!(shared_key(&shared).is_some() && shared_key(&own).is_none());
+
+        std::fs::remove_file(shared.join("peer-ca.key")).unwrap();
+        assert!(certify(&shared, "w1", &key).unwrap_err().to_string().contains("peer-ca.key: is missing"));
+    }
+}

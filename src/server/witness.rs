@@ -1,0 +1,106 @@
+//! How a replica admits a witness. Its token is good for nothing else: no answer here contains a private key or a setting.
+//!
+//! GET returns an [`Offer`], POST adds the witness as a learner and certifies its key, and PUT promotes it. A witness
+//! can't ask the leader for that itself. The promotion deletes the token, which stays in the witness's configuration.
+
+use std::time::Duration;
+
+use http::{Method, Response};
+use kontiki_api::error::{ApiError, Result};
+use kontiki_outgoing::credentials::join_token::Token;
+use kontiki_outgoing::credentials::pki::witness::{self, PublicKey};
+use kontiki_raft::{Invitation, Operation};
+use kontiki_storage::level::WITNESSES;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::Server;
+use super::members::{Offer, Request, check_request, delete_token, json, manage, parse, voters};
+use crate::resources::respond::Body;
+
+/// The time in which a cluster raises its feature level, after its start or the last upgrade.
+const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WitnessRequest {
+    pub member: Request,
+    /// In PEM.
+    pub public_key: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct WitnessWelcome {
+    pub invitation: Invitation,
+    /// The certificate of the witness, and those of the peer CA, in PEM.
+    pub certificate: String,
+    pub authority: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Promotion {
+    pub name: String,
+}
+
+/// Fails if the cluster can't have a witness yet. So no replica of an older release ever sees the token of a witness.
+pub(super) async fn check_level(server: &Server) -> Result<()> {
+    let (replica, deadline) = (&server.context.replica, Instant::now() + RAISE_TIMEOUT);
+    while replica.store().level() < WITNESSES {
+        let statuses = replica.cluster_status().await.into_iter();
+        let causes: Vec<String> = statuses
+            .filter_map(|status| match status {
+                Ok(status) if status.level >= WITNESSES => None,
+                Ok(status) => Some(format!("; upgrade {}", status.name)),
+                Err(missing) => Some(format!("; {} does not answer", missing.name)),
+            })
+            .collect();
+        if !causes.is_empty() || Instant::now() >= deadline {
+            let (has, causes) = (replica.store().level(), causes.concat());
+            let text = format!("a witness needs feature level {WITNESSES}, and the cluster is at level {has}{causes}");
+            return Err(ApiError::new(409, "Conflict", text));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// The token has been verified.
+pub(super) async fn admit(server: &Server, token: &Token, method: &Method, body: &[u8]) -> Result<Response<Body>> {
+    match *method {
+        Method::GET => {
+            json(&Offer { cluster: server.context.replica.cluster(), voters: voters(server), ..Offer::default() })
+        }
+        Method::POST => json(&add(server, token, parse(body)?).await?),
+        _ => {
+            let Promotion { name } = parse(body)?;
+            refuse_replica(server, &name)?;
+            manage(server, Operation::Promote { name }).await?;
+            if let Err(error) = delete_token(server, token.id()).await {
+                tracing::warn!(%error, ?token, "failed to delete the token of a witness that has joined");
+            }
+            json(&())
+        }
+    }
+}
+
+async fn add(server: &Server, token: &Token, request: WitnessRequest) -> Result<WitnessWelcome> {
+    check_request(server, &request.member)?;
+    let Request { name, peer_address: address, incarnation, .. } = request.member;
+    refuse_replica(server, &name)?;
+    let key = PublicKey::from_pem(&request.public_key).map_err(ApiError::bad_request)?;
+    // First, so that a failure leaves no member behind.
+    let signed = witness::certify(&server.shared_pki, &name, &key);
+    let (certificate, authority) = signed.map_err(|error| ApiError::new(409, "Conflict", error.to_string()))?;
+    tracing::info!(name, address, ?token, "a witness is joining");
+    manage(server, Operation::AddWitness { name, address, incarnation }).await?;
+    Ok(WitnessWelcome { invitation: server.context.replica.invite(incarnation), certificate, authority })
+}
+
+/// The token of a witness must neither promote a replica nor replace one that doesn't answer.
+fn refuse_replica(server: &Server, name: &str) -> Result<()> {
+    match server.context.replica.members().iter().any(|info| info.member.name == name && !info.is_witness()) {
+        true => Err(ApiError::new(409, "Conflict", format!("{name} is the name of a replica: use another --name"))),
+        false => Ok(()),
+    }
+}
