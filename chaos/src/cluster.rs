@@ -13,6 +13,8 @@ use anyhow::{Context, bail};
 use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::balancer::Balancer;
 use crate::client::{Access, Client};
@@ -29,9 +31,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(clap::Args, Clone)]
 pub struct Args {
-    /// Number of replicas
-    #[arg(long, default_value_t = 3)]
+    /// Number of replicas. With --witness, the default is 2
+    #[arg(long, default_value_t = 3, default_value_if("witness", "true", "2"))]
     pub replicas: usize,
+    /// Add a witness to the replicas. It gets no --serve-flag
+    #[arg(long)]
+    pub witness: bool,
     /// Path to the `kontiki` binary. Default: the one next to this program
     #[arg(long)]
     pub binary: Option<PathBuf>,
@@ -79,6 +84,7 @@ pub struct Status {
     pub revision: u64,
     pub state_hash: String,
     pub diverged: bool,
+    pub witness: bool,
 }
 
 #[derive(Deserialize)]
@@ -89,8 +95,17 @@ pub struct Statuses {
 /// The endpoint of the status.
 pub const STATUS: &str = "/kontiki/status";
 
+/// What a member is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Replica,
+    /// It has no API. Its health checks are at its address, over plain HTTP.
+    Witness,
+}
+
 struct Replica {
     name: String,
+    kind: Kind,
     address: SocketAddr,
     place: Sandbox,
     binary: PathBuf,
@@ -183,26 +198,25 @@ impl Cluster {
         };
         let how = ["--initial-cluster".into(), members.join(","), "--pki-dir".into(), pki.display().to_string()];
         for (name, place) in names.into_iter().zip(places) {
-            cluster.begin(name, place, &how)?;
+            cluster.begin(name, Kind::Replica, place, &how)?;
         }
         for index in cluster.all() {
             cluster.wait_ready(index).await?;
+        }
+        if args.witness {
+            cluster.join(Kind::Witness).await?;
         }
         Ok(cluster)
     }
 
     /// Starts a replica with these membership flags. The load balancer learns about it from the cluster.
-    fn begin(&mut self, name: String, place: Sandbox, how: &[String]) -> anyhow::Result<usize> {
+    fn begin(&mut self, name: String, kind: Kind, place: Sandbox, how: &[String]) -> anyhow::Result<usize> {
         let mut command: Vec<String> = [
             "serve",
             "--name",
             &name,
             "--data-dir",
             &self.dir.join(&name).display().to_string(),
-            "--bind-address",
-            &place.ip.to_string(),
-            "--secure-port",
-            &place.secure_port.to_string(),
             "--peer-address",
             &place.peer.to_string(),
         ]
@@ -212,7 +226,16 @@ impl Cluster {
             command.extend(["--peer-bind-address".to_owned(), listen.to_string()]);
         }
         command.extend(how.iter().cloned());
-        command.extend(self.serve_flags.iter().map(|flag| flag.replace("{name}", &name)));
+        match kind {
+            Kind::Replica => {
+                command.extend(["--bind-address".into(), place.ip.to_string()]);
+                command.extend(["--secure-port".into(), place.secure_port.to_string()]);
+                command.extend(self.serve_flags.iter().map(|flag| flag.replace("{name}", &name)));
+            }
+            Kind::Witness => {
+                command.extend(["--witness".into(), format!("--metrics-bind-address={}", place.address())])
+            }
+        }
         if let Some(disk) = &place.faults {
             disk.delay_syncs(self.conditions.sync_delay())?;
             self.disturbances.add_disk(&name, disk);
@@ -223,6 +246,7 @@ impl Cluster {
             client: self.access.at(&format!("https://{address}")).client(),
             log: self.dir.join(format!("{name}.log")),
             name,
+            kind,
             place,
             binary: self.binary.clone(),
             command,
@@ -235,17 +259,20 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Adds a new replica and waits until it is a voter.
-    pub async fn join(&mut self) -> anyhow::Result<usize> {
-        let token: Value = serde_json::from_str(&self.kontiki(&["token", "create", "-o", "json"]).await?)?;
+    /// Adds a new member and waits until it is a voter.
+    pub async fn join(&mut self, kind: Kind) -> anyhow::Result<usize> {
+        let (letter, flags): (_, &[_]) = if kind == Kind::Witness { ('w', &["--witness"]) } else { ('n', &[]) };
+        let token = self.kontiki(&[&["token", "create", "-o", "json"], flags].concat()).await?;
+        let token: Value = serde_json::from_str(&token)?;
         let token = token["token"].as_str().context("`kontiki token create` printed no token")?;
         let index = self.replicas.len();
-        let name = format!("n{}", index + 1);
+        let name = format!("{letter}{}", index + 1);
         let place = self.rig.place(index, &name, &self.dir.join(&name))?;
         // Not the load balancer, which a replica in its own namespace can't reach.
-        let through = self.replicas.iter().find(|replica| replica.child.is_some()).context("no replica is running")?;
+        let through = self.replicas.iter().find(|replica| replica.child.is_some() && replica.kind == Kind::Replica);
+        let through = through.context("no replica is running")?;
         let how = ["--join".into(), format!("https://{}", through.address), "--token".into(), token.to_owned()];
-        self.begin(name, place, &how)?;
+        self.begin(name, kind, place, &how)?;
         self.wait_ready(index).await?;
         let began = Instant::now();
         loop {
@@ -323,6 +350,21 @@ impl Cluster {
         (0..self.replicas.len()).filter(|index| !self.replicas[*index].gone).collect()
     }
 
+    /// The indexes of the members that serve the API.
+    pub fn serving(&self) -> Vec<usize> {
+        self.all().into_iter().filter(|index| self.kind(*index) == Kind::Replica).collect()
+    }
+
+    pub fn kind(&self, index: usize) -> Kind {
+        self.replicas[index].kind
+    }
+
+    /// The members in words.
+    pub fn describe(&self) -> String {
+        let replicas = self.serving().len();
+        format!("{replicas} replicas{}", if replicas < self.all().len() { " and a witness" } else { "" })
+    }
+
     pub fn name(&self, index: usize) -> &str {
         &self.replicas[index].name
     }
@@ -356,6 +398,10 @@ impl Cluster {
     }
 
     pub async fn is_ready(&self, index: usize) -> bool {
+        if self.kind(index) == Kind::Witness {
+            let answer = tokio::time::timeout(self.status_timeout(), is_ready(self.replicas[index].address)).await;
+            return matches!(answer, Ok(Ok(true)));
+        }
         let answer = tokio::time::timeout(self.status_timeout(), self.replicas[index].client.get("/readyz")).await;
         matches!(answer, Ok(Ok(answer)) if answer.status.is_success())
     }
@@ -399,7 +445,7 @@ impl Cluster {
             let asked = among
                 .iter()
                 .copied()
-                .filter(|index| self.is_up(*index))
+                .filter(|index| self.is_up(*index) && self.kind(*index) == Kind::Replica)
                 .map(|index| async move { Some((index, self.own_status(index).await.ok()?)) });
             let statuses: Vec<(usize, Status)> =
                 futures_util::future::join_all(asked).await.into_iter().flatten().collect();
@@ -535,6 +581,14 @@ impl Cluster {
     }
 }
 
+/// Asks a witness.
+async fn is_ready(address: SocketAddr) -> std::io::Result<bool> {
+    let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+    stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
+    stream.read_to_string(&mut response).await?;
+    Ok(response.split(' ').nth(1) == Some("200"))
+}
+
 impl Replica {
     fn start(&mut self) -> anyhow::Result<u32> {
         let binary = &self.binary;
@@ -568,7 +622,7 @@ impl Drop for Replica {
 
 pub async fn run(args: RunArgs) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(&args.cluster, &BTreeSet::new()).await?;
-    println!("{} replicas behind {}", cluster.all().len(), cluster.access.server);
+    println!("{} behind {}", cluster.describe(), cluster.access.server);
     println!("data and logs: {}", cluster.dir().display());
     println!("process ids: {}", cluster.pids().iter().map(u32::to_string).collect::<Vec<_>>().join(" "));
     println!("export KUBECONFIG={}", cluster.kubeconfig.display());

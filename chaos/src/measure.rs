@@ -177,7 +177,7 @@ async fn join(cluster: &mut Cluster, args: &Args) -> anyhow::Result<()> {
         async move { write(&client, rate, &joined).await }
     });
     let began = Instant::now();
-    cluster.join().await?;
+    cluster.join(cluster::Kind::Replica).await?;
     let took = began.elapsed();
     joined.store(true, Ordering::Relaxed);
     let (before, during) = (before?, writing.await??);

@@ -26,7 +26,7 @@ pub struct Contender {
 
 fn replicas(binary: Option<PathBuf>, dir: Option<PathBuf>) -> cluster::Args {
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
-    cluster::Args { replicas: REPLICAS, binary, dir, listen, serve_flags: Vec::new() }
+    cluster::Args { replicas: REPLICAS, witness: false, binary, dir, listen, serve_flags: Vec::new() }
 }
 
 impl Contender {

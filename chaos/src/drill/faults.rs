@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use super::clients::{Profile, Progress, probe};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Kind};
 use crate::rig::Need;
 
 pub struct Fault {
@@ -111,6 +111,12 @@ pub const FAULTS: &[Fault] = &[
         about: "kill -9 a follower, and restart it later",
         inject: |stage| kill_follower(stage).boxed(),
         remote: Remote::Request("crash", Victim::Follower),
+        ..PLAIN
+    },
+    Fault {
+        name: "lagging-follower",
+        about: "kill -9 a follower, later the leader; restart only the follower, which lacks entries, until writes resume",
+        inject: |stage| lagging_follower(stage).boxed(),
         ..PLAIN
     },
     Fault {
@@ -348,6 +354,21 @@ async fn kill_follower(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     Ok(format!("killed {}", stage.cluster.name(follower)))
 }
 
+/// With two replicas and a witness, only the witness has the newest entries then.
+async fn lagging_follower(stage: &mut Stage<'_>) -> anyhow::Result<String> {
+    let leader = stage.cluster.leader().await?;
+    let followers: Vec<usize> = stage.cluster.serving().into_iter().filter(|index| *index != leader).collect();
+    let Some(&follower) = followers.choose(&mut stage.rng) else { bail!("a cluster of one replica has no follower") };
+    stage.cluster.kill(follower)?;
+    stage.hold().await;
+    stage.cluster.kill(leader)?;
+    stage.cluster.start_again(follower)?;
+    stage.cluster.wait_ready(follower).await?;
+    stage.progress.next_write().await?;
+    stage.cluster.start_again(leader)?;
+    Ok(format!("killed {}, then {}, the leader", stage.cluster.name(follower), stage.cluster.name(leader)))
+}
+
 async fn restart_all(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     for index in stage.cluster.all() {
         stage.cluster.kill(index)?;
@@ -411,10 +432,12 @@ async fn isolated(stage: &mut Stage<'_>, index: usize, since: Instant) {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let code = probe(&stage.profile, &client, "1s").await.map(|code| code.as_u16());
-    if !matches!(code, Some(503 | 504)) {
-        let name = stage.cluster.name(index);
-        stage.violation(format!("{name} is partitioned, but answers a linearizable read with {code:?}"));
+    if stage.cluster.kind(index) == Kind::Replica {
+        let code = probe(&stage.profile, &client, "1s").await.map(|code| code.as_u16());
+        if !matches!(code, Some(503 | 504)) {
+            let name = stage.cluster.name(index);
+            stage.violation(format!("{name} is partitioned, but answers a linearizable read with {code:?}"));
+        }
     }
     tokio::time::sleep(stage.hold.saturating_sub(since.elapsed())).await;
 }
@@ -578,9 +601,15 @@ async fn transfer(stage: &mut Stage<'_>) -> anyhow::Result<String> {
 
 async fn churn(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (old, role) = stage.leader_or_any().await?;
-    let new = stage.cluster.join().await?;
+    // A cluster has one witness at most, so the old one leaves first.
+    let kind = stage.cluster.kind(old);
+    let early = if kind == Kind::Replica { Some(stage.cluster.join(kind).await?) } else { None };
     stage.cluster.stop(old).await?;
     stage.cluster.remove(old).await?;
+    let new = match early {
+        Some(new) => new,
+        None => stage.cluster.join(kind).await?,
+    };
     Ok(format!("{} joined, {}, {role}, was removed", stage.cluster.name(new), stage.cluster.name(old)))
 }
 
@@ -588,6 +617,6 @@ async fn replace(stage: &mut Stage<'_>) -> anyhow::Result<String> {
     let (old, role) = stage.leader_or_any().await?;
     stage.cluster.kill(old)?;
     stage.cluster.remove(old).await?;
-    let new = stage.cluster.join().await?;
+    let new = stage.cluster.join(stage.cluster.kind(old)).await?;
     Ok(format!("{}, {role}, was lost, {} took its place", stage.cluster.name(old), stage.cluster.name(new)))
 }

@@ -133,9 +133,10 @@ impl Live {
     }
 
     fn describe(&self) -> String {
-        match self.replicas.len() {
+        let witness = if self.replicas.iter().any(|member| member.witness) { " and a witness" } else { "" };
+        match self.replicas.iter().filter(|member| !member.witness).count() {
             0 => format!("the cluster at {}", self.access.server),
-            count => format!("{} at {}", plural(count, "replica"), self.access.server),
+            count => format!("{}{witness} at {}", plural(count, "replica"), self.access.server),
         }
     }
 
@@ -340,9 +341,11 @@ fn is_healthy(replica: &Status) -> bool {
 }
 
 fn choose<'a>(victim: Victim, replicas: &'a [Status], rng: &mut impl Rng) -> anyhow::Result<&'a Status> {
-    let followers: Vec<&Status> = replicas.iter().filter(|replica| replica.role == "Follower").collect();
+    // A witness can't read the request for a fault.
+    let replicas = replicas.iter().filter(|member| !member.witness);
+    let followers: Vec<&Status> = replicas.clone().filter(|replica| replica.role == "Follower").collect();
     if victim == Victim::Leader || victim == Victim::Either && (followers.is_empty() || rng.random_bool(0.5)) {
-        let leaders = replicas.iter().filter(|replica| replica.role == "Leader");
+        let leaders = replicas.filter(|replica| replica.role == "Leader");
         return leaders.max_by_key(|replica| replica.term).context("the cluster has no leader");
     }
     followers.choose(rng).copied().context("the cluster has no healthy follower")

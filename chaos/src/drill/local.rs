@@ -31,14 +31,14 @@ pub async fn drill(
     let cluster = cluster::Args { dir: Some(records.dir().to_owned()), ..args.cluster.clone() };
     let mut cluster = Cluster::start_under(&cluster, &needs, args.conditions).await?;
     eprintln!(
-        "{} replicas behind {}, {}; logs in {}; seed {}",
-        cluster.all().len(),
+        "{} behind {}, {}; logs in {}; seed {}",
+        cluster.describe(),
         cluster.access.server,
         cluster.network(),
         cluster.dir().display(),
         report.seed
     );
-    report.cluster = format!("{} replicas ({})", args.cluster.replicas, cluster.network());
+    report.cluster = format!("{} ({})", cluster.describe(), cluster.network());
     if let Some(binary) = &args.upgrade_to {
         ensure!(
             !cluster.outdated(binary).is_empty(),
@@ -67,7 +67,7 @@ async fn round(
     term: &mut u64,
 ) -> anyhow::Result<Round> {
     let profile = args.profile();
-    let replicas = cluster.all().into_iter().filter(|_| !fault.removes);
+    let replicas = cluster.serving().into_iter().filter(|_| !fault.removes);
     let replicas: Vec<_> =
         replicas.map(|index| (cluster.name(index).to_owned(), cluster.replica_access(index))).collect();
     let endpoints = round::endpoints(args, &cluster.access, &replicas);
@@ -110,7 +110,7 @@ async fn settled(cluster: &Cluster, revision: u64) -> Result<Vec<Status>, String
     let began = Instant::now();
     loop {
         // Replicas write occasionally, for instance leases, so only hashes of the same revision can be compared.
-        match try_join_all(cluster.all().into_iter().map(|index| cluster.own_status(index))).await {
+        match try_join_all(cluster.serving().into_iter().map(|index| cluster.own_status(index))).await {
             Ok(all) if all.iter().all(|state| state.revision == all[0].revision && state.revision >= revision) => {
                 return Ok(all);
             }

@@ -98,7 +98,7 @@ pub struct Args {
     #[arg(long, requires = "kubeconfig", help_heading = OWN_CLUSTER)]
     dry_run: bool,
     /// Afterwards, run the same rounds on a cluster of this etcd and --kube-apiserver, and compare the results
-    #[arg(long, value_name = "BINARY", requires = "kube_apiserver", help_heading = COMPARISON)]
+    #[arg(long, value_name = "BINARY", requires = "kube_apiserver", conflicts_with = "witness", help_heading = COMPARISON)]
     etcd: Option<PathBuf>,
     /// The kube-apiserver for --etcd
     #[arg(long, value_name = "BINARY", requires = "etcd", help_heading = COMPARISON)]
@@ -109,8 +109,9 @@ pub struct Args {
 
 const OWN_CLUSTER: &str = "Your own cluster";
 const COMPARISON: &str = "Comparison with etcd";
-const ONLY_FOR_TEST_CLUSTERS: [&str; 13] = [
+const ONLY_FOR_TEST_CLUSTERS: [&str; 14] = [
     "replicas",
+    "witness",
     "binary",
     "listen",
     "serve_flags",
@@ -230,7 +231,7 @@ async fn on_test_cluster(args: &Args, mut report: Report, began: Timestamp) -> a
     ensure!(!is_external, "the fault `external` needs --kubeconfig");
     if let Some(binary) = &args.upgrade_to {
         ensure!(binary.exists(), "--upgrade-to: {}: no such file", binary.display());
-        let replicas = args.cluster.replicas;
+        let replicas = args.cluster.replicas + usize::from(args.cluster.witness);
         ensure!(
             args.repeat() >= replicas,
             "--upgrade-to upgrades one replica in each round: set --repeat to at least {replicas}"

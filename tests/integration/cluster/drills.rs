@@ -397,3 +397,12 @@ fn external_fault_is_watched_on_kube_apiserver() {
     let namespaces = get("/api/v1/namespaces");
     assert!(namespaces.contains("kube-system") && !namespaces.contains("kontiki-drill"), "{namespaces}");
 }
+
+#[test]
+fn witness_is_no_victim() {
+    let cluster = Cluster::launch(2, &[ALLOW_ALL], &[], &["--witness"]);
+    wait_healthy(&cluster, 3);
+    assert!(ask(&cluster, &cluster.server, "pause?replica=w3").unwrap_err().contains("w3 is a witness"));
+    let output = drill(&cluster.kubeconfig, "isolate-follower transfer --hold 500 --calm 300").output().unwrap();
+    assert!(output.status.success() && text(&output).contains("2 replicas and a witness"), "{}", text(&output));
+}

@@ -228,3 +228,9 @@ fn partitions_lose_no_write() {
 fn disk_and_clock_faults_lose_no_write() {
     drill(&["slow-disk", "failed-sync", "full-disk", "power-cut", "clock-jump"], 5, &[]);
 }
+
+/// `tests/nightly` runs all faults with a witness.
+#[test]
+fn killed_members_lose_no_write_with_a_witness() {
+    drill(&["lagging-follower", "kill-leader", "restart-all", "replace"], 4, &["--witness"]);
+}
