@@ -13,6 +13,8 @@ tests:
       - { series: 'kontiki_raft_committed_index{job="kontiki",instance="n1"}', values: 0+1000x90 }
       - { series: 'kontiki_raft_applied_index{job="kontiki",instance="n1"}', values: 0+1000x90 }
       - { series: 'kontiki_raft_state_diverged{job="kontiki",instance="n1"}', values: 0x90 }
+      - { series: 'kontiki_raft_state_mismatches_total{job="kontiki",instance="n1"}', values: 0x60 1x30 }
+      - { series: 'kontiki_raft_stranded_replicas{job="kontiki",instance="n1"}', values: 0x90 }
       - { series: 'kontiki_setting_differing_members{job="kontiki",instance="n1",setting="api-audiences"}', values: 0x90 }
       - { series: 'kontiki_raft_disk_low{job="kontiki",instance="n1"}', values: 0x90 }
       - { series: 'kontiki_raft_disk_available_bytes{job="kontiki",instance="n1"}', values: 1e11-1e6x90 }
@@ -53,6 +55,30 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
         eval_time: 5m
         exp_samples: [{ labels: '{alertname="KontikiNoLeader"}', value: 1 }]
+
+  - name: a stranded replica ends the redundancy until it has caught up
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_raft_stranded_replicas{job="kontiki",instance="n1"}', values: 0x4 1x5 0x5 }
+      - { series: 'kontiki_raft_stranded_replicas{job="kontiki",instance="w1"}', values: 0x4 1x5 0x5 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{ labels: '{alertname="KontikiNoRedundancy"}', value: 1 }]
+      - { expr: 'ALERTS', eval_time: 13m, exp_samples: [] }
+
+  - name: states differ until a majority shows the diverged one
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_raft_state_mismatches_total{job="kontiki",instance="n1"}', values: 0+12x30 }
+      - { series: 'kontiki_raft_state_diverged{job="kontiki",instance="n1"}', values: 0x20 1x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="KontikiStatesDiffer"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: [{ labels: '{alertname="KontikiStateDiverged"}', value: 1 }]
 
   - name: a replica that stands still lags
     interval: 1m

@@ -63,6 +63,28 @@ groups:
             The replica has stopped serving requests. Remove it from the cluster, and move its data directory aside, and
             let it join again.
 
+      - alert: KontikiStatesDiffer
+        # Differences in the retained history count too, but end with the next compaction.
+        expr: >-
+          sum by (job) (increase(kontiki_raft_state_mismatches_total{job="kontiki"}[2m])) > 0
+          unless on (job) kontiki_raft_state_diverged{job="kontiki"} == 1
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: The states of the replicas differ, and no majority shows which one is correct
+          description: >-
+            All of them serve requests, with different answers. See "Two replicas differ" in docs/witness.md.
+
+      - alert: KontikiNoRedundancy
+        expr: max by (job) (kontiki_raft_stranded_replicas{job="kontiki"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Only one replica has the newest writes
+          description: >-
+            The witness has purged entries that the other replica lacks, so it can't catch that one up. Start or replace
+            the replica that "kontiki status" names, and take a backup. See "No redundancy" in docs/witness.md.
+
       - alert: KontikiSettingsDiffer
         # A rolling change takes less time.
         expr: max by (job, setting) (kontiki_setting_differing_members{job="kontiki"}) > 0
