@@ -29,6 +29,7 @@ CORE = f"/api/v1/namespaces/{NAMESPACE}"
 WIDGETS = f"/apis/example.com/v1/namespaces/{NAMESPACE}/widgets"
 # Members that are started at new addresses still call these for a while. Nothing else listens there.
 PEER_IPS = {"n1": "127.77.0.1", "n2": "127.77.0.2"}
+WITNESS, WITNESS_IP = "w1", "127.77.0.3"
 
 
 def wait_for(what: str, holds: Callable[[], object]) -> None:
@@ -50,7 +51,7 @@ def encoded(data: bytes) -> str:
 
 
 class Cluster:
-    """The members n1 and n2. Their paths are relative to `root`, so that no file names a directory of this machine."""
+    """n1, n2 and a witness. Their paths are relative to `root`, so that no file names a directory of this machine."""
 
     def __init__(self, binary: Path, root: Path) -> None:
         self.binary = binary
@@ -68,6 +69,16 @@ class Cluster:
         command = [str(self.binary), "serve", f"--name={name}", f"--data-dir={name}", "--bind-address=127.0.0.1"]
         command += [f"--secure-port={self.ports[name]}", f"--peer-address={self.peers[name]}"]
         command += ["--encryption-provider-config=encryption.yaml", *flags]
+        self.spawn(name, command)
+
+    def add_witness(self) -> None:
+        token = json.loads(self.kontiki("token", "create", "--witness", "-o", "json"))["token"]
+        command = [str(self.binary), "serve", "--witness", f"--name={WITNESS}", f"--data-dir={WITNESS}"]
+        command += [f"--peer-address={WITNESS_IP}:{free_port(WITNESS_IP)}"]
+        self.spawn(WITNESS, [*command, f"--join=https://127.0.0.1:{self.ports['n1']}", f"--token={token}"])
+        self.wait_until_ready(WITNESS)
+
+    def spawn(self, name: str, command: list[str]) -> None:
         with (self.root / f"{name}.out").open("wb") as output:
             self.running[name] = subprocess.Popen(command, cwd=self.root, stdout=output)
 
@@ -284,18 +295,26 @@ def fill(cluster: Cluster) -> Json:
         cluster.wait_until_ready(name)
     for name in PEER_IPS:
         wait_for_encryption(cluster, name)
+    has_witness = "--witness" in cluster.kontiki("serve", "--help")
+    if has_witness:
+        cluster.add_witness()
     cluster.create(f"{CORE}/secrets", "late", "n2", stringData={"password": "written with encryption"})
     create_widget(cluster, "late", "n2")
     history = write_history(cluster)
     late = cluster.record()
     keep_scheduled_snapshot(cluster, late["revision"])
     status = json.loads(cluster.kontiki("status", "-o", "json"))
-    cluster.stop("n1", kill=False)
-    cluster.stop("n2", kill=True)
+    if has_witness:
+        # Only n1 and the witness have this write.
+        cluster.stop("n2", kill=True)
+        cluster.ask("POST", "/api/v1/namespaces/default/configmaps", {"metadata": {"name": "relayed"}})
+    for name in list(cluster.running):
+        cluster.stop(name, kill=name != "n1")
     return {
         "featureLevel": status["featureLevel"],
         "writtenAt": int(time.time()),
         "members": cluster.peers,
+        "witnesses": [WITNESS] if has_witness else [],
         "token": token["status"]["token"],
         "history": history,
         "early": early,
@@ -335,6 +354,7 @@ def main() -> None:
             for name in (
                 "contents.json",
                 *PEER_IPS,
+                *contents["witnesses"],
                 "encryption.yaml",
                 "plain.snapshot",
                 "encrypted.snapshot",

@@ -95,6 +95,10 @@ impl Fixture {
         self.contents["members"].as_object().unwrap().keys().cloned().collect()
     }
 
+    pub fn witness(&self) -> Option<&str> {
+        self.contents["witnesses"][0].as_str()
+    }
+
     fn command(&self) -> Command {
         let mut command = Command::new(KONTIKI);
         command.current_dir(self.dir.path()).envs(self.shim.environment(&self.faults));
@@ -113,7 +117,17 @@ impl Fixture {
         Replica { process: command.args(flags).stdout(Stdio::piped()).spawn().unwrap(), dir: self.path(dir), port }
     }
 
-    /// Starts all members at new peer addresses, because the old ones may be in use on this machine.
+    /// Starts a replica and the witness, which are a quorum. Returns them in this order.
+    pub fn start_with_witness(&self, name: &str, witness: &str) -> [Replica; 2] {
+        let [own, other] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+        let replica = self.spawn(name, &["--name", name, "--peer-address", &own, "--peer-hint", &other, ENCRYPTION]);
+        let mut command = self.command();
+        command.args(["serve", "--witness", "--name", witness, "--data-dir", witness, "--peer-address", &other]);
+        let process = command.stdout(Stdio::piped()).spawn().unwrap();
+        [replica, Replica { process, dir: self.path(witness), port: 0 }].map(Replica::ready)
+    }
+
+    /// Starts all replicas at new peer addresses, because the old ones may be in use on this machine.
     pub fn start_members(&self) -> Vec<Replica> {
         let names = self.members();
         let addresses: Vec<String> = names.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();

@@ -49,11 +49,24 @@ fn fixture_of_this_release_opens_whole() {
     let mut generate = Command::new(here().join("generate.py"));
     assert!(generate.args([KONTIKI, "new", "--dir"]).arg(dir.path()).status().unwrap().success());
     let archive = dir.path().join("new.tar.xz");
+    assert!(Fixture::unpack(&archive).witness().is_some());
     open_members(&archive);
     restore_snapshots(&archive);
 }
 
+/// The witness catches n2 up, with entries that the release of the fixture has encrypted.
+fn open_witness(archive: &Path) {
+    let fixture = Fixture::unpack(archive);
+    let Some(witness) = fixture.witness() else { return };
+    fixture.kontiki(&["verify", "--data-dir", witness]);
+    let [replica, _witness] = fixture.start_with_witness("n2", witness);
+    let client = fixture.old_admin(&replica);
+    client.get("/api/v1/namespaces/default/configmaps/relayed");
+    assert_objects(&client, &fixture.contents["late"]);
+}
+
 fn open_members(archive: &Path) {
+    open_witness(archive);
     let mut fixture = Fixture::unpack(archive);
     let verify = |fixture: &Fixture| {
         for name in fixture.members() {
