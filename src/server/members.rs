@@ -17,7 +17,7 @@ use kontiki_limits::MemoryLimit;
 use kontiki_outgoing::credentials::join_token::{self, Token};
 use kontiki_outgoing::credentials::pki;
 use kontiki_raft::{BarrierError, Invitation, ManageError, Operation, Refusal};
-use kontiki_storage::Outcome;
+use kontiki_storage::{Outcome, level};
 use kontiki_store::internal;
 use kontiki_store::quota::{self, Pressure, Usage};
 use serde::de::DeserializeOwned;
@@ -74,6 +74,9 @@ pub struct Request {
     /// In bytes. `None` if the replica holds no objects, or has an earlier release.
     #[serde(default)]
     pub memory_limit: Option<u64>,
+    /// The newest feature level that it supports. Releases before that of witnesses don't tell.
+    #[serde(default)]
+    pub level: Option<u32>,
 }
 
 /// The response to a replica that joins.
@@ -262,7 +265,7 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     }
     let request = parse(&body)?;
     check_request(server, &request)?;
-    let Request { name, peer_address: address, incarnation, memory_limit } = request;
+    let Request { name, peer_address: address, incarnation, memory_limit, .. } = request;
     if let Some(limit) = memory_limit {
         prepare_for(server, Usage::new(&view, name.clone(), MemoryLimit(limit))).await?;
     }
@@ -282,6 +285,12 @@ pub(super) fn check_request(server: &Server, request: &Request) -> Result<()> {
         let text = format!(
             "{name} was started without --peer-address: restart it with this flag, so that others can reach it"
         );
+        return Err(ApiError::new(409, "Conflict", text));
+    }
+    // It would become a learner that never catches up.
+    let needed = server.context.replica.store().level();
+    if request.level.unwrap_or(level::WITNESSES - 1) < needed {
+        let text = format!("the cluster is at feature level {needed}, which the release of {name} lacks: upgrade it");
         return Err(ApiError::new(409, "Conflict", text));
     }
     Ok(())

@@ -219,6 +219,11 @@ fn mistakes_are_refused_and_the_join_can_be_repeated() {
     n1.start("");
     let (join, ordinary) = (invitation(&n1), n1.invitation());
     assert_has(&n2.refused(&join), &["admits only a witness"]);
+    // The request of an earlier release.
+    let request = json!({"name": "old", "peerAddress": n3.peer, "incarnation": 1}).to_string();
+    let bearer = Kubeconfig { client: None, token: ordinary.rsplit(' ').next().map(Into::into), ..n1.kubeconfig() };
+    let error = Machine::request_as(&bearer, Method::POST, "/kontiki/join", &request).unwrap_err();
+    assert_has(&error, &["which the release of old lacks"]);
     (n2.is_witness, n3.is_witness) = (true, true);
     assert_has(&n2.refused(&ordinary), &["gives access to the cluster's keys"]);
     assert_has(&n2.refused(""), &["can only join a cluster"]);
