@@ -33,7 +33,7 @@ use tokio::sync::{Notify, oneshot};
 use self::marker::Marker;
 pub(crate) use self::rows::{
     DIVERGENCE, IDENTITY, MEMBERS, Notes, REMOVED, begin, exists, note, open_read_only, open_remains, read_entry, scan,
-    take_over,
+    seal_identity, take_over, unseal_note,
 };
 use self::rows::{PURGED, VOTE, inspect, open_db, options, row_key};
 #[cfg(test)]
@@ -186,7 +186,7 @@ impl Log {
     /// A decoded row. `what` names it in errors.
     pub(crate) fn row<T: DeserializeOwned>(&self, key: &[u8], what: &str) -> Result<Option<T>, StartError> {
         let Some(row) = self.get(key)? else { return Ok(None) };
-        let row = codec::unseal(key, &row).map_err(|error| StartError::unreadable(&self.0.path, what, error))?;
+        let row = unseal_note(key, row).map_err(|error| StartError::unreadable(&self.0.path, what, error))?;
         Ok(Some(row))
     }
 

@@ -15,7 +15,7 @@ use super::marker::{self, Marker};
 use super::wal;
 use crate::model::config::StartError;
 use crate::model::format::{EntryForm, VoteForm};
-use crate::model::identity::Identity;
+use crate::model::identity::{Identity, is_witness};
 use crate::model::types::{Entry, LogId, Vote, log_id, position};
 
 /// The memory budget for reading a log once, in bytes.
@@ -116,7 +116,27 @@ pub(crate) fn scan(
 
 pub(crate) fn note<T: DeserializeOwned>(db: &DB, key: &[u8]) -> Result<Option<T>, CodecError> {
     let row = db.get(key).map_err(|error| CodecError::Malformed(error.to_string()))?;
-    row.map(|row| codec::unseal(key, &row)).transpose()
+    row.map(|row| unseal_note(key, row)).transpose()
+}
+
+/// The identity of a witness has this format, and is otherwise encoded as that of a replica. So releases without witnesses
+/// refuse its directory, instead of starting or recovering a replica without objects.
+const WITNESS_FORMAT: u8 = 0xed;
+
+pub(crate) fn seal_identity(identity: &Identity) -> Result<Vec<u8>, CodecError> {
+    let mut row = codec::seal(IDENTITY, identity)?;
+    if let Some(format) = row.first_mut().filter(|_| is_witness(identity.node)) {
+        *format = WITNESS_FORMAT;
+    }
+    Ok(row)
+}
+
+/// Decodes a row that is not an entry.
+pub(crate) fn unseal_note<T: DeserializeOwned>(key: &[u8], mut row: Vec<u8>) -> Result<T, CodecError> {
+    if let Some(format) = row.first_mut().filter(|format| key == IDENTITY && **format == WITNESS_FORMAT) {
+        *format = 1;
+    }
+    codec::unseal(key, &row)
 }
 
 /// Whether `path` contains a log. Fails if it contains only the remains of one.

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use kontiki_storage::codec;
 use rand::Rng;
 
-use crate::log::{IDENTITY, Log};
+use crate::log::{IDENTITY, Log, seal_identity};
 use crate::model::config::{Config, StartError};
 use crate::model::identity::{Identity, Invitation, hash, is_witness, joined_id, node_id, witness_id};
 use crate::model::types::{Member, NodeId};
@@ -119,8 +118,7 @@ pub(crate) async fn found(config: &Config, founders: &Founders, log: &Log) -> Re
     };
     let identity = Identity { cluster: founders.cluster, node, name: config.name.clone(), incarnation };
     let cannot = |path: &Path, source| StartError::Io { path: path.to_owned(), source };
-    let row =
-        codec::seal(IDENTITY, &identity).map_err(|error| cannot(&config.data_dir, std::io::Error::other(error)))?;
+    let row = seal_identity(&identity).map_err(|error| cannot(&config.data_dir, std::io::Error::other(error)))?;
     log.put(IDENTITY, row).await.map_err(|source| cannot(&config.data_dir, source))?;
     Ok(identity)
 }

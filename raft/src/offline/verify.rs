@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kontiki_storage::{Encryption, Options, Store, Survey, codec};
+use kontiki_storage::{Encryption, Options, Store, Survey};
 
 use super::lock::idle;
 use crate::log::{self, IDENTITY, Notes};
@@ -95,7 +95,7 @@ fn read_log(
         verified.defect(loss);
     }
     match db.get(IDENTITY) {
-        Ok(Some(row)) => match codec::unseal::<Identity>(IDENTITY, &row) {
+        Ok(Some(row)) => match log::unseal_note::<Identity>(IDENTITY, row) {
             Ok(identity) => verified.identity = Some((identity.name, identity.cluster, identity.node)),
             Err(error) => verified.defect(format!("{}: the replica's identity is damaged: {error}", path.display())),
         },
