@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::key::{Key, Revision};
+use crate::level;
 
 /// A position in the log. Positions are ordered by index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -15,7 +16,7 @@ pub struct LogPosition {
 
 /// Applied atomically if all conditions hold.
 ///
-/// The last write to each table gets the revision of the outcome. From [`crate::level::DISTINCT_REVISIONS`] on, earlier
+/// The last write to each table gets the revision of the outcome. From [`level::DISTINCT_REVISIONS`] on, earlier
 /// writes to the same table get the revisions before it, one each, so that a watch can resume after any event. These
 /// revisions are never the current one: only a reader that asks for one sees a part of the transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +58,20 @@ impl Write {
     }
 }
 
+/// A transaction with one [`Write::Put`], whose value is given by its difference to the value that it replaces.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Update {
+    pub conditions: Vec<Condition>,
+    /// The index of the [`Condition::At`] that names the key, and the version that `delta` refers to.
+    pub base: u32,
+    /// The new value as an LZ4 block, with the old one as the dictionary.
+    pub delta: Bytes,
+    /// The size of the new value.
+    pub length: u16,
+    pub revision_at: Option<u32>,
+    pub expires_at: Option<u64>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     Transact(Transaction),
@@ -74,6 +89,8 @@ pub enum Command {
     Raise {
         level: u32,
     },
+    /// See [`crate::View::command_for`].
+    Update(Update),
 }
 
 impl Command {
@@ -82,6 +99,7 @@ impl Command {
         match self {
             Command::Transact(_) | Command::Compact { .. } | Command::Skip { .. } => 1,
             Command::Raise { level } => *level,
+            Command::Update(_) => level::WITNESSES,
         }
     }
 }

@@ -5,9 +5,11 @@ use serde::de::DeserializeOwned;
 
 use crate::archive::{self, Archive, ArchiveError, HEADER, MAGIC, SnapshotHeader};
 use crate::codec::{self, CodecError};
+use crate::command::{Command, Condition, LogPosition, Proposal, Transaction, Update, Write};
 use crate::key::Key;
 use crate::snapshot::{Chunk, Export, Ready, SnapshotError};
 use crate::staged::Staged;
+use crate::state::{Changes, HistoryBound, State};
 use crate::stored::{StoredEvent, StoredRecord};
 
 /// Adds the format version and the checksum to an encoded value, as [`codec::seal`] does.
@@ -34,6 +36,22 @@ pub fn stored(record: &[u8], event: &[u8], revision: u64) {
     if let Ok(stored) = codec::decode::<StoredEvent>(&event) {
         let _ = stored.restore(revision, record);
     }
+}
+
+/// Applies any delta to a value. It must take effect with the announced length, or not at all.
+pub fn update(value: &[u8], delta: &[u8], length: u16) {
+    let key = Key::from("table/key");
+    let put = Write::Put { key: key.clone(), value: value.to_vec().into(), revision_at: None, expires_at: None };
+    let (conditions, delta) = (vec![Condition::At(key.clone(), 1)], delta.to_vec().into());
+    let proposals = [
+        Command::Transact(Transaction { conditions: Vec::new(), writes: vec![put] }),
+        Command::Update(Update { conditions, base: 0, delta, length, revision_at: None, expires_at: None }),
+    ]
+    .map(|command| Proposal { client: 0, sequence: 0, acknowledged: 0, command });
+    let mut state = State::default();
+    state.apply(LogPosition::default(), &proposals, HistoryBound::default(), &mut Changes::default());
+    let found = state.get(key.as_str()).map(|record| (record.modified, record.value.len()));
+    assert!(found == Some((1, value.len())) || found == Some((2, length.into())), "{found:?}");
 }
 
 /// A row of a snapshot without its checksum.
@@ -90,4 +108,17 @@ pub fn file(header: &SnapshotHeader, rows: &[Row]) -> Result<Vec<u8>, CodecError
 
 pub fn read_file(bytes: &[u8]) -> Result<SnapshotHeader, ArchiveError> {
     archive::read(bytes, None, |_, _| Ok(()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn malformed_delta_changes_nothing(value in vec(any::<u8>(), 0..50), delta in vec(0..40u8, 0..12), length in 0..40u16) {
+            super::update(&value, &delta, length);
+        }
+    }
 }

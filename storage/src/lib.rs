@@ -4,6 +4,7 @@
 //!
 //! - `state` is the state as a value, with the deterministic function that applies a command. `dedup` remembers
 //!   outcomes, `event` has the history and its cursors. `level` says which rules apply.
+//!   `delta` expresses an update by what it changes.
 //! - `store` publishes each new state to readers and cursors, and writes it to `disk` later. After a crash, the log is
 //!   replayed from the last flush.
 //! - `encryption` encrypts rows on their way to the disk, and `reseal` those that were written with other keys.
@@ -15,6 +16,7 @@ mod archive;
 pub mod codec;
 mod command;
 mod dedup;
+mod delta;
 mod disk;
 mod encryption;
 mod error;
@@ -41,7 +43,7 @@ mod view;
 pub use archive::{
     Archive, ArchiveError, Beginning, SnapshotHeader, check_archive, create_state, read_archive, restore_archive,
 };
-pub use command::{Command, Condition, LogPosition, Outcome, Proposal, Transaction, Write};
+pub use command::{Command, Condition, LogPosition, Outcome, Proposal, Transaction, Update, Write};
 pub use disk::Options;
 pub use encryption::{Content, DATA_KEY_BYTES, DataKey, Encryption, KeyId, Keyring, Unwrap};
 pub use error::{Fatal, OpenError};

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, Condition, LogPosition, Outcome, Proposal, Transaction, Write};
+use crate::command::{Command, Condition, LogPosition, Outcome, Proposal, Transaction, Update, Write};
 use crate::dedup::{Dedup, DedupChanges};
+use crate::delta;
 use crate::event::{Event, History};
 use crate::key::{Key, Revision, table_of};
 use crate::level;
@@ -120,16 +121,15 @@ impl State {
                 Outcome::Compacted { revision: self.compacted }
             }
             Command::Raise { level } => self.raise(*level, changes),
+            Command::Update(update) => self.update(update, changes),
         };
         self.dedup.remember(proposal, outcome, &mut changes.dedup);
         outcome
     }
 
     fn transact(&mut self, transaction: &Transaction, changes: &mut Changes) -> Outcome {
-        for (index, condition) in transaction.conditions.iter().enumerate() {
-            if let Err(current) = self.check(condition) {
-                return Outcome::Conflict { condition: index as u32, current };
-            }
+        if let Some(conflict) = self.conflict(&transaction.conditions) {
+            return conflict;
         }
         match &transaction.writes[..] {
             [] => {}
@@ -141,6 +141,23 @@ impl State {
             }
         }
         Outcome::Committed { revision: self.revision }
+    }
+
+    fn update(&mut self, update: &Update, changes: &mut Changes) -> Outcome {
+        if let Some(conflict) = self.conflict(&update.conditions) {
+            return conflict;
+        }
+        let Some(write) = delta::decode(update, |key| self.get(key)) else {
+            return Outcome::Conflict { condition: update.base, current: None };
+        };
+        self.revise([&write], changes);
+        Outcome::Committed { revision: self.revision }
+    }
+
+    /// The outcome for the first condition that fails.
+    fn conflict(&self, conditions: &[Condition]) -> Option<Outcome> {
+        let mut checked = (0..).zip(conditions).map(|(index, condition)| (index, self.check(condition).err()));
+        checked.find_map(|(condition, failed)| Some(Outcome::Conflict { condition, current: failed? }))
     }
 
     /// The writes of a transaction in the order of their revisions, each with its distance to the last revision. Leaves

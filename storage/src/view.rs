@@ -4,8 +4,11 @@ use std::collections::HashSet;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
+use crate::command::{Command, Transaction};
+use crate::delta;
 use crate::event::Event;
 use crate::key::{Key, Revision, table_of};
+use crate::level;
 use crate::record::Record;
 use crate::rows::Rows;
 use crate::state::{HistoryBound, State, Table};
@@ -70,6 +73,14 @@ fn undo(table: &Table, revision: Revision) -> Rows {
 }
 
 impl View {
+    /// The shortest command with the effect of this transaction, in any state of the cluster from this one on.
+    pub fn command_for(&self, transaction: Transaction) -> Command {
+        let state = &self.state;
+        let update =
+            if state.level() >= level::WITNESSES { delta::encode(&transaction, |key| state.get(key)) } else { None };
+        update.map_or(Command::Transact(transaction), Command::Update)
+    }
+
     pub(crate) fn now(state: Arc<State>) -> View {
         View { state, past: None }
     }

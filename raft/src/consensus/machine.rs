@@ -147,7 +147,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
             match entry.payload {
                 Payload::Normal(_) if self.is_witness => run.entries.push((None, responder)),
                 Payload::Normal(batch) => {
-                    run.bytes += batch.unpacked();
+                    // Only its proposals tell what a small batch of deltas stands for. Others are decoded on another thread.
+                    let batch = if batch.unpacked() <= INLINE_APPLY_BYTES { batch.decoded() } else { batch };
+                    run.bytes += batch.expanded();
                     run.entries.push((Some(batch), responder));
                 }
                 Payload::Blank => run.entries.push((None, responder)),

@@ -125,6 +125,20 @@ impl Batch {
         }
     }
 
+    /// The batch with its proposals decoded. One that can't be decoded stays as it is, and fails when it is applied.
+    pub(crate) fn decoded(self) -> Batch {
+        if self.0.proposals.is_some() { self } else { Batch::check(self.0.bytes.clone(), None).unwrap_or(self) }
+    }
+
+    /// [`Batch::unpacked`], and the values that the deltas of a decoded batch stand for.
+    pub(crate) fn expanded(&self) -> usize {
+        let values = self.0.proposals.iter().flatten().map(|proposal| match &proposal.command {
+            kontiki_storage::Command::Update(update) => usize::from(update.length),
+            _ => 0,
+        });
+        self.unpacked() + values.sum::<usize>()
+    }
+
     pub(crate) fn proposals(&self) -> Result<Cow<'_, [Proposal]>, CodecError> {
         match &self.0.proposals {
             Some(proposals) => Ok(Cow::Borrowed(proposals)),

@@ -1,16 +1,20 @@
 //! Formats of the store and of messages between replicas.
 
 use bytes::Bytes;
-use kontiki_storage::fuzz::{Row, archived, file, read, read_file, rows, settles, stored};
+use kontiki_storage::fuzz::{Row, archived, file, read, read_file, rows, settles, stored, update};
 use kontiki_storage::{
     Command, Condition, Key, LogPosition, Options, Proposal, SnapshotHeader, Store, Transaction, Write,
 };
 
 use crate::source::Source;
 
-/// The proposals of a log entry.
+/// The proposals of a log entry, and the delta of an update.
 pub fn command(bytes: &[u8]) {
     settles::<Vec<Proposal>>(bytes);
+    if let [length, split, rest @ ..] = bytes {
+        let (value, delta) = rest.split_at(usize::from(*split).min(rest.len()));
+        update(value, delta, (*length).into());
+    }
 }
 
 /// A record, and an event that replaced it.
