@@ -13,7 +13,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::client::{Access, Client};
 use crate::cluster::{self, Cluster};
-use crate::load::{lease, make_namespace, quantile, resource_version};
+use crate::load::{make_namespace, quantile, resource_version};
 use crate::output::OutputFlag;
 use crate::process::{Usage, usage};
 
@@ -40,9 +40,9 @@ pub struct Args {
 
 const NAMESPACE: &str = "kontiki-measure";
 const MAPS: &str = "/api/v1/namespaces/kontiki-measure/configmaps";
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kontiki-measure/leases";
 /// The number of writers while a replica joins. Each waits for its responses.
 const WRITERS: usize = 8;
+const WRITTEN_BYTES: usize = 32;
 /// The load balancer needs some time to find out that a replica is ready again.
 const BALANCER_DELAY: Duration = Duration::from_millis(300);
 const BASELINE_DURATION: Duration = Duration::from_secs(15);
@@ -199,7 +199,7 @@ async fn join(cluster: &mut Cluster, args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Renews leases until `stop` is set, and returns the sorted latencies.
+/// Updates small config maps until `stop` is set, and returns the sorted latencies. Those of leases would include their delay.
 async fn write(client: &Client, rate: u32, stop: &Arc<AtomicBool>) -> anyhow::Result<Vec<Duration>> {
     let mut tasks: JoinSet<anyhow::Result<Vec<Duration>>> = JoinSet::new();
     for writer in 0..WRITERS {
@@ -207,14 +207,15 @@ async fn write(client: &Client, rate: u32, stop: &Arc<AtomicBool>) -> anyhow::Re
         let mut ticks = tokio::time::interval(Duration::from_secs(WRITERS as u64) / rate.max(1));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         tasks.spawn(async move {
-            let path = format!("{LEASES}/lease-{writer}");
-            let made = client.post(LEASES, &lease(&format!("lease-{writer}"), 0)).await?;
+            let name = format!("writer-{writer}");
+            let path = format!("{MAPS}/{name}");
+            let made = client.post(MAPS, &config_map(&name, WRITTEN_BYTES)).await?;
             let held = if made.status == 409 { client.get(&path).await?.ok()? } else { made.ok()? };
             let mut revision = resource_version(&held);
             let mut times = Vec::new();
             while !stop.load(Ordering::Relaxed) {
                 ticks.tick().await;
-                let mut renewed = lease(&format!("lease-{writer}"), times.len());
+                let mut renewed = config_map(&name, WRITTEN_BYTES);
                 renewed["metadata"]["resourceVersion"] = revision;
                 let began = Instant::now();
                 revision = resource_version(&client.put(&path, &renewed).await?.ok()?);

@@ -7,6 +7,7 @@ pub mod encryption;
 pub mod informer;
 pub mod internal;
 pub mod quota;
+mod renewals;
 pub mod rules;
 
 use std::sync::{Arc, LazyLock};
@@ -23,6 +24,8 @@ use kontiki_raft::{BarrierError, ProposeError, Replica};
 use kontiki_storage::{Key, Outcome, Transaction, View};
 use prometheus::IntCounterVec;
 use tokio::time::{Instant, timeout_at};
+
+use self::renewals::{Renewals, renewed_lease};
 
 pub use kontiki_base::records::decode_stored;
 pub use kontiki_base::request::TIMED_OUT;
@@ -72,11 +75,12 @@ pub async fn fresh_view(replica: &Replica, deadline: Instant) -> Result<View> {
 pub struct Proposer {
     pub replica: Replica,
     windows: Arc<Windows>,
+    renewals: Arc<Renewals>,
 }
 
 impl Proposer {
     pub fn new(replica: Replica, windows: Arc<Windows>) -> Proposer {
-        Proposer { replica, windows }
+        Proposer { replica, windows, renewals: Arc::default() }
     }
 
     /// Proposes a transaction. If the transaction was certainly not applied, the error asks clients to retry.
@@ -88,14 +92,41 @@ impl Proposer {
     pub async fn propose_for(
         &self,
         owner: Owner,
+        transaction: Transaction,
+        deadline: Instant,
+        trace: Option<Trace>,
+    ) -> Result<Outcome> {
+        let lease = renewed_lease(&transaction).cloned();
+        let delay = lease.as_ref().map_or(Duration::ZERO, |lease| self.renewals.delay(lease));
+        let outcome = self.submit(owner, transaction, delay, deadline, trace).await;
+        if let Some(lease) = lease {
+            self.renewals.finish(lease);
+        }
+        outcome
+    }
+
+    /// [`Proposer::propose`] for a write that may wait for `delay` to share a sync.
+    pub async fn propose_deferred(
+        &self,
+        transaction: Transaction,
+        delay: Duration,
+        deadline: Instant,
+    ) -> Result<Outcome> {
+        self.submit(Owner::SERVER, transaction, delay, deadline, None).await
+    }
+
+    async fn submit(
+        &self,
+        owner: Owner,
         mut transaction: Transaction,
+        delay: Duration,
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome> {
         rules::mark(&mut transaction);
         let proposed = match timeout_at(deadline, self.windows.reserve(owner, &transaction)).await {
             Ok(Some(reservation)) => {
-                let proposed = self.replica.propose_traced(transaction, deadline, trace).await;
+                let proposed = self.replica.propose_deferred(transaction, delay, deadline, trace).await;
                 reservation.finish();
                 proposed
             }

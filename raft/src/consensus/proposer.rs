@@ -1,10 +1,12 @@
 //! Collects proposals into batches. While one batch is in flight, the next one gathers, so that concurrent writers
-//! share a log entry, a message and a sync. A single writer doesn't wait. Each proposal has a client id and a sequence
+//! share a log entry, a message and a sync. A single writer doesn't wait, unless it allows a delay (`deferral`).
+//! Each proposal has a client id and a sequence
 //! number. The state machine remembers its outcome by these, so that retries are safe.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
 
 use kontiki_storage::{Command, Outcome, Proposal, Write};
 use parking_lot::Mutex;
@@ -22,6 +24,8 @@ use crate::runtime::trace::Trace;
 
 /// The number of batches in flight. The second one is encoded and sent during the first one's sync.
 const MAX_BATCHES_IN_FLIGHT: usize = 2;
+/// The number of batches that the leader may hold, in addition. The next one takes them along.
+const MAX_DEFERRED_BATCHES: usize = 4;
 
 /// Why a proposal has no outcome. Only with `Unknown`, the proposal may have been applied, or may still be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -76,6 +80,8 @@ struct Queue {
     pending_bytes: usize,
     /// The client id and first sequence number of each batch in flight.
     flights: Vec<(u64, u64)>,
+    /// How many of them the leader may hold.
+    deferred: usize,
     client: u64,
     next: u64,
     closed: bool,
@@ -84,6 +90,7 @@ struct Queue {
 struct Waiting {
     command: Command,
     bytes: usize,
+    delay: Duration,
     deadline: Instant,
     trace: Option<Trace>,
     state: Arc<AtomicU8>,
@@ -101,6 +108,8 @@ struct Flight {
     first: u64,
     commands: Vec<Waiting>,
     acknowledged: u64,
+    /// For how long the leader may hold it.
+    delay: Duration,
 }
 
 impl Proposer {
@@ -110,6 +119,7 @@ impl Proposer {
             pending: 0,
             pending_bytes: 0,
             flights: Vec::new(),
+            deferred: 0,
             client: new_client(),
             next: 1,
             closed: false,
@@ -117,25 +127,35 @@ impl Proposer {
         Proposer(Arc::new(Shared { route, limits, metrics, queue: Mutex::new(queue) }))
     }
 
+    /// The proposal may wait for `delay` to share a sync with others.
     pub(crate) async fn propose(
         &self,
         command: Command,
+        delay: Duration,
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome, ProposeError> {
-        let result = self.submit(command, deadline, trace).await;
+        let result = self.submit(command, delay, deadline, trace).await;
         if let Err(error) = &result {
             self.0.metrics.proposals_failed.with_label_values(&[error.reason()]).inc();
         }
         result
     }
 
-    async fn submit(&self, command: Command, deadline: Instant, trace: Option<Trace>) -> Result<Outcome, ProposeError> {
+    async fn submit(
+        &self,
+        command: Command,
+        delay: Duration,
+        deadline: Instant,
+        trace: Option<Trace>,
+    ) -> Result<Outcome, ProposeError> {
         let limits = &self.0.limits;
         let bytes = size(&command);
         if bytes > limits.proposal_bytes {
             return Err(ProposeError::TooLarge { bytes, limit: limits.proposal_bytes });
         }
+        // The write itself needs time too.
+        let delay = if delay.is_zero() { delay } else { delay.min((deadline - Instant::now()) / 2) };
         let (reply, outcome) = oneshot::channel();
         let state = Arc::new(AtomicU8::new(QUEUED));
         let flight = {
@@ -148,7 +168,7 @@ impl Proposer {
             }
             queue.pending += 1;
             queue.pending_bytes += bytes;
-            queue.waiting.push_back(Waiting { command, bytes, deadline, trace, state: state.clone(), reply });
+            queue.waiting.push_back(Waiting { command, bytes, delay, deadline, trace, state: state.clone(), reply });
             self.0.next_batch(&mut queue)
         };
         if let Some(flight) = flight {
@@ -181,7 +201,8 @@ impl Proposer {
 impl Shared {
     /// Forms the next batch, if there is one and another batch may be in flight.
     fn next_batch(&self, queue: &mut Queue) -> Option<Flight> {
-        if queue.flights.len() >= MAX_BATCHES_IN_FLIGHT {
+        let urgent = queue.flights.len() - queue.deferred;
+        if urgent >= MAX_BATCHES_IN_FLIGHT {
             return None;
         }
         let mut commands = Vec::new();
@@ -203,11 +224,15 @@ impl Shared {
         if commands.is_empty() {
             return None;
         }
+        // A busy replica shares its syncs without a delay.
+        let may_wait = urgent == 0 && queue.deferred < MAX_DEFERRED_BATCHES && queue.waiting.is_empty();
+        let delay = commands.iter().map(|waiting| waiting.delay).min().filter(|_| may_wait).unwrap_or_default();
+        queue.deferred += usize::from(!delay.is_zero());
         let (client, first) = (queue.client, queue.next);
         queue.next += commands.len() as u64;
         queue.flights.push((client, first));
         let settled = queue.flights.iter().filter(|flight| flight.0 == client).map(|flight| flight.1).min();
-        Some(Flight { client, first, commands, acknowledged: settled.unwrap_or(first) })
+        Some(Flight { client, first, commands, acknowledged: settled.unwrap_or(first), delay })
     }
 
     /// Delivers a batch, and those that have gathered meanwhile.
@@ -219,7 +244,7 @@ impl Shared {
                 let delivery = match self.encode(&mut flight) {
                     Some(batch) => {
                         let until = flight.commands.iter().map(|waiting| waiting.deadline).max();
-                        self.route.deliver(&batch, until.unwrap_or_else(Instant::now)).await
+                        self.route.deliver(&batch, flight.delay, until.unwrap_or_else(Instant::now)).await
                     }
                     None => Delivery { answer: ProposeAnswer::NotTaken, unclear: 0 },
                 };
@@ -276,6 +301,7 @@ impl Shared {
         let next = {
             let mut queue = self.queue.lock();
             queue.flights.retain(|under_way| *under_way != (flight.client, flight.first));
+            queue.deferred -= usize::from(!flight.delay.is_zero());
             queue.pending -= settled.0;
             queue.pending_bytes -= settled.1;
             if !again.is_empty() && queue.client == flight.client {
@@ -313,7 +339,11 @@ fn new_client() -> u64 {
 }
 
 fn size(command: &Command) -> usize {
-    let Command::Transact(transaction) = command else { return 16 };
+    let transaction = match command {
+        Command::Transact(transaction) => transaction,
+        Command::Update(update) => return update.length as usize + 32 + update.conditions.len() * 64,
+        _ => return 16,
+    };
     let writes = transaction.writes.iter().map(|write| match write {
         Write::Put { key, value, .. } => key.as_str().len() + value.len() + 32,
         Write::Delete { key } => key.as_str().len() + 16,

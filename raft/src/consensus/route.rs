@@ -9,6 +9,7 @@ use openraft::errors::{ClientWriteError, Fatal, ForwardReason, RaftError};
 use openraft::{LinearizerOption, RaftMetrics, ReadPolicy, ServerState};
 use tokio::time::{Instant, sleep_until};
 
+use super::deferral::Deferral;
 use super::machine::Raft;
 use super::quorum::Quorum;
 use crate::fencing::missing::MissingEntries;
@@ -49,6 +50,7 @@ pub(crate) struct Route {
     /// The last term in which this replica was leader and started a leadership transfer.
     pub(crate) transferred: Arc<AtomicU64>,
     pub(crate) quorum: Quorum,
+    pub(crate) deferral: Deferral,
     pub(crate) tasks: Tasks,
     pub(crate) metrics: Metrics,
 }
@@ -58,14 +60,14 @@ impl Route {
         &self.peers.local().missing
     }
 
-    /// Proposes the batch until a leader answers or the time is over.
-    pub(crate) async fn deliver(&self, batch: &Batch, until: Instant) -> Delivery {
+    /// Proposes the batch until a leader answers or the time is over. The first attempt may be held for `delay`.
+    pub(crate) async fn deliver(&self, batch: &Batch, mut delay: Duration, until: Instant) -> Delivery {
         let mut unclear = 0;
         let mut leadership = self.leadership.clone();
         loop {
-            let answer = self
-                .at_leader(&mut leadership, until, || ProposeAnswer::Unclear, |leader| self.propose(leader, batch))
-                .await;
+            let delay = std::mem::take(&mut delay);
+            let propose = |leader| self.propose(leader, batch, delay);
+            let answer = self.at_leader(&mut leadership, until, || ProposeAnswer::Unclear, propose).await;
             match answer.unwrap_or(ProposeAnswer::NotTaken) {
                 ProposeAnswer::NotTaken => {}
                 ProposeAnswer::Unclear => unclear += 1,
@@ -124,10 +126,13 @@ impl Route {
 
     /// `leader` is None if this replica leads. Large futures are boxed, because they are moved with every future around
     /// them.
-    async fn propose(&self, leader: Option<NodeId>, batch: &Batch) -> ProposeAnswer {
+    async fn propose(&self, leader: Option<NodeId>, batch: &Batch, delay: Duration) -> ProposeAnswer {
         match leader {
-            None => self.task_group.with(Box::pin(propose_here(&self.raft, &self.peers, batch.clone()))).await,
-            Some(leader) => Box::pin(self.peers.propose(leader, batch)).await,
+            None => {
+                let append = |batch| self.task_group.with(Box::pin(propose_here(&self.raft, &self.peers, batch)));
+                self.deferral.propose(batch.clone(), delay, append).await
+            }
+            Some(leader) => Box::pin(self.peers.propose(leader, batch, delay)).await,
         }
     }
 

@@ -24,6 +24,7 @@ pub fn message(body: &[u8]) {
     settles::<TransferCall>(body);
     settles::<TransferAnswer>(body);
     settles::<ProposeAnswer>(body);
+    settles::<(std::time::Duration, Bytes)>(body);
     if let Some(call) = settles::<VoteCall>(body) {
         let _ = VoteRequest::<TypeConfig>::from(call);
     }

@@ -42,6 +42,8 @@ pub(crate) const SNAPSHOT_BASIS: &str = "/snapshot-basis";
 pub(crate) const STATE: &str = "/state";
 pub(crate) const TRANSFER: &str = "/transfer-leader";
 pub(crate) const PROPOSE: &str = "/propose";
+/// Proposes a batch that the leader may hold: the delay, and the batch as bytes. Known from feature level 3 on.
+pub(crate) const PROPOSE_DEFERRED: &str = "/propose-deferred";
 pub(crate) const READ_INDEX: &str = "/read-index";
 pub(crate) const STATUS: &str = "/status";
 /// Asks for the bytes that the replica writes in a day. Earlier releases answer that they don't know it.

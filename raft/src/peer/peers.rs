@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream;
 use hyper::StatusCode;
-use kontiki_storage::{Basis, LogPosition, Revision, Store, Witness, codec};
+use kontiki_storage::{Basis, LogPosition, Revision, Store, Witness, codec, level};
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
@@ -16,8 +16,9 @@ use tokio::time::{Instant, timeout};
 use super::link::{CONNECT_TIMEOUT, Link};
 use super::local::Local;
 use super::message::{
-    APPEND, AppendAnswer, AppendCall, CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer,
-    READ_INDEX, RETENTION, RetentionCall, STATE, STATE_HASH, STATUS, StateCall, VoteAnswer, VoteCall, WEAR, frame,
+    APPEND, AppendAnswer, AppendCall, CAN_LEAD, Frames, Hello, MANAGE, PRE_VOTE, PROBE, PROPOSE, PROPOSE_DEFERRED,
+    ProposeAnswer, READ_INDEX, RETENTION, RetentionCall, STATE, STATE_HASH, STATUS, StateCall, VoteAnswer, VoteCall,
+    WEAR, frame,
 };
 use super::transport::{PeerError, Transport};
 use crate::fencing::exclusion::Exclusion;
@@ -199,13 +200,16 @@ impl Peers {
         }
     }
 
-    pub(crate) async fn propose(&self, leader: NodeId, batch: &Batch) -> ProposeAnswer {
+    pub(crate) async fn propose(&self, leader: NodeId, batch: &Batch, delay: Duration) -> ProposeAnswer {
         let Some(peer) = self.get(leader) else { return ProposeAnswer::NotTaken };
         let (began, trace) = (Instant::now(), batch.trace());
-        let called = peer
-            .control
-            .call_traced(PROPOSE, batch.bytes().to_vec(), began + self.local().allow(PROPOSE_TIMEOUT), trace)
-            .await;
+        let (path, message) = if delay.is_zero() || self.level_of(leader) < Some(level::WITNESSES) {
+            (PROPOSE, batch.bytes().to_vec())
+        } else {
+            let Ok(message) = codec::encode(&(delay, batch.bytes())) else { return ProposeAnswer::NotTaken };
+            (PROPOSE_DEFERRED, message)
+        };
+        let called = peer.control.call_traced(path, message, began + self.local().allow(PROPOSE_TIMEOUT), trace).await;
         if let Some(trace) = trace {
             trace.step("forward to leader", began.into_std(), Some(&peer.control.member.name));
         }

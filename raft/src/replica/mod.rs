@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use self::observer::{Observer, index};
 use self::service::Service;
 use crate::consensus::barrier::{Barrier, BarrierError};
+use crate::consensus::deferral::Deferral;
 use crate::consensus::election::Elections;
 use crate::consensus::machine::{Machine, Raft};
 use crate::consensus::membership::{self, HANDOVER_TIMEOUT, Manager};
@@ -78,6 +79,7 @@ struct Inner {
     peers: Peers,
     transport: Arc<dyn Transport>,
     proposer: Proposer,
+    deferral: Deferral,
     barrier: Barrier,
     manager: Manager,
     leadership: watch::Receiver<Leadership>,
@@ -192,6 +194,7 @@ impl Replica {
         }
 
         let (lead, leadership) = watch::channel(Leadership::default());
+        let deferral = Deferral::new();
         let route = Route {
             raft: raft.clone(),
             task_group,
@@ -201,6 +204,7 @@ impl Replica {
             lease: config.reads.lease(&config.timing),
             transferred: Arc::default(),
             quorum: Quorum::default(),
+            deferral: deferral.clone(),
             tasks: tasks.clone(),
             metrics: metrics.clone(),
         };
@@ -302,6 +306,7 @@ impl Replica {
         Ok(Replica(Arc::new(Inner {
             observer,
             proposer,
+            deferral,
             barrier,
             manager,
             raft,
@@ -361,7 +366,7 @@ impl Replica {
     /// Proposes a transaction and returns its outcome, which is the same on all replicas. Retries with the current
     /// leader until the deadline. The transaction is applied at most once.
     pub async fn propose(&self, transaction: Transaction, deadline: Instant) -> Result<Outcome, ProposeError> {
-        self.submit(Command::Transact(transaction), deadline, None).await
+        self.propose_traced(transaction, deadline, None).await
     }
 
     /// [`Replica::propose`], with the steps as children of a span. If several traced proposals share a log entry, its steps
@@ -372,18 +377,37 @@ impl Replica {
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome, ProposeError> {
-        self.submit(Command::Transact(transaction), deadline, trace).await
+        self.propose_deferred(transaction, Duration::ZERO, deadline, trace).await
+    }
+
+    /// [`Replica::propose_traced`] for a write that may wait for `delay`, but at most 5 s, to share a sync with others. Any
+    /// write without a delay takes it along at once. Its outcome is as durable as any other.
+    pub async fn propose_deferred(
+        &self,
+        transaction: Transaction,
+        delay: Duration,
+        deadline: Instant,
+        trace: Option<Trace>,
+    ) -> Result<Outcome, ProposeError> {
+        let command = self.0.store.view().command_for(transaction);
+        self.submit(command, delay, deadline, trace).await
     }
 
     /// Drops the history before a revision, and returns the oldest retained revision.
     pub async fn compact(&self, before: Revision, deadline: Instant) -> Result<Revision, ProposeError> {
-        match self.submit(Command::Compact { before }, deadline, None).await? {
+        match self.submit(Command::Compact { before }, Duration::ZERO, deadline, None).await? {
             Outcome::Compacted { revision } => Ok(revision),
             _ => Err(ProposeError::Unknown),
         }
     }
 
-    async fn submit(&self, command: Command, deadline: Instant, trace: Option<Trace>) -> Result<Outcome, ProposeError> {
+    async fn submit(
+        &self,
+        command: Command,
+        delay: Duration,
+        deadline: Instant,
+        trace: Option<Trace>,
+    ) -> Result<Outcome, ProposeError> {
         if !self.0.space.accepts_proposals() && self.is_leader() {
             return Err(ProposeError::NoSpace);
         }
@@ -397,7 +421,7 @@ impl Replica {
                 return Err(ProposeError::Unsupported { needed, has });
             }
         }
-        self.0.proposer.propose(command, deadline, trace).await
+        self.0.proposer.propose(command, delay, deadline, trace).await
     }
 
     /// A view that contains every write that any replica acknowledged before the call.
@@ -580,6 +604,7 @@ impl Inner {
         metrics.log_bytes.set(self.log.size() as i64);
         metrics.proposals_pending.set(self.proposer.pending() as i64);
         metrics.proposals_pending_bytes.set(self.proposer.pending_bytes() as i64);
+        metrics.batches_held.set(self.deferral.held() as i64);
         metrics.reads_waiting.set(self.barrier.waiting() as i64);
         metrics.writes_waiting.set(self.log.waiting() as i64);
         metrics.count_written(written_bytes().unwrap_or(0));

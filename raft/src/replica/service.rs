@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use super::observer::Observer;
 use crate::consensus::barrier::Barrier;
+use crate::consensus::deferral::Deferral;
 use crate::consensus::election::Elections;
 use crate::consensus::machine::Raft;
 use crate::consensus::membership::Manager;
@@ -36,9 +37,9 @@ use crate::model::operation::Operation;
 use crate::model::types::{Batch, Image, LogId, NodeId, SnapshotMeta, TypeConfig, Vote, log_id};
 use crate::peer::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
-    MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, ProposeAnswer, READ_INDEX, RETENTION, Reply, RetentionCall,
-    SNAPSHOT, SNAPSHOT_BASIS, STATE, STATE_HASH, STATUS, StateCall, StreamAnswer, TRANSFER, TransferAnswer,
-    TransferCall, VOTE, VoteAnswer, VoteCall, WEAR, WHO, Welcome, frame,
+    MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, PROPOSE_DEFERRED, ProposeAnswer, READ_INDEX, RETENTION, Reply,
+    RetentionCall, SNAPSHOT, SNAPSHOT_BASIS, STATE, STATE_HASH, STATUS, StateCall, StreamAnswer, TRANSFER,
+    TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WEAR, WHO, Welcome, frame,
 };
 use crate::peer::receive::{Failure, receive};
 use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, full};
@@ -69,6 +70,7 @@ pub(crate) struct Service {
     tasks: Tasks,
     store: Store,
     barrier: Barrier,
+    deferral: Deferral,
     observer: Observer,
     manager: Manager,
     elections: Elections,
@@ -92,7 +94,7 @@ impl Service {
         elections: Elections,
         space: Arc<Space>,
     ) -> Service {
-        let Route { raft, log, peers, tasks, .. } = route;
+        let Route { raft, log, peers, tasks, deferral, .. } = route;
         let (requests, snapshots) = (Semaphore::new(MAX_REQUESTS), Semaphore::new(1));
         let (staged, needs_full_snapshot) = (Mutex::default(), AtomicBool::new(false));
         Service {
@@ -102,6 +104,7 @@ impl Service {
             tasks,
             store,
             barrier,
+            deferral,
             observer,
             manager,
             elections,
@@ -195,7 +198,8 @@ impl Service {
             return Err(forbidden("a witness neither sends nor answers this request"));
         }
         // A replica that lags may not know its leader, and can't ask anybody else. It judges the leader by its vote.
-        let can_wait = matches!(path, VOTE | PRE_VOTE | PROPOSE | READ_INDEX | STATUS | MANAGE | STATE);
+        let can_wait =
+            matches!(path, VOTE | PRE_VOTE | PROPOSE | PROPOSE_DEFERRED | READ_INDEX | STATUS | MANAGE | STATE);
         if can_wait && self.is_no_member(node).await {
             return Err(forbidden(Refusal::Removed));
         }
@@ -236,7 +240,13 @@ impl Service {
         bytes: Bytes,
     ) -> Result<Body, Rejected> {
         match path {
-            PROPOSE => encoded(&self.propose(node, bytes, trace).await?),
+            PROPOSE => encoded(&self.propose(node, bytes, Duration::ZERO, trace).await?),
+            PROPOSE_DEFERRED => {
+                let (delay, batch) = decoded(&bytes)?;
+                // Any other replica says at once that it doesn't lead.
+                let delay = if self.observer.is_leader() { delay } else { Duration::ZERO };
+                encoded(&self.propose(node, batch, delay, trace).await?)
+            }
             VOTE => {
                 let vote = self.elections.vote(decoded::<VoteCall>(&bytes)?.into()).await;
                 encoded(&VoteAnswer::from(vote.map_err(stopped)?))
@@ -433,7 +443,13 @@ impl Service {
         StreamBody::new(answers).boxed_unsync()
     }
 
-    async fn propose(&self, node: NodeId, bytes: Bytes, trace: Option<Trace>) -> Result<ProposeAnswer, Rejected> {
+    async fn propose(
+        &self,
+        node: NodeId,
+        bytes: Bytes,
+        delay: Duration,
+        trace: Option<Trace>,
+    ) -> Result<ProposeAnswer, Rejected> {
         if !self.space.accepts_proposals() {
             return Ok(ProposeAnswer::NoSpace);
         }
@@ -444,7 +460,7 @@ impl Service {
         let batch = Batch::check(bytes, trace).map_err(malformed)?;
         // The next request of the client probably depends on this write. Its entry is the next one, unless others come first.
         self.peers.awaits(node, self.log.last().map_or(0, |last| last.index + 1));
-        let answer = propose_here(&self.raft, &self.peers, batch).await;
+        let answer = self.deferral.propose(batch, delay, |batch| propose_here(&self.raft, &self.peers, batch)).await;
         self.peers.awaits(node, self.store.applied().map_or(0, |applied| applied.index));
         Ok(answer)
     }

@@ -27,6 +27,10 @@ pub(super) type Doors = Arc<Mutex<Vec<Option<(Replica, Handle)>>>>;
 const DEADLINE: (u64, u64) = (200, 2000);
 const GRACE: Duration = Duration::from_millis(500);
 
+/// One in this many writes may wait for others.
+const DEFERRED_EVERY: u64 = 5;
+const DELAY: Duration = Duration::from_millis(30);
+
 /// The number of keys that each load client overwrites.
 const LOAD_KEYS: usize = 30;
 
@@ -69,7 +73,8 @@ pub(super) struct Client {
 
 enum Question {
     Read,
-    Write(Transaction),
+    /// With the time for which it may wait.
+    Write(Transaction, Duration),
     Compact(Revision),
 }
 
@@ -77,7 +82,7 @@ impl Question {
     fn name(&self) -> &'static str {
         match self {
             Question::Read => "read",
-            Question::Write(_) => "write",
+            Question::Write(..) => "write",
             Question::Compact(_) => "compact",
         }
     }
@@ -134,7 +139,7 @@ impl Client {
             let write = Write::Put { key, value, revision_at: None, expires_at: None };
             let transaction = Transaction { conditions: vec![], writes: vec![write] };
             let replica = rng.random_range(0..self.network.outside());
-            self.ask(&mut rng, replica, Question::Write(transaction)).await;
+            self.ask(&mut rng, replica, Question::Write(transaction, Duration::ZERO)).await;
         }
     }
 
@@ -189,7 +194,8 @@ impl Client {
         let conditions = condition(key(first)).into_iter().collect();
         // The last write gets the revision of the outcome.
         let transaction = Transaction { conditions, writes: keys.clone().rev().map(write).collect() };
-        let answer = self.ask(rng, replica, Question::Write(transaction)).await;
+        let delay = if value % DEFERRED_EVERY == 0 { DELAY } else { Duration::ZERO };
+        let answer = self.ask(rng, replica, Question::Write(transaction, delay)).await;
         let mut book = self.book.lock();
         let outcome = match answer {
             Answer::Outcome(Result_::Committed { revision }) => {
@@ -271,7 +277,8 @@ async fn answer_at(replica: &Replica, question: Question, keys: usize, deadline:
             Ok(view) => Answer::Found(found(&view, keys)),
             Err(_) => Answer::NotDone,
         },
-        Question::Write(transaction) => match replica.propose(transaction, deadline).await {
+        Question::Write(transaction, delay) => match replica.propose_deferred(transaction, delay, deadline, None).await
+        {
             Ok(outcome) => Answer::Outcome(outcome),
             Err(Unknown) => Answer::Unknown,
             Err(_) => Answer::NotDone,

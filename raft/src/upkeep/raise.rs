@@ -63,7 +63,11 @@ impl Raise {
     }
 
     async fn raise(&self, level: u32) {
-        match self.proposer.propose(Command::Raise { level }, Instant::now() + PROPOSE_TIMEOUT, None).await {
+        match self
+            .proposer
+            .propose(Command::Raise { level }, Duration::ZERO, Instant::now() + PROPOSE_TIMEOUT, None)
+            .await
+        {
             Ok(_) => tracing::info!(level, "raised the feature level"),
             Err(error) => tracing::warn!(%error, level, "can't raise the feature level yet"),
         }

@@ -12,6 +12,7 @@ mod catch_up;
 mod certificates;
 mod cluster;
 mod common;
+mod deferral;
 mod disk;
 mod files;
 mod install;

@@ -20,6 +20,8 @@ use crate::server::config::hostname;
 
 /// The interval between renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a renewal waits for another write. With it, the renewals of a controller manager take these along.
+const RENEWAL_DELAY: Duration = Duration::from_secs(3);
 pub const ADDRESS: &str = "kubernetes.io/peer-advertise-address";
 pub const LABEL: &str = "apiserver.kubernetes.io/identity";
 
@@ -59,7 +61,7 @@ impl Identity {
         })
     }
 
-    async fn renew(&self, server: &Server) -> Result<()> {
+    async fn renew(&self, server: &Server, delay: Duration) -> Result<()> {
         let (registry, view) = (server.context.registry(), server.context.replica.store().view());
         // Checked after taking the view: a renewal from an earlier view conflicts with the deletion.
         if self.has_resigned.load(Ordering::SeqCst) {
@@ -76,7 +78,7 @@ impl Identity {
             })?,
         };
         // After a conflict, the next round continues with the new state.
-        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        server.context.proposer.propose_deferred(transaction, delay, Instant::now() + delay + WRITE_TIMEOUT).await?;
         Ok(())
     }
 
@@ -112,9 +114,13 @@ impl Identity {
 }
 
 pub async fn keep(server: Arc<Server>, identity: Arc<Identity>) {
+    // The first renewal, and one after a failure, make this replica an endpoint.
+    let mut delay = Duration::ZERO;
     loop {
+        let renewed = identity.renew(&server, delay).await;
+        delay = if renewed.is_ok() { RENEWAL_DELAY } else { Duration::ZERO };
         // The loss of the quorum is logged elsewhere.
-        if let Err(error) = identity.renew(&server).await
+        if let Err(error) = renewed
             && server.context.replica.has_quorum()
         {
             tracing::warn!(%error, "failed to renew the lease of this replica");

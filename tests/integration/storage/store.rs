@@ -396,6 +396,37 @@ fn small_write_writes_little_to_the_disk() {
 }
 
 #[test]
+fn renewals_of_leases_share_syncs_and_survive_a_crash() {
+    const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+    const RENEWALS: usize = 20;
+    let dir = tempfile::tempdir().unwrap();
+    let replica = Replica::start(dir.path());
+    let renew = |name: &str| {
+        let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}});
+        let (mut code, mut lease) = replica.ask("POST", LEASES, Some(&lease));
+        for n in 1..=RENEWALS {
+            assert!(code < 300, "{lease}");
+            lease["spec"] = json!({"leaseTransitions": n});
+            (code, lease) = replica.ask("PUT", &format!("{LEASES}/{name}"), Some(&lease));
+        }
+    };
+    let names = ["kontiki_raft_append_entries_count", "kontiki_raft_applied_proposals_total"];
+    let before = metrics(&replica, names);
+    std::thread::scope(|scope| {
+        scope.spawn(|| renew("a"));
+        renew("b");
+    });
+    let after = metrics(&replica, names);
+    let (syncs, writes) = (after[0] - before[0], after[1] - before[1]);
+    assert!(syncs < writes, "{syncs} syncs for {writes} writes");
+    replica.kill();
+    let replica = Replica::start(dir.path());
+    for name in ["a", "b"] {
+        assert_eq!(replica.ask("GET", &format!("{LEASES}/{name}"), None).1["spec"]["leaseTransitions"], RENEWALS);
+    }
+}
+
+#[test]
 fn events_expire_even_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let replica = Replica::start_with(dir.path(), &["--event-ttl", "3s"]);

@@ -1,0 +1,238 @@
+//! Holds batches at the leader whose proposers let them wait, so that they share a log entry and a sync. On flash memory,
+//! a sync costs a page however little it writes. The next batch that can't wait takes all held ones along.
+//!
+//! A held batch is not in the log, and nothing is acknowledged. If it gets lost, its proposer tries again as after any other
+//! lost message.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join;
+use kontiki_storage::codec::CodecError;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+use crate::model::types::Batch;
+use crate::peer::message::ProposeAnswer;
+
+/// The longest time for which a batch is held.
+const MAX_DELAY: Duration = Duration::from_secs(5);
+/// Larger batches fill their pages by themselves, and would take long to be encoded again.
+const MAX_SHARED_BYTES: usize = 32 << 10;
+/// With this many batches, a further one takes them along.
+const MAX_HELD: usize = 32;
+/// After this time without a write, a batch is held for all of its delay.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// A handle; clones refer to the same batches.
+#[derive(Clone)]
+pub(crate) struct Deferral(Arc<Mutex<State>>);
+
+struct State {
+    held: Vec<Held>,
+    /// Counts how often the held batches were taken.
+    round: u64,
+    taken_at: Instant,
+}
+
+struct Held {
+    batch: Batch,
+    reply: oneshot::Sender<ProposeAnswer>,
+}
+
+impl Deferral {
+    pub(crate) fn new() -> Deferral {
+        Deferral(Arc::new(Mutex::new(State { held: Vec::new(), round: 0, taken_at: Instant::now() })))
+    }
+
+    pub(crate) fn held(&self) -> usize {
+        self.0.lock().held.len()
+    }
+
+    /// Passes the batch to `append` within `delay`, as one entry with the others that are held.
+    pub(crate) async fn propose<F: Future<Output = ProposeAnswer>>(
+        &self,
+        batch: Batch,
+        delay: Duration,
+        append: impl Fn(Batch) -> F,
+    ) -> ProposeAnswer {
+        if batch.unpacked() > MAX_SHARED_BYTES {
+            let held = self.0.lock().take();
+            return Box::pin(join(append_all(held, &append), append(batch))).await.1;
+        }
+        let ticket = self.0.lock().enter(&batch, delay);
+        let Some(Ticket { mut answer, round, hold }) = ticket else { return append(batch).await };
+        // Without an answer, the caller that took the batch along was cancelled.
+        if !hold.is_zero()
+            && let Ok(answer) = timeout(hold, &mut answer).await
+        {
+            return answer.unwrap_or(ProposeAnswer::Unclear);
+        }
+        let held = {
+            let mut state = self.0.lock();
+            if state.round == round { state.take() } else { Vec::new() }
+        };
+        Box::pin(append_all(held, &append)).await;
+        answer.await.unwrap_or(ProposeAnswer::Unclear)
+    }
+}
+
+/// What the proposer of a held batch keeps.
+struct Ticket {
+    answer: oneshot::Receiver<ProposeAnswer>,
+    round: u64,
+    hold: Duration,
+}
+
+impl State {
+    /// Holds the batch. None if it neither waits nor has anything to take along.
+    fn enter(&mut self, batch: &Batch, delay: Duration) -> Option<Ticket> {
+        if delay.is_zero() && self.held.is_empty() {
+            self.taken_at = Instant::now();
+            return None;
+        }
+        let delay = if self.held.len() < MAX_HELD { delay.min(MAX_DELAY) } else { Duration::ZERO };
+        let (reply, answer) = oneshot::channel();
+        self.held.push(Held { batch: batch.clone(), reply });
+        Some(Ticket { answer, round: self.round, hold: hold(delay, self.taken_at.elapsed()) })
+    }
+
+    /// The held batches that somebody still waits for.
+    fn take(&mut self) -> Vec<Held> {
+        self.round += 1;
+        self.taken_at = Instant::now();
+        self.held.drain(..).filter(|held| !held.reply.is_closed()).collect()
+    }
+}
+
+/// Between a third of the delay and all of it: more, the longer nothing was written.
+///
+/// This brings clients into step that pause for the same time after each write. Of two such clients, the one after the longer
+/// gap waits longer, and so approaches the other, until both share each sync. With equal waits they would never meet.
+fn hold(delay: Duration, idle: Duration) -> Duration {
+    delay.mul_f64((1.0 + 2.0 * idle.min(QUIET).div_duration_f64(QUIET)) / 3.0)
+}
+
+/// Appends the batches as one entry, and gives each its part of the answer.
+async fn append_all<F: Future<Output = ProposeAnswer>>(held: Vec<Held>, append: &impl Fn(Batch) -> F) {
+    let (batches, replies): (Vec<_>, Vec<_>) = held.into_iter().map(|held| (held.batch, held.reply)).unzip();
+    if batches.is_empty() {
+        return;
+    }
+    let (answer, counts) = match merge(&batches) {
+        Ok((merged, counts)) => (append(merged).await, counts),
+        Err(error) => return tracing::error!(%error, "batches of proposals can't be merged"),
+    };
+    let mut first = 0;
+    for (reply, count) in replies.into_iter().zip(counts) {
+        let part = match &answer {
+            ProposeAnswer::Outcomes(all) => {
+                ProposeAnswer::Outcomes(all.iter().skip(first).take(count).copied().collect())
+            }
+            ProposeAnswer::NotTaken => ProposeAnswer::NotTaken,
+            ProposeAnswer::Unclear => ProposeAnswer::Unclear,
+            ProposeAnswer::NoSpace => ProposeAnswer::NoSpace,
+        };
+        first += count;
+        // An error means that the proposer is gone.
+        drop(reply.send(part));
+    }
+}
+
+/// One batch with all proposals, and the number from each batch.
+fn merge(batches: &[Batch]) -> Result<(Batch, Vec<usize>), CodecError> {
+    let parts = batches.iter().map(Batch::proposals).collect::<Result<Vec<_>, _>>()?;
+    let merged = match batches {
+        [only] => only.clone(),
+        _ => Batch::new(parts.concat(), batches.iter().find_map(Batch::trace))?,
+    };
+    Ok((merged, parts.iter().map(|part| part.len()).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use kontiki_storage::{Command, Outcome, Proposal};
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const DELAY: Duration = Duration::from_millis(90);
+
+    /// A log that answers each proposal with its sequence number.
+    struct Leader {
+        deferral: Deferral,
+        entries: Mutex<Vec<Vec<u64>>>,
+    }
+
+    impl Leader {
+        fn new() -> Leader {
+            Leader { deferral: Deferral::new(), entries: Mutex::default() }
+        }
+
+        async fn propose(&self, sequences: &[u64], delay: Duration) {
+            let proposal =
+                |&sequence| Proposal { client: 1, sequence, acknowledged: 0, command: Command::Compact { before: 0 } };
+            let outcomes = |sequences: &[u64]| -> Vec<_> {
+                sequences.iter().map(|&revision| Outcome::Committed { revision }).collect()
+            };
+            let append = |batch: Batch| async move {
+                let sequences: Vec<_> = batch.proposals().unwrap().iter().map(|proposal| proposal.sequence).collect();
+                self.entries.lock().push(sequences.clone());
+                sleep(Duration::from_millis(2)).await;
+                ProposeAnswer::Outcomes(outcomes(&sequences))
+            };
+            let batch = Batch::new(sequences.iter().map(proposal).collect(), None).unwrap();
+            let answer = self.deferral.propose(batch, delay, append).await;
+            assert!(matches!(&answer, ProposeAnswer::Outcomes(own) if *own == outcomes(sequences)), "{answer:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn any_write_takes_held_batches_along_at_once() {
+        let (leader, began) = (Leader::new(), Instant::now());
+        let large: Vec<u64> = (10..10_000).collect();
+        join_all([
+            leader.propose(&[1, 2], DELAY),
+            leader.propose(&[3], MAX_DELAY),
+            leader.propose(&[4], Duration::ZERO),
+        ])
+        .await;
+        join_all([leader.propose(&[5], DELAY), leader.propose(&large, Duration::ZERO)]).await;
+        assert!(began.elapsed() < DELAY / 3);
+        assert_eq!(*leader.entries.lock(), [vec![1, 2, 3, 4], vec![5], large]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn held_batches_are_limited_and_abandoned_ones_dropped() {
+        let leader = Leader::new();
+        assert!(timeout(DELAY / 9, leader.propose(&[99], DELAY)).await.is_err());
+        let all: Vec<u64> = (0..MAX_HELD as u64).collect();
+        let began = Instant::now();
+        let proposals = all.chunks(1).map(|one| tokio::task::unconstrained(leader.propose(one, MAX_DELAY)));
+        join_all(proposals).await;
+        assert!(began.elapsed() < DELAY);
+        assert_eq!(*leader.entries.lock(), [all]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn periodic_clients_fall_into_step() {
+        const RENEWALS: usize = 100;
+        for offset in [300, 900, 1200, 1900] {
+            let leader = Leader::new();
+            let client = async |id: u64| {
+                sleep(Duration::from_millis(id * offset)).await;
+                for _ in 0..RENEWALS {
+                    let began = Instant::now();
+                    leader.propose(&[id], DELAY).await;
+                    assert!(began.elapsed() < DELAY + Duration::from_millis(5));
+                    sleep(QUIET).await;
+                }
+            };
+            join(client(0), client(1)).await;
+            let shared = leader.entries.lock().iter().filter(|entry| entry.len() == 2).count();
+            assert!(shared > RENEWALS / 2, "{shared} with an offset of {offset} ms");
+        }
+    }
+}
