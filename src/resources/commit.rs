@@ -117,7 +117,8 @@ pub async fn commit(
         }
         let proposal = Span::begin(request.trace, "propose");
         let (proposer, owner) = (&request.context.proposer, Owner::user(&request.user));
-        let outcome = proposer.propose_for(owner, plan.transaction, request.deadline, proposal.trace()).await;
+        let origin = kontiki_store::origin(&request.user.name, request.info.verb.name(), &request.info.subresource);
+        let outcome = proposer.propose_as(owner, origin, plan.transaction, request.deadline, proposal.trace()).await;
         drop(proposal);
         // The name that tools for audit logs of kube-apiserver know.
         request.trail.took("etcd", begun.elapsed());

@@ -16,12 +16,13 @@ use std::time::Duration;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::go_quote;
+use kontiki_api::time::unix_micros;
 use kontiki_base::metrics::counters;
 use kontiki_base::traces::Trace;
 use kontiki_limits::window::Windows;
 use kontiki_limits::{Owner, compute};
 use kontiki_raft::{BarrierError, ProposeError, Replica};
-use kontiki_storage::{Key, Outcome, Transaction, View};
+use kontiki_storage::{Key, Origin, Outcome, Transaction, View};
 use prometheus::IntCounterVec;
 use tokio::time::{Instant, timeout_at};
 
@@ -46,6 +47,11 @@ pub const TOO_MANY: &str = "Too many requests, please try again later.";
 /// The size to which clients can grow an object. It is half the limit of a transaction, so that marking an object as
 /// deleted always fits. The JSON of a full ConfigMap takes up to 6 MiB.
 const MAX_OBJECT_BYTES: usize = 8 << 20;
+
+/// Longer names of users are cut in the log.
+const MAX_USER_BYTES: usize = 512;
+/// As kube-apiserver calls itself.
+const SERVER_USER: &str = "system:apiserver";
 
 /// The limits of [`round_timeout`]. The lower one covers an election on a local network. The upper one is below the timeout
 /// of health checks in `deploy/haproxy.cfg`.
@@ -96,9 +102,21 @@ impl Proposer {
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome> {
+        self.propose_as(owner, own_origin(), transaction, deadline, trace).await
+    }
+
+    /// [`Proposer::propose_for`], with the user and the verb for the archive of changes.
+    pub async fn propose_as(
+        &self,
+        owner: Owner,
+        origin: Origin,
+        transaction: Transaction,
+        deadline: Instant,
+        trace: Option<Trace>,
+    ) -> Result<Outcome> {
         let lease = renewed_lease(&transaction).cloned();
         let delay = lease.as_ref().map_or(Duration::ZERO, |lease| self.renewals.delay(lease));
-        let outcome = self.submit(owner, transaction, delay, deadline, trace).await;
+        let outcome = self.submit(owner, origin, transaction, delay, deadline, trace).await;
         if let Some(lease) = lease {
             self.renewals.finish(lease);
         }
@@ -112,12 +130,13 @@ impl Proposer {
         delay: Duration,
         deadline: Instant,
     ) -> Result<Outcome> {
-        self.submit(Owner::SERVER, transaction, delay, deadline, None).await
+        self.submit(Owner::SERVER, own_origin(), transaction, delay, deadline, None).await
     }
 
     async fn submit(
         &self,
         owner: Owner,
+        origin: Origin,
         mut transaction: Transaction,
         delay: Duration,
         deadline: Instant,
@@ -126,7 +145,7 @@ impl Proposer {
         rules::mark(&mut transaction);
         let proposed = match timeout_at(deadline, self.windows.reserve(owner, &transaction)).await {
             Ok(Some(reservation)) => {
-                let proposed = self.replica.propose_deferred(transaction, delay, deadline, trace).await;
+                let proposed = self.replica.propose_deferred(transaction, Some(origin), delay, deadline, trace).await;
                 reservation.finish();
                 proposed
             }
@@ -146,6 +165,16 @@ impl Proposer {
             ProposeError::TooLarge { limit, .. } => too_large(limit),
         })
     }
+}
+
+/// The origin of a client's write. A subresource follows the verb.
+pub fn origin(user: &str, verb: &str, subresource: &str) -> Origin {
+    let verb = if subresource.is_empty() { verb.to_owned() } else { format!("{verb}/{subresource}") };
+    Origin { time: unix_micros(), user: user[..user.floor_char_boundary(MAX_USER_BYTES)].to_owned(), verb }
+}
+
+fn own_origin() -> Origin {
+    origin(SERVER_USER, "", "")
 }
 
 /// Refuses an object of `new` bytes that is too large, unless it is no larger than before.

@@ -27,6 +27,7 @@ use crate::snapshot::{Chunk, Export, KEYS};
 use crate::state::State;
 use crate::store::Store;
 use crate::stored::StoredRecord;
+use crate::view::View;
 
 pub(crate) const MAGIC: &[u8] = b"kontiki-snapshot\n";
 pub(crate) const HEADER: &[u8] = b"header";
@@ -84,6 +85,20 @@ impl Store {
     /// Writes the records of the current state to a snapshot file.
     pub fn archive(&self, cluster: u64, taken_at: u64, taken_by: &str) -> Archive {
         Archive::new(self.state(), self.encryption().clone(), cluster, taken_at, taken_by)
+    }
+
+    /// The same for a view of the current state in which these keys have other records, or none.
+    pub fn archive_of(
+        &self,
+        view: &View,
+        replaced: impl Iterator<Item = (Key, Option<Record>)>,
+        cluster: u64,
+        taken_at: u64,
+        taken_by: &str,
+    ) -> Archive {
+        let mut state = State::clone(&view.state);
+        replaced.for_each(|(key, record)| state.place(key, record.map(Arc::new)));
+        Archive::new(Arc::new(state), self.encryption().clone(), cluster, taken_at, taken_by)
     }
 }
 

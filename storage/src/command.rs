@@ -91,6 +91,25 @@ pub enum Command {
     },
     /// See [`crate::View::command_for`].
     Update(Update),
+    /// Like [`Command::Transact`] and [`Command::Update`]. The events have the origin.
+    TransactFrom(Origin, Transaction),
+    UpdateFrom(Origin, Update),
+}
+
+/// Who has proposed a transaction, and when. It has no effect on the state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// Unix microseconds, by the clock of the proposing replica.
+    pub time: u64,
+    pub user: String,
+    /// Empty for the server's own writes.
+    pub verb: String,
+}
+
+impl Origin {
+    pub fn is_client(&self) -> bool {
+        !self.verb.is_empty()
+    }
 }
 
 impl Command {
@@ -100,7 +119,21 @@ impl Command {
             Command::Transact(_) | Command::Compact { .. } | Command::Skip { .. } => 1,
             Command::Raise { level } => *level,
             Command::Update(_) => level::WITNESSES,
+            Command::TransactFrom(..) | Command::UpdateFrom(..) => level::ORIGINS,
         }
+    }
+
+    /// Commands that write no records stay as they are.
+    pub fn with_origin(self, origin: Origin) -> Command {
+        match self {
+            Command::Transact(transaction) => Command::TransactFrom(origin, transaction),
+            Command::Update(update) => Command::UpdateFrom(origin, update),
+            other => other,
+        }
+    }
+
+    pub fn origin(&self) -> Option<&Origin> {
+        if let Command::TransactFrom(origin, _) | Command::UpdateFrom(origin, _) = self { Some(origin) } else { None }
     }
 }
 

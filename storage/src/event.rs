@@ -8,6 +8,7 @@ use imbl::Vector;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
+use crate::command::Origin;
 use crate::key::{Key, Revision};
 use crate::record::{Derived, Record};
 
@@ -25,6 +26,7 @@ pub struct Event {
     pub record: Option<Arc<Record>>,
     /// None if the key was created.
     pub previous: Option<Arc<Record>>,
+    origin: Option<Arc<Origin>>,
     derived: Derived,
 }
 
@@ -34,8 +36,14 @@ impl Event {
         key: Key,
         record: Option<Arc<Record>>,
         previous: Option<Arc<Record>>,
+        origin: Option<Arc<Origin>>,
     ) -> Event {
-        Event { revision, key, record, previous, derived: Derived::default() }
+        Event { revision, key, record, previous, origin, derived: Derived::default() }
+    }
+
+    /// Shared by the events of one transaction. It is not stored, so events from the disk or a snapshot have none.
+    pub fn origin(&self) -> Option<&Arc<Origin>> {
+        self.origin.as_ref()
     }
 
     /// A value that is derived once from this event and cached with it, such as its encoding.

@@ -11,6 +11,8 @@ pub const FIRST: u32 = 1;
 pub const DISTINCT_REVISIONS: u32 = 2;
 /// A member may be a witness, which votes and has no records.
 pub const WITNESSES: u32 = 3;
+/// A transaction may have its time and user.
+pub const ORIGINS: u32 = 3;
 
 /// The level in the record with [`KEY`].
 pub(crate) fn of(record: Option<&Record>) -> u32 {

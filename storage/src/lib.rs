@@ -7,6 +7,7 @@
 //!   `delta` expresses an update by what it changes.
 //! - `store` publishes each new state to readers and cursors, and writes it to `disk` later. After a crash, the log is
 //!   replayed from the last flush.
+//! - `tap` passes all events to the archive of changes.
 //! - `encryption` encrypts rows on their way to the disk, and `reseal` those that were written with other keys.
 //! - `snapshot` and `staged` copy a state to another replica, `archive` to a file. `scrub` looks for damage.
 //! - `files` creates directories durably, and checks the files of a database.
@@ -38,12 +39,13 @@ mod state;
 mod store;
 mod stored;
 mod survey;
+mod tap;
 mod view;
 
 pub use archive::{
     Archive, ArchiveError, Beginning, SnapshotHeader, check_archive, create_state, read_archive, restore_archive,
 };
-pub use command::{Command, Condition, LogPosition, Outcome, Proposal, Transaction, Update, Write};
+pub use command::{Command, Condition, LogPosition, Origin, Outcome, Proposal, Transaction, Update, Write};
 pub use disk::Options;
 pub use encryption::{Content, DATA_KEY_BYTES, DataKey, Encryption, KeyId, Keyring, Unwrap};
 pub use error::{Fatal, OpenError};
@@ -59,4 +61,5 @@ pub use staged::Staged;
 pub use state::{HistoryBound, Witness};
 pub use store::{Stats, Store, TableStats};
 pub use survey::Survey;
+pub use tap::{Applied, Tap};
 pub use view::{Size, View};

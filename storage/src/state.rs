@@ -9,7 +9,7 @@ use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, Condition, LogPosition, Outcome, Proposal, Transaction, Update, Write};
+use crate::command::{Command, Condition, LogPosition, Origin, Outcome, Proposal, Transaction, Update, Write};
 use crate::dedup::{Dedup, DedupChanges};
 use crate::delta;
 use crate::event::{Event, History};
@@ -84,6 +84,8 @@ pub(crate) struct Changes {
     /// The trimmed history, to be freed by a thread that nobody waits for.
     pub(crate) trimmed: Option<Arc<History>>,
     pub(crate) membership: bool,
+    /// Of the proposal that is being applied.
+    pub(crate) origin: Option<Arc<Origin>>,
 }
 
 impl State {
@@ -110,8 +112,11 @@ impl State {
         if let Some(outcome) = self.dedup.known(proposal, &mut changes.dedup) {
             return outcome;
         }
+        changes.origin = proposal.command.origin().cloned().map(Arc::new);
         let outcome = match &proposal.command {
-            Command::Transact(transaction) => self.transact(transaction, changes),
+            Command::Transact(transaction) | Command::TransactFrom(_, transaction) => {
+                self.transact(transaction, changes)
+            }
             Command::Compact { before } => {
                 self.compact((*before).min(self.revision), changes);
                 Outcome::Compacted { revision: self.compacted }
@@ -121,7 +126,7 @@ impl State {
                 Outcome::Compacted { revision: self.compacted }
             }
             Command::Raise { level } => self.raise(*level, changes),
-            Command::Update(update) => self.update(update, changes),
+            Command::Update(update) | Command::UpdateFrom(_, update) => self.update(update, changes),
         };
         self.dedup.remember(proposal, outcome, &mut changes.dedup);
         outcome
@@ -238,7 +243,7 @@ impl State {
         };
         let key = record.as_ref().or(previous.as_ref()).map_or(key, |record| &record.key).clone();
         self.place(key.clone(), record.clone());
-        let event = Arc::new(Event::new(self.revision, key, record, previous));
+        let event = Arc::new(Event::new(self.revision, key, record, previous, changes.origin.clone()));
         self.follow(event.clone());
         changes.events.push(event);
     }

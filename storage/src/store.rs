@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use crate::meter::DatabaseStats;
 use crate::reseal::Reseal;
 use crate::snapshot::{Export, Ready};
 use crate::state::{Changes, HistoryBound, State, Witness};
+use crate::tap::Tap;
 use crate::view::{Past, View};
 
 /// The number of earlier views that are cached for paged lists: the minimum and the maximum.
@@ -66,6 +67,7 @@ struct Shared {
     probe: Mutex<Probe>,
     feeds: RwLock<HashMap<Key, Arc<Feed>>>,
     all: Arc<Feed>,
+    tap: OnceLock<Tap>,
     revisions: watch::Sender<Revision>,
     pasts: Mutex<Vec<Arc<Past>>>,
     witnesses: Mutex<Witnesses>,
@@ -125,11 +127,19 @@ impl Store {
             probe: Mutex::new(disk.probe()),
             disk: Mutex::new(disk),
             feeds: RwLock::default(),
+            tap: OnceLock::new(),
             pasts: Mutex::default(),
             bound: options.history,
             encryption: options.encryption,
             generations: Mutex::default(),
         }))
+    }
+
+    /// Passes the retained events and all later ones to a tap. Call it once, before anything is applied.
+    pub fn attach(&self, tap: Tap) {
+        let state = self.state();
+        tap.push(state.compacted.max(state.history.trimmed), state.revision, state.history.events.iter(), false);
+        assert!(self.0.tap.set(tap).is_ok(), "a store has one tap");
     }
 
     /// Applies the proposals up to a log position in order, and publishes one new view. Without proposals, only the
@@ -417,6 +427,10 @@ impl Store {
         let mut changes = Changes::default();
         let result = change(&mut state, self.0.bound, &mut changes);
         disk.record(&changes);
+        // First, so that the tap has the events of every view.
+        if let Some(tap) = self.0.tap.get() {
+            tap.push(before.revision, state.revision, changes.events.iter(), true);
+        }
         drop(before);
         self.publish(state, changes);
         Ok(result)

@@ -110,7 +110,7 @@ impl StoredEvent<'_> {
         if previous.as_ref().is_some_and(|previous| previous.modified >= revision) {
             return Err("the version that it superseded is newer than itself");
         }
-        Ok(Event::new(revision, key, record, previous))
+        Ok(Event::new(revision, key, record, previous, None))
     }
 }
 

@@ -340,8 +340,10 @@ fn new_client() -> u64 {
 
 fn size(command: &Command) -> usize {
     let transaction = match command {
-        Command::Transact(transaction) => transaction,
-        Command::Update(update) => return update.length as usize + 32 + update.conditions.len() * 64,
+        Command::Transact(transaction) | Command::TransactFrom(_, transaction) => transaction,
+        Command::Update(update) | Command::UpdateFrom(_, update) => {
+            return update.length as usize + 32 + update.conditions.len() * 64;
+        }
         _ => return 16,
     };
     let writes = transaction.writes.iter().map(|write| match write {

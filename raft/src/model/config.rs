@@ -40,6 +40,8 @@ pub struct Config {
     /// The feature level to announce: [`LEVEL`], or a lower one to act like an earlier release.
     pub level: u32,
     pub storage: kontiki_storage::Options,
+    /// Gets the events of the store, also those that are applied during the start.
+    pub tap: Option<kontiki_storage::Tap>,
     pub timing: Timing,
     pub limits: Limits,
     pub reads: Reads,
@@ -100,6 +102,7 @@ impl Config {
             client_url: String::new(),
             level: LEVEL,
             storage: kontiki_storage::Options::default(),
+            tap: None,
             timing: Timing::default(),
             limits: Limits::default(),
             reads: Reads::default(),

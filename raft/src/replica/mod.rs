@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use kontiki_storage::{
-    Archive, Command, DatabaseStats, OpenError, Outcome, Revision, Store, Transaction, View, create_private_dir, level,
+    Archive, Command, DatabaseStats, OpenError, Origin, Outcome, Revision, Store, Transaction, View,
+    create_private_dir, level,
 };
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{InitializeError, RaftError};
@@ -138,6 +139,7 @@ impl Replica {
         if let Some(damage) = damage.or_else(|| gap(&config, &log, &store)) {
             repair::repair(damage, &log, &store, &peers).await?;
         }
+        config.tap.iter().for_each(|tap| store.attach(tap.clone()));
         let members = decode_membership(&store.membership()).map_err(|error| StartError::Raft(error.to_string()))?;
         if members.nodes().count() > 1 && config.peer_listen.is_none() {
             return Err(StartError::Config(
@@ -377,19 +379,24 @@ impl Replica {
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome, ProposeError> {
-        self.propose_deferred(transaction, Duration::ZERO, deadline, trace).await
+        self.propose_deferred(transaction, None, Duration::ZERO, deadline, trace).await
     }
 
     /// [`Replica::propose_traced`] for a write that may wait for `delay`, but at most 5 s, to share a sync with others. Any
-    /// write without a delay takes it along at once. Its outcome is as durable as any other.
+    /// write without a delay takes it along at once. Its outcome is as durable as any other. The origin is left out
+    /// until all members support it.
     pub async fn propose_deferred(
         &self,
         transaction: Transaction,
+        origin: Option<Origin>,
         delay: Duration,
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome, ProposeError> {
-        let command = self.0.store.view().command_for(transaction);
+        let mut command = self.0.store.view().command_for(transaction);
+        if let Some(origin) = origin.filter(|_| self.0.store.level() >= level::ORIGINS) {
+            command = command.with_origin(origin);
+        }
         self.submit(command, delay, deadline, trace).await
     }
 
@@ -439,6 +446,11 @@ impl Replica {
     /// Whether a quorum of the replicas answers, as far as this replica knows.
     pub fn has_quorum(&self) -> bool {
         !self.0.observer.quorum.is_lost()
+    }
+
+    /// Whether the disk has room for data that the replica can do without.
+    pub fn has_ample_space(&self) -> bool {
+        self.0.space.is_ample()
     }
 
     pub fn leadership(&self) -> watch::Receiver<Leadership> {

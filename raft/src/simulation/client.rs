@@ -277,12 +277,13 @@ async fn answer_at(replica: &Replica, question: Question, keys: usize, deadline:
             Ok(view) => Answer::Found(found(&view, keys)),
             Err(_) => Answer::NotDone,
         },
-        Question::Write(transaction, delay) => match replica.propose_deferred(transaction, delay, deadline, None).await
-        {
-            Ok(outcome) => Answer::Outcome(outcome),
-            Err(Unknown) => Answer::Unknown,
-            Err(_) => Answer::NotDone,
-        },
+        Question::Write(transaction, delay) => {
+            match replica.propose_deferred(transaction, None, delay, deadline, None).await {
+                Ok(outcome) => Answer::Outcome(outcome),
+                Err(Unknown) => Answer::Unknown,
+                Err(_) => Answer::NotDone,
+            }
+        }
         Question::Compact(before) => match replica.compact(before, deadline).await {
             Ok(_) | Err(Unknown) => Answer::Unknown,
             Err(_) => Answer::NotDone,

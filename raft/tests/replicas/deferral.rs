@@ -20,7 +20,7 @@ async fn settled() -> Cluster {
 }
 
 async fn defer(replica: Replica) -> Outcome {
-    replica.propose_deferred(put(&format!("a/{}", replica.name()), "x"), LONG, soon(), None).await.unwrap()
+    replica.propose_deferred(put(&format!("a/{}", replica.name()), "x"), None, LONG, soon(), None).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
