@@ -32,6 +32,7 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
     let front_proxy_files =
         flags.authentication.proxy_client_cert_file.clone().zip(flags.authentication.proxy_client_key_file.clone());
     let snapshots = snapshots(&flags)?;
+    let history_included = history_included(&flags)?;
     let external = flags.external_hostname.as_deref().map(|name| host_and_port(name, advertise.port()));
     if let Some((host, port)) = &external {
         let address = kontiki_outgoing::services::join(host, *port);
@@ -86,6 +87,8 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
         authorization,
         audit: flags.audit.configure()?,
         snapshots,
+        history_retention: flags.history_retention,
+        history_included,
         egress_file: non_empty(flags.egress_selector_config_file),
         tracing_file: non_empty(flags.tracing_config_file),
         admission: Admission {
@@ -285,6 +288,18 @@ fn join(flags: &ServeFlags) -> Result<Option<Join>, ConfigError> {
         _ => {}
     }
     Ok(Some(Join { url, token, learner: flags.learner }))
+}
+
+fn history_included(flags: &ServeFlags) -> Result<kontiki_history::Included, ConfigError> {
+    if flags.history_retention.is_zero() && !flags.history_include.is_empty() {
+        return Err(error(
+            "--history-include",
+            "there is no history with --history-retention 0",
+            "remove one of the flags",
+        ));
+    }
+    let has = |name: &str| flags.history_include.iter().any(|included| included == name);
+    Ok(kontiki_history::Included { leases: has("leases"), events: has("events"), status: has("status") })
 }
 
 fn snapshots(flags: &ServeFlags) -> Result<Option<Snapshots>, ConfigError> {

@@ -274,6 +274,13 @@ pub struct ServeFlags {
     /// URL of a server that is compatible with S3. Default: AWS
     #[arg(long, value_name = "url", requires = "snapshot_dir", help_heading = SNAPSHOTS)]
     pub snapshot_s3_endpoint: Option<String>,
+    /// Time for which earlier versions of objects stay on disk, for `kontiki history` and `kontiki undo`. They take at most
+    /// 1 GiB or a twentieth of the disk. 0 turns this off and deletes them
+    #[arg(long, value_name = "duration", default_value = "24h0m0s", value_parser = duration, help_heading = SNAPSHOTS)]
+    pub history_retention: Duration,
+    /// Changes to keep in addition: leases, events, and updates of only a status
+    #[arg(long, value_name = "strings", value_delimiter = ',', value_parser = ["leases", "events", "status"], help_heading = SNAPSHOTS)]
+    pub history_include: Vec<String>,
 
     /// Allow privileged containers. They are allowed by default, unlike in kube-apiserver
     #[arg(long, value_name = "bool", default_value = "true", action = ArgAction::Set, num_args = 0..=1,

@@ -5,6 +5,7 @@ mod addresses;
 pub mod bootstrap;
 mod catch_up;
 mod founding;
+mod history;
 pub mod join;
 mod keeper;
 mod kubeadm;
@@ -68,6 +69,7 @@ use crate::server::browsers::BrowserHeaders;
 use crate::server::config::{Config, ConfigError};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
+use crate::server::history::Archive;
 use crate::server::zpages::Pages;
 use crate::server::{Server, faults, isolation, listen, service, tls};
 use bootstrap::Scope;
@@ -107,7 +109,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         started = Box::pin(start::start(&config, &threads)) => started?,
         _ = signals.next() => return Ok(()),
     };
-    let Started { config, prepared, audit, data_keys, listener, replica, joining, notes } = started;
+    let Started { config, prepared, audit, data_keys, listener, replica, history, joining, notes } = started;
     let Prepared { pki, parts, authentication, secrets_to_label, tls, authorization_file, in_force } = prepared;
     replica.register_metrics(&kontiki_base::metrics::REGISTRY)?;
 
@@ -117,7 +119,8 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         tokio::spawn(stopping.clone().run_until_cancelled_owned(keys.follow()));
     }
     let egress = parts.egress.clone();
-    let server = assemble(&config, &pki, &replica, parts, audit, &descriptors, &stopping)?;
+    let server =
+        assemble(&config, &pki, &replica, parts, (audit, Archive::new(history.clone())), &descriptors, &stopping)?;
     tokio::spawn(stop_serving_on_divergence(server.clone()));
     let labels = legacy_tokens::label(server.clone(), secrets_to_label);
     tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(labels));
@@ -142,6 +145,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     }
     server.audit.stop().await;
     replica.shutdown().await;
+    history::close(history).await;
     traces::stop().await;
     stopped.map(drop)
 }
@@ -192,7 +196,7 @@ fn assemble(
     pki: &Pki,
     replica: &Replica,
     parts: Parts,
-    audit: Audit,
+    (audit, archive): (Audit, Archive),
     descriptors: &Descriptors,
     stopping: &CancellationToken,
 ) -> anyhow::Result<Arc<Server>> {
@@ -245,6 +249,7 @@ fn assemble(
         health: Health::default(),
         pages: Pages::new(config.flags.clone()).with_gates(config.settings.gates),
         audit,
+        archive,
         fairness: match config.priority_and_fairness {
             true => Fairness::follow(replica.store(), config.max_reading + config.max_writing, stopping),
             false => Fairness::read_and_write_limits(config.max_reading, config.max_writing),

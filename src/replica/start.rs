@@ -11,6 +11,7 @@ use kontiki_audit::Audit;
 use kontiki_auth::jwt::issuers::Configuration;
 use kontiki_auth::{Authenticator, authorization_config};
 use kontiki_base::config::file::File;
+use kontiki_history::History;
 use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::egress::Egress;
 use kontiki_raft::{LEVEL, Reads, Replica, StartError, resident};
@@ -27,7 +28,7 @@ use super::pki::Pki;
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::settings::{self, InForce};
 use super::threads::Threads;
-use super::{addresses, front_proxy_certificate, kubeadm, serving_certificate};
+use super::{addresses, front_proxy_certificate, history, kubeadm, serving_certificate};
 use crate::admission::Plugins;
 use crate::server::config::{Config, ConfigError};
 use crate::server::settings::Published;
@@ -42,6 +43,7 @@ pub struct Started {
     pub data_keys: Option<DataKeys>,
     pub listener: TcpListener,
     pub replica: Replica,
+    pub history: Arc<History>,
     pub joining: Option<Joining>,
     pub notes: Notes,
 }
@@ -146,8 +148,12 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     let mut raft = raft_config(&config, &prepared.pki, joining.as_ref(), permission);
     raft.hints = hints(&config, notes.past);
     raft.storage.encryption = data_keys.as_ref().map(|keys| keys.encryption().clone()).unwrap_or_default();
+    let history = history::open(&config, raft.storage.encryption.clone()).await?;
+    raft.tap = Some(history.tap().clone());
     // A replica with a damaged state waits for the others.
     let replica = threads.raft.spawn(Replica::start(raft)).await?.map_err(|error| no_start(&config, error))?;
+    history.belongs_to(replica.cluster());
+    tokio::spawn(history::maintain(history.clone(), replica.clone()));
     kubeadm::note_data(&config)?;
     if let Some(joining) = &mut joining {
         joining.note_data(&config.data_dir)?;
@@ -165,7 +171,7 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
         prepared.in_force.encrypted = keys.encrypted();
     }
     addresses::check_service_ranges(&config);
-    Ok(Started { config, prepared, audit, data_keys, listener, replica, joining, notes })
+    Ok(Started { config, prepared, audit, data_keys, listener, replica, history, joining, notes })
 }
 
 /// Whether the state comes from a snapshot file or from etcd, and has not been served. Such a state begins without its

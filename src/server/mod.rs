@@ -10,6 +10,7 @@ pub mod faults;
 pub mod goaway;
 pub mod handle;
 pub mod health;
+pub mod history;
 pub mod isolation;
 pub mod listen;
 pub mod members;
@@ -70,6 +71,7 @@ pub struct Server {
     /// `/statusz` and `/flagz`.
     pub pages: Pages,
     pub audit: Audit,
+    pub archive: history::Archive,
     /// The scheduler of priority and fairness.
     pub fairness: Arc<Fairness>,
     /// The share of HTTP/2 requests after which their connection is closed gracefully.

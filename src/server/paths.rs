@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::handle::plain;
+use super::history::{self, HISTORY, HISTORY_SECRETS, USAGE};
 use super::members::{self, LEADER, MEMBERS, TOKENS};
 use super::settings::{self, Published};
 use super::{discovery, openapi};
@@ -97,6 +98,7 @@ pub async fn answer(
             only_get(head)?;
             return snapshot(server, query).await.map(Some);
         }
+        _ if path == USAGE || path.starts_with(HISTORY) => return history::answer(server, head, path, query).await,
         _ if path.starts_with("/kontiki/") => return members::answer(server, head, path, query).await,
         _ if path.starts_with("/openapi/") => {
             only_get(head)?;
@@ -166,12 +168,15 @@ fn index(server: &Server) -> Response<Body> {
         "/version",
         AUTHORITY,
         super::faults::FAULTS,
+        HISTORY,
+        HISTORY_SECRETS,
         JOIN,
         LEADER,
         MEMBERS,
         SNAPSHOT,
         STATUS,
         TOKENS,
+        USAGE,
     ];
     let others =
         others.into_iter().filter(|path| !server.pages.is_disabled(path)).chain(checks.iter().map(String::as_str));
@@ -288,14 +293,25 @@ async fn snapshot(server: &Server, query: &Query) -> Result<Response<Body>> {
     if query.text("resourceVersion") != "0" {
         kontiki_store::fresh_view(&server.context.replica, Instant::now() + SNAPSHOT_QUORUM_TIMEOUT).await?;
     }
-    let archive = server.context.replica.archive(unix_now(), kontiki_api::version::OWN);
-    let pieces = futures_util::stream::unfold(archive, |mut archive| async move {
+    Ok(snapshot_file(server.context.replica.archive(unix_now(), kontiki_api::version::OWN)))
+}
+
+pub(super) fn snapshot_file(mut archive: kontiki_storage::Archive) -> Response<Body> {
+    let pieces = std::iter::from_fn(move || {
         let piece = archive.next_piece().inspect_err(|error| tracing::error!(%error, "failed to write a snapshot"));
-        piece.ok().flatten().map(|piece| (Bytes::from(piece), archive))
+        piece.ok().flatten().map(Bytes::from)
     });
-    let mut response = Response::new(Body::stream(pieces));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    Ok(response)
+    download("application/octet-stream", pieces)
+}
+
+/// A response whose pieces are made as the client reads them.
+pub(super) fn download(
+    content_type: &'static str,
+    pieces: impl Iterator<Item = Bytes> + Send + 'static,
+) -> Response<Body> {
+    let mut response = Response::new(Body::stream(futures_util::stream::iter(pieces)));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
 }
 
 /// Indented JSON in the format of Go's `json.MarshalIndent`.

@@ -79,6 +79,9 @@ pub struct Config {
     pub kubelets: KubeletClient,
     /// `None`: no snapshots are taken.
     pub snapshots: Option<Snapshots>,
+    /// Zero: there is no archive of changes.
+    pub history_retention: Duration,
+    pub history_included: kontiki_history::Included,
     /// File with an `EgressSelectorConfiguration`.
     pub egress_file: Option<PathBuf>,
     /// File with a `TracingConfiguration`.

@@ -171,6 +171,11 @@ pub const TARGETS: &[Target] = &[
     ),
     target("stored-row", store::stored_row, &["\x01\x01\0\0\x02{}\x03a/b\0\x01\x01\x01\0\0\0\0\x01x\0"]),
     target("snapshot", store::snapshot, &["\0\0\x01\x01\x03\x02"]),
+    target(
+        "change",
+        kontiki_history::fuzz,
+        &["\x01\x03a/b\x02\x03\x01u\x01v\x01\x02\x03[2]\x01\x01\x01\x01\x02\0", "\x01\0\0\0\x10\x01"],
+    ),
     target("archive", store::archive, &["\0\x09\x01", "\x01\0\0\0\x04\x03\0"]),
     target(
         "log-row",

@@ -1,0 +1,141 @@
+//! The format of the archive's files: a sequence of blocks.
+//!
+//! A block is the length of its header (32 bits, big endian), the header, and the body. Both have a checksum. The body is the
+//! list of changes, compressed with LZ4, and encrypted if the Raft log is. Headers tell which bodies a question needs.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek};
+use std::os::unix::fs::FileExt;
+
+use kontiki_storage::codec::{self, Blob};
+use kontiki_storage::{Content, Encryption, KeyId, Revision};
+use serde::{Deserialize, Serialize};
+
+use crate::change::{Change, Place, Selector};
+
+const HEADER: &[u8] = b"archive";
+/// The highest compression ratio of LZ4.
+const MAX_COMPRESSION_RATIO: usize = 255;
+
+/// The part of a cluster's history that a block covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Span {
+    pub(crate) cluster: u64,
+    /// The last revision that was considered.
+    pub(crate) upto: Revision,
+    /// The changes are later than `begins`, and not later than `ends`. Changes of unknown time may be at `begins`.
+    pub(crate) begins: u64,
+    pub(crate) ends: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) span: Span,
+    pub(crate) data_key: Option<KeyId>,
+    /// The hashes of the keys and namespaces of the changes, sorted.
+    hashes: Vec<u32>,
+    body_bytes: u32,
+}
+
+/// A block in a file.
+pub(crate) struct Block {
+    pub(crate) header: Header,
+    body_at: u64,
+}
+
+/// The key for new blocks.
+pub(crate) fn data_key(encryption: &Encryption) -> Option<KeyId> {
+    encryption.keyring().current.first().copied()
+}
+
+pub(crate) fn encode(span: Span, changes: &[Change], encryption: &Encryption) -> io::Result<Vec<u8>> {
+    let (data_key, position) = (data_key(encryption), span.upto.to_be_bytes());
+    let compressed = lz4_flex::compress_prepend_size(&codec::encode(changes).map_err(invalid)?);
+    let body =
+        codec::seal(&position, &Blob(&compressed)).and_then(|row| encryption.seal(Content::Changes, &position, row));
+    let body = body.map_err(invalid)?;
+    let names = changes.iter().flat_map(|change| [change.key.as_str(), Place::of(&change.key).namespace]);
+    let hashes = names.map(hash).collect::<BTreeSet<_>>().into_iter().collect();
+    let header = Header { span, data_key, hashes, body_bytes: body.len().try_into().map_err(invalid)? };
+    let header = codec::seal(HEADER, &header).map_err(invalid)?;
+    Ok([&u32::try_from(header.len()).map_err(invalid)?.to_be_bytes()[..], &header, &body].concat())
+}
+
+/// The blocks in the first `length` bytes of a file. Ends after an error.
+pub(crate) fn blocks(mut file: &File, length: u64) -> impl Iterator<Item = io::Result<Block>> {
+    let mut failed = file.rewind().err();
+    let (mut reader, mut at) = (BufReader::new(file), 0);
+    std::iter::from_fn(move || {
+        let block = (at < length).then(|| failed.take().map_or_else(|| next(&mut reader, at, length), Err))?;
+        at = block.as_ref().map_or(length, Block::end);
+        Some(block)
+    })
+}
+
+fn next(reader: &mut BufReader<&File>, at: u64, length: u64) -> io::Result<Block> {
+    let mut prefix = [0; 4];
+    reader.read_exact(&mut prefix)?;
+    let header_bytes = u32::from_be_bytes(prefix);
+    let body_at = at + 4 + u64::from(header_bytes);
+    if body_at > length {
+        return Err(invalid("a header is truncated"));
+    }
+    let mut header = vec![0; header_bytes as usize];
+    reader.read_exact(&mut header)?;
+    let block = Block { header: codec::unseal(HEADER, &header).map_err(invalid)?, body_at };
+    reader.seek_relative(block.header.body_bytes.into())?;
+    if block.end() <= length { Ok(block) } else { Err(invalid("a block is truncated")) }
+}
+
+impl Block {
+    /// The offset of the next block.
+    pub(crate) fn end(&self) -> u64 {
+        self.body_at + u64::from(self.header.body_bytes)
+    }
+
+    /// False if the selector matches none of the changes.
+    pub(crate) fn may_match(&self, selector: &Selector) -> bool {
+        match selector.key().or_else(|| (!selector.namespace.is_empty()).then(|| selector.namespace.clone())) {
+            Some(name) => self.may_have(&name),
+            None => !self.header.hashes.is_empty(),
+        }
+    }
+
+    pub(crate) fn may_have(&self, key: &str) -> bool {
+        self.header.hashes.binary_search(&hash(key)).is_ok()
+    }
+
+    pub(crate) fn changes(&self, file: &File, encryption: &Encryption) -> io::Result<Vec<Change>> {
+        let (mut body, position) = (vec![0; self.header.body_bytes as usize], self.header.span.upto.to_be_bytes());
+        file.read_exact_at(&mut body, self.body_at)?;
+        let opened = encryption.open(Content::Changes, &position, &body).map_err(invalid)?;
+        let Blob(compressed) = codec::unseal(&position, opened.as_deref().unwrap_or(&body)).map_err(invalid)?;
+        decode(compressed)
+    }
+}
+
+fn decode(compressed: &[u8]) -> io::Result<Vec<Change>> {
+    let (length, compressed) = lz4_flex::block::uncompressed_size(compressed).map_err(invalid)?;
+    if length / MAX_COMPRESSION_RATIO > compressed.len() {
+        return Err(invalid("the length of a block doesn't match its compressed data"));
+    }
+    codec::decode(&lz4_flex::decompress(compressed, length).map_err(invalid)?).map_err(invalid)
+}
+
+fn hash(name: &str) -> u32 {
+    crc32c::crc32c(name.as_bytes())
+}
+
+fn invalid(error: impl ToString) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error.to_string())
+}
+
+/// For fuzzers: decodes the input as a header, as a body and as the changes in one, without their checksums.
+pub fn fuzz(input: &[u8]) {
+    kontiki_storage::fuzz::settles::<Header>(input);
+    drop(decode(input));
+    for change in kontiki_storage::fuzz::settles::<Vec<Change>>(input).into_iter().flatten() {
+        change.before.record(change.key);
+    }
+}

@@ -1,0 +1,198 @@
+//! A change as it is archived, and which events are changes.
+
+use bytes::Bytes;
+use kontiki_storage::{Event, Key, Record, Revision};
+use serde::{Deserialize, Serialize};
+
+const LEASES: &str = "leases.coordination.k8s.io";
+const EVENTS: &str = "events";
+/// Tables of the server's own begin with `_`. This one must match the services of a snapshot.
+const NODE_PORTS: &str = "_nodeports";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    pub key: Key,
+    pub revision: Revision,
+    /// Increases with each transaction.
+    pub time: u64,
+    /// Both are empty if they are unknown.
+    pub user: String,
+    pub verb: String,
+    pub kind: Kind,
+    pub before: Version,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Kind {
+    Added,
+    Modified,
+    Deleted,
+}
+
+/// What a key held at some time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Version {
+    Absent,
+    Purged,
+    Stored {
+        value: Bytes,
+        revision_span: Option<(u32, u32)>,
+        created: Revision,
+        modified: Revision,
+        expires_at: Option<u64>,
+    },
+}
+
+impl Version {
+    pub(crate) fn of(record: Option<&Record>) -> Version {
+        let Some(&Record { ref value, revision_span, created, modified, expires_at, .. }) = record else {
+            return Version::Absent;
+        };
+        Version::Stored { value: value.clone(), revision_span, created, modified, expires_at }
+    }
+
+    /// The record as the store had it.
+    pub fn record(&self, key: Key) -> Option<Record> {
+        let &Version::Stored { ref value, revision_span, created, modified, expires_at } = self else { return None };
+        let (at, digits) = revision_span.unwrap_or_default();
+        let (before, rest) = value.split_at_checked(at as usize)?;
+        let value = [before, rest.get(digits as usize..)?].concat();
+        Some(Record::write(key, &value, revision_span.map(|(at, _)| at), expires_at, created, modified))
+    }
+}
+
+/// The parts of a key. The namespace of a cluster-scoped object is empty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Place<'a> {
+    pub resource: &'a str,
+    pub namespace: &'a str,
+    pub name: &'a str,
+}
+
+impl Place<'_> {
+    pub fn of(key: &Key) -> Place<'_> {
+        let (resource, rest) = key.as_str().split_once('/').unwrap_or((key.as_str(), ""));
+        let (namespace, name) = rest.split_once('/').unwrap_or(("", rest));
+        Place { resource, namespace, name }
+    }
+
+    /// Whether clients know the record as an object.
+    pub fn is_object(&self) -> bool {
+        !self.resource.starts_with('_')
+    }
+}
+
+/// Selects objects. An empty part matches everything, but a name without a namespace is that of a cluster-scoped object.
+#[derive(Debug, Clone, Default)]
+pub struct Selector {
+    pub resource: String,
+    pub namespace: String,
+    pub name: String,
+}
+
+impl Selector {
+    /// The key, if one object is selected.
+    pub fn key(&self) -> Option<String> {
+        let Selector { resource, namespace, name } = self;
+        match namespace.is_empty() {
+            _ if resource.is_empty() || name.is_empty() => None,
+            true => Some(format!("{resource}/{name}")),
+            false => Some(format!("{resource}/{namespace}/{name}")),
+        }
+    }
+
+    pub(crate) fn matches(&self, key: &Key) -> bool {
+        let (place, is_any) = (Place::of(key), |wanted: &str, found: &str| wanted.is_empty() || wanted == found);
+        place.is_object()
+            && is_any(&self.resource, place.resource)
+            && is_any(&self.name, place.name)
+            && (self.namespace == place.namespace || self.namespace.is_empty() && self.name.is_empty())
+    }
+}
+
+/// What is archived in addition. A cluster writes these all day, also at rest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Included {
+    pub leases: bool,
+    pub events: bool,
+    pub status: bool,
+}
+
+impl Included {
+    pub(crate) fn has_table(&self, table: &str) -> bool {
+        match table {
+            LEASES => self.leases,
+            EVENTS => self.events,
+            _ => table == NODE_PORTS || !table.starts_with('_'),
+        }
+    }
+
+    pub(crate) fn has(&self, event: &Event) -> bool {
+        let is_left_out = |(old, new): (&Record, &Record)| !self.status && changes_only_status(old, new) == Some(true);
+        self.has_table(event.key.table())
+            && !event.previous.as_deref().zip(event.record.as_deref()).is_some_and(is_left_out)
+    }
+}
+
+/// Compares bytes, because parsing would cost each replica a tenth of the write. Stored objects have sorted fields. No
+/// built-in kind has one after `status`, and a change of any other field of a custom object raises its generation.
+fn changes_only_status(old: &Record, new: &Record) -> Option<bool> {
+    let ((old_head, old_tail), (new_head, new_tail)) = (around_managed_fields(old)?, around_managed_fields(new)?);
+    Some(old_head == new_head && new_tail.starts_with(&old_tail[..status_at(old_tail)?]))
+}
+
+/// The metadata between the revision and `managedFields`, and everything from the name on.
+fn around_managed_fields(record: &Record) -> Option<(&[u8], &[u8])> {
+    let (at, digits) = record.revision_span?;
+    let text = std::str::from_utf8(record.value.get(at as usize + digits as usize..)?).ok()?;
+    // Quotes in strings are escaped, and labels and annotations have no arrays.
+    let (head, rest) = text.split_once(r#","managedFields":["#)?;
+    Some((head.as_bytes(), &rest.as_bytes()[rest.find(r#"],"name":""#)? + 1..]))
+}
+
+/// The offset of the value of the object's `status`, in JSON that begins within its metadata.
+fn status_at(json: &[u8]) -> Option<usize> {
+    const STATUS: &[u8] = br#","status":"#;
+    let (mut depth, mut in_string, mut bytes) = (1_i32, false, json.iter().enumerate());
+    while let Some((at, byte)) = bytes.next() {
+        match byte {
+            b'"' => in_string = !in_string,
+            b'\\' => drop(bytes.next()),
+            _ if in_string => {}
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth -= 1,
+            b',' if depth == 0 && json[at..].starts_with(STATUS) => return Some(at + STATUS.len()),
+            _ => {}
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OBJECT: &str = r#"{"metadata":{"resourceVersion":"","labels":{"name":"L"},"managedFields":[{"time":"T"}],"name":"n","ownerReferences":[{"name":"O"}]},"spec":{"a":"\"}},\"status\":","status":{"b":"N"},"z":"S"},"status":{"phase":"P"}}"#;
+
+    fn record(json: &str, revision: Revision) -> Record {
+        Record::write("pods/a/n".into(), json.as_bytes(), Some(32), None, 1, revision)
+    }
+
+    #[test]
+    fn only_the_status_and_managed_fields_may_differ() {
+        for (changed, expected) in [("P", true), ("TP", true), ("LP", false), ("O", false), ("N", false), ("SP", false)]
+        {
+            let new = changed.chars().fold(OBJECT.to_owned(), |json, c| json.replace(&format!("\"{c}\""), "\"other\""));
+            assert_eq!(changes_only_status(&record(OBJECT, 9), &record(&new, 10)), Some(expected), "{changed}");
+        }
+        let without = OBJECT.replace(r#","status":{"phase":"P"}"#, "");
+        assert_eq!(changes_only_status(&record(&without, 9), &record(&without, 10)), None);
+    }
+
+    #[test]
+    fn version_gives_the_same_record() {
+        let original = record(OBJECT, 1234);
+        let version = Version::of(Some(&original));
+        assert_eq!(Version::of(version.record(original.key.clone()).as_ref()), version);
+    }
+}

@@ -1,0 +1,151 @@
+//! The archive of changes: what changed, when and by whom, and what was there before. Each replica keeps its own, from the
+//! events of its store. No write waits for it.
+//!
+//! It is an undo log. A change holds the version that it replaced, and the newest version is in the store. So an earlier state
+//! is the current one with all later changes reverted. That needs every one of them: after a gap, the archive begins anew.
+//!
+//! `recorder` turns events into changes (`change`), `segments` keeps them in files of `block`s, and `reader` answers questions.
+//! `usage` counts the same events. All functions block, and times are Unix microseconds.
+
+mod block;
+mod change;
+mod metrics;
+mod reader;
+mod recorder;
+mod segments;
+#[cfg(test)]
+mod tests;
+pub mod usage;
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kontiki_storage::{Encryption, Tap, Transaction, View, Write};
+use parking_lot::Mutex;
+
+#[doc(hidden)]
+pub use self::block::fuzz;
+pub use self::change::{Change, Included, Kind, Place, Selector, Version};
+pub use self::reader::{Listed, Reader};
+use self::recorder::{PURGE, Recorder};
+use self::segments::Segments;
+use self::usage::{Usage, Writes};
+
+/// The directory in the data directory.
+pub const DIRECTORY: &str = "history";
+
+#[derive(Debug, Clone)]
+pub struct Options {
+    pub directory: PathBuf,
+    /// Zero turns the archive off, and deletes it.
+    pub retention: Duration,
+    pub max_bytes: u64,
+    pub included: Included,
+    /// The size of the events that may wait to be archived.
+    pub queue_bytes: usize,
+    pub encryption: Encryption,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("this replica keeps no history, because of --history-retention 0")]
+    Off,
+    #[error("this replica has no history yet; it begins with the first write after all replicas were upgraded")]
+    NotBegun,
+    /// The time from which on the archive is complete.
+    #[error("the history of this replica begins later")]
+    BeginsAt(u64),
+    #[error("the history of this replica can't be read: {0}")]
+    Unreadable(#[from] io::Error),
+}
+
+pub struct History {
+    tap: Tap,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// None if the archive is off.
+    recorder: Option<Recorder>,
+    writes: Writes,
+}
+
+impl History {
+    /// Call before the store is opened, and give it [`History::tap`]. Marks the data keys that the archive needs as used.
+    pub fn open(options: Options, now: u64) -> io::Result<History> {
+        let tap = Tap::new(options.queue_bytes);
+        let recorder = match options.retention.is_zero() {
+            true => Segments::delete_all(&options.directory).map(|()| None)?,
+            false => Some(Recorder::open(options)?),
+        };
+        // After a crash, the store applies entries again.
+        tap.skip_upto(recorder.as_ref().and_then(Recorder::position).unwrap_or(0));
+        Ok(History { tap, state: Mutex::new(State { recorder, writes: Writes::new(now) }) })
+    }
+
+    pub fn tap(&self) -> &Tap {
+        &self.tap
+    }
+
+    /// Call once the cluster is known. The archive of another one is deleted.
+    pub fn belongs_to(&self, cluster: u64) {
+        if let Some(recorder) = &mut self.state.lock().recorder {
+            recorder.belongs_to(cluster);
+        }
+        self.tap.skip_upto(0);
+    }
+
+    /// Archives the waiting events, and applies the limits. Call it every second, and when the tap fills. Without
+    /// `has_space`, the archive shrinks.
+    pub fn maintain(&self, now: u64, has_space: bool) {
+        let mut state = self.state.lock();
+        state.drain(&self.tap, now);
+        if let Some(recorder) = &mut state.recorder {
+            recorder.maintain(now, has_space);
+        }
+    }
+
+    /// Archives the waiting events durably. Call it after the store has stopped.
+    pub fn close(&self, now: u64) {
+        let mut state = self.state.lock();
+        state.drain(&self.tap, now);
+        if let Some(recorder) = &mut state.recorder {
+            recorder.close();
+        }
+    }
+
+    /// The archive up to a view of the current state.
+    pub fn read(&self, view: View, now: u64) -> Result<Reader, Error> {
+        let mut state = self.state.lock();
+        state.drain(&self.tap, now);
+        state.recorder.as_mut().ok_or(Error::Off)?.read(view, now)
+    }
+
+    pub fn usage(&self, view: &View, now: u64) -> Usage {
+        let rates = {
+            let mut state = self.state.lock();
+            state.drain(&self.tap, now);
+            state.writes.rates(now)
+        };
+        rates.with_sizes(view)
+    }
+}
+
+impl State {
+    fn drain(&mut self, tap: &Tap, now: u64) {
+        metrics::METRICS.waiting_bytes.set(tap.bytes() as i64);
+        for applied in tap.take() {
+            applied.events.iter().for_each(|event| self.writes.count(event, now));
+            if let Some(recorder) = &mut self.recorder {
+                recorder.record(&applied, now);
+            }
+        }
+    }
+}
+
+/// The transaction that makes every replica forget the earlier versions of an object, also one that applies it later.
+pub fn purge(key: &str) -> Transaction {
+    let write = Write::Put { key: PURGE.into(), value: key.to_owned().into(), revision_at: None, expires_at: None };
+    Transaction { conditions: Vec::new(), writes: vec![write] }
+}

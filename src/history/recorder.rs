@@ -1,0 +1,227 @@
+//! Turns the events of the store into changes, and keeps the archive within its limits.
+
+use std::io;
+use std::sync::Arc;
+
+use kontiki_storage::{Applied, Event, Origin, Revision, View};
+
+use crate::block::Span;
+use crate::change::{Change, Kind, Version};
+use crate::metrics::METRICS;
+use crate::reader::Reader;
+use crate::segments::{Segment, Segments};
+use crate::{Error, Options};
+
+/// The record whose value names the key that was purged last.
+pub(crate) const PURGE: &str = "_history/purge";
+
+const SECOND: u64 = 1_000_000;
+/// A block ends once its changes have about this size. A question about one object decodes whole blocks.
+const BLOCK_BYTES: usize = 256 << 10;
+/// The assumed size of a change without its version.
+const CHANGE_BYTES: usize = 100;
+/// A file has this share of the archive's age or size, so both limits are kept to within it.
+const SEGMENTS: u64 = 64;
+/// Without changes, an empty block records the position after this time or this many revisions. After a crash, the store
+/// must still have the events since then. It retains them for 5 minutes.
+const POSITION_INTERVAL: u64 = 120 * SECOND;
+const POSITION_REVISIONS: Revision = 1000;
+/// How far the clock of another replica may be ahead. One wrong time would otherwise delay all later ones.
+const MAX_SKEW: u64 = 10 * SECOND;
+/// A clock that was set back by more than this was wrong before, and so are the archived times.
+const MAX_SETBACK: u64 = 3600 * SECOND;
+
+pub(crate) struct Recorder {
+    options: Options,
+    segments: Segments,
+    cluster: u64,
+    /// The span of the next block. None until a transaction has told the time.
+    span: Option<Span>,
+    /// The revision and the time at which the last block was written.
+    written: (Revision, u64),
+    pending: Vec<Change>,
+    pending_bytes: usize,
+    /// Of the last event that had one.
+    origin: Option<Arc<Origin>>,
+    has_space: bool,
+}
+
+impl Recorder {
+    pub(crate) fn open(options: Options) -> io::Result<Recorder> {
+        let (segments, last) = Segments::open(&options.directory, options.encryption.clone())?;
+        Ok(Recorder {
+            options,
+            segments,
+            cluster: 0,
+            span: last.map(|last| Span { begins: last.ends, ..last }),
+            written: last.map_or((0, 0), |last| (last.upto, last.ends)),
+            pending: Vec::new(),
+            pending_bytes: 0,
+            origin: None,
+            has_space: true,
+        })
+    }
+
+    /// The last revision that was considered.
+    pub(crate) fn position(&self) -> Option<Revision> {
+        self.span.map(|span| span.upto)
+    }
+
+    pub(crate) fn belongs_to(&mut self, cluster: u64) {
+        self.cluster = cluster;
+        if self.span.is_some_and(|span| span.cluster != cluster) {
+            self.reset("cluster", "it belongs to another cluster");
+        }
+    }
+
+    pub(crate) fn record(&mut self, applied: &Applied, now: u64) {
+        if self.position().is_some_and(|position| position < applied.after) {
+            self.reset("gap", "this replica has missed events, as when it is sent a snapshot");
+        }
+        let known = self.position();
+        for events in applied.events.chunk_by(|one, other| one.revision == other.revision) {
+            if Some(events[0].revision) > known {
+                self.attempt(|this| this.add_revision(events, now));
+            }
+        }
+        if let Some(span) = &mut self.span {
+            span.upto = span.upto.max(applied.upto);
+        }
+    }
+
+    /// Blocks consist of whole revisions.
+    fn add_revision(&mut self, events: &[Arc<Event>], now: u64) -> io::Result<()> {
+        let (revision, origin) = (events[0].revision, events[0].origin());
+        if let Some(origin) = origin.filter(|origin| self.origin.as_ref().is_none_or(|last| !Arc::ptr_eq(last, origin)))
+        {
+            self.advance_clock(origin, revision, now);
+        }
+        let Some(Span { ends: time, .. }) = self.span else { return Ok(()) };
+        for event in events {
+            if let Some(purge) = event.record.as_ref().filter(|_| event.key.as_str() == PURGE) {
+                self.write(now)?;
+                self.segments.purge(&String::from_utf8_lossy(&purge.value))?;
+            } else if self.options.included.has(event) {
+                let (user, verb) = origin.map(|origin| (origin.user.clone(), origin.verb.clone())).unwrap_or_default();
+                let kind = match (&event.previous, &event.record) {
+                    (None, _) => Kind::Added,
+                    (_, None) => Kind::Deleted,
+                    _ => Kind::Modified,
+                };
+                let before = Version::of(event.previous.as_deref());
+                self.pending_bytes += CHANGE_BYTES + event.previous.as_ref().map_or(0, |record| record.value.len());
+                self.pending.push(Change { key: event.key.clone(), revision, time, user, verb, kind, before });
+            }
+        }
+        self.span.iter_mut().for_each(|span| span.upto = revision);
+        if self.pending_bytes >= BLOCK_BYTES { self.write(now) } else { Ok(()) }
+    }
+
+    /// Gives each transaction a later time than the one before, so that a time names a state.
+    fn advance_clock(&mut self, origin: &Arc<Origin>, revision: Revision, now: u64) {
+        // A machine without a battery may start with any time, but then accepts no certificate of a client.
+        let is_wrong = |span: Span| origin.is_client() && span.ends > now.max(origin.time).saturating_add(MAX_SETBACK);
+        if self.span.is_some_and(is_wrong) {
+            self.reset("clock", "the clock was set back");
+        }
+        let time = origin.time.min(now + MAX_SKEW);
+        if self.has_space {
+            let before = time.saturating_sub(1);
+            let first = Span { cluster: self.cluster, upto: revision - 1, begins: before, ends: before };
+            let span = self.span.get_or_insert(first);
+            span.ends = time.max(span.ends + 1);
+        }
+        self.origin = Some(origin.clone());
+    }
+
+    fn write(&mut self, now: u64) -> io::Result<()> {
+        let Some(span) = self.span else { return Ok(()) };
+        let (max_bytes, max_age) = (self.options.max_bytes / SEGMENTS, self.retention() / SEGMENTS);
+        let is_full =
+            |segment: &Segment| segment.bytes >= max_bytes || span.ends.saturating_sub(segment.begins) >= max_age;
+        self.segments.append(span, &self.pending, is_full)?;
+        METRICS.changes.inc_by(self.pending.len() as u64);
+        (self.pending, self.pending_bytes) = (Vec::new(), 0);
+        (self.span, self.written) = (Some(Span { begins: span.ends, ..span }), (span.upto, now));
+        self.shrink(self.options.max_bytes, now)
+    }
+
+    /// The newest file stays, because it has the position. A file ends where the next one begins.
+    fn shrink(&mut self, max_bytes: u64, now: u64) -> io::Result<()> {
+        let oldest = now.saturating_sub(self.retention());
+        while self.segments.all().get(1).is_some_and(|next| next.begins <= oldest || self.segments.bytes() > max_bytes)
+        {
+            self.segments.drop_oldest()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn maintain(&mut self, now: u64, has_space: bool) {
+        self.has_space = has_space;
+        if !has_space && self.segments.all().len() > 1 {
+            self.attempt(|this| this.shrink(this.segments.bytes() / 2, now));
+        } else if !has_space && self.span.is_some() {
+            self.reset("space", "the disk is nearly full");
+        }
+        let revisions = self.position().map_or(0, |position| position.saturating_sub(self.written.0));
+        let is_due =
+            revisions >= POSITION_REVISIONS || revisions > 0 && now.abs_diff(self.written.1) >= POSITION_INTERVAL;
+        self.attempt(|this| {
+            if is_due || !this.pending.is_empty() {
+                this.write(now)?;
+            }
+            this.shrink(this.options.max_bytes, now)?;
+            this.segments.reseal_one()
+        });
+        METRICS.bytes.set(self.segments.bytes() as i64);
+        METRICS.begins.set(self.begins(now).map_or(0, |begins| begins / SECOND) as i64);
+    }
+
+    pub(crate) fn close(&mut self) {
+        self.attempt(|this| this.write(this.written.1).and_then(|()| this.segments.sync()));
+    }
+
+    pub(crate) fn read(&mut self, view: View, now: u64) -> Result<Reader, Error> {
+        if !self.pending.is_empty() {
+            self.attempt(|this| this.write(now));
+        }
+        // The tap may have overflowed, or a snapshot have replaced the state.
+        let is_current = self.position() >= Some(view.revision());
+        let begins = self.begins(now).filter(|_| is_current).ok_or(Error::NotBegun)?;
+        let open = |segment: &Segment| Ok((self.segments.open_file(segment)?, segment.bytes, segment.begins));
+        let files = self.segments.all().iter().map(open).collect::<io::Result<_>>()?;
+        Ok(Reader {
+            view,
+            begins,
+            files,
+            included: self.options.included,
+            encryption: self.segments.encryption().clone(),
+        })
+    }
+
+    /// The earliest time whose state is known.
+    fn begins(&self, now: u64) -> Option<u64> {
+        let first = self.segments.all().front().map_or(self.span?.begins, |oldest| oldest.begins);
+        Some(first.max(now.saturating_sub(self.retention())))
+    }
+
+    fn retention(&self) -> u64 {
+        self.options.retention.as_micros().try_into().unwrap_or(u64::MAX)
+    }
+
+    /// After an error, a change may be missing.
+    fn attempt(&mut self, step: impl FnOnce(&mut Recorder) -> io::Result<()>) {
+        if let Err(error) = step(self) {
+            self.reset("error", &error.to_string());
+        }
+    }
+
+    fn reset(&mut self, reason: &str, cause: &str) {
+        tracing::warn!(cause, "the archive of changes begins anew; other replicas may still have the earlier history");
+        METRICS.resets.with_label_values(&[reason]).inc();
+        (self.span, self.pending, self.pending_bytes) = (None, Vec::new(), 0);
+        if let Err(error) = self.segments.clear() {
+            tracing::error!(directory = %self.options.directory.display(), %error, "can't delete the archive of changes");
+        }
+    }
+}

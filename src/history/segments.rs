@@ -1,0 +1,188 @@
+//! The files of the archive. Blocks are appended to the newest one, and the oldest one is deleted whole. A file is synced when
+//! the next one begins, so only the newest can end in a torn block. All blocks of a file have the same data key.
+
+use std::collections::VecDeque;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use kontiki_storage::{Encryption, KeyId, create_private_dir, sync_dir};
+
+use crate::block::{self, Block, Span};
+use crate::change::{Change, Version};
+
+/// A file that is written again. A crash may leave it.
+const REWRITTEN: &str = "rewritten";
+
+pub(crate) struct Segments {
+    directory: PathBuf,
+    encryption: Encryption,
+    /// With consecutive numbers, the newest last.
+    all: VecDeque<Segment>,
+}
+
+pub(crate) struct Segment {
+    number: u64,
+    pub(crate) bytes: u64,
+    pub(crate) begins: u64,
+    data_key: Option<KeyId>,
+}
+
+impl Segments {
+    /// Also returns the span of the last block. What precedes a missing or unreadable file is deleted.
+    pub(crate) fn open(directory: &Path, encryption: Encryption) -> io::Result<(Segments, Option<Span>)> {
+        create_private_dir(directory)?;
+        let mut segments = Segments { directory: directory.to_owned(), encryption, all: VecDeque::new() };
+        ignore_absent(fs::remove_file(directory.join(REWRITTEN)))?;
+        let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+        let mut numbers: Vec<u64> = names.iter().filter_map(|name| name.to_str()?.parse().ok()).collect();
+        numbers.sort_unstable();
+        let mut last = None;
+        for number in numbers.into_iter().rev() {
+            let next = segments.all.front().map(|next| next.number);
+            let read = match next {
+                Some(next) if next != number + 1 => None,
+                _ => segments.read(number, next.is_none())?,
+            };
+            match read {
+                Some((segment, span)) => {
+                    last.get_or_insert(span);
+                    segments.all.push_front(segment);
+                }
+                None => fs::remove_file(segments.path(number))?,
+            }
+        }
+        Ok((segments, last))
+    }
+
+    /// Checks the first block, which marks the data key as used. The newest file is checked whole, and cut after its last
+    /// sound block. Returns the span of the last checked block, or None if there is none.
+    fn read(&self, number: u64, is_newest: bool) -> io::Result<Option<(Segment, Span)>> {
+        let file = OpenOptions::new().read(true).write(true).open(self.path(number))?;
+        let (bytes, mut found) = (file.metadata()?.len(), None);
+        for block in block::blocks(&file, bytes).take(if is_newest { usize::MAX } else { 1 }) {
+            match block.and_then(|block| block.changes(&file, &self.encryption).map(|_| block)) {
+                Ok(block) => {
+                    let (span, data_key) = (block.header.span, block.header.data_key);
+                    let first =
+                        found.map_or(Segment { number, bytes, begins: span.begins, data_key }, |(first, _)| first);
+                    found = Some((Segment { bytes: if is_newest { block.end() } else { bytes }, ..first }, span));
+                }
+                Err(error) => {
+                    tracing::warn!(file = %self.path(number).display(), %error, "dropping a part of the archive of changes");
+                    break;
+                }
+            }
+        }
+        if let Some((segment, _)) = found.as_ref().filter(|(segment, _)| segment.bytes < bytes) {
+            file.set_len(segment.bytes)?;
+        }
+        Ok(found)
+    }
+
+    pub(crate) fn delete_all(directory: &Path) -> io::Result<()> {
+        ignore_absent(fs::remove_dir_all(directory))
+    }
+
+    fn path(&self, number: u64) -> PathBuf {
+        self.directory.join(format!("{number:010}"))
+    }
+
+    pub(crate) fn encryption(&self) -> &Encryption {
+        &self.encryption
+    }
+
+    pub(crate) fn all(&self) -> &VecDeque<Segment> {
+        &self.all
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.all.iter().map(|segment| segment.bytes).sum()
+    }
+
+    pub(crate) fn open_file(&self, segment: &Segment) -> io::Result<File> {
+        File::open(self.path(segment.number))
+    }
+
+    /// Begins a new file if `is_full` says so of the newest one.
+    pub(crate) fn append(
+        &mut self,
+        span: Span,
+        changes: &[Change],
+        is_full: impl Fn(&Segment) -> bool,
+    ) -> io::Result<()> {
+        let data_key = block::data_key(&self.encryption);
+        let block = block::encode(span, changes, &self.encryption)?;
+        let mut segment = match self.all.pop_back_if(|newest| newest.data_key == data_key && !is_full(newest)) {
+            Some(newest) => newest,
+            None => {
+                self.sync()?;
+                let number = self.all.back().map_or(1, |newest| newest.number + 1);
+                Segment { number, bytes: 0, begins: span.begins, data_key }
+            }
+        };
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(self.path(segment.number));
+        segment.bytes += block.len() as u64;
+        self.all.push_back(segment);
+        file?.write_all(&block)
+    }
+
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        let Some(newest) = self.all.back() else { return Ok(()) };
+        self.open_file(newest)?.sync_data()?;
+        sync_dir(&self.directory)
+    }
+
+    pub(crate) fn drop_oldest(&mut self) -> io::Result<()> {
+        self.all.pop_front().map_or(Ok(()), |oldest| ignore_absent(fs::remove_file(self.path(oldest.number))))
+    }
+
+    pub(crate) fn clear(&mut self) -> io::Result<()> {
+        self.all.clear();
+        Segments::delete_all(&self.directory)?;
+        create_private_dir(&self.directory)
+    }
+
+    /// Removes the earlier versions of a key from the disk. Who changed it and when remains.
+    pub(crate) fn purge(&mut self, key: &str) -> io::Result<()> {
+        for at in 0..self.all.len() {
+            let file = self.open_file(&self.all[at])?;
+            // A damaged file may have it too, and fails below.
+            let has_key = |block: io::Result<Block>| block.ok().is_none_or(|block| block.may_have(key));
+            if block::blocks(&file, self.all[at].bytes).any(has_key) {
+                self.rewrite(at, Some(key))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes one file again that is not encrypted as new ones are. Events wait meanwhile.
+    pub(crate) fn reseal_one(&mut self) -> io::Result<()> {
+        let data_key = block::data_key(&self.encryption);
+        self.all.iter().position(|segment| segment.data_key != data_key).map_or(Ok(()), |at| self.rewrite(at, None))
+    }
+
+    fn rewrite(&mut self, at: usize, purged: Option<&str>) -> io::Result<()> {
+        let (segment, temporary) = (&self.all[at], self.directory.join(REWRITTEN));
+        let (old, data_key) = (self.open_file(segment)?, block::data_key(&self.encryption));
+        let mut new = BufWriter::new(OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?);
+        for block in block::blocks(&old, segment.bytes) {
+            let block = block?;
+            let mut changes = block.changes(&old, &self.encryption)?;
+            let is_purged =
+                |change: &&mut Change| purged == Some(change.key.as_str()) && change.before != Version::Absent;
+            changes.iter_mut().filter(is_purged).for_each(|change| change.before = Version::Purged);
+            new.write_all(&block::encode(block.header.span, &changes, &self.encryption)?)?;
+        }
+        let new = new.into_inner()?;
+        new.sync_data()?;
+        fs::rename(&temporary, self.path(segment.number))?;
+        (self.all[at].bytes, self.all[at].data_key) = (new.metadata()?.len(), data_key);
+        sync_dir(&self.directory)
+    }
+}
+
+fn ignore_absent(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}

@@ -1,0 +1,114 @@
+//! What fills the store, and what writes to it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, HashMap};
+
+use kontiki_storage::{Event, Key, View};
+
+use crate::change::Place;
+
+const MINUTE: u64 = 60_000_000;
+/// Rates are averages over this many minutes, with the current one.
+const MINUTES: u64 = 5;
+/// Further names of a minute are counted as [`OTHERS`].
+const MAX_NAMES: usize = 10_000;
+const OTHERS: &str = "(others)";
+const LARGEST: usize = 20;
+
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// The time over which the rates are averages.
+    pub minutes: f64,
+    pub resources: BTreeMap<String, Row>,
+    pub namespaces: BTreeMap<String, Row>,
+    /// With rates only: the store doesn't know whose an object is.
+    pub users: BTreeMap<String, Row>,
+    /// With their sizes, the largest first.
+    pub largest: Vec<(Key, usize)>,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq)]
+pub struct Row {
+    pub objects: u64,
+    pub bytes: u64,
+    pub writes_per_minute: f64,
+    pub bytes_per_minute: f64,
+}
+
+/// The number and size of writes by name.
+type Counts = HashMap<String, (u64, u64)>;
+
+/// The writes of the last minutes.
+pub(crate) struct Writes {
+    started: u64,
+    /// For each minute, by resource, namespace and user.
+    minutes: BTreeMap<u64, [Counts; 3]>,
+}
+
+impl Writes {
+    pub(crate) fn new(started: u64) -> Writes {
+        Writes { started, minutes: BTreeMap::new() }
+    }
+
+    /// The beginning of what is counted.
+    fn since(&self, now: u64) -> u64 {
+        self.started.min(now).max((now / MINUTE).saturating_sub(MINUTES - 1) * MINUTE)
+    }
+
+    pub(crate) fn count(&mut self, event: &Event, now: u64) {
+        let (place, since) = (Place::of(&event.key), self.since(now));
+        // A replica that catches up applies old writes.
+        let Some(origin) = event.origin().filter(|origin| origin.time >= since && place.is_object()) else { return };
+        let bytes = event.record.as_ref().map_or(0, |record| record.value.len() as u64);
+        let minute = self.minutes.entry(origin.time.min(now) / MINUTE).or_default();
+        for (counts, name) in minute.iter_mut().zip([place.resource, place.namespace, &origin.user]) {
+            let name = if counts.len() < MAX_NAMES || counts.contains_key(name) { name } else { OTHERS };
+            match counts.get_mut(name) {
+                Some(count) => *count = (count.0 + 1, count.1 + bytes),
+                None => drop(counts.insert(name.to_owned(), (1, bytes))),
+            }
+        }
+        if self.minutes.len() as u64 > MINUTES {
+            self.minutes.retain(|minute, _| (since / MINUTE..=now / MINUTE).contains(minute));
+        }
+    }
+
+    pub(crate) fn rates(&self, now: u64) -> Usage {
+        let since = self.since(now);
+        let mut usage = Usage { minutes: (now - since).max(1) as f64 / MINUTE as f64, ..Usage::default() };
+        for (_, minute) in self.minutes.range(since / MINUTE..=now / MINUTE) {
+            for (rows, counts) in
+                [&mut usage.resources, &mut usage.namespaces, &mut usage.users].into_iter().zip(minute)
+            {
+                // Cluster-scoped objects have no namespace.
+                for (name, (writes, bytes)) in counts.iter().filter(|(name, _)| !name.is_empty()) {
+                    let row = rows.entry(name.clone()).or_default();
+                    row.writes_per_minute += *writes as f64 / usage.minutes;
+                    row.bytes_per_minute += *bytes as f64 / usage.minutes;
+                }
+            }
+        }
+        usage
+    }
+}
+
+impl Usage {
+    pub(crate) fn with_sizes(mut self, view: &View) -> Usage {
+        let mut largest = BinaryHeap::new();
+        for record in view.prefix("").filter(|record| Place::of(&record.key).is_object()) {
+            let (place, bytes) = (Place::of(&record.key), record.value.len());
+            let named = [(&mut self.resources, place.resource), (&mut self.namespaces, place.namespace)];
+            for (rows, name) in named.into_iter().filter(|(_, name)| !name.is_empty()) {
+                let row = rows.entry(name.to_owned()).or_default();
+                (row.objects, row.bytes) = (row.objects + 1, row.bytes + bytes as u64);
+            }
+            largest.push((Reverse(bytes), &record.key));
+            if largest.len() > LARGEST {
+                largest.pop();
+            }
+        }
+        self.largest =
+            largest.into_sorted_vec().into_iter().map(|(Reverse(bytes), key)| (key.clone(), bytes)).collect();
+        self
+    }
+}

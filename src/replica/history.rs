@@ -1,0 +1,54 @@
+//! Opens the archive of changes, and keeps it current.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use kontiki_api::time::unix_micros;
+use kontiki_history::{DIRECTORY, History, Options};
+use kontiki_raft::Replica;
+use kontiki_storage::Encryption;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::server::config::Config;
+
+const MAX_BYTES: u64 = 1 << 30;
+/// The archive takes this share of its file system at most.
+const DISK_SHARE: u64 = 20;
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The disk may hang.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn open(config: &Config, encryption: Encryption) -> anyhow::Result<Arc<History>> {
+    let directory = config.data_dir.join(DIRECTORY);
+    let disk = rustix::fs::statvfs(&config.data_dir).with_context(|| config.data_dir.display().to_string())?;
+    let options = Options {
+        directory: directory.clone(),
+        retention: config.history_retention,
+        max_bytes: MAX_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / DISK_SHARE),
+        included: config.history_included,
+        queue_bytes: config.memory_limit.proposals(),
+        encryption,
+    };
+    let opened = spawn_blocking(move || History::open(options, unix_micros())).await?;
+    let advice = || format!("can't open the archive of changes; to start without it, delete {}", directory.display());
+    opened.map(Arc::new).with_context(advice)
+}
+
+/// Runs until the process ends.
+pub(super) async fn maintain(history: Arc<History>, replica: Replica) {
+    loop {
+        let (archive, has_space) = (history.clone(), replica.has_ample_space());
+        if let Err(error) = spawn_blocking(move || archive.maintain(unix_micros(), has_space)).await {
+            tracing::error!(%error, "failed to archive changes");
+        }
+        drop(timeout(INTERVAL, history.tap().filling()).await);
+    }
+}
+
+pub(super) async fn close(history: Arc<History>) {
+    if !matches!(timeout(CLOSE_TIMEOUT, spawn_blocking(move || history.close(unix_micros()))).await, Ok(Ok(()))) {
+        tracing::warn!("failed to close the archive of changes");
+    }
+}
