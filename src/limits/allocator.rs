@@ -1,7 +1,7 @@
 //! Settings of the allocators for a process with little memory.
 //!
 //! By default, jemalloc keeps freed pages for 10 s, in four arenas for each core. RocksDB uses glibc's allocator, which keeps
-//! them in eight. That saves system calls and waiting, but a burst then takes twice the memory that is in use. Both read
+//! them in eight. That saves system calls and waiting, but after a burst much of the memory is not in use. Both read
 //! their settings from the environment, before `main`.
 
 use std::env;
@@ -15,7 +15,8 @@ const SMALL_BYTES: u64 = 512 << 20;
 
 const JEMALLOC: &str = "_RJEM_MALLOC_CONF";
 const SETTINGS: [(&str, &str); 4] = [
-    (JEMALLOC, "narenas:2,dirty_decay_ms:0,tcache_max:4096,thp:never"),
+    // If pages were returned at once, their faults would nearly double the CPU time of a write.
+    (JEMALLOC, "narenas:4,dirty_decay_ms:500,thp:never"),
     ("MALLOC_ARENA_MAX", "2"),
     // With these set, glibc no longer raises them when a large block is freed.
     ("MALLOC_MMAP_THRESHOLD_", "65536"),
