@@ -24,9 +24,11 @@ pub(crate) struct Span {
     pub(crate) cluster: u64,
     /// The last revision that was considered.
     pub(crate) upto: Revision,
-    /// The changes are later than `begins`, and not later than `ends`. Changes of unknown time may be at `begins`.
+    /// The changes are not before `begins`, and not after `ends`.
     pub(crate) begins: u64,
     pub(crate) ends: u64,
+    /// The changes have no known time, and show `begins` instead. So the states before `ends` are unknown.
+    pub(crate) is_undated: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -51,6 +51,10 @@ impl Version {
         Version::Stored { value: value.clone(), revision_span, created, modified, expires_at }
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        if let Version::Stored { value, .. } = self { value.len() } else { 0 }
+    }
+
     /// The record as the store had it.
     pub fn record(&self, key: Key) -> Option<Record> {
         let &Version::Stored { ref value, revision_span, created, modified, expires_at } = self else { return None };

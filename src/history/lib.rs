@@ -44,6 +44,8 @@ pub struct Options {
     pub included: Included,
     /// The size of the events that may wait to be archived.
     pub queue_bytes: usize,
+    /// The size of the earlier versions that one question may need.
+    pub max_answer_bytes: usize,
     pub encryption: Encryption,
 }
 
@@ -56,6 +58,14 @@ pub enum Error {
     /// The time from which on the archive is complete.
     #[error("the history of this replica begins later")]
     BeginsAt(u64),
+    #[error("this replica has the changes around that time, but not their times")]
+    Undated,
+    #[error("the history of this replica is behind its state; try again")]
+    Behind,
+    #[error(
+        "the objects that have changed since exceed {0} bytes, which is what this replica's memory allows; select fewer"
+    )]
+    TooLarge(usize),
     #[error("the history of this replica can't be read: {0}")]
     Unreadable(#[from] io::Error),
 }
@@ -90,10 +100,9 @@ impl History {
 
     /// Call once the cluster is known. The archive of another one is deleted.
     pub fn belongs_to(&self, cluster: u64) {
-        if let Some(recorder) = &mut self.state.lock().recorder {
-            recorder.belongs_to(cluster);
+        if self.state.lock().recorder.as_mut().is_some_and(|recorder| !recorder.belongs_to(cluster)) {
+            self.tap.skip_upto(0);
         }
-        self.tap.skip_upto(0);
     }
 
     /// Archives the waiting events, and applies the limits. Call it every second, and when the tap fills. Without

@@ -19,7 +19,9 @@ pub struct Reader {
     pub begins: u64,
     /// Each with its length and the time at which it begins, the newest last.
     pub(crate) files: Vec<(File, u64, u64)>,
-    pub(crate) included: Included,
+    /// Set if the last changes have no known time.
+    pub(crate) undated_since: Option<u64>,
+    pub(crate) max_bytes: usize,
     pub(crate) encryption: Encryption,
 }
 
@@ -46,11 +48,10 @@ impl Reader {
                     if has_more {
                         break 'files;
                     }
-                    match &change.before {
-                        Version::Stored { value, .. } if key.is_some() => bytes += value.len(),
-                        _ if key.is_some() => {}
-                        _ => change.before = Version::Absent,
+                    if key.is_none() {
+                        change.before = Version::Absent;
                     }
+                    bytes += change.before.bytes();
                     let after = std::mem::replace(&mut next, change.before.clone());
                     let after = if change.kind == Kind::Deleted { Version::Absent } else { after };
                     found.push(Listed { change, after });
@@ -61,18 +62,19 @@ impl Reader {
         Ok((found, has_more))
     }
 
-    /// The selected objects that existed at a time.
+    /// The selected objects that existed at a time. Leases and events may not have been archived since then, and are
+    /// left out.
     pub fn objects(&self, selector: &Selector, at: u64) -> Result<BTreeMap<Key, Version>, Error> {
         let mut objects = self.reverted(Some(selector), at)?;
         let is_wanted =
-            |table: &&str| self.included.has_table(table) && ["", table].contains(&selector.resource.as_str());
+            |table: &&str| Included::default().has_table(table) && ["", table].contains(&selector.resource.as_str());
         for table in self.view.tables().filter(is_wanted) {
             let prefix = selector.key().unwrap_or_else(|| format!("{table}/{}", selector.namespace));
             for record in self.view.prefix(&prefix).filter(|record| selector.matches(&record.key)) {
                 objects.entry(record.key.clone()).or_insert_with(|| Version::of(Some(record)));
             }
         }
-        objects.retain(|_, version| *version != Version::Absent);
+        objects.retain(|key, version| *version != Version::Absent && is_wanted(&key.table()));
         Ok(objects)
     }
 
@@ -81,13 +83,21 @@ impl Reader {
         if at < self.begins {
             return Err(Error::BeginsAt(self.begins));
         }
+        self.check_dated(at)?;
+        let mut bytes = 0;
         let (mut reverted, is_one) = (BTreeMap::new(), selector.is_some_and(|selector| selector.key().is_some()));
         for (file, length, _) in self.files_from(at) {
             for block in blocks_from(file, *length, at, selector)? {
                 for change in self.changes_in(file, &block)? {
                     if change.time > at && selector.is_none_or(|selector| selector.matches(&change.key)) {
-                        reverted.entry(change.key).or_insert(change.before);
+                        reverted.entry(change.key).or_insert_with(|| {
+                            bytes += change.before.bytes();
+                            change.before
+                        });
                     }
+                }
+                if bytes > self.max_bytes {
+                    return Err(Error::TooLarge(self.max_bytes));
                 }
                 if is_one && !reverted.is_empty() {
                     return Ok(reverted);
@@ -95,6 +105,17 @@ impl Reader {
             }
         }
         Ok(reverted)
+    }
+
+    fn check_dated(&self, at: u64) -> Result<(), Error> {
+        let mut is_undated = self.undated_since.is_some_and(|since| since <= at);
+        for (file, length, _) in self.files_from(at).iter().take_while(|(_, _, begins)| *begins <= at) {
+            for block in block::blocks(file, *length) {
+                let span = block?.header.span;
+                is_undated |= span.is_undated && (span.begins..span.ends).contains(&at);
+            }
+        }
+        if is_undated { Err(Error::Undated) } else { Ok(()) }
     }
 
     /// The files that may have changes from this time on.

@@ -26,7 +26,7 @@ const SEGMENTS: u64 = 64;
 /// must still have the events since then. It retains them for 5 minutes.
 const POSITION_INTERVAL: u64 = 120 * SECOND;
 const POSITION_REVISIONS: Revision = 1000;
-/// How far the clock of another replica may be ahead. One wrong time would otherwise delay all later ones.
+/// A time that is further ahead of this replica's clock counts as unknown. It would otherwise delay all later ones.
 const MAX_SKEW: u64 = 10 * SECOND;
 /// A clock that was set back by more than this was wrong before, and so are the archived times.
 const MAX_SETBACK: u64 = 3600 * SECOND;
@@ -67,16 +67,19 @@ impl Recorder {
         self.span.map(|span| span.upto)
     }
 
-    pub(crate) fn belongs_to(&mut self, cluster: u64) {
+    /// Returns false if the archive was that of another cluster.
+    pub(crate) fn belongs_to(&mut self, cluster: u64) -> bool {
         self.cluster = cluster;
-        if self.span.is_some_and(|span| span.cluster != cluster) {
+        let is_own = self.span.is_none_or(|span| span.cluster == cluster);
+        if !is_own {
             self.reset("cluster", "it belongs to another cluster");
         }
+        is_own
     }
 
     pub(crate) fn record(&mut self, applied: &Applied, now: u64) {
         if self.position().is_some_and(|position| position < applied.after) {
-            self.reset("gap", "this replica has missed events, as when it is sent a snapshot");
+            self.reset("gap", "this replica has missed events that are no longer retained");
         }
         let known = self.position();
         for events in applied.events.chunk_by(|one, other| one.revision == other.revision) {
@@ -92,9 +95,11 @@ impl Recorder {
     /// Blocks consist of whole revisions.
     fn add_revision(&mut self, events: &[Arc<Event>], now: u64) -> io::Result<()> {
         let (revision, origin) = (events[0].revision, events[0].origin());
-        if let Some(origin) = origin.filter(|origin| self.origin.as_ref().is_none_or(|last| !Arc::ptr_eq(last, origin)))
+        let dated = origin.filter(|origin| origin.time <= now.saturating_add(MAX_SKEW));
+        if let Some(origin) = dated.filter(|origin| self.origin.as_ref().is_none_or(|last| !Arc::ptr_eq(last, origin)))
         {
             self.advance_clock(origin, revision, now);
+            self.set_undated(false, now)?;
         }
         let Some(Span { ends: time, .. }) = self.span else { return Ok(()) };
         for event in events {
@@ -102,6 +107,7 @@ impl Recorder {
                 self.write(now)?;
                 self.segments.purge(&String::from_utf8_lossy(&purge.value))?;
             } else if self.options.included.has(event) {
+                self.set_undated(dated.is_none(), now)?;
                 let (user, verb) = origin.map(|origin| (origin.user.clone(), origin.verb.clone())).unwrap_or_default();
                 let kind = match (&event.previous, &event.record) {
                     (None, _) => Kind::Added,
@@ -124,14 +130,22 @@ impl Recorder {
         if self.span.is_some_and(is_wrong) {
             self.reset("clock", "the clock was set back");
         }
-        let time = origin.time.min(now + MAX_SKEW);
-        if self.has_space {
-            let before = time.saturating_sub(1);
-            let first = Span { cluster: self.cluster, upto: revision - 1, begins: before, ends: before };
-            let span = self.span.get_or_insert(first);
-            span.ends = time.max(span.ends + 1);
+        if self.span.is_none() && self.has_space {
+            let begins = origin.time.saturating_sub(1);
+            self.span =
+                Some(Span { cluster: self.cluster, upto: revision - 1, begins, ends: begins, is_undated: false });
         }
+        self.span.iter_mut().for_each(|span| span.ends = origin.time.max(span.ends + 1));
         self.origin = Some(origin.clone());
+    }
+
+    /// Events from the disk or a snapshot have no time. They get blocks of their own, which end with the next known time.
+    fn set_undated(&mut self, is_undated: bool, now: u64) -> io::Result<()> {
+        if self.span.is_some_and(|span| span.is_undated != is_undated) {
+            self.write(now)?;
+            self.span.iter_mut().for_each(|span| span.is_undated = is_undated);
+        }
+        Ok(())
     }
 
     fn write(&mut self, now: u64) -> io::Result<()> {
@@ -171,7 +185,7 @@ impl Recorder {
                 this.write(now)?;
             }
             this.shrink(this.options.max_bytes, now)?;
-            this.segments.reseal_one()
+            this.segments.reseal()
         });
         METRICS.bytes.set(self.segments.bytes() as i64);
         METRICS.begins.set(self.begins(now).map_or(0, |begins| begins / SECOND) as i64);
@@ -185,16 +199,18 @@ impl Recorder {
         if !self.pending.is_empty() {
             self.attempt(|this| this.write(now));
         }
-        // The tap may have overflowed, or a snapshot have replaced the state.
-        let is_current = self.position() >= Some(view.revision());
-        let begins = self.begins(now).filter(|_| is_current).ok_or(Error::NotBegun)?;
+        let (span, begins) = self.span.zip(self.begins(now)).ok_or(Error::NotBegun)?;
+        if span.upto < view.revision() {
+            return Err(Error::Behind);
+        }
         let open = |segment: &Segment| Ok((self.segments.open_file(segment)?, segment.bytes, segment.begins));
         let files = self.segments.all().iter().map(open).collect::<io::Result<_>>()?;
         Ok(Reader {
             view,
             begins,
             files,
-            included: self.options.included,
+            undated_since: span.is_undated.then_some(span.ends),
+            max_bytes: self.options.max_answer_bytes,
             encryption: self.segments.encryption().clone(),
         })
     }

@@ -122,7 +122,8 @@ impl Segments {
                 Segment { number, bytes: 0, begins: span.begins, data_key }
             }
         };
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(self.path(segment.number));
+        let file =
+            OpenOptions::new().append(true).create_new(segment.bytes == 0).mode(0o600).open(self.path(segment.number));
         segment.bytes += block.len() as u64;
         self.all.push_back(segment);
         file?.write_all(&block)
@@ -157,10 +158,14 @@ impl Segments {
         Ok(())
     }
 
-    /// Writes one file again that is not encrypted as new ones are. Events wait meanwhile.
-    pub(crate) fn reseal_one(&mut self) -> io::Result<()> {
-        let data_key = block::data_key(&self.encryption);
-        self.all.iter().position(|segment| segment.data_key != data_key).map_or(Ok(()), |at| self.rewrite(at, None))
+    /// Writes the files again that are not encrypted as new ones are.
+    pub(crate) fn reseal(&mut self) -> io::Result<()> {
+        for at in 0..self.all.len() {
+            if self.all[at].data_key != block::data_key(&self.encryption) {
+                self.rewrite(at, None)?;
+            }
+        }
+        Ok(())
     }
 
     fn rewrite(&mut self, at: usize, purged: Option<&str>) -> io::Result<()> {

@@ -37,6 +37,7 @@ impl Rig {
             max_bytes,
             included: Included::default(),
             queue_bytes: 64 << 20,
+            max_answer_bytes: 64 << 20,
             encryption: Encryption::default(),
         };
         let mut rig = Rig { dir, options, running: None, log: Vec::new(), now: 20_000 * DAY, keys: Vec::new() };
@@ -94,6 +95,25 @@ impl Rig {
             _ => Write::Put { key: key.into(), value: value.to_owned().into(), revision_at: Some(0), expires_at: None },
         };
         self.transact(Transaction { conditions: Vec::new(), writes: writes.iter().map(write).collect() });
+    }
+
+    /// Gets a snapshot instead of a write, whose history was compacted before this revision.
+    fn miss(&mut self, key: &str, before: u64) {
+        let dir = tempfile::tempdir().unwrap();
+        let leader = Store::open(dir.path(), kontiki_storage::Options::default()).unwrap();
+        let write = Write::Put { key: key.into(), value: "missed".into(), revision_at: None, expires_at: None };
+        for command in [
+            Command::Transact(Transaction { conditions: Vec::new(), writes: vec![write] }),
+            Command::Compact { before },
+        ] {
+            self.log.push(Proposal { client: 0, sequence: 0, acknowledged: 0, command });
+        }
+        leader.apply(LogPosition { index: self.log.len() as u64 - 1, term: 1, node: 1 }, &self.log).unwrap();
+        let (mut export, mut staged) = (leader.export(), self.store().stage());
+        while let Some(chunk) = export.next_chunk().unwrap() {
+            staged.add(&chunk).unwrap();
+        }
+        self.store().install(staged.finish().unwrap()).unwrap();
     }
 
     fn maintain(&self) {
@@ -218,17 +238,7 @@ proptest! {
                     rig.options.encryption.replace(rig.keyring());
                 }
                 Step::Snapshot => {
-                    let dir = tempfile::tempdir().unwrap();
-                    let leader = Store::open(dir.path(), kontiki_storage::Options::default()).unwrap();
-                    let write = Write::Put { key: "secrets/a/0".into(), value: "missed".into(), revision_at: None, expires_at: None };
-                    let command = Command::Transact(Transaction { conditions: Vec::new(), writes: vec![write] });
-                    rig.log.push(Proposal { client: 0, sequence: 0, acknowledged: 0, command });
-                    leader.apply(LogPosition { index: rig.log.len() as u64 - 1, term: 1, node: 1 }, &rig.log).unwrap();
-                    let (mut export, mut staged) = (leader.export(), rig.store().stage());
-                    while let Some(chunk) = export.next_chunk().unwrap() {
-                        staged.add(&chunk).unwrap();
-                    }
-                    rig.store().install(staged.finish().unwrap()).unwrap();
+                    rig.miss("secrets/a/0", u64::MAX);
                     prop_assert!(rig.reader().is_err(), "the archive lacks a change");
                     rig.write(&[("leases.coordination.k8s.io/a/l", "held")]);
                     rig.maintain();
@@ -361,6 +371,7 @@ fn archive_with_a_hole_never_answers_for_the_time_before() {
             rig.options.queue_bytes = 1000;
             rig.start(1);
             (0..10).for_each(|n| rig.write(&[("secrets/a/x", &noise(n, 100))]));
+            rig.propose(Command::Compact { before: u64::MAX });
             rig.maintain();
             rig.fill(1);
         }),
@@ -385,6 +396,52 @@ fn archive_with_a_hole_never_answers_for_the_time_before() {
             rig.at(&Selector::default(), late[0]).unwrap()["secrets/a/x"].ends_with(noise(0, 100).as_bytes()),
             "{name}"
         );
+    }
+}
+
+#[test]
+fn retained_events_fill_a_full_queue_in() {
+    let mut rig = Rig::new(1 << 20);
+    (rig.options.queue_bytes, rig.options.max_answer_bytes) = (1000, 5000);
+    rig.start(1);
+    let times = rig.fill(1);
+    (0..10).for_each(|n| rig.write(&[(&format!("secrets/b/{n}"), &noise(n, 100))]));
+    assert!(matches!(rig.reader(), Err(Error::Behind)));
+    let written = rig.now;
+    rig.fill(1);
+    assert_eq!([times[0], written - SECOND].map(|time| rig.at(&Selector::default(), time).unwrap().len()), [1, 10]);
+    for n in 0..10 {
+        rig.write(&[(&format!("secrets/b/{n}"), "")]);
+        rig.maintain();
+    }
+    assert!(matches!(rig.at(&Selector::default(), written), Err(Error::TooLarge(5000))));
+}
+
+#[test]
+fn changes_without_a_time_hide_only_the_states_around_them() {
+    type Mishap<'a> = &'a dyn Fn(&mut Rig);
+    let mishaps: [(&str, Mishap); 3] = [
+        ("a snapshot", &|rig| rig.miss("secrets/a/y", 0)),
+        ("a crash after a flush", &|rig| {
+            rig.write(&[("secrets/a/y", "flushed")]);
+            rig.store().flush().unwrap();
+            rig.start(1);
+        }),
+        ("a clock that is ahead", &|rig| {
+            rig.now += DAY;
+            rig.write(&[("secrets/a/y", "early")]);
+            rig.now -= DAY;
+        }),
+    ];
+    for (name, mishap) in mishaps {
+        let mut rig = Rig::new(1 << 20);
+        let before = rig.fill(2);
+        mishap(&mut rig);
+        let count = |rig: &Rig, time| rig.at(&Selector::default(), time).map(|objects| objects.len());
+        assert!(matches!(count(&rig, before[1] + 1), Err(Error::Undated)), "{name}");
+        let after = rig.fill(1);
+        assert!(matches!(count(&rig, before[1] + 1), Err(Error::Undated)), "{name}");
+        assert_eq!([before[0], after[0]].map(|time| count(&rig, time).unwrap()), [1, 2], "{name}");
     }
 }
 

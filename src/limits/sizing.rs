@@ -89,6 +89,11 @@ impl MemoryLimit {
         self.share(32, 16 * MIB, 64 * MIB)
     }
 
+    /// The earlier versions that one question to the archive of changes may need.
+    pub fn earlier_objects(self) -> usize {
+        self.share(8, 8 * MIB, 2047 * MIB)
+    }
+
     /// The queue of each audit backend.
     pub fn audit_events(self) -> usize {
         self.share(16, MIB, 256 * MIB)

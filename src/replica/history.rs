@@ -29,6 +29,7 @@ pub(super) async fn open(config: &Config, encryption: Encryption) -> anyhow::Res
         max_bytes: MAX_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / DISK_SHARE),
         included: config.history_included,
         queue_bytes: config.memory_limit.proposals(),
+        max_answer_bytes: config.memory_limit.earlier_objects(),
         encryption,
     };
     let opened = spawn_blocking(move || History::open(options, unix_micros())).await?;

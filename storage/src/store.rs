@@ -138,7 +138,7 @@ impl Store {
     /// Passes the retained events and all later ones to a tap. Call it once, before anything is applied.
     pub fn attach(&self, tap: Tap) {
         let state = self.state();
-        tap.push(state.compacted.max(state.history.trimmed), state.revision, state.history.events.iter(), false);
+        tap.push(&state, &[], state.revision);
         assert!(self.0.tap.set(tap).is_ok(), "a store has one tap");
     }
 
@@ -266,6 +266,9 @@ impl Store {
         }
         self.switch(&mut disk, staged)?;
         *self.0.witnesses.lock() = Witnesses::of(&state);
+        if let Some(tap) = self.0.tap.get() {
+            tap.push(&state, &[], state.revision);
+        }
         self.publish(state, Changes { trimmed: Some(before.history.clone()), ..Changes::default() });
         Ok(())
     }
@@ -429,7 +432,7 @@ impl Store {
         disk.record(&changes);
         // First, so that the tap has the events of every view.
         if let Some(tap) = self.0.tap.get() {
-            tap.push(before.revision, state.revision, changes.events.iter(), true);
+            tap.push(&before, &changes.events, state.revision);
         }
         drop(before);
         self.publish(state, changes);

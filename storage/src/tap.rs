@@ -1,5 +1,6 @@
 //! Passes every event of a store to one consumer. A cursor can't do that: a replica that catches up applies hours of
-//! events together with their compactions. The store never waits for the consumer, and drops what doesn't fit.
+//! events together with their compactions. The store never waits for the consumer. What doesn't fit
+//! into the queue follows later from the retained events, if it is still there.
 
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use tokio::sync::Notify;
 
 use crate::event::Event;
 use crate::key::Revision;
+use crate::state::State;
 
 /// The consumer is woken when this share of the queue is used.
 const WAKING_SHARE: usize = 16;
@@ -35,7 +37,8 @@ struct Shared {
 struct Queue {
     applied: Vec<Applied>,
     bytes: usize,
-    skipped: Revision,
+    /// The consumer has got the events up to here.
+    upto: Revision,
 }
 
 impl Tap {
@@ -45,7 +48,7 @@ impl Tap {
 
     /// Says that the consumer has the events up to a revision.
     pub fn skip_upto(&self, revision: Revision) {
-        self.0.queue.lock().skipped = revision;
+        self.0.queue.lock().upto = revision;
     }
 
     pub fn take(&self) -> Vec<Applied> {
@@ -64,26 +67,25 @@ impl Tap {
         self.0.filling.notified().await;
     }
 
-    /// `are_new` is false for the events of a state that was read from disk, which take no further memory.
-    pub(crate) fn push<'a>(
-        &self,
-        after: Revision,
-        upto: Revision,
-        events: impl Iterator<Item = &'a Arc<Event>>,
-        are_new: bool,
-    ) {
+    /// Queues the retained events that the consumer lacks, and then the events that lead from `state` to `upto`.
+    pub(crate) fn push(&self, state: &State, events: &[Arc<Event>], upto: Revision) {
         let queue = &mut *self.0.queue.lock();
-        if upto <= queue.skipped.max(after) || queue.bytes >= self.0.max_bytes {
+        if upto <= queue.upto || queue.bytes >= self.0.max_bytes {
             return;
         }
-        let mut last =
-            queue.applied.pop_if(|last| last.upto == after).unwrap_or(Applied { after, upto, events: Vec::new() });
-        for event in events.filter(|event| event.revision > queue.skipped) {
-            let bytes = event.weight() + event.record.as_ref().map_or(0, |record| record.weight());
-            queue.bytes += if are_new { bytes as usize } else { 0 };
-            last.events.push(event.clone());
+        let after = queue.upto.max(state.compacted).max(state.history.trimmed);
+        let last = queue.applied.pop_if(|last| last.upto == after);
+        let mut applied = last.unwrap_or(Applied { after, upto, events: Vec::new() });
+        if after < state.revision {
+            // They take no further memory.
+            applied.events.extend(state.history.events.skip(state.history.first_after(after)));
         }
-        queue.applied.push(Applied { upto, ..last });
+        for event in events.iter().filter(|event| event.revision > after) {
+            queue.bytes += (event.weight() + event.record.as_ref().map_or(0, |record| record.weight())) as usize;
+            applied.events.push(event.clone());
+        }
+        queue.applied.push(Applied { upto, ..applied });
+        queue.upto = upto;
         if queue.bytes >= self.0.max_bytes / WAKING_SHARE {
             self.0.filling.notify_one();
         }
