@@ -15,11 +15,11 @@ use kontiki_history::usage::Row;
 use kontiki_history::{Error, History, Kind, Listed, Place, Reader, Selector, Version};
 use kontiki_storage::{Key, View};
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::Server;
-use super::paths::{download, pretty, snapshot_file};
+use super::paths::{SNAPSHOT_TYPE, download, pieces_of, pretty};
 use crate::resources::respond::Body;
 
 pub const HISTORY: &str = "/kontiki/history";
@@ -48,6 +48,13 @@ impl Archive {
 
 /// Answers a request, or returns `None` if the path doesn't exist.
 pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) -> Result<Option<Response<Body>>> {
+    if path == USAGE {
+        return if head.method == Method::GET {
+            usage(server).await.map(Some)
+        } else {
+            Err(ApiError::method_not_allowed())
+        };
+    }
     let (shows_secrets, rest) = match path.strip_prefix(HISTORY_SECRETS) {
         Some(rest) => (true, rest),
         None => (false, path.strip_prefix(HISTORY).unwrap_or(path)),
@@ -58,21 +65,21 @@ pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) ->
     }
     let selector = Selector { resource, namespace, name };
     let response = match (rest, &head.method) {
-        (USAGE, &Method::GET) => usage(server).await,
         ("", &Method::GET) => changes(server, query, selector, shows_secrets).await,
         ("", &Method::DELETE) if !shows_secrets => purge(server, selector).await,
         ("/objects", &Method::GET) => objects(server, required_time(query)?, selector, shows_secrets).await,
         ("/snapshot", &Method::GET) if shows_secrets => snapshot(server, required_time(query)?).await,
-        (USAGE | "" | "/objects", _) => Err(ApiError::method_not_allowed()),
+        ("" | "/objects", _) => Err(ApiError::method_not_allowed()),
         _ => return Ok(None),
     };
     response.map(Some)
 }
 
-/// Runs a question on a thread that may wait for the disk, with a view that has every acknowledged write.
+/// Runs a question on a thread that may wait for the disk, with a view that has every acknowledged write. A download
+/// keeps the permit.
 async fn ask<T: Send + 'static>(
     server: &Server,
-    question: impl FnOnce(&History, View) -> T + Send + 'static,
+    question: impl FnOnce(&History, View, OwnedSemaphorePermit) -> T + Send + 'static,
 ) -> Result<T> {
     if let Some(why) = server.divergence() {
         return Err(ApiError::unavailable(why));
@@ -81,15 +88,15 @@ async fn ask<T: Send + 'static>(
     let permit = permit.map_err(|_| ApiError::too_many_requests(kontiki_store::TOO_MANY))?;
     let view = kontiki_store::fresh_view(&server.context.replica, Instant::now() + QUORUM_TIMEOUT).await?;
     let history = server.archive.history.clone();
-    let answer = tokio::task::spawn_blocking(move || (question(&history, view), permit).0);
+    let answer = tokio::task::spawn_blocking(move || question(&history, view, permit));
     answer.await.map_err(ApiError::internal)
 }
 
 async fn read<T: Send + 'static>(
     server: &Server,
-    question: impl FnOnce(Reader) -> std::result::Result<T, Error> + Send + 'static,
+    question: impl FnOnce(Reader, OwnedSemaphorePermit) -> std::result::Result<T, Error> + Send + 'static,
 ) -> Result<T> {
-    let answer = ask(server, |history, view| history.read(view, unix_micros()).and_then(question)).await?;
+    let answer = ask(server, |history, view, permit| question(history.read(view, unix_micros())?, permit)).await?;
     // Another replica may have what this one lacks.
     answer.map_err(|error| match error {
         Error::BeginsAt(time) => {
@@ -107,7 +114,7 @@ async fn changes(server: &Server, query: &Query, selector: Selector, shows_secre
     if has_objects && selector.key().is_none() {
         return Err(ApiError::bad_request("objects needs a resource and a name"));
     }
-    read(server, move |reader| {
+    read(server, move |reader, _permit| {
         let (listed, more) = reader.changes(&selector, since, limit)?;
         let changes: Vec<Value> = listed.iter().map(|listed| show_change(listed, has_objects, shows_secrets)).collect();
         Ok(pretty(&json!({ "completeSince": text_of(reader.begins), "more": more, "changes": changes })))
@@ -141,7 +148,7 @@ fn show_change(Listed { change, after }: &Listed, has_objects: bool, shows_secre
 }
 
 async fn objects(server: &Server, at: u64, selector: Selector, shows_secrets: bool) -> Result<Response<Body>> {
-    let objects = read(server, move |reader| reader.objects(&selector, at)).await?;
+    let (objects, permit) = read(server, move |reader, permit| Ok((reader.objects(&selector, at)?, permit))).await?;
     let lines = objects.into_iter().map(move |(key, version)| {
         let (mut line, mut object) = (show_place(&key), decode(&version));
         if !shows_secrets {
@@ -153,31 +160,41 @@ async fn objects(server: &Server, at: u64, selector: Selector, shows_secrets: bo
         }
         Bytes::from(format!("{line}\n"))
     });
-    Ok(download("application/jsonl", lines))
+    Ok(download("application/jsonl", lines.inspect(move |_| _ = &permit)))
 }
 
 /// An object whose version of that time was purged stays as it is now.
 async fn snapshot(server: &Server, at: u64) -> Result<Response<Body>> {
     let replica = server.context.replica.clone();
-    let archive = read(server, move |reader| {
+    let archive = read(server, move |reader, permit| {
         let known = reader.reverted(None, at)?.into_iter().filter(|(_, version)| *version != Version::Purged);
         let records = known.map(|(key, version)| (key.clone(), version.record(key)));
         let seconds = at.min(unix_micros()) / 1_000_000;
-        Ok(replica.store().archive_of(&reader.view, records, replica.cluster(), seconds, kontiki_api::version::OWN))
+        Ok((
+            replica.store().archive_of(&reader.view, records, replica.cluster(), seconds, kontiki_api::version::OWN),
+            permit,
+        ))
     });
-    archive.await.map(snapshot_file)
+    let (archive, permit) = archive.await?;
+    Ok(download(SNAPSHOT_TYPE, pieces_of(archive).inspect(move |_| _ = &permit)))
 }
 
 async fn purge(server: &Server, selector: Selector) -> Result<Response<Body>> {
     let key = selector.key().ok_or_else(|| ApiError::bad_request("a purge needs a resource and a name"))?;
     server.context.proposer.propose(kontiki_history::purge(&key), Instant::now() + QUORUM_TIMEOUT).await?;
     // The others follow within a second. This replica may have no archive, which changes nothing for them.
-    ask(server, |history, view| drop(history.read(view, unix_micros()))).await?;
-    Ok(pretty(&show_place(&key.as_str().into())))
+    ask(server, move |history, view, _permit| {
+        let mut shown = show_place(&key.as_str().into());
+        // Its current value will be archived with its next change.
+        shown["exists"] = view.get(&key).is_some().into();
+        drop(history.read(view, unix_micros()));
+        pretty(&shown)
+    })
+    .await
 }
 
 async fn usage(server: &Server) -> Result<Response<Body>> {
-    ask(server, |history, view| {
+    ask(server, |history, view, _permit| {
         let usage = history.usage(&view, unix_micros());
         let rows = |rows: &BTreeMap<String, Row>, has_sizes: bool| {
             let row = |(name, row): (&String, &Row)| {
@@ -217,16 +234,13 @@ fn decode(version: &Version) -> Value {
     serde_json::from_slice(value).unwrap_or_default()
 }
 
-/// Replaces the values of a secret, and annotations with JSON, in which tools such as kubectl keep a copy of them.
+/// Replaces the values of a secret, and of its annotations, in which tools such as kubectl keep a copy.
 fn hide_secret(key: &Key, object: &mut Value, before: &Value) {
     if key.table() != "secrets" {
         return;
     }
-    for (pointer, prefix) in [("/data", ""), ("/metadata/annotations", "{")] {
-        let values = object.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten();
-        for (name, value) in
-            values.filter(|(_, value)| value.as_str().is_some_and(|text| text.trim_start().starts_with(prefix)))
-        {
+    for pointer in ["/data", "/metadata/annotations"] {
+        for (name, value) in object.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten() {
             let has_changed = before.pointer(pointer).and_then(|old| old.get(name)).is_some_and(|old| old != value);
             *value = if has_changed { HIDDEN_AND_CHANGED } else { HIDDEN }.into();
         }

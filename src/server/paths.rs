@@ -42,6 +42,7 @@ const SLIS: &str = "/metrics/slis";
 pub const STATUS: &str = "/kontiki/status";
 /// The endpoint of `kontiki snapshot save`. The response contains all objects, including secrets.
 pub const SNAPSHOT: &str = "/kontiki/snapshot";
+pub(super) const SNAPSHOT_TYPE: &str = "application/octet-stream";
 /// The queues and requests of priority and fairness, as in kube-apiserver.
 const DEBUG_FAIRNESS: &str = "/debug/api_priority_and_fairness/";
 /// The time that a snapshot waits for a quorum.
@@ -293,15 +294,15 @@ async fn snapshot(server: &Server, query: &Query) -> Result<Response<Body>> {
     if query.text("resourceVersion") != "0" {
         kontiki_store::fresh_view(&server.context.replica, Instant::now() + SNAPSHOT_QUORUM_TIMEOUT).await?;
     }
-    Ok(snapshot_file(server.context.replica.archive(unix_now(), kontiki_api::version::OWN)))
+    let archive = server.context.replica.archive(unix_now(), kontiki_api::version::OWN);
+    Ok(download(SNAPSHOT_TYPE, pieces_of(archive)))
 }
 
-pub(super) fn snapshot_file(mut archive: kontiki_storage::Archive) -> Response<Body> {
-    let pieces = std::iter::from_fn(move || {
+pub(super) fn pieces_of(mut archive: kontiki_storage::Archive) -> impl Iterator<Item = Bytes> + Send {
+    std::iter::from_fn(move || {
         let piece = archive.next_piece().inspect_err(|error| tracing::error!(%error, "failed to write a snapshot"));
         piece.ok().flatten().map(Bytes::from)
-    });
-    download("application/octet-stream", pieces)
+    })
 }
 
 /// A response whose pieces are made as the client reads them.

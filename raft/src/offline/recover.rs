@@ -196,7 +196,8 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
         let name = entry?.file_name();
         let (from, to) = (from.join(&name), to.join(&name));
         // Only root can read lost+found, if the data directory is a mount point.
-        if name.to_string_lossy().starts_with(COPY_PREFIX) || name == "lost+found" {
+        // In a copy of the archive of changes, old secrets would never expire.
+        if name.to_string_lossy().starts_with(COPY_PREFIX) || name == "lost+found" || name == "history" {
             continue;
         }
         if from.is_dir() {
