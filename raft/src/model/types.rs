@@ -133,7 +133,9 @@ impl Batch {
     /// [`Batch::unpacked`], and the values that the deltas of a decoded batch stand for.
     pub(crate) fn expanded(&self) -> usize {
         let values = self.0.proposals.iter().flatten().map(|proposal| match &proposal.command {
-            kontiki_storage::Command::Update(update) | Command::UpdateFrom(_, update) => usize::from(update.length),
+            kontiki_storage::Command::Update(update) | kontiki_storage::Command::UpdateFrom(_, update) => {
+                usize::from(update.length)
+            }
             _ => 0,
         });
         self.unpacked() + values.sum::<usize>()
