@@ -22,6 +22,11 @@ pub struct ConfigFile {
 }
 
 impl ConfigFile {
+    /// Whether a second start reads the same flags. A pipe would be empty.
+    pub fn is_repeatable(&self) -> bool {
+        self.config.as_deref().is_none_or(Path::is_file)
+    }
+
     /// Logs the name of the file, if there is one.
     pub fn log(&self) {
         if let Some(file) = &self.config {

@@ -417,6 +417,9 @@ fn told(matches: &ArgMatches) -> BTreeSet<String> {
 }
 
 pub fn run(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<()> {
+    if flags.witness && flags.file.is_repeatable() {
+        kontiki_limits::allocator::save_memory();
+    }
     start(prepare(flags, matches, notes)?)
 }
 

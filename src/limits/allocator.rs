@@ -26,7 +26,14 @@ const SETTINGS: [(&str, &str); 4] = [
 /// If memory is small, executes this program again with the settings. Call it first in `main`. Variables that are set stay as
 /// they are.
 pub fn tune() {
-    if env::var_os(JEMALLOC).is_some() || memory_limit().is_none_or(|limit| limit >= SMALL_BYTES) {
+    if memory_limit().is_some_and(|limit| limit < SMALL_BYTES) {
+        save_memory();
+    }
+}
+
+/// The same, whatever the limit. Call it before the process has any effect.
+pub fn save_memory() {
+    if env::var_os(JEMALLOC).is_some() {
         return;
     }
     let mut arguments = env::args_os();
