@@ -45,26 +45,26 @@ pub enum Transport {
 }
 
 /// A process that can be started again. It is killed on drop.
-struct Process {
+pub struct Process {
     command: Command,
     log: PathBuf,
     child: Option<Child>,
 }
 
 impl Process {
-    fn new(binary: &Path, flags: &[String], dir: &Path, log: &str) -> Process {
+    pub fn new(binary: &Path, flags: &[String], dir: &Path, log: &str) -> Process {
         let mut command = Command::new(binary);
         command.args(flags).stdin(Stdio::null());
         Process { command, log: dir.join(log), child: None }
     }
 
-    fn start(&mut self) -> anyhow::Result<u32> {
+    pub fn start(&mut self) -> anyhow::Result<u32> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let child = self.command.stdout(log.try_clone()?).stderr(log).spawn();
         Ok(self.child.insert(child.with_context(|| self.command.get_program().display().to_string())?).id())
     }
 
-    fn ensure_running(&mut self) -> anyhow::Result<()> {
+    pub fn ensure_running(&mut self) -> anyhow::Result<()> {
         match self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
             Some(status) => {
                 bail!("{} has ended with {status}; see {}", self.command.get_program().display(), self.log.display())
@@ -226,7 +226,8 @@ impl Etcd {
         self.rig.network.started(index, pid)
     }
 
-    fn pid(&self, index: usize) -> anyhow::Result<u32> {
+    /// The process id of a member of etcd.
+    pub fn pid(&self, index: usize) -> anyhow::Result<u32> {
         self.machines[index].etcd.child.as_ref().map(Child::id).context("the member is not running")
     }
 

@@ -39,7 +39,7 @@ pub fn allow_open_files(count: u64) -> anyhow::Result<()> {
 pub struct Usage {
     pub cpu: Duration,
     pub resident_bytes: u64,
-    /// Bytes written to disks, as counted by the kernel in pages. 0 for file systems in memory.
+    /// Bytes written to disks, as counted by the kernel in pages, without cancelled ones. 0 for file systems in memory.
     pub written_bytes: u64,
 }
 
@@ -59,8 +59,8 @@ pub fn usage(pids: &[u32]) -> anyhow::Result<Usage> {
         let kib = resident.and_then(|text| text.split_whitespace().next()).and_then(|text| text.parse::<u64>().ok());
         total.resident_bytes += kib.unwrap_or(0) * 1024;
         let io = std::fs::read_to_string(format!("/proc/{pid}/io")).with_context(|| format!("process {pid}"))?;
-        let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-        total.written_bytes += written.and_then(|bytes| bytes.parse::<u64>().ok()).unwrap_or(0);
+        let bytes = |name| io.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok()).unwrap_or(0);
+        total.written_bytes += bytes("write_bytes: ").saturating_sub(bytes("cancelled_write_bytes: "));
     }
     Ok(total)
 }

@@ -1,13 +1,14 @@
-//! Runs the same load on Kontiki and on other servers, and prints the tables of docs/performance.md.
+//! Runs the same load on Kontiki and on other servers, and prints the tables of docs/performance.md and docs/flash.md.
 
 mod floors;
+mod rest;
 mod servers;
 mod tables;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::value_parser;
 
 use self::servers::{Contender, REPLICAS, Servers};
@@ -68,6 +69,8 @@ pub struct Args {
     dir: Option<PathBuf>,
     #[command(flatten)]
     shape: cluster::Shape,
+    #[command(flatten)]
+    rest: rest::Args,
 }
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
@@ -80,6 +83,11 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
 
 async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
     let scenarios = args.shape.other_scenarios(&args.scenarios, &DEFAULT_SCENARIOS)?;
+    let rests = args.scenarios.contains(&Scenario::Rest);
+    ensure!(
+        rests == args.rest.kube_controller_manager.is_some(),
+        "--scenario rest, --kube-controller-manager and --kube-scheduler need each other"
+    );
     let contenders = Contender::all(args)?;
     std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     tables::print_versions(&contenders)?;
@@ -96,6 +104,9 @@ async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
             reports.push(report);
         }
         tables::print_cluster(&contenders, &reports);
+    }
+    if rests {
+        tables::print_rest(&contenders, &rest::run(&args.rest, &contenders, &dir.join("rest")).await?);
     }
     Ok(())
 }

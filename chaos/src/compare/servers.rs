@@ -82,6 +82,18 @@ impl Servers {
         Ok(Servers { target, ca_key: dir.join("pki/ca.key"), processes })
     }
 
+    pub fn is_kontiki(&self) -> bool {
+        matches!(self.processes, Processes::Kontiki(_))
+    }
+
+    /// The processes that store the data.
+    pub fn members(&self) -> Vec<u32> {
+        match &self.processes {
+            Processes::Kontiki(cluster) => cluster.pids(),
+            Processes::Peer(peer) => (0..REPLICAS).filter_map(|index| peer.pid(index).ok()).collect(),
+        }
+    }
+
     /// The processes of the machine that leads the consensus.
     pub async fn leader(&mut self) -> anyhow::Result<Vec<u32>> {
         Ok(match &mut self.processes {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::Args;
 use super::floors::Floor;
-use super::servers::Contender;
+use super::servers::{Contender, REPLICAS};
+use super::{Args, rest};
 use crate::load::cluster::Report;
 
 /// Rounds to three significant digits, and groups thousands.
@@ -102,6 +102,24 @@ pub fn print_cluster(contenders: &[Contender], reports: &[Report]) {
     fact("leader killed: nodes that listed, of those that moved", &|report| {
         let text = report.reconnection.as_ref().map(|after| [after.nodes_that_listed, after.nodes].map(count));
         text.map_or("-".into(), |counts| counts.join(" of "))
+    });
+}
+
+pub fn print_rest(contenders: &[Contender], reports: &[rest::Report]) {
+    println!("\nThree nodes, a controller manager and a scheduler at rest, for {:.0} s.", reports[0].seconds);
+    print_header("at rest", contenders, &[]);
+    let row = |name: &str, value: &dyn Fn(&rest::Report) -> f64| {
+        println!("{}", compared(name, &reports.iter().map(value).collect::<Vec<_>>()));
+    };
+    row("writes a second", &|report| report.writes_per_second);
+    row("syncs of the log a second", &|report| report.syncs_per_second.unwrap_or(f64::NAN));
+    for index in 0..REPLICAS {
+        row(&format!("MB a day, member {}", index + 1), &|report| {
+            report.members.get(index).map_or(f64::NAN, |member| (member.measured + member.rare) / 1e6)
+        });
+    }
+    row("of those, at most for flushes and compactions", &|report| {
+        report.members.iter().map(|member| member.rare / 1e6).fold(0.0, f64::max)
     });
 }
 

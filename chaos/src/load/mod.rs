@@ -23,7 +23,6 @@ use crate::authority::Authority;
 use crate::client::{Access, Answer, Client};
 use crate::output::OutputFlag;
 use crate::process::{Usage, usage};
-pub use objects::lease;
 use objects::{DEFINITIONS, Kind, definition, definition_path};
 pub use report::{Report, quantile};
 pub use scenario::{Operation, Scenario};
@@ -161,6 +160,7 @@ impl Target {
 }
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
+    ensure!(!args.scenarios.contains(&Scenario::Rest), "the scenario rest needs servers of its own: use `compare`");
     let access = Access::read(&args.kubeconfig)?;
     let mut endpoints: Vec<Access> = args.servers.iter().map(|url| access.at(url.trim_end_matches('/'))).collect();
     if endpoints.is_empty() {

@@ -36,7 +36,7 @@ impl Report {
         let (count, rate) = (times.len().max(1) as f64, times.len() as f64 / self.elapsed.as_secs_f64());
         let used = self.used.as_ref();
         let cpu = self.cpu_seconds_per_operation();
-        let disk = used.map(|(before, after)| (after.written_bytes - before.written_bytes) as f64 / count);
+        let disk = used.map(|(before, after)| after.written_bytes.saturating_sub(before.written_bytes) as f64 / count);
         let resident = used.map(|(_, after)| after.resident_bytes);
         let growth = used.map(|(before, after)| (after.resident_bytes as f64 - before.resident_bytes as f64) / count);
         let cell = |value: Option<f64>, digits: usize| value.map_or("-".into(), |value| format!("{value:.digits$}"));

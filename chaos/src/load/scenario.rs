@@ -41,6 +41,8 @@ pub enum Scenario {
     Discover,
     /// The traffic of --nodes nodes with their pods, a scheduler and a controller manager.
     Cluster,
+    /// The bytes written by three nodes at rest, with a real controller manager and scheduler. Only for `compare`.
+    Rest,
 }
 
 /// What is measured.
@@ -90,7 +92,7 @@ impl Scenario {
             Scenario::CreateWithWebhook => ("create with webhook", Create(Kind::ConfigMap)),
             Scenario::ApplyDefinitions => ("apply definition, one writer", ApplyDefinition),
             Scenario::Discover => ("discover after a change", Discover),
-            Scenario::Cluster => return None,
+            Scenario::Cluster | Scenario::Rest => return None,
         })
     }
 

@@ -1,13 +1,14 @@
-//! The commands of docs/performance.md, at a tiny size. `tests/nightly` runs the comparison with kube-apiserver.
+//! The commands of docs/performance.md and docs/flash.md, at a tiny size. `tests/nightly` runs the comparison with kube-apiserver.
 
 use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
 
+use crate::support::skip::skip;
 use crate::support::{Cluster, KONTIKI, assert_has, port_of, program};
 
-const DOCUMENT: &str = include_str!("../../../docs/performance.md");
+const DOCUMENT: &str = concat!(include_str!("../../../docs/performance.md"), include_str!("../../../docs/flash.md"));
 const TINY_ROUNDS: &str = "--rounds 1 --round-time 20 --clients 4 --objects 120 --watchers 6";
 const TINY_CLUSTER: &str = "--nodes 9 --pods-per-node 4 --churn 5 --slice-changes 120 --duration 2";
 
@@ -72,4 +73,21 @@ fn simulated_cluster_runs_on_given_servers_and_is_removed() {
     assert_eq!(report["servers"].as_array().unwrap().len(), 3);
     assert!(report["reconnection"]["nodes"] == 3 && report["reconnection"]["seconds"].is_f64(), "{report}");
     assert_eq!(cluster.kubectl(&["get", "nodes,pods,secrets", "--all-namespaces", "--output", "name"]), "");
+}
+
+#[test]
+fn cluster_at_rest_has_a_figure_for_each_member() {
+    let mut programs = ["kube-controller-manager", "kube-scheduler"].into_iter();
+    if let Some(missing) = programs.find(|program| Command::new(program).arg("--version").output().is_err()) {
+        return skip(&format!("{missing} is not in PATH (tests/tools.sh installs it with micromamba)"));
+    }
+    // The usual directory may be in memory, where nothing is counted.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let chaos = program("kontiki-chaos");
+    let path = format!("{}:{}", chaos.parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let text = output_of(documented("rest", "--warm-up 0 --rest-time 5 --replay 48", dir.path()).env("PATH", path));
+    for row in ["writes a second", "syncs of the log a second", "MB a day, member 1", "MB a day, member 3"] {
+        let cell = text.split_once(&format!("| {row} | ")).and_then(|(_, rest)| rest.split(' ').next());
+        assert!(cell.and_then(|cell| cell.replace(',', "").parse::<f64>().ok()) > Some(0.0), "{row}: {text}");
+    }
 }

@@ -58,13 +58,15 @@ pub fn of_node(name: &str, namespace: &str, workloads: impl Iterator<Item = Stri
         services.into(),
         "/apis/node.k8s.io/v1/runtimeclasses".into(),
         "/apis/storage.k8s.io/v1/csidrivers".into(),
-        named(&config_maps, "kube-root-ca.crt"),
         // kube-proxy's.
         named("nodes", name),
         format!("{services}&{PROXIED}"),
         format!("/apis/discovery.k8s.io/v1/endpointslices?{PROXIED}"),
         format!("/apis/networking.k8s.io/v1/servicecidrs?{PROXIED}"),
     ];
+    // A node may read only what its pods mount.
+    let mut workloads = workloads.peekable();
+    paths.extend(workloads.peek().map(|_| named(&config_maps, "kube-root-ca.crt")));
     paths.extend(workloads.flat_map(|workload| [named(&secrets, &workload), named(&config_maps, &workload)]));
     paths
 }

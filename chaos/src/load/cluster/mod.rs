@@ -3,6 +3,7 @@
 
 mod churn;
 mod client;
+mod idle;
 mod informers;
 mod node;
 mod objects;
@@ -22,6 +23,7 @@ use tokio::time::sleep;
 
 use self::churn::Controllers;
 use self::client::Client;
+pub use self::idle::IdleNodes;
 use self::node::Node;
 use self::objects::{Objects, SERVICES};
 pub use self::report::Report;
@@ -70,7 +72,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// The chosen scenarios, or else the defaults, with their names and without `cluster`, which runs if --nodes is set.
+    /// The chosen scenarios, or else the defaults, with their names and without `rest` and `cluster`, which runs if --nodes is set.
     pub fn other_scenarios(
         &self,
         chosen: &[Scenario],
@@ -217,7 +219,7 @@ impl Simulation {
             pid: *pid,
             cores: (after.cpu - before.cpu).as_secs_f64() / seconds,
             resident_bytes: after.resident_bytes,
-            disk_bytes_per_second: (after.written_bytes - before.written_bytes) as f64 / seconds,
+            disk_bytes_per_second: after.written_bytes.saturating_sub(before.written_bytes) as f64 / seconds,
         });
         let watchers = self.nodes.iter().map(|node| &node.client).chain([&self.manager, &self.controllers.scheduler]);
         Ok(Report {

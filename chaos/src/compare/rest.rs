@@ -1,0 +1,209 @@
+//! The scenario `rest`: what each member writes to its disk in a day, in a small cluster in which nothing happens
+//! (docs/flash.md).
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use clap::value_parser;
+use futures_util::future::try_join_all;
+use kontiki_api::time;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::NAMESPACE;
+use super::servers::{Contender, Servers};
+use crate::authority::Authority;
+use crate::client::{Access, Client};
+use crate::etcd::Process;
+use crate::load::cluster::IdleNodes;
+use crate::process::usage;
+
+const NODES: u32 = 3;
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+/// The names of the components' leases.
+const COMPONENTS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The clients of the replay. They are so many that none of their renewals waits.
+const REPLAY_CLIENTS: u32 = 24;
+const SECONDS_PER_DAY: f64 = 86_400.0;
+
+#[derive(clap::Args)]
+#[group(id = "rest")]
+#[command(next_help_heading = "The scenario rest")]
+pub struct Args {
+    /// The controller manager to run beside each control plane
+    #[arg(long, value_name = "BINARY", requires = "kube_scheduler")]
+    pub kube_controller_manager: Option<PathBuf>,
+    /// The scheduler to run beside each control plane
+    #[arg(long, value_name = "BINARY", requires = "kube_controller_manager")]
+    kube_scheduler: Option<PathBuf>,
+    /// Time before the measurement in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 180, requires = "kube_controller_manager")]
+    #[arg(value_parser = value_parser!(u64).range(..=86_400))]
+    warm_up: u64,
+    /// Duration of the measurement in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, requires = "kube_controller_manager")]
+    #[arg(value_parser = value_parser!(u64).range(1..=86_400))]
+    rest_time: u64,
+    /// Renewals at full speed after the measurement, which show what Kontiki's flushes and compactions cost
+    #[arg(long, value_name = "RENEWALS", default_value_t = 100_000, requires = "kube_controller_manager")]
+    #[arg(value_parser = value_parser!(u32).range(1..))]
+    replay: u32,
+}
+
+/// The result for one control plane.
+pub struct Report {
+    pub seconds: f64,
+    pub writes_per_second: f64,
+    /// None for etcd.
+    pub syncs_per_second: Option<f64>,
+    pub members: Vec<Member>,
+}
+
+/// Bytes a day.
+pub struct Member {
+    pub measured: f64,
+    /// Flushes and compactions, which are hours apart. 0 for etcd, which commits to its database with every write.
+    pub rare: f64,
+}
+
+/// A control plane with its clients.
+struct Site {
+    components: Vec<Process>,
+    nodes: IdleNodes,
+    servers: Servers,
+}
+
+/// The counters of a control plane.
+struct Sample {
+    at: Instant,
+    revision: u64,
+    written: Vec<u64>,
+    /// Empty for etcd.
+    replicas: Vec<Counters>,
+}
+
+struct Counters {
+    syncs: f64,
+    /// The bytes of flushes and compactions.
+    rare: f64,
+}
+
+/// All control planes run at the same time.
+pub async fn run(args: &Args, contenders: &[Contender], dir: &Path) -> anyhow::Result<Vec<Report>> {
+    let mut sites = Vec::new();
+    for contender in contenders {
+        sites.push(Site::start(args, contender, dir).await.context(contender.name)?);
+    }
+    eprintln!("resting for {} s and {} s", args.warm_up, args.rest_time);
+    sleep(Duration::from_secs(args.warm_up)).await;
+    let before = try_join_all(sites.iter().map(Site::sample)).await?;
+    sleep(Duration::from_secs(args.rest_time)).await;
+    let after = try_join_all(sites.iter().map(Site::sample)).await?;
+    let servers = sites.into_iter().map(Site::stop_clients).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut reports = Vec::new();
+    for ((servers, before), after) in servers.into_iter().zip(before).zip(after) {
+        let seconds = (after.at - before.at).as_secs_f64();
+        let writes_per_second = (after.revision - before.revision) as f64 / seconds;
+        let rare_per_write = if servers.is_kontiki() { replay(&servers, args.replay).await? } else { Vec::new() };
+        let growth = |index: usize, of: fn(&Counters) -> f64| {
+            Some(of(after.replicas.get(index)?) - of(before.replicas.get(index)?))
+        };
+        let member = |index: usize| {
+            // A flush that happens to fall into the measurement must not count twice.
+            let flushed = growth(index, |counters| counters.rare).unwrap_or(0.0);
+            let written = after.written[index].saturating_sub(before.written[index]) as f64 - flushed;
+            Member {
+                measured: written.max(0.0) / seconds * SECONDS_PER_DAY,
+                rare: rare_per_write.get(index).unwrap_or(&0.0) * writes_per_second * SECONDS_PER_DAY,
+            }
+        };
+        let syncs_per_second = growth(0, |counters| counters.syncs).map(|syncs| syncs / seconds);
+        let members = (0..after.written.len()).map(member).collect();
+        reports.push(Report { seconds, writes_per_second, syncs_per_second, members });
+    }
+    Ok(reports)
+}
+
+impl Site {
+    async fn start(args: &Args, contender: &Contender, dir: &Path) -> anyhow::Result<Site> {
+        let servers = Servers::start(contender, dir).await?;
+        let (dir, endpoints) = (dir.join(contender.name), &servers.target.endpoints);
+        let nodes = IdleNodes::start(&servers.target, &Authority::read(&servers.ca_key)?, NODES, NAMESPACE).await?;
+        let mut components = Vec::new();
+        // Each at another server, as when their elected instances are on different machines.
+        let binaries = [&args.kube_controller_manager, &args.kube_scheduler].into_iter().flatten();
+        for ((binary, name), endpoint) in binaries.zip(COMPONENTS).zip(endpoints) {
+            let kubeconfig = format!("--kubeconfig={}", dir.join("pki/admin.kubeconfig").display());
+            let flags = [kubeconfig, format!("--master={}", endpoint.server), "--secure-port=0".into()];
+            let mut process = Process::new(binary, &flags, &dir, &format!("{name}.log"));
+            process.start()?;
+            let (client, began) = (endpoint.client(), Instant::now());
+            while client.get(&format!("{LEASES}/{name}")).await?.status == 404 {
+                process.ensure_running()?;
+                ensure!(began.elapsed() < ELECTION_TIMEOUT, "{name} has no lease after {ELECTION_TIMEOUT:?}");
+                sleep(POLL_INTERVAL).await;
+            }
+            components.push(process);
+        }
+        Ok(Site { components, nodes, servers })
+    }
+
+    async fn sample(&self) -> anyhow::Result<Sample> {
+        let endpoints = &self.servers.target.endpoints;
+        let list = endpoints[0].client().get(LEASES).await?.ok()?.json()?;
+        let revision = list["metadata"]["resourceVersion"].as_str().context("a list has no revision")?.parse()?;
+        let replicas =
+            if self.servers.is_kontiki() { try_join_all(endpoints.iter().map(counters)).await? } else { Vec::new() };
+        let written = self.servers.members().into_iter().map(|pid| Ok(usage(&[pid])?.written_bytes));
+        Ok(Sample { at: Instant::now(), revision, written: written.collect::<anyhow::Result<_>>()?, replicas })
+    }
+
+    /// Fails if a client has failed, because the others then write less.
+    fn stop_clients(mut self) -> anyhow::Result<Servers> {
+        self.components.iter_mut().try_for_each(Process::ensure_running)?;
+        self.nodes.check()?;
+        Ok(self.servers)
+    }
+}
+
+async fn counters(replica: &Access) -> anyhow::Result<Counters> {
+    let answer = replica.client().get("/metrics").await?.ok()?;
+    let text = String::from_utf8_lossy(&answer.body);
+    let sum = |name: &str| {
+        let values = text.lines().filter(|line| line.starts_with(name)).filter_map(|line| line.rsplit(' ').next());
+        values
+            .filter_map(|value| value.parse::<f64>().ok())
+            .reduce(|a, b| a + b)
+            .with_context(|| format!("there is no {name}"))
+    };
+    let rare = sum("kontiki_rocksdb_flushed_bytes_total")? + sum("kontiki_rocksdb_compacted_bytes_total")?;
+    Ok(Counters { syncs: sum("kontiki_raft_append_entries_count")?, rare })
+}
+
+/// Renews copies of the controller manager's lease. Returns what each replica flushes and compacts for one renewal.
+async fn replay(servers: &Servers, renewals: u32) -> anyhow::Result<Vec<f64>> {
+    let endpoints = &servers.target.endpoints;
+    let original = endpoints[0].client().get(&format!("{LEASES}/{}", COMPONENTS[0])).await?.ok()?.json()?;
+    let (each, before) = (renewals.div_ceil(REPLAY_CLIENTS), try_join_all(endpoints.iter().map(counters)).await?);
+    let clients = (0..REPLAY_CLIENTS).zip(endpoints.iter().cycle());
+    try_join_all(clients.map(|(number, endpoint)| renew_copy(endpoint.client(), original.clone(), number, each)))
+        .await?;
+    let after = try_join_all(endpoints.iter().map(counters)).await?;
+    let renewals = f64::from(each) * f64::from(REPLAY_CLIENTS);
+    Ok(before.iter().zip(after).map(|(before, after)| (after.rare - before.rare) / renewals).collect())
+}
+
+async fn renew_copy(client: Client, mut lease: Value, number: u32, renewals: u32) -> anyhow::Result<()> {
+    let name = format!("{}-{number}", COMPONENTS[0]);
+    lease["metadata"] = json!({"name": name});
+    let mut answer = client.post(LEASES, &lease).await?;
+    for _ in 0..renewals {
+        lease = answer.ok()?.json()?;
+        lease["spec"]["renewTime"] = json!(time::now_micro());
+        answer = client.put(&format!("{LEASES}/{name}"), &lease).await?;
+    }
+    answer.ok().map(drop)
+}
