@@ -278,12 +278,13 @@ impl Cluster {
         loop {
             let members: Value = serde_json::from_str(&self.kontiki(&["member", "list", "-o", "json"]).await?)?;
             let all = members["members"].as_array().map(Vec::as_slice).unwrap_or_default();
-            if all.iter().any(|member| member["name"] == self.name(index) && member["role"] == "Voter") {
+            let is_voter = all.iter().any(|member| member["name"] == self.name(index) && member["role"] == "Voter");
+            if is_voter && !self.awaits_balancer(index)? {
                 return Ok(index);
             }
             if began.elapsed() > self.start_timeout() {
                 bail!(
-                    "{} was not promoted within {:?}; {}",
+                    "{} was not promoted, or not found by the load balancer, within {:?}; {}",
                     self.name(index),
                     self.start_timeout(),
                     self.log_tail(index)
@@ -291,6 +292,16 @@ impl Cluster {
             }
             tokio::time::sleep(POLL_INTERVAL * 5).await;
         }
+    }
+
+    /// The load balancer learns of a new replica from the others. With a witness, the next fault may leave no other.
+    fn awaits_balancer(&self, index: usize) -> anyhow::Result<bool> {
+        let has_witness = self.serving().len() < self.all().len();
+        if !has_witness || self.balancer.is_none() || self.kind(index) == Kind::Witness {
+            return Ok(false);
+        }
+        let found = format!("replica is ready replica=\"{}\"", self.replicas[index].address);
+        Ok(!std::fs::read_to_string(self.dir.join("balancer.log"))?.contains(&found))
     }
 
     /// Removes a stopped replica and its data from the cluster.
