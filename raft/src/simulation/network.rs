@@ -586,7 +586,10 @@ async fn pump(mut body: Body, pipe: &Pipe, feed: &Feed) {
     while let Some(frame) = body.frame().await {
         let feed = feed.clone();
         let Some(data) = frame.ok().and_then(|frame| frame.into_data().ok()) else { return };
-        pipe.send_long("message", digest(&data), data.len(), move || {
+        // The entries of a witness are encrypted with random nonces.
+        let has_witness = [pipe.from, pipe.to].iter().any(|at| pipe.network.0.lock().subjects[*at].is_witness);
+        let content = if has_witness { digest(data.len()) } else { digest(&data) };
+        pipe.send_long("message", content, data.len(), move || {
             if let Some(feed) = &*feed.lock() {
                 // An error means that nobody reads any more.
                 let _ = feed.send(Ok(data));
