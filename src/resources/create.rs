@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::admission::{self, Operation};
 use super::commit::{Plan, Reply, commit};
 use super::options::WriteOptions;
+use super::restore::{self, Kept};
 use super::subresource::Strategy;
 use super::{Answer, Request, convert, fields, input, target};
 use crate::resources::kinds::devices;
@@ -28,13 +29,13 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
     let mut first = Some(read(request, &options)?);
     commit(request, options.dry_run, |request, view| {
-        let mut object = match first.take() {
-            Some(object) => object,
+        let (mut object, kept) = match first.take() {
+            Some(read) => read,
             None => again(request, |request| read(request, &options))?,
         };
         object = convert::to_working(request, &request.resource, object)?;
         fields::manage(request, &options, Strategy::Main, None, &mut object)?;
-        decide(request, view, &options, object)
+        decide_keeping(request, view, &options, object, kept.as_ref())
     })
     .await
 }
@@ -48,21 +49,35 @@ pub fn again<T>(request: &mut Request, make: impl FnOnce(&mut Request) -> Result
 }
 
 /// Decodes the object in the body and applies defaults.
-fn read(request: &mut Request, options: &WriteOptions) -> Result<Value> {
+fn read(request: &mut Request, options: &WriteOptions) -> Result<(Value, Option<Kept>)> {
     let resource = request.resource.clone();
     let mut object = input::decode(request, target(&resource, ""), options)?;
+    let kept = Kept::of(request, &object)?;
     resource.rules().default_with(&mut object, request.gates());
     input::forget_system_fields(&mut object);
     input::agree_on_namespace(request, &mut object)?;
     input::single_owners(&mut object, false, &mut request.warnings);
-    Ok(object)
+    Ok((object, kept))
 }
 
 /// Maximum number of attempts to generate an unused name.
 const MAX_NAME_ATTEMPTS: usize = 8;
 
 /// Plans the creation of an object that a client sent.
-pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut object: Value) -> Decided<Plan> {
+pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, object: Value) -> Decided<Plan> {
+    if restore::is_asked(request) {
+        return Err(ApiError::bad_request("with the header Kontiki-Restore, only POST creates an object").into());
+    }
+    decide_keeping(request, view, options, object, None)
+}
+
+fn decide_keeping(
+    request: &mut Request,
+    view: &View,
+    options: &WriteOptions,
+    mut object: Value,
+    kept: Option<&Kept>,
+) -> Decided<Plan> {
     let resource = request.resource.clone();
     let rules = resource.rules();
     let write = admission::Write { operation: Operation::Create, old: None };
@@ -70,6 +85,10 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     input::single_owners(&mut object, true, &mut request.warnings);
     object.set(&["metadata", "uid"], seed::new_uid(&mut request.seed.random(Purpose::Uid)));
     object.set(&["metadata", "creationTimestamp"], request.seed.now());
+    // The selector of a job is derived from the uid.
+    if let Some(kept) = kept {
+        kept.set_metadata(&mut object);
+    }
     choose_name(request, view, rules, &mut object);
     input::agree_on_namespace(request, &mut object)?;
     let claims = services::create(request, view, &mut object, options.dry_run)?;
@@ -81,6 +100,9 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     if rules.facts().counts_generation {
         object.set(&["metadata", "generation"], 1);
     }
+    if let Some(kept) = kept {
+        kept.set_metadata(&mut object);
+    }
     resource.canonicalize(&mut object);
     let name = object.text_at(&["metadata", "name"]).to_owned();
     let mut errors = request.context.validation();
@@ -88,6 +110,9 @@ pub fn decide(request: &mut Request, view: &View, options: &WriteOptions, mut ob
     rules.validate(&object, &mut errors);
     devices::check_new(request, view, &object, &mut errors);
     request.context.types.check_new(&resource, view, &name, &mut errors);
+    if let Some(kept) = kept {
+        kept.set_status(request, &mut object, &mut errors)?;
+    }
     let texts = input::texts(request, Strategy::Main, &Texts::default());
     if !errors.is_empty() {
         texts.show(&mut errors);

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::options::WriteOptions;
 use super::subresource::Strategy;
-use super::{Request, convert, input, target};
+use super::{Request, convert, input, restore, target};
 
 #[doc(hidden)]
 pub use kontiki_store::internal::manage_own_status;
@@ -39,6 +39,11 @@ pub fn manage(
     let converter = Converter::new(request);
     let write = write(&converter, options, strategy, &api_version);
     match (strategy, old) {
+        _ if restore::is_asked(request) => {
+            restore::authorize(request)?;
+            // Compared with itself, the object keeps the managers that it names.
+            managed::update(write, Some(&object.clone()), object);
+        }
         (Strategy::Scale, Some(old)) => {
             let replicas = &|version: &str| request.resource.replicas_path(version);
             let scaled = ScaledVersions { object: old, api_version: &api_version, replicas };

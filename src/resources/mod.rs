@@ -23,6 +23,7 @@ pub mod options;
 pub mod patch;
 pub mod registry;
 pub mod respond;
+pub(crate) mod restore;
 pub mod selection;
 pub mod settings;
 pub mod subresource;
@@ -415,6 +416,7 @@ pub async fn run(request: &mut Request) -> Result<Answer> {
             request.trail.annotate("k8s.io/removed-release", || release.to_owned());
         }
     }
+    restore::check_header(request)?;
     // The futures of handlers take up to 8 KB. Without boxes, every request would copy the largest one several times.
     if connect::connects(&request.info) {
         return Box::pin(connect::connect(request)).await;

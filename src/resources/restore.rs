@@ -1,0 +1,105 @@
+//! Writes that restore an earlier object, as `kontiki undo` sends them. They pass admission and validation like all others,
+//! but keep fields that the server usually sets: the managed fields, and in a create also the uid, the creation time, the
+//! generation and the status.
+//!
+//! A uid makes old tokens valid again and gives a claim its old volume, so these writes need a permission of their own.
+
+use kontiki_api::error::{ApiError, Result};
+use kontiki_api::field::Errors;
+use kontiki_api::object::Fields;
+use kontiki_api::patch::PatchKind;
+use kontiki_auth::Attributes;
+use kontiki_auth::authorize::Target;
+use kontiki_base::request::Verb;
+use serde_json::Value;
+
+use super::{Request, input};
+
+/// The header that asks for such a write. Its value is `true`.
+pub const HEADER: &str = "kontiki-restore";
+/// Stands for the resource `restores` of the group `kontiki`. Nothing is served there.
+const PERMISSION: &str = "/kontiki/restores";
+
+pub fn is_asked(request: &Request) -> bool {
+    request.headers.contains_key(HEADER)
+}
+
+/// Refuses the header where it would have no effect.
+pub fn check_header(request: &Request) -> Result<()> {
+    let Some(value) = request.headers.get(HEADER) else { return Ok(()) };
+    request.trail.annotate("kontiki/restore", || "true".to_owned());
+    let is_write = match request.info.verb {
+        Verb::Create => true,
+        Verb::Patch => !matches!(PatchKind::of(input::content_type(&request.headers), false), Ok(PatchKind::Apply)),
+        verb => verb == Verb::Update,
+    };
+    if value == "true" && is_write && request.info.subresource.is_empty() && request.resource.stored.is_some() {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(
+        "the header Kontiki-Restore must be true, and applies only to a create, update or patch of a stored object, \
+         without a subresource or server-side apply",
+    ))
+}
+
+pub fn authorize(request: &Request) -> Result<()> {
+    let attributes = Attributes::new(&request.user, "post", Target::Path(PERMISSION));
+    request.authorize(&attributes).or_forbidden(&attributes)
+}
+
+/// The fields that a create keeps. They are taken from the body, so admission can't change them.
+pub struct Kept {
+    metadata: [(&'static str, Option<Value>); 3],
+    status: Option<Value>,
+}
+
+impl Kept {
+    /// `None` for an ordinary create.
+    pub fn of(request: &Request, sent: &Value) -> Result<Option<Kept>> {
+        if !is_asked(request) {
+            return Ok(None);
+        }
+        if ["uid", "creationTimestamp"].iter().any(|field| sent.text_at(&["metadata", field]).is_empty()) {
+            let why = "with the header Kontiki-Restore, metadata.uid and metadata.creationTimestamp are required";
+            return Err(ApiError::bad_request(why));
+        }
+        let metadata = ["uid", "creationTimestamp", "generation"];
+        let has_status = request.resource.subresource("status").is_some();
+        Ok(Some(Kept {
+            metadata: metadata.map(|field| (field, sent.at(&["metadata", field]).cloned())),
+            status: sent.at(&["status"]).filter(|status| has_status && has_content(status)).cloned(),
+        }))
+    }
+
+    pub fn set_metadata(&self, object: &mut Value) {
+        for (field, value) in &self.metadata {
+            if let Some(value) = value {
+                object.set(&["metadata", field], value.clone());
+            }
+        }
+    }
+
+    /// Gives a valid new object its status, with the permission and the validation of an update of the status.
+    pub fn set_status(&self, request: &Request, object: &mut Value, errors: &mut Errors) -> Result<()> {
+        let Some(status) = self.status.clone().filter(|_| errors.is_empty()) else { return Ok(()) };
+        let (resource, name) = (&request.resource, object.text_at(&["metadata", "name"]));
+        let (group, namespace) = (&*resource.group, request.namespace());
+        let what = Target::Resource { group, resource: &resource.plural, subresource: "status", namespace, name };
+        let attributes = Attributes::new(&request.user, "update", what);
+        request.authorize(&attributes).or_forbidden(&attributes)?;
+        let old = object.clone();
+        object.set(&["status"], status);
+        resource.rules().prepare_status_update(object, &old);
+        resource.canonicalize(object);
+        resource.rules().validate_status_update(object, &old, errors);
+        Ok(())
+    }
+}
+
+/// Decoding gives an object without a status one of zero values.
+fn has_content(value: &Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.values().any(has_content),
+        value => !value.is_null() && *value != 0 && *value != "",
+    }
+}
