@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, DATE, HOST, PROXY_AUTHORIZATION};
-use http::{Method, Request, Response, StatusCode};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
+use hyper::client::conn::http1::SendRequest;
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -53,40 +54,68 @@ pub async fn send(
     path: &str,
     body: Bytes,
 ) -> anyhow::Result<Response<Incoming>> {
-    let sent = request(kubeconfig, method, path, body).await;
-    sent.map_err(|error| {
-        if let Some(Failed { code: StatusCode::UNAUTHORIZED, .. }) = error.downcast_ref() {
-            kubeconfig.refused();
-        }
-        explain(kubeconfig, error)
-    })
+    Connection::open(kubeconfig).await?.send(method, path, HeaderMap::new(), body).await
 }
 
-async fn request(
-    kubeconfig: &Kubeconfig,
-    method: Method,
-    path: &str,
-    body: Bytes,
-) -> anyhow::Result<Response<Incoming>> {
-    let uri: http::Uri = kubeconfig.server.parse().context("the server's URL")?;
-    let (server, host) = (Origin::of(&uri), uri.authority().context("the server's URL has no host")?.as_str());
-    let credentials = kubeconfig.credentials().await.map_err(anyhow::Error::msg)?;
-    let tls = client_config(&kubeconfig.trust(), credentials.client.as_ref()).map_err(anyhow::Error::msg)?;
-    let route = Route { proxy: kubeconfig.options.proxy.clone(), ..Route::to(&Egress::default(), Network::Other) };
-    // Gateways such as Rancher serve a cluster below a path.
-    let (mut target, mut headers) = (format!("{}{path}", uri.path().trim_end_matches('/')), credentials.headers);
-    if let Some(proxy) = route.proxy(server).map_err(anyhow::Error::msg)?.filter(|proxy| proxy.forwards(server)) {
-        target = format!("http://{host}{target}");
-        headers.extend(proxy.authorization().map(|value| (PROXY_AUTHORIZATION, value)));
+/// A connection with the credentials of a kubeconfig, for one request after the other.
+pub struct Connection<'k> {
+    kubeconfig: &'k Kubeconfig,
+    sender: SendRequest<Full<Bytes>>,
+    /// What precedes the path of a request.
+    prefix: String,
+    headers: HeaderMap,
+}
+
+impl<'k> Connection<'k> {
+    pub async fn open(kubeconfig: &'k Kubeconfig) -> anyhow::Result<Connection<'k>> {
+        Connection::connect(kubeconfig).await.map_err(|error| explain(kubeconfig, error))
     }
-    let mut stream = dial(&route, server, &tls).await?;
-    if server.is_secure {
-        let name = kubeconfig.options.server_name.as_deref().unwrap_or(server.host);
-        stream = connect_to_api_server(tls, ServerName::try_from(name.to_owned())?, stream).await?;
+
+    async fn connect(kubeconfig: &'k Kubeconfig) -> anyhow::Result<Connection<'k>> {
+        let uri: http::Uri = kubeconfig.server.parse().context("the server's URL")?;
+        let (server, host) = (Origin::of(&uri), uri.authority().context("the server's URL has no host")?.as_str());
+        let credentials = kubeconfig.credentials().await.map_err(anyhow::Error::msg)?;
+        let tls = client_config(&kubeconfig.trust(), credentials.client.as_ref()).map_err(anyhow::Error::msg)?;
+        let route = Route { proxy: kubeconfig.options.proxy.clone(), ..Route::to(&Egress::default(), Network::Other) };
+        // Gateways such as Rancher serve a cluster below a path.
+        let (mut prefix, mut headers) = (uri.path().trim_end_matches('/').to_owned(), credentials.headers);
+        headers.insert(HOST, host.try_into()?);
+        if let Some(proxy) = route.proxy(server).map_err(anyhow::Error::msg)?.filter(|proxy| proxy.forwards(server)) {
+            prefix = format!("http://{host}{prefix}");
+            headers.extend(proxy.authorization().map(|value| (PROXY_AUTHORIZATION, value)));
+        }
+        let mut stream = dial(&route, server, &tls).await?;
+        if server.is_secure {
+            let name = kubeconfig.options.server_name.as_deref().unwrap_or(server.host);
+            stream = connect_to_api_server(tls, ServerName::try_from(name.to_owned())?, stream).await?;
+        }
+        Ok(Connection { kubeconfig, sender: speak_http1(stream).await?.0, prefix, headers })
     }
-    let mut request = Request::builder().method(method).uri(target).header(HOST, host).body(Full::new(body))?;
-    request.headers_mut().extend(headers);
-    round_trip(stream, request).await
+
+    /// Waits until the previous response is complete. False if the connection is closed.
+    pub async fn is_ready(&mut self) -> bool {
+        self.sender.ready().await.is_ok()
+    }
+
+    /// A response with an error status becomes [`Failed`].
+    pub async fn send(
+        &mut self,
+        method: Method,
+        path: &str,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> anyhow::Result<Response<Incoming>> {
+        let target = format!("{}{path}", self.prefix);
+        let mut request = Request::builder().method(method).uri(target).body(Full::new(body))?;
+        *request.headers_mut() = self.headers.clone();
+        request.headers_mut().extend(headers);
+        round_trip(&mut self.sender, request).await.map_err(|error| {
+            if let Some(Failed { code: StatusCode::UNAUTHORIZED, .. }) = error.downcast_ref() {
+                self.kubeconfig.refused();
+            }
+            explain(self.kubeconfig, error)
+        })
+    }
 }
 
 /// Errors have the words of the operating system.
@@ -179,7 +208,7 @@ pub async fn exchange(
     if let Some(token) = token {
         request = request.header(AUTHORIZATION, format!("Bearer {token}"));
     }
-    round_trip(stream, request.body(Full::new(body.into()))?).await
+    round_trip(&mut speak_http1(stream).await?.0, request.body(Full::new(body.into()))?).await
 }
 
 /// A TLS handshake that no node passes.
@@ -195,8 +224,10 @@ pub async fn connect_to_api_server(
     Ok(Box::new(stream))
 }
 
-async fn round_trip(stream: Stream, request: Request<Full<Bytes>>) -> anyhow::Result<Response<Incoming>> {
-    let (mut sender, _) = speak_http1(stream).await?;
+async fn round_trip(
+    sender: &mut SendRequest<Full<Bytes>>,
+    request: Request<Full<Bytes>>,
+) -> anyhow::Result<Response<Incoming>> {
     let response = sender.send_request(request).await?;
     let code = response.status();
     if code.is_success() {

@@ -156,7 +156,8 @@ impl Merged {
         if has_credentials && !config.is_secure() {
             config.warn(context.error("no credentials are sent to a server without https://"));
         }
-        context.finish(&["namespace", "extensions"], &mut config.options.warnings);
+        config.options.namespace = context.text("namespace")?.filter(|name| !name.is_empty());
+        context.finish(&["extensions"], &mut config.options.warnings);
         Ok(config)
     }
 

@@ -42,6 +42,8 @@ pub struct Options {
     /// `tls-server-name`: the name that the server's certificate must have, instead of the host of its URL.
     pub server_name: Option<String>,
     pub proxy: Option<Proxy>,
+    /// The namespace of the context.
+    pub namespace: Option<String>,
     /// About the parts of the file that have no effect. Whoever reads a kubeconfig shows them.
     pub warnings: Vec<String>,
     /// The header for `username` and `password`.
