@@ -2,7 +2,6 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
@@ -13,7 +12,7 @@ use kontiki_audit::file::{lines, series};
 use serde_json::{Value, json};
 
 use super::output::OutputFlag;
-use super::{Output, duration, table};
+use super::{Output, moment, table};
 
 /// Further problems are counted in the JSON output, and printed to stderr.
 const MAX_LISTED_PROBLEMS: usize = 50;
@@ -55,7 +54,7 @@ struct QueryFlags {
     #[arg(short, long, value_name = "string")]
     namespace: Option<String>,
     /// Only requests after this time, or within this duration, for example 2026-01-02T15:04:05Z or 24h
-    #[arg(long, value_name = "time", value_parser = since)]
+    #[arg(long, value_name = "time", value_parser = moment)]
     since: Option<Time>,
     /// Only responses with this status code, for example 403 or 4xx
     #[arg(long, value_name = "code", value_parser = code)]
@@ -81,14 +80,6 @@ struct VerifyFlags {
     contains: Vec<String>,
     #[command(flatten)]
     output: OutputFlag,
-}
-
-fn since(text: &str) -> Result<Time, String> {
-    if let Ok(ago) = duration(text) {
-        let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(ago);
-        return Ok(Time { seconds: time.as_secs() as i64, micros: time.subsec_micros() });
-    }
-    time::parse(text).map_err(|_| "expected a time like 2026-01-02T15:04:05Z or a duration like 24h".to_owned())
 }
 
 fn code(text: &str) -> Result<String, String> {

@@ -18,6 +18,7 @@ mod envtest_etcd;
 pub mod etcd;
 mod export;
 mod foreign;
+mod history;
 mod import;
 mod issue;
 mod kube_apiserver;
@@ -29,6 +30,7 @@ mod member;
 mod output;
 mod pflag;
 mod pki;
+mod pool;
 mod progress;
 mod recover;
 #[cfg(test)]
@@ -37,14 +39,16 @@ mod runtime_config;
 mod serve;
 mod snapshot;
 mod status;
+mod undo;
+mod usage;
 mod verify;
 mod version;
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use kontiki_api::time::parse_duration;
+use kontiki_api::time::{self, Time, parse_duration};
 
 pub use configure::configure;
 pub use serve::ServeFlags;
@@ -97,6 +101,12 @@ enum Command {
     Token(member::TokenCommand),
     /// Back up a cluster, and start a new cluster from a backup
     Snapshot(snapshot::SnapshotCommand),
+    /// Show what has changed and who has changed it, and earlier versions of an object
+    History(history::HistoryFlags),
+    /// Bring back deleted objects, a namespace with its contents, or a definition with its objects
+    Undo(undo::UndoFlags),
+    /// Show what fills the store and what writes to it
+    Usage(usage::UsageFlags),
     /// Search audit logs, and check that nobody has changed them
     Audit(audit::AuditCommand),
     /// Create a cluster from the etcd of a kube-apiserver
@@ -151,6 +161,9 @@ pub fn run() -> ExitCode {
         Command::Leader(command) => member::run_leader(command),
         Command::Token(command) => member::run_token(command),
         Command::Snapshot(command) => snapshot::run(command),
+        Command::History(flags) => history::run(flags),
+        Command::Undo(flags) => undo::run(flags),
+        Command::Usage(flags) => usage::run(flags),
         Command::Audit(command) => audit::run(command),
         Command::Import(flags) => import::run(flags),
         Command::Export(flags) => export::run(flags),
@@ -197,6 +210,15 @@ fn describe(error: &anyhow::Error) -> String {
 fn duration(text: &str) -> Result<Duration, String> {
     let nanos = parse_duration(text).map_err(|_| "expected a duration like 90s, 5m or 1h30m".to_owned())?;
     u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| "a duration must not be negative".to_owned())
+}
+
+/// A flag's value that is a time, or a duration before now.
+fn moment(text: &str) -> Result<Time, String> {
+    if let Ok(ago) = duration(text) {
+        let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(ago);
+        return Ok(Time { seconds: time.as_secs() as i64, micros: time.subsec_micros() });
+    }
+    time::parse(text).map_err(|_| "expected a time like 2026-01-02T15:04:05Z or a duration like 24h".to_owned())
 }
 
 fn replica_name(text: &str) -> Result<String, String> {

@@ -21,10 +21,11 @@ use kontiki_store::backup::{Location, create_file};
 use serde_json::{Value, json};
 
 use super::encryption::{EncryptionFlags, runtime};
+use super::history::archive::Archive;
 use super::kubeconfig::KubeconfigFlag;
 use super::output::OutputFlag;
 use super::progress::{ProgressFlag, Unit};
-use super::{peer_address, replica_name};
+use super::{moment, peer_address, replica_name};
 use crate::server::paths::SNAPSHOT;
 
 /// The longest time without data from the server.
@@ -34,6 +35,8 @@ const SILENCE: Duration = Duration::from_secs(30);
 #[command(after_help = "Examples:\n  \
     # Back up all objects, from any replica\n  \
     kontiki snapshot save backup.snapshot --kubeconfig ./data/admin.kubeconfig\n\n  \
+    # Save the objects as they were ten minutes ago\n  \
+    kontiki snapshot save earlier.snapshot --at 10m\n\n  \
     # Check the file and show its contents\n  \
     kontiki snapshot status backup.snapshot\n\n  \
     # Start a new cluster from it\n  \
@@ -65,6 +68,9 @@ struct Save {
     /// Skip the linearizable read and save the replica's own state, which may be outdated. Works without a quorum
     #[arg(long)]
     stale: bool,
+    /// Save the objects as they were at this time, or this long ago, for example 2026-01-02T15:04:05Z or 10m
+    #[arg(long, value_name = "time", value_parser = moment, conflicts_with = "stale")]
+    at: Option<Time>,
     #[command(flatten)]
     output: OutputFlag,
 }
@@ -150,7 +156,7 @@ impl NewCluster {
 pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     match command.command {
         Command::Save(flags) => {
-            let header = save(&flags.kubeconfig.read()?, &flags.file, flags.stale)?;
+            let header = save(&flags.kubeconfig.read()?, &flags)?;
             let text = format!(
                 "{}: {} objects at revision {}, state hash {:016x}\n",
                 flags.file.display(),
@@ -227,20 +233,26 @@ impl<R: Read> Read for Counting<'_, R> {
     }
 }
 
-fn save(kubeconfig: &Kubeconfig, file: &Path, stale: bool) -> anyhow::Result<SnapshotHeader> {
-    create_file(file, |to| {
-        super::block_on(fetch(kubeconfig, to, stale))?;
+fn save(kubeconfig: &Kubeconfig, flags: &Save) -> anyhow::Result<SnapshotHeader> {
+    create_file(&flags.file, |to| {
+        super::block_on(fetch(kubeconfig, to, flags))?;
         to.rewind()?;
-        check_archive(BufReader::with_capacity(1 << 20, to), None).with_context(|| file.display().to_string())
+        check_archive(BufReader::with_capacity(1 << 20, to), None).with_context(|| flags.file.display().to_string())
     })
 }
 
-async fn fetch(kubeconfig: &Kubeconfig, file: &mut File, stale: bool) -> anyhow::Result<()> {
-    let path = if stale { format!("{SNAPSHOT}?resourceVersion=0") } else { SNAPSHOT.to_owned() };
+async fn fetch(kubeconfig: &Kubeconfig, file: &mut File, flags: &Save) -> anyhow::Result<()> {
     let silent = || format!("{} does not answer", kubeconfig.server);
-    let asked = client::send(kubeconfig, Method::GET, &path, Bytes::new());
-    let response = tokio::time::timeout(SILENCE, asked).await.with_context(silent)?;
-    let mut body = response.with_context(|| format!("request to {}", kubeconfig.server))?.into_body();
+    let response = match flags.at {
+        Some(at) => Archive::new(kubeconfig).snapshot(at).await?,
+        None => {
+            let path = if flags.stale { format!("{SNAPSHOT}?resourceVersion=0") } else { SNAPSHOT.to_owned() };
+            let asked = client::send(kubeconfig, Method::GET, &path, Bytes::new());
+            let response = tokio::time::timeout(SILENCE, asked).await.with_context(silent)?;
+            response.with_context(|| format!("request to {}", kubeconfig.server))?
+        }
+    };
+    let mut body = response.into_body();
     while let Some(frame) = tokio::time::timeout(SILENCE, body.frame()).await.with_context(silent)? {
         if let Ok(data) = frame.context("the connection broke during the snapshot")?.into_data() {
             file.write_all(&data).context("writing the snapshot")?;

@@ -1,6 +1,6 @@
 //! `kontiki status`: the state of every replica, as reported by one of them.
 
-mod search;
+pub mod search;
 mod tolerance;
 
 use clap::Args;

@@ -41,6 +41,16 @@ pub fn write_diagnostic(text: Arguments<'_>) {
     let _ = io::stderr().write_all(lines(&text.to_string()).as_bytes());
 }
 
+/// Asks a question, and fails unless the answer is yes.
+pub fn confirm(question: &str) -> anyhow::Result<()> {
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    let is_yes = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+    anyhow::ensure!(is_yes, "not confirmed, so nothing was changed; --yes skips the question");
+    Ok(())
+}
+
 /// The first error that has made the output incomplete, such as a full disk.
 pub fn failure() -> Option<&'static io::Error> {
     FAILURE.get()

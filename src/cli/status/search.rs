@@ -70,6 +70,15 @@ pub async fn find(kubeconfig: &Kubeconfig) -> anyhow::Result<Found> {
     Ok(found)
 }
 
+/// The access to each replica that has objects and answers, except the server of the kubeconfig.
+pub async fn others(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<Kubeconfig>> {
+    let found = find(kubeconfig).await?;
+    let replicas = found.status.list_at(&["replicas"]).iter();
+    let urls = replicas.filter(|replica| replica.bool_at(&["witness"]) != Some(true));
+    let urls = urls.map(|replica| replica.text_at(&["clientURL"]));
+    Ok(urls.filter(|url| !["", &kubeconfig.server].contains(url)).filter_map(|url| at(kubeconfig, url)).collect())
+}
+
 async fn fetch(access: Kubeconfig) -> anyhow::Result<Found> {
     let status = ask(&access, Method::GET, STATUS, Bytes::new(), REQUEST_TIMEOUT).await?;
     Ok(Found { status, access })

@@ -64,6 +64,7 @@ const KIND_SPECIFIC: &[(&str, &str)] = &[
     ("src/audit", "audit events"),
     ("src/auth", "roles, bindings, and objects that kubelets may read"),
     ("src/cli/auth.rs", "the access review that explains a decision"),
+    ("src/cli/undo", "the order of kinds, and what their controllers do"),
     ("src/replica/bootstrap", "objects that every cluster has"),
     ("src/replica/loops", "objects that the server maintains"),
     ("src/resources/kinds", "operations on single kinds"),

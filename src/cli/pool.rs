@@ -1,0 +1,97 @@
+//! Concurrent requests of a command to the Kubernetes API, over connections that stay open.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use anyhow::Context;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http::{HeaderMap, Method, StatusCode};
+use kontiki_outgoing::credentials::client::{self, Connection, Failed};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+/// The number of requests in flight, and so of connections.
+const CONCURRENCY: usize = 32;
+/// Longer than the server's own limit, whose error says more.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
+
+pub struct Pool<'k> {
+    kubeconfig: &'k Kubeconfig,
+    idle: RefCell<Vec<Connection<'k>>>,
+}
+
+impl<'k> Pool<'k> {
+    pub fn new(kubeconfig: &'k Kubeconfig) -> Pool<'k> {
+        Pool { kubeconfig, idle: RefCell::default() }
+    }
+
+    /// `None` if the object or its resource doesn't exist.
+    pub async fn get(&self, path: &str) -> anyhow::Result<Option<Value>> {
+        match self.send(Method::GET, path, &[], None).await {
+            Err(error) if code(&error) == Some(StatusCode::NOT_FOUND) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    pub async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&'static str, &str)],
+        body: Option<&Value>,
+    ) -> anyhow::Result<Value> {
+        let mut all = HeaderMap::new();
+        let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        for (name, value) in [("content-type", content_type), ("user-agent", "kontiki")].iter().chain(headers) {
+            all.insert(*name, (*value).try_into()?);
+        }
+        let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
+        let exchange = async {
+            let mut connection = self.connection().await?;
+            let answer = async { client::body(connection.send(method, path, all, body).await?).await }.await;
+            // A new connection has new credentials.
+            if answer.as_ref().err().and_then(code) != Some(StatusCode::UNAUTHORIZED) {
+                self.idle.borrow_mut().push(connection);
+            }
+            serde_json::from_slice(&answer?).context("the response is not JSON")
+        };
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.context("no answer").flatten();
+        answer.map_err(|error| with_server(error, self.kubeconfig))
+    }
+
+    async fn connection(&self) -> anyhow::Result<Connection<'k>> {
+        let take = || self.idle.borrow_mut().pop();
+        while let Some(mut idle) = take() {
+            if idle.is_ready().await {
+                return Ok(idle);
+            }
+        }
+        Connection::open(self.kubeconfig).await
+    }
+}
+
+/// Runs requests concurrently, and returns their results in order.
+pub async fn all<T>(requests: impl IntoIterator<Item = impl Future<Output = T>>) -> Vec<T> {
+    let numbered = requests.into_iter().enumerate().map(async |(index, request)| (index, request.await));
+    let mut results: Vec<_> = stream::iter(numbered).buffer_unordered(CONCURRENCY).collect().await;
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// The status of the response. `None` if there was none.
+pub fn code(error: &anyhow::Error) -> Option<StatusCode> {
+    error.downcast_ref::<Failed>().map(|failed| failed.code)
+}
+
+/// Names the server that didn't answer. An error from the cluster needs no context.
+pub fn with_server(error: anyhow::Error, kubeconfig: &Kubeconfig) -> anyhow::Error {
+    if code(&error).is_some() { error } else { error.context(format!("request to {}", kubeconfig.server)) }
+}
+
+/// Escapes a segment of a path, or a value in a query.
+pub fn escape(text: &str) -> String {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
+    utf8_percent_encode(text, RESERVED).to_string()
+}

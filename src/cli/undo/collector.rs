@@ -1,0 +1,72 @@
+//! Makes the garbage collector of kube-controller-manager forget that owners were deleted.
+//!
+//! The collector assumes that a uid never returns. It remembers the last 500 owners that it has found absent, and deletes
+//! their dependents without asking the server again. Its queue may also still hold dependents from the deletion. No API
+//! clears either, so an undo gives it two leases whose owners never existed. When it has deleted the first, it has worked off
+//! its queue. When it has deleted the second, with 500 owners, these have displaced all others.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use http::Method;
+use kontiki_api::object::Fields;
+use kontiki_api::time::{self, Time};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::apply::patiently;
+use crate::cli::pool::Pool;
+
+/// Leases are not part of the history.
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+/// The size of `absentOwnerCache` in `pkg/controller/garbagecollector`.
+const REMEMBERED_OWNERS: usize = 500;
+/// A controller manager that has not renewed its lease for so long starts again with an empty memory, if at all.
+const MAX_LEASE_AGE_SECONDS: i64 = 60;
+/// How long a collector without a lease gets to show that it runs.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub async fn forget_absent_owners(pool: &Pool<'_>, timeout: Duration) -> anyhow::Result<()> {
+    let path = format!("{LEASES}/kube-controller-manager");
+    let lease = patiently(Instant::now() + timeout, async || pool.get(&path).await).await?;
+    let renewed = lease.and_then(|lease| time::parse(lease.text_at(&["spec", "renewTime"])).ok());
+    let is_elected = renewed.is_some_and(|time| Time::now().seconds - time.seconds < MAX_LEASE_AGE_SECONDS);
+    let runs = is_collected(pool, 1, if is_elected { timeout } else { PROBE_TIMEOUT }).await?;
+    if !runs && !is_elected {
+        eprintln!(
+            "warning: no garbage collector seems to run. If one does, restart it: it may delete dependents again"
+        );
+        return Ok(());
+    }
+    if runs {
+        eprintln!("waiting until the garbage collector has forgotten the deleted owners");
+    }
+    ensure!(runs && is_collected(pool, REMEMBERED_OWNERS, timeout).await?, "the garbage collector is busy or stopped");
+    Ok(())
+}
+
+/// Creates a lease with absent owners, and waits until it is gone.
+async fn is_collected(pool: &Pool<'_>, owners: usize, timeout: Duration) -> anyhow::Result<bool> {
+    let deadline = Instant::now() + timeout;
+    let api_version = "coordination.k8s.io/v1";
+    let owner = |_| {
+        let uid = uuid::Uuid::new_v4().to_string();
+        json!({ "apiVersion": api_version, "kind": "Lease", "name": uid, "uid": uid })
+    };
+    let owners: Vec<Value> = (0..owners).map(owner).collect();
+    let metadata = json!({ "generateName": "kontiki-undo-", "ownerReferences": owners });
+    let lease = json!({ "apiVersion": api_version, "kind": "Lease", "metadata": metadata });
+    let created = patiently(deadline, async || pool.send(Method::POST, LEASES, &[], Some(&lease)).await).await;
+    let path =
+        format!("{LEASES}/{}", created.context("a lease for the garbage collector")?.text_at(&["metadata", "name"]));
+    while patiently(deadline, async || pool.get(&path).await).await?.is_some() {
+        if Instant::now() >= deadline {
+            // If this fails, a collector has deleted the lease, or will.
+            let _ = pool.send(Method::DELETE, &path, &[], None).await;
+            return Ok(false);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(true)
+}
