@@ -10,6 +10,7 @@ mod auth;
 mod clients;
 mod cluster;
 mod harness;
+mod history;
 mod install;
 mod limits;
 mod server;

@@ -1,0 +1,182 @@
+//! What an undo meets: deletions in progress, taken addresses, lost volumes, webhooks, interruptions, many objects.
+
+use std::time::{Duration, Instant};
+
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use kontiki::credentials::client::{self, Connection};
+use kontiki::credentials::kubeconfig::Kubeconfig;
+
+use super::*;
+use crate::support::{Running, assert_has, benchmark, eventually, free_port, wait_until};
+
+fn object(kind: &str, name: &str, rest: &str) -> String {
+    format!("---\napiVersion: v1\nkind: {kind}\nmetadata: {{name: {name}, namespace: shop}}\n{rest}\n")
+}
+
+/// The action and the note for an object in the JSON output.
+fn fate(printed: &Value, name: &str) -> String {
+    let found = printed.list_at(&["objects"]).iter().find(|object| object["name"] == name);
+    found.map_or("absent".into(), |object| format!("{}: {}", object.text_at(&["action"]), object.text_at(&["note"])))
+}
+
+#[test]
+fn namespace_returns_into_a_changed_cluster() {
+    let cluster = &Cluster::start(1, &[]);
+    kubectl(cluster, "create namespace shop");
+    let service = "spec: {type: NodePort, clusterIP: 10.0.0.77, ports: [{port: 80, nodePort: 30077}]}";
+    let pod = "spec: {containers: [{name: c, image: i}]}";
+    let mut manifest = object("ServiceAccount", "default", "imagePullSecrets: [{name: registry}]");
+    manifest += &(object("Service", "web", service) + &object("Pod", "alone", pod) + &object("Pod", "done", pod));
+    manifest += &object("ResourceQuota", "quota", "spec: {hard: {secrets: 5}}");
+    for (name, policy) in [("kept", "Retain"), ("lost", "Delete")] {
+        let modes = "accessModes: [ReadWriteOnce]";
+        let volume =
+            format!("capacity: {{storage: 1}}, hostPath: {{path: /tmp/v}}, persistentVolumeReclaimPolicy: {policy}");
+        manifest += &object("PersistentVolume", &format!("{name}-volume"), &format!("spec: {{{modes}, {volume}}}"));
+        let claim = format!("spec: {{{modes}, resources: {{requests: {{storage: 1}}}}, volumeName: {name}-volume}}");
+        manifest += &object("PersistentVolumeClaim", name, &claim);
+    }
+    apply(cluster, &manifest);
+    kubectl(cluster, r#"patch pod done -n shop --subresource status -p '{"status":{"phase":"Succeeded"}}'"#);
+    let account = contents(cluster, "serviceaccounts -n shop");
+
+    kubectl(cluster, "delete namespace shop --wait=false");
+    assert_has(
+        &try_kontiki(cluster, "undo ns/shop --timeout 1ms").unwrap_err(),
+        &["waits for the finalizer kubernetes"],
+    );
+    let storage = "pvc/kept pvc/lost pv/kept-volume pv/lost-volume -n shop";
+    kubectl(cluster, &format!(r#"patch {storage} --type merge -p '{{"metadata":{{"finalizers":null}}}}'"#));
+    kubectl(cluster, &format!("delete {storage} sa/default svc/web pod/alone pod/done quota/quota"));
+    finalize(cluster, "shop");
+    apply(cluster, &object("Service", "thief", service).replace("shop", "default"));
+    // As somebody and a controller would.
+    kubectl(cluster, "create namespace shop");
+    kubectl(cluster, "create serviceaccount default -n shop");
+
+    let printed = parse(&kontiki(cluster, "undo ns/shop --yes -o json"));
+    for (name, expected) in [
+        ("shop", &["keep: it was created again"][..]),
+        ("default", &["create: it replaces"]),
+        ("web", &["create", "cluster IP 10.0.0.77 is taken", "node port 30077 is taken"]),
+        ("alone", &["create: it starts anew"]),
+        ("done", &["skip: it had finished"]),
+        ("quota", &["create"]),
+        ("kept-volume", &["create"]),
+        ("lost-volume", &["absent"]),
+        ("lost", &["create: the volume lost-volume was deleted with its contents"]),
+    ] {
+        assert_has(&fate(&printed, name), expected);
+    }
+    assert_eq!(contents(cluster, "serviceaccounts -n shop"), account);
+    assert_eq!(kubectl(cluster, "get pvc -n shop -o jsonpath={.items[*].spec.volumeName}"), "kept-volume");
+}
+
+#[test]
+fn interrupted_undo_of_a_definition_is_completed() {
+    let cluster = &Cluster::start(1, &[]);
+    kubectl(cluster, "create namespace shop");
+    apply(cluster, WIDGETS);
+    kubectl(cluster, "wait crd/widgets.example.com --for condition=Established");
+    apply(cluster, &object("Widget", "top", "spec: {level: low}").replace("v1", "example.com/v1"));
+    kubectl(cluster, r#"patch wd/top -n shop --subresource status --type merge -p '{"status":{"id":7}}'"#);
+    apply(cluster, &format!("apiVersion: v1\nkind: ConfigMap\n{}", owned_by(&get(cluster, "wd/top -n shop"), "leaf")));
+    let before = contents(cluster, "widgets,configmaps -n shop");
+    kubectl(cluster, "delete crd widgets.example.com");
+    delete_namespace(cluster, "shop", &["configmaps"]);
+    assert_has(&kontiki(cluster, "history wd/top -n shop"), &["ADDED", "DELETED"]);
+
+    // The undo can't end while this webhook is down.
+    let webhook = format!(
+        "apiVersion: admissionregistration.k8s.io/v1\nkind: ValidatingWebhookConfiguration\nmetadata: {{name: down}}\n\
+         webhooks: [{{name: down.example.com, sideEffects: None, admissionReviewVersions: [v1],\n  \
+         clientConfig: {{url: 'https://127.0.0.1:{}'}},\n  \
+         rules: [{{apiGroups: [example.com], apiVersions: [v1], resources: [widgets], operations: [CREATE]}}]}}]",
+        free_port()
+    );
+    apply(cluster, &webhook);
+    let line = "undo crd/widgets.example.com --keep-status --yes";
+    let leases = || kubectl(cluster, "get leases -n kube-system -o name");
+    let interrupted = Running(command(cluster, KONTIKI).args(words(line)).spawn().unwrap());
+    wait_until("the dependent", || try_kubectl(cluster, "get configmap/leaf -n shop").is_ok());
+    wait_until("the end of the search for a collector", || !leases().contains("kontiki-undo"));
+    drop(interrupted);
+    let failure = try_kontiki(cluster, &format!("{line} --timeout 1ms")).unwrap_err();
+    assert_has(&failure, &["failed calling webhook", "it lacks its owner top", "2 of the objects failed"]);
+    assert!(get(cluster, "configmap/leaf -n shop")["metadata"]["ownerReferences"].is_null());
+
+    kubectl(cluster, "delete validatingwebhookconfiguration down");
+    assert_has(&kontiki(cluster, line), &["Done: create 1, link 1, unchanged 1"]);
+    assert_eq!(contents(cluster, "widgets,configmaps -n shop"), before);
+    assert_eq!(get(cluster, "wd/top -n shop")["status"]["id"], 7);
+    assert_has(&kontiki(cluster, line), &["unchanged 3"]);
+    assert!(!leases().contains("kontiki-undo"));
+}
+
+/// Sends the requests over one connection, and returns the responses or the errors.
+#[tokio::main(flavor = "current_thread")]
+async fn send(cluster: &Cluster, restore: &'static str, requests: Vec<(Method, &str, Value)>) -> Vec<String> {
+    let kubeconfig = Kubeconfig::read(&cluster.kubeconfig).expect("a kubeconfig");
+    let mut connection = Connection::open(&kubeconfig).await.expect("a connection");
+    let headers = [("content-type", "application/json"), ("kontiki-restore", restore)].into_iter();
+    let headers = headers.filter(|(_, value)| !value.is_empty());
+    let headers: HeaderMap =
+        headers.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect();
+    let mut answers = Vec::new();
+    for (method, path, body) in requests {
+        assert!(connection.is_ready().await);
+        answers.push(match connection.send(method, path, headers.clone(), body.to_string().into()).await {
+            Ok(response) => String::from_utf8_lossy(&client::body(response).await.expect("a body")).into_owned(),
+            Err(error) => error.to_string(),
+        });
+    }
+    answers
+}
+
+#[test]
+fn header_keeps_the_uid_and_is_never_ignored() {
+    let cluster = &Cluster::start(1, &[]);
+    let (maps, jobs) = ("/api/v1/namespaces/default/configmaps", "/apis/batch/v1/namespaces/default/jobs");
+    let earlier =
+        |name| json!({"metadata": {"name": name, "uid": "earlier", "creationTimestamp": "2020-01-02T03:04:05Z"}});
+    let mut job = earlier("job");
+    job["spec"] =
+        json!({"template": {"spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}}});
+    job["status"] = json!({"succeeded": -1});
+    for (header, method, path, body, expected) in [
+        ("true", Method::POST, maps, earlier("kept"), r#""uid":"earlier""#),
+        ("true", Method::POST, maps, earlier("Invalid"), "is invalid"),
+        ("true", Method::POST, jobs, job, "status.succeeded: Invalid value"),
+        ("true", Method::POST, maps, json!({"metadata": {"name": "new"}}), "are required"),
+        ("yes", Method::POST, maps, earlier("other"), "must be true"),
+        ("true", Method::DELETE, maps, json!({}), "applies only to"),
+    ] {
+        assert_has(&send(cluster, header, vec![(method, path, body)])[0], &[expected]);
+    }
+    let ordinary = parse(&send(cluster, "", vec![(Method::POST, maps, earlier("ordinary"))])[0]);
+    assert_eq!(ordinary.text_at(&["metadata", "uid"]).len(), 36);
+}
+
+#[test]
+fn large_namespace_returns() {
+    let count = if benchmark::is_on() { 5000 } else { 300 };
+    let cluster = &Cluster::start(3, &[]);
+    kubectl(cluster, "create namespace shop");
+    std::thread::scope(|scope| {
+        for _ in 0..20 {
+            let object = json!({"metadata": {"generateName": "c-"}, "data": {"text": "x".repeat(1000)}});
+            let create = (Method::POST, "/api/v1/namespaces/shop/configmaps", object);
+            scope.spawn(move || send(cluster, "", vec![create; count / 20]));
+        }
+    });
+    let before = contents(cluster, "configmaps -n shop");
+    assert_eq!(before.len(), count);
+    delete_namespace(cluster, "shop", &["configmaps"]);
+    eventually(|| try_kubectl(cluster, "get namespace shop").err().ok_or("the namespace exists"));
+    let began = Instant::now();
+    let printed = kontiki(cluster, "undo namespace/shop --yes");
+    println!("{count} objects are back after {:?}", began.elapsed());
+    benchmark::limit("the undo", began.elapsed(), Duration::from_secs(10));
+    assert_has(&printed, &[&format!("({count} objects)"), &format!("Done: create {}", count + 1)]);
+    assert!(contents(cluster, "configmaps -n shop") == before);
+}
