@@ -156,7 +156,8 @@ impl Merged {
         if has_credentials && !config.is_secure() {
             config.warn(context.error("no credentials are sent to a server without https://"));
         }
-        config.options.namespace = context.text("namespace")?.filter(|name| !name.is_empty());
+        // Most users of a kubeconfig need no namespace, so one that is not a string is no error.
+        config.options.namespace = context.text("namespace").ok().flatten();
         context.finish(&["extensions"], &mut config.options.warnings);
         Ok(config)
     }
