@@ -36,7 +36,8 @@ impl Monitor {
         let others = replica.members().into_iter().filter(|info| info.id != replica.id());
         let others = others.filter_map(|info| Some((published.memory_limit(replica, info.id)?, info.member.name)));
         let (limit, member) = others.fold((own, replica.name().to_owned()), Ord::min);
-        quota.set_smallest(member, limit);
+        // One member with a mistaken limit must not stop a cluster that fits the smallest supported one.
+        quota.set_smallest(member, limit.max(MemoryLimit(MIN_LIMIT_BYTES)));
 
         let usage = quota.usage(&replica.store().view());
         METRICS.objects.set(usage.objects_bytes as i64);

@@ -14,9 +14,10 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::time::parse_duration;
 use kontiki_base::request::Query;
 use kontiki_limits::MemoryLimit;
+use kontiki_limits::sizing::MIN_LIMIT_BYTES;
 use kontiki_outgoing::credentials::join_token::{self, Token};
 use kontiki_outgoing::credentials::pki;
-use kontiki_raft::{BarrierError, Invitation, ManageError, Operation, Refusal};
+use kontiki_raft::{BarrierError, Invitation, ManageError, MemberInfo, Operation, Refusal};
 use kontiki_storage::{Outcome, level};
 use kontiki_store::internal;
 use kontiki_store::quota::{self, Pressure, Usage};
@@ -266,8 +267,10 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     let request = parse(&body)?;
     check_request(server, &request)?;
     let Request { name, peer_address: address, incarnation, memory_limit, .. } = request;
-    if let Some(limit) = memory_limit {
-        prepare_for(server, Usage::new(&view, name.clone(), MemoryLimit(limit))).await?;
+    // A join that will be refused must not cost the history.
+    let is_taken = |info: &MemberInfo| info.voter && (info.member.name == name || info.member.address == address);
+    if let Some(limit) = memory_limit.filter(|_| !server.context.replica.members().iter().any(is_taken)) {
+        prepare_for(server, Usage::new(&view, name.clone(), MemoryLimit(limit.max(MIN_LIMIT_BYTES)))).await?;
     }
     tracing::info!(name, address, ?token, "a replica is joining");
     manage(server, Operation::Add { name, address, incarnation }).await?;

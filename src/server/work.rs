@@ -30,8 +30,9 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
     let decodes = is_write || request.info.subresource == "scale";
     if decodes && let Some(memory) = takes_long(&request, width) {
         // The estimate reads the objects, which takes milliseconds if they are large.
-        let memory = compute::run(memory).await;
-        if let Err(error) = fits_alone(&request, memory) {
+        let (sent, stored) = compute::run(memory).await;
+        // An object that was stored must remain changeable, or its finalizers would stay forever.
+        if let Err(error) = fits_alone(&request, sent) {
             let response = respond::answer(&request, Err(error), &connection);
             return (request, response);
         }
@@ -46,7 +47,7 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
             drop(open);
             (request, response)
         };
-        return compute::request(&user, memory, Box::pin(work)).await;
+        return compute::request(&user, sent + stored, Box::pin(work)).await;
     }
     let answer = resources::run(&mut request).await;
     if !respond::takes_long(&request, &answer) {
@@ -76,14 +77,15 @@ fn fits_alone(request: &Request, bytes: usize) -> Result<(), ApiError> {
     )))
 }
 
-/// Whether a write takes long. Returns a function that estimates the memory for its objects when they are decoded.
-fn takes_long(request: &Request, width: u32) -> Option<impl FnOnce() -> usize + use<>> {
+/// Whether a write takes long. Returns a function that estimates the memory for its body and the stored object when
+/// they are decoded.
+fn takes_long(request: &Request, width: u32) -> Option<impl FnOnce() -> (usize, usize) + use<>> {
     let (resource, view) = (&request.resource, request.context.replica.store().view());
     let (media, body, named) = (media(request), request.body.clone(), named_object(request, &view));
     let is_large = body.len().max(named.len()) >= compute::LARGE;
-    let memory = move || decoded_size(media, &body) + decoded_size(Media::Json, &named);
+    let memory = move || (decoded_size(media, &body), decoded_size(Media::Json, &named));
     let takes_long = is_large
-        || memory() >= compute::LARGE_DECODED
+        || matches!(memory(), (sent, stored) if sent + stored >= compute::LARGE_DECODED)
         || width > 1
         || reads_others(&view, resource, &request.info)
         || is_json_patch(request)

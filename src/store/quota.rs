@@ -11,7 +11,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_base::metrics::{counter, gauge};
 use kontiki_limits::MemoryLimit;
 use kontiki_raft::{ProposeError, Replica};
-use kontiki_storage::{Revision, Transaction, View, Write};
+use kontiki_storage::{Revision, Transaction, View, Write, level};
 use parking_lot::RwLock;
 use prometheus::{IntCounter, IntGauge};
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,8 @@ const RESERVE_PERCENT: u64 = 125;
 const SMALL_WRITE_BYTES: usize = 8 << 10;
 const REASON: &str = "InsufficientStorage";
 const LEASES: &str = "leases.coordination.k8s.io";
+const JOBS: &str = "jobs.batch";
+const DELETED: &[u8] = br#""deletionTimestamp":""#;
 /// Tables in which the reserve allows creates. Without them, controllers get no leader and nodes no certificate.
 const ESSENTIAL_TABLES: [&str; 2] = [LEASES, "certificatesigningrequests.certificates.k8s.io"];
 
@@ -111,7 +113,10 @@ impl Quota {
     /// Refuses a transaction for which there is no memory.
     pub fn check(&self, view: &View, transaction: &Transaction) -> Result<()> {
         let (used, budget) = (objects_bytes(view), self.limit().objects());
-        if used < budget || passes_when_full(view, transaction, 100 * used / budget < RESERVE_PERCENT) {
+        // During an upgrade, the operator has only just seen the first warning, and can still go back.
+        let is_upgrading = || self.replica.store().level() < level::WITNESSES;
+        if used < budget || is_upgrading() || passes_when_full(view, transaction, 100 * used / budget < RESERVE_PERCENT)
+        {
             return Ok(());
         }
         Err(ApiError::new(507, REASON, self.usage(view).to_string()))
@@ -186,6 +191,9 @@ fn passes_when_full(view: &View, transaction: &Transaction, has_reserve: bool) -
         let Some(old) = view.get(key.as_str()) else {
             return has_reserve && is_small && ESSENTIAL_TABLES.contains(&key.table());
         };
+        // Kubelets and controllers grow a status before they finish a deletion.
+        let is_ending = || key.table() == JOBS || old.value.windows(DELETED.len()).any(|part| part == DELETED);
+        let has_reserve = has_reserve || is_ending();
         // The new value lacks its revision yet.
         let old = old.value.len().saturating_sub(old.revision_span.map_or(0, |(_, digits)| digits as usize));
         value.len() <= old + if has_reserve { SMALL_WRITE_BYTES } else { 0 } || is_small && key.table() == LEASES
@@ -256,7 +264,14 @@ mod tests {
         let store = Store::open(dir.path(), Options::default()).unwrap();
         let of = |writes| Transaction { conditions: Vec::new(), writes };
         let lease = |name| format!("{LEASES}/a/{name}");
-        let command = Command::Transact(of(vec![put("pods/a/old", 100), put(&lease("old"), 100)]));
+        let ending =
+            Write::Put { key: "pods/a/ending".into(), value: DELETED.into(), revision_at: None, expires_at: None };
+        let command = Command::Transact(of(vec![
+            put("pods/a/old", 100),
+            put(&lease("old"), 100),
+            put("jobs.batch/a/j", 1),
+            ending,
+        ]));
         let proposal = Proposal { client: 0, sequence: 0, acknowledged: 0, command };
         store.apply(LogPosition { index: 1, term: 1, node: 1 }, [&proposal]).unwrap();
         for (write, with_reserve, without) in [
@@ -265,6 +280,9 @@ mod tests {
             (put("pods/a/old", 101), true, false),
             (put("pods/a/old", 101 + SMALL_WRITE_BYTES), false, false),
             (put("pods/a/new", 1), false, false),
+            (put("pods/a/ending", 1000), true, true),
+            (put("pods/a/ending", 2 * SMALL_WRITE_BYTES), false, false),
+            (put("jobs.batch/a/j", 1000), true, true),
             (put(&lease("old"), 200), true, true),
             (put(&lease("old"), 2 * SMALL_WRITE_BYTES), false, false),
             (put(&lease("new"), 100), true, false),
