@@ -9,7 +9,7 @@ use http::{Method, Response};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_outgoing::credentials::join_token::Token;
 use kontiki_outgoing::credentials::pki::witness::{self, PublicKey};
-use kontiki_raft::{Invitation, Operation};
+use kontiki_raft::{Invitation, Operation, Refusal};
 use kontiki_storage::level::WITNESSES;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -88,6 +88,9 @@ async fn add(server: &Server, token: &Token, request: WitnessRequest) -> Result<
     check_request(server, &request.member)?;
     let Request { name, peer_address: address, incarnation, .. } = request.member;
     refuse_replica(server, &name)?;
+    if server.context.replica.members().iter().any(|info| info.member.name == name && info.voter) {
+        return Err(ApiError::new(409, "Conflict", Refusal::NameTaken(name).to_string()));
+    }
     let key = PublicKey::from_pem(&request.public_key).map_err(ApiError::bad_request)?;
     // First, so that a failure leaves no member behind.
     let signed = witness::certify(&server.shared_pki, &name, &key);
