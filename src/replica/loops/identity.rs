@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::{Duration, Instant};
 
-use super::{WRITE_TIMEOUT, endpoints};
+use super::{TICK, WRITE_TIMEOUT, endpoints};
 use crate::server::Server;
 use crate::server::config::hostname;
 
@@ -119,13 +119,15 @@ pub async fn keep(server: Arc<Server>, identity: Arc<Identity>) {
     loop {
         let renewed = identity.renew(&server, delay).await;
         delay = if renewed.is_ok() { RENEWAL_DELAY } else { Duration::ZERO };
+        // The lease would expire during a second interval.
+        let pause = if renewed.is_ok() { RENEWAL_INTERVAL } else { TICK };
         // The loss of the quorum is logged elsewhere.
         if let Err(error) = renewed
             && server.context.replica.has_quorum()
         {
             tracing::warn!(%error, "failed to renew the lease of this replica");
         }
-        tokio::time::sleep(RENEWAL_INTERVAL).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
