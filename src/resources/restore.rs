@@ -65,10 +65,13 @@ impl Kept {
         }
         let metadata = ["uid", "creationTimestamp", "generation"];
         let has_status = request.resource.subresource("status").is_some();
-        Ok(Some(Kept {
-            metadata: metadata.map(|field| (field, sent.at(&["metadata", field]).cloned())),
-            status: sent.at(&["status"]).filter(|status| has_status && has_content(status)).cloned(),
-        }))
+        let status = sent.at(&["status"]).filter(|status| has_status && has_content(status)).cloned();
+        // The status of some other kinds, such as a signed certificate, has checks of its own.
+        if status.is_some() && request.resource.custom().is_none() && &*request.resource.group != "batch" {
+            let why = "with the header Kontiki-Restore, only a job, a cron job or a custom object can have a status";
+            return Err(ApiError::bad_request(why));
+        }
+        Ok(Some(Kept { metadata: metadata.map(|field| (field, sent.at(&["metadata", field]).cloned())), status }))
     }
 
     pub fn set_metadata(&self, object: &mut Value) {
@@ -100,6 +103,6 @@ impl Kept {
 fn has_content(value: &Value) -> bool {
     match value {
         Value::Object(fields) => fields.values().any(has_content),
-        value => !value.is_null() && *value != 0 && *value != "",
+        value => !value.is_null() && *value != 0 && *value != false && *value != "",
     }
 }

@@ -128,6 +128,12 @@ async fn write(pool: &Pool<'_>, step: &mut Step, deadline: Instant) -> anyhow::R
 }
 
 async fn create(pool: &Pool<'_>, step: &mut Step, deadline: Instant) -> anyhow::Result<()> {
+    if let Some((claim, wanted)) = rules::needed_claim(&step.id, &step.object)
+        && pool.get(&rules::path(&claim, "v1")).await?.is_none_or(|live| uid(&live) != wanted)
+    {
+        step.decide(Action::Skip, format!("{claim} is not back, so the volume would be deleted with its contents"));
+        return Ok(());
+    }
     let collection = rules::collection(&step.id, step.object.text_at(&["apiVersion"]));
     loop {
         let error = match pool.send(Method::POST, &collection, RESTORE, Some(&step.object)).await {

@@ -27,7 +27,7 @@ use super::terminal::confirm;
 use super::{duration, moment, table};
 use plan::{Action, Step};
 
-/// More objects with the same action, resource and note share a row of the plan.
+/// More objects with the same action, resource and note share a row of the plan, unless something is lost with them.
 const MAX_SIMILAR_ROWS: usize = 10;
 
 #[derive(Args)]
@@ -113,7 +113,8 @@ async fn undo(flags: &UndoFlags) -> anyhow::Result<()> {
     }
     flags.output.print(&text, &json!({ "at": at.to_micro_string(), "dryRun": flags.dry_run, "objects": steps }));
     let failed = steps.iter().filter(|step| step.action == Action::Failed).count();
-    ensure!(failed == 0, "{failed} of the objects failed; remove the cause and repeat the command");
+    let at = at.to_micro_string();
+    ensure!(failed == 0, "{failed} of the objects failed; remove the cause and repeat the command with --at {at}");
     Ok(())
 }
 
@@ -124,7 +125,11 @@ fn rows<'s>(steps: impl IntoIterator<Item = &'s Step>) -> String {
     }
     let rows = similar.into_iter().flat_map(|((action, resource, namespace, note), names)| {
         let names = match names.len() {
-            count if count > MAX_SIMILAR_ROWS => vec![format!("({count} objects)")],
+            count
+                if count > MAX_SIMILAR_ROWS && !matches!(action, Action::Overwrite | Action::Skip | Action::Failed) =>
+            {
+                vec![format!("({count} objects)")]
+            }
             _ => names.into_iter().map(str::to_owned).collect(),
         };
         let namespace = if namespace.is_empty() { "-" } else { namespace };

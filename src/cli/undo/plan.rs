@@ -229,6 +229,9 @@ fn follow_definitions(steps: &mut [Step], flags: &UndoFlags) {
 }
 
 fn compare(step: &mut Step, flags: &UndoFlags) {
+    if let Some(live) = step.live.clone().filter(|_| step.survives()) {
+        rules::keep_assigned(&step.id, &mut step.object, &live);
+    }
     let (action, note) = match &step.live {
         None if step.reason == Reason::Needed => (Action::Create, "other objects need it".into()),
         None => (Action::Create, String::new()),
@@ -254,7 +257,12 @@ fn follow_volumes(steps: &mut [Step]) {
     for index in 0..steps.len() {
         let claim = &steps[index];
         let Some(id) = rules::volume(&claim.id, &claim.object) else { continue };
-        let Some(&at) = volumes.get(&id).filter(|_| claim.action == Action::Create) else { continue };
+        let Some(&at) = volumes.get(&id) else { continue };
+        if claim.action != Action::Create {
+            // An interrupted undo may have created only the claim.
+            wanted.extend((claim.survives() && !rules::deletes_data(&steps[at].object)).then_some(at));
+            continue;
+        }
         let (volume, name) = (&steps[at], &id.name);
         let holder = volume.live.as_ref().map_or("", |live| live.text_at(&["spec", "claimRef", "uid"]));
         let (is_lost, note) = match &volume.live {
@@ -365,7 +373,7 @@ fn follow_owners(steps: &mut [Step], mut known: HashMap<String, Owner>) {
         let waits = kept.iter().any(|owner| state(owner) == Owner::Returns);
         let is_orphan = step.survives() && step.live.as_ref().is_some_and(|live| owners(live).is_empty());
         if matches!(step.action, Action::Unchanged | Action::Keep) && !kept.is_empty() && (waits || is_orphan) {
-            step.decide(Action::Link, "");
+            step.action = Action::Link;
         }
         step.object.take_at(OWNERS);
         match step.action {

@@ -162,6 +162,24 @@ pub fn prepare_create(id: &Id, object: &mut Value) -> &'static str {
     }
 }
 
+/// Copies the fields that no update can change. They differ if an earlier undo could not keep them.
+pub fn keep_assigned(id: &Id, object: &mut Value, live: &Value) {
+    let fields: &[&str] = match id.resource.as_str() {
+        "services" => &["clusterIP", "clusterIPs"],
+        "persistentvolumeclaims" => &["volumeName"],
+        "pods" => &["nodeName"],
+        _ => &[],
+    };
+    fields.iter().for_each(|field| object.put(&["spec", field], live.at(&["spec", field]).cloned()));
+}
+
+/// The claim without which this volume would be deleted with its contents, and the claim's uid.
+pub fn needed_claim<'v>(id: &Id, volume: &'v Value) -> Option<(Id, &'v str)> {
+    let part = |name| volume.text_at(&["spec", "claimRef", name]);
+    let claim = || (Id::new("persistentvolumeclaims", part("namespace"), part("name")), part("uid"));
+    (id.resource == VOLUMES && deletes_data(volume) && !part("uid").is_empty()).then(claim)
+}
+
 pub fn deletes_data(volume: &Value) -> bool {
     volume["spec"]["persistentVolumeReclaimPolicy"] != "Retain"
 }

@@ -70,6 +70,24 @@ fn namespace_returns_into_a_changed_cluster() {
     }
     assert_eq!(contents(cluster, "serviceaccounts -n shop"), account);
     assert_eq!(kubectl(cluster, "get pvc -n shop -o jsonpath={.items[*].spec.volumeName}"), "kept-volume");
+
+    // As if the undo had been interrupted between the claim and its volume.
+    kubectl(cluster, r#"patch pv/kept-volume --type merge -p '{"metadata":{"finalizers":null}}'"#);
+    kubectl(cluster, "delete pv/kept-volume");
+    let again = parse(&kontiki(cluster, &format!("undo ns/shop --yes -o json --at {}", printed.text_at(&["at"]))));
+    assert_has(&fate(&again, "kept-volume"), &["create"]);
+}
+
+#[test]
+fn volume_does_not_return_to_be_reclaimed() {
+    let cluster = &Cluster::start(1, &[]);
+    let spec = "accessModes: [ReadWriteOnce], capacity: {storage: 1}, hostPath: {path: /tmp/v}, \
+                persistentVolumeReclaimPolicy: Delete, claimRef: {namespace: default, name: gone, uid: earlier}";
+    apply(cluster, &object("PersistentVolume", "data", &format!("spec: {{{spec}}}")));
+    kubectl(cluster, r#"patch pv/data --type merge -p '{"metadata":{"finalizers":null}}'"#);
+    kubectl(cluster, "delete pv/data");
+    assert_has(&fate(&parse(&kontiki(cluster, "undo pv/data --yes -o json")), "data"), &["skip", "is not back"]);
+    assert!(try_kubectl(cluster, "get pv/data").is_err());
 }
 
 #[test]
@@ -143,11 +161,14 @@ fn header_keeps_the_uid_and_is_never_ignored() {
     job["spec"] =
         json!({"template": {"spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}}});
     job["status"] = json!({"succeeded": -1});
+    let mut namespace = earlier("ending");
+    namespace["status"] = json!({"phase": "Terminating"});
     for (header, method, path, body, expected) in [
         ("true", Method::POST, maps, earlier("kept"), r#""uid":"earlier""#),
         ("true", Method::POST, maps, earlier("Invalid"), "is invalid"),
         ("true", Method::POST, jobs, job, "status.succeeded: Invalid value"),
         ("true", Method::POST, maps, json!({"metadata": {"name": "new"}}), "are required"),
+        ("true", Method::POST, "/api/v1/namespaces", namespace, "can have a status"),
         ("yes", Method::POST, maps, earlier("other"), "must be true"),
         ("true", Method::DELETE, maps, json!({}), "applies only to"),
     ] {
