@@ -81,6 +81,12 @@ fn open_members(archive: &Path) {
         let history = &fixture.contents["history"];
         let events = history["events"].as_array().unwrap();
         assert_eq!(client.watch(history["path"].as_str().unwrap(), events.len()), *events);
+        if fixture.contents["featureLevel"].as_u64() >= Some(3) {
+            let archived =
+                client.get("/kontiki/history?resource=configmaps&namespace=fixture&name=deleted&objects=true");
+            let values = archived["changes"].as_array().unwrap().iter().map(|change| &change["before"]["data"]["a"]);
+            assert_eq!(values.collect::<Vec<_>>(), [&Value::Null, &json!("1"), &json!("2")]);
+        }
         assert_token_is_valid(&fixture, &client);
     }
     let [first, last] = [&members[0], &members[members.len() - 1]].map(|member| fixture.old_admin(member));
