@@ -75,6 +75,8 @@ fn contents(cluster: &Cluster, what: &str) -> BTreeMap<String, Value> {
         object.take_at(&["metadata", "resourceVersion"]);
         if let Some(Value::Array(managers)) = object.at_mut(&["metadata", "managedFields"]) {
             managers.retain(|entry| entry["subresource"] != "status");
+            // A controller may adopt a dependent before the undo links it.
+            managers.iter_mut().for_each(|entry| drop(entry.take_at(&["time"])));
         }
         (format!("{}/{}", object.text_at(&["kind"]), object.text_at(&["metadata", "name"])), object)
     };
