@@ -28,6 +28,9 @@ const LIMITS: &[(&str, f64, f64)] = &[
 /// The difference between two runs leaves out what a scenario needs to begin and end. A run before them fills the caches.
 const OPERATIONS: [usize; 3] = [50, 100, 600];
 
+const QUIET: std::time::Duration = std::time::Duration::from_secs(2);
+const MAX_QUIET_ALLOCATIONS: usize = 5000;
+
 /// The calls of `write` and its relatives. The counter of the process would include the client, once it has ended.
 fn writes() -> usize {
     let threads = std::fs::read_dir("/proc/self/task").expect("procfs");
@@ -64,6 +67,14 @@ fn requests_need_no_more_allocations_and_writes_than_before() {
     while !status.output().expect("kontiki").status.success() {
         assert!(!replica.is_finished(), "the replica has ended");
         std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    // Background tasks finish the start in the next seconds.
+    loop {
+        let before = ALLOCATOR.stats().allocations;
+        std::thread::sleep(QUIET);
+        if ALLOCATOR.stats().allocations - before <= MAX_QUIET_ALLOCATIONS {
+            break;
+        }
     }
 
     let mut exceeded = Vec::new();
