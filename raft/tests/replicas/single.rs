@@ -20,9 +20,22 @@ fn put(key: &str, value: &str) -> Transaction {
     Transaction { conditions: vec![], writes: vec![write] }
 }
 
+/// Waits for the databases. The tasks of a replica that was shut down in this process may hold them for another moment.
+async fn open(config: Config) -> Result<Replica, StartError> {
+    let end = soon();
+    loop {
+        match Replica::start(config.clone()).await {
+            Err(error) if error.to_string().contains("lock hold by current process") && Instant::now() < end => {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            started => return started,
+        }
+    }
+}
+
 /// Starts a replica. Revision 1 is that of the feature level.
 async fn start(dir: &Path) -> Replica {
-    let replica = Replica::start(Config::new("n1", dir)).await.unwrap();
+    let replica = open(Config::new("n1", dir)).await.unwrap();
     until("the feature level is raised", || replica.status().feature_level == LEVEL).await;
     replica
 }
@@ -90,7 +103,7 @@ async fn restart_after_purge_restores_everything() {
     let dir = tempfile::tempdir().unwrap();
     let limits = Limits { checkpoint_entries: 50, trailing_entries: 20, ..Limits::default() };
     let config = Config { limits, ..Config::new("n1", dir.path()) };
-    let replica = Replica::start(config.clone()).await.unwrap();
+    let replica = open(config.clone()).await.unwrap();
     let registry = prometheus::Registry::new();
     replica.register_metrics(&registry).unwrap();
     let purged = || {
@@ -107,7 +120,7 @@ async fn restart_after_purge_restores_everything() {
     let hash = replica.store().state_hash();
     replica.shutdown().await;
     drop(replica);
-    let replica = Replica::start(config).await.unwrap();
+    let replica = open(config).await.unwrap();
     replica.read_barrier(soon()).await.unwrap();
     assert_eq!(replica.store().state_hash(), hash);
     replica.shutdown().await;
@@ -120,9 +133,9 @@ async fn data_directory_belongs_to_one_replica() {
     replica.read_barrier(soon()).await.unwrap();
     replica.shutdown().await;
     drop(replica);
-    let other = Replica::start(Config::new("n2", dir.path())).await;
+    let other = open(Config::new("n2", dir.path())).await;
     assert!(matches!(other, Err(StartError::Foreign { .. })));
     std::fs::remove_dir_all(dir.path().join("log")).unwrap();
-    let halved = Replica::start(Config::new("n1", dir.path())).await;
+    let halved = open(Config::new("n1", dir.path())).await;
     assert!(matches!(halved, Err(StartError::Foreign { .. })));
 }
