@@ -175,7 +175,12 @@ impl Manager {
             return;
         }
         // If this fails, the member gets the log. The change of the membership reports a Raft that has stopped.
-        if raft.trigger().snapshot().await.is_ok()
+        if raft.trigger().snapshot().await.is_err() {
+            return;
+        }
+        // Raft also knows of snapshots that were only sent to a peer, so its word doesn't make the state durable.
+        log.wait_for_checkpoint(Some(0)).await;
+        if log.checkpoint() >= Some(1)
             && raft.wait(Some(FLUSH_TIMEOUT)).metrics(|metrics| metrics.snapshot.is_some(), "flush").await.is_ok()
         {
             let _ = raft.trigger().purge_log(1).await;
