@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::objects::Kind;
-use super::wire::{Events, Format};
+use super::wire::{self, Events, Format};
 use super::{Length, Report, Size, Target};
 use crate::client::Client;
 
@@ -23,12 +23,20 @@ const STAMP: &str = "sent-at-";
 /// The least number of events between two looks at the clock, if the scenario ends after a time.
 const WAVE_EVENTS: usize = 16;
 const CONCURRENT_HANDSHAKES: usize = 32;
+/// How often a watch may end without an event in between.
+const MAX_EMPTY_WATCHES: u32 = 3;
 
+/// Like a reflector, it continues after its last event if the server ends the watch. kube-apiserver does so with slow clients.
 struct Watcher {
+    client: Client,
+    /// Ends with the name of the parameter for the revision.
+    path: Arc<str>,
+    format: Format,
+    revision: u64,
     body: Incoming,
     events: Events,
     delays: Vec<Duration>,
-    _client: Client,
+    resumptions: usize,
 }
 
 pub async fn measure(
@@ -42,9 +50,10 @@ pub async fn measure(
     let base: Arc<str> = kind.collection(namespace).into();
     let writers = target.connect(size.clients).await?;
     let list = target.client(0).get(&format!("{base}?limit=1")).await?.ok()?.json()?;
-    let revision = list["metadata"]["resourceVersion"].as_str().context("the list has no resourceVersion")?;
-    let path = format!("{base}?watch=true&resourceVersion={revision}&labelSelector=watch%3Dload");
-    let opened = stream::iter(0..size.watchers).map(|number| Watcher::open(target.client(number), &path, format));
+    let revision = list["metadata"]["resourceVersion"].as_str().context("the list has no resourceVersion")?.parse()?;
+    let path: Arc<str> = format!("{base}?watch=true&labelSelector=watch%3Dload&resourceVersion=").into();
+    let open = |number| Watcher::open(target.client(number), path.clone(), format, revision);
+    let opened = stream::iter(0..size.watchers).map(open);
     let mut watchers: Vec<Watcher> = opened.buffer_unordered(CONCURRENT_HANDSHAKES).try_collect().await?;
     let (events, time) = match length {
         Length::Operations(count) => ((count / size.watchers.max(1)).clamp(20, 400), Duration::ZERO),
@@ -71,24 +80,39 @@ pub async fn measure(
         }
     }
     let (elapsed, used) = (began.elapsed(), before.zip(target.usage()?));
+    if let resumptions @ 1.. = watchers.iter().map(|watcher| watcher.resumptions).sum::<usize>() {
+        eprintln!("the server ended {resumptions} watches, which were resumed");
+    }
     let times = watchers.into_iter().flat_map(|watcher| watcher.delays).collect();
     Ok(Report { times, elapsed, used, ..Report::default() })
 }
 
 impl Watcher {
-    async fn open(client: Client, path: &str, format: Format) -> anyhow::Result<Watcher> {
-        let response = client.open(Method::GET, path, format.media(), Bytes::new()).await?;
-        ensure!(response.status().is_success(), "watch: {}", response.status());
-        Ok(Watcher { body: response.into_body(), events: Events::new(format), delays: Vec::new(), _client: client })
+    async fn open(client: Client, path: Arc<str>, format: Format, revision: u64) -> anyhow::Result<Watcher> {
+        let (body, events) = (watch(&client, &path, format, revision).await?, Events::new(format));
+        Ok(Watcher { client, path, format, revision, body, events, delays: Vec::new(), resumptions: 0 })
     }
 
     async fn read(mut self, count: usize, epoch: Instant) -> anyhow::Result<Watcher> {
-        let total = self.delays.len() + count;
+        let (total, mut empty) = (self.delays.len() + count, 0);
         while self.delays.len() < total {
-            let Ok(data) = self.body.frame().await.context("the watch ended early")??.into_data() else { continue };
-            let now = epoch.elapsed();
+            let Some(frame) = self.body.frame().await else {
+                ensure!(empty < MAX_EMPTY_WATCHES, "the server ends each watch before its first event");
+                self.body = watch(&self.client, &self.path, self.format, self.revision).await?;
+                (self.events, self.resumptions, empty) = (Events::new(self.format), self.resumptions + 1, empty + 1);
+                continue;
+            };
+            let (Ok(data), now) = (frame?.into_data(), epoch.elapsed()) else { continue };
             self.events.read(&data, |event| {
-                self.delays.push(now.saturating_sub(stamp(event).context("unexpected event")?));
+                let sent = number_after(event, STAMP).context("unexpected event")?;
+                self.delays.push(now.saturating_sub(Duration::from_micros(sent)));
+                let revision = match self.format {
+                    Format::Protobuf => wire::event(event).and_then(|(_, object)| object.revision()),
+                    _ => number_after(event, "\"resourceVersion\":\""),
+                };
+                let revision = revision.context("an event has no resourceVersion")?;
+                ensure!(revision > self.revision, "the event of revision {revision} is repeated or out of order");
+                (self.revision, empty) = (revision, 0);
                 Ok(())
             })?;
         }
@@ -96,8 +120,14 @@ impl Watcher {
     }
 }
 
-fn stamp(event: &[u8]) -> Option<Duration> {
-    let start = event.windows(STAMP.len()).position(|window| window == STAMP.as_bytes())? + STAMP.len();
-    let digits = event[start..].split(|byte| *byte == b'.').next()?;
-    str::from_utf8(digits).ok()?.parse().ok().map(Duration::from_micros)
+async fn watch(client: &Client, path: &str, format: Format, revision: u64) -> anyhow::Result<Incoming> {
+    let response = client.open(Method::GET, &format!("{path}{revision}"), format.media(), Bytes::new()).await?;
+    ensure!(response.status().is_success(), "watch: {}", response.status());
+    Ok(response.into_body())
+}
+
+fn number_after(event: &[u8], marker: &str) -> Option<u64> {
+    let start = event.windows(marker.len()).position(|window| window == marker.as_bytes())? + marker.len();
+    let digits = event[start..].split(|byte| !byte.is_ascii_digit()).next()?;
+    str::from_utf8(digits).ok()?.parse().ok()
 }

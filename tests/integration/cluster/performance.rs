@@ -1,5 +1,6 @@
 //! The commands of docs/performance.md and docs/flash.md, at a tiny size. `tests/nightly` runs the comparison with kube-apiserver.
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
@@ -52,6 +53,21 @@ fn baseline_is_another_column() {
     let text = compare("baseline", TINY_ROUNDS);
     assert_has(&text, &["| work | Kontiki | baseline | ratio |", "| create pod (4 KB) |", "| update lease |"]);
     assert_eq!(cells(&text), [5; 2], "{text}");
+}
+
+#[test]
+fn watches_that_the_server_ends_are_resumed() {
+    let dir = tempfile::tempdir().unwrap();
+    let impatient = dir.path().join("kontiki");
+    let script =
+        format!("#!/bin/sh\n[ \"$1\" != serve ] || set -- \"$@\" --min-request-timeout=1\nexec {KONTIKI} \"$@\"\n");
+    fs::write(&impatient, script).unwrap();
+    fs::set_permissions(&impatient, fs::metadata(KONTIKI).unwrap().permissions()).unwrap();
+    let flags = "--scenario watch,watch-protobuf --rounds 1 --round-time 3000 --clients 2 --watchers 3";
+    let output =
+        documented("operations", &format!("{flags} --binary {}", impatient.display()), dir.path()).output().unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && log.matches("which were resumed").count() == 2, "{log}");
 }
 
 #[test]
