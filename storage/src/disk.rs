@@ -804,6 +804,11 @@ fn family_options(resources: &Resources) -> rocksdb::Options {
     // Small files and levels, so that compactions need little extra space and soon free deleted data.
     options.set_target_file_size_base(16 << 20);
     options.set_max_bytes_for_level_base(64 << 20);
+    // Each compaction of level 0 rewrites the next level, which is many times as large as a flush. More files slow only
+    // reads by key, and there are none. Level 0 is also compacted when it has the size of that level.
+    options.set_level_zero_file_num_compaction_trigger(16);
+    options.set_level_zero_slowdown_writes_trigger(32);
+    options.set_level_zero_stop_writes_trigger(48);
     options
 }
 
