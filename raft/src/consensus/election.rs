@@ -43,7 +43,8 @@ pub(crate) struct Elections {
     /// The only voter waits until then. It may be an old image or a restored backup, and the living cluster calls it
     /// before.
     listens_until: Instant,
-    /// Counts the requests for pre-votes with an older log than this replica's. Their senders will agree.
+    /// Counts the requests for pre-votes whose senders will agree instead of campaigning: those with an older log than
+    /// this replica's, and a witness with the same.
     invitations: Arc<watch::Sender<u64>>,
 }
 
@@ -219,7 +220,7 @@ impl Elections {
         let (vote, last) = (self.route.log.vote().unwrap_or(Vote::new(0, 0)), self.route.log.last());
         #[cfg(test)]
         let last = last.filter(|_| !self.ignores_its_log());
-        if request.last_log_id < last {
+        if request.last_log_id < last || request.last_log_id == last && is_witness(request.vote.leader_id.node_id) {
             self.invitations.send_if_modified(|count| {
                 *count += 1;
                 true

@@ -106,6 +106,19 @@ fn loss_of_any_member_interrupts_writes_briefly() {
     }
 }
 
+/// The replica asks for its pre-vote first, and must not wait a heartbeat before it asks again.
+#[test]
+fn witness_that_notices_a_crash_late_delays_the_election_only_as_long() {
+    check(play(plan, None, |cluster| {
+        let leader = cluster.leader();
+        let writer = cluster.repeat(1 - leader, Request::Write);
+        cluster.pass(100)?;
+        cluster.pause(WITNESS, cluster.network.now() + 15);
+        kill(cluster, leader);
+        cluster.expect_gaps(&writer, 400, 80)
+    }));
+}
+
 #[test]
 fn commits_do_not_wait_for_the_witness() {
     check(play(plan, None, |cluster| {
