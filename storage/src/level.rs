@@ -13,6 +13,8 @@ pub const DISTINCT_REVISIONS: u32 = 2;
 pub const WITNESSES: u32 = 3;
 /// A transaction may have its time and user.
 pub const ORIGINS: u32 = 3;
+/// A witness gets a tag with each entry that is not encrypted, and replicas demand it back.
+pub const TAGGED_ENTRIES: u32 = 4;
 
 /// The level in the record with [`KEY`].
 pub(crate) fn of(record: Option<&Record>) -> u32 {

@@ -622,7 +622,7 @@ mod tests {
         let mut log = Log::open(dir.path(), READ_ONLY_MEMORY, Encryption::default(), Metrics::new().unwrap()).unwrap();
         let entries = |indexes: std::ops::Range<u64>, term| {
             let log_id = move |index| LogId { leader_id: LeaderId { term, node_id: 7 }, index };
-            indexes.map(move |index| Entry { log_id: log_id(index), payload: Payload::Blank })
+            indexes.map(move |index| Entry::new(log_id(index), Payload::Blank))
         };
         log.append(entries(0..KEPT, 0), IOFlushed::noop()).await.unwrap();
         let (reader, stop) = (log.clone(), Arc::new(std::sync::atomic::AtomicBool::new(false)));
@@ -675,9 +675,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = Log::open(dir.path(), READ_ONLY_MEMORY, Encryption::default(), Metrics::new().unwrap()).unwrap();
         let id = |index| LogId { leader_id: LeaderId { term: 1, node_id: 7 }, index };
-        let entries = |indexes: std::ops::Range<u64>| {
-            indexes.map(move |index| Entry { log_id: id(index), payload: Payload::Blank })
-        };
+        let entries = |indexes: std::ops::Range<u64>| indexes.map(move |index| Entry::new(id(index), Payload::Blank));
         log.append(entries(0..1000), IOFlushed::noop()).await.unwrap();
         log.checkpointed(999);
         log.purge(id(899)).await.unwrap();

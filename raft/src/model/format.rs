@@ -43,26 +43,34 @@ enum PayloadForm<'a> {
     Blank,
     Batch(#[serde(borrow)] Blob<'a>),
     Membership(MembershipForm),
+    /// A blank entry or a membership with its tag. Known from feature level 4 on.
+    Tagged(Option<MembershipForm>, #[serde(borrow)] Blob<'a>),
 }
 
 impl<'a> EntryForm<'a> {
     pub(crate) fn of(entry: &'a Entry) -> EntryForm<'a> {
-        let payload = match &entry.payload {
-            Payload::Blank => PayloadForm::Blank,
-            Payload::Normal(batch) => PayloadForm::Batch(Blob(batch.bytes())),
-            Payload::Membership(membership) => PayloadForm::Membership(MembershipForm::of(membership)),
+        let payload = match (&entry.payload, entry.tag.as_deref().map(Blob)) {
+            (Payload::Normal(batch), _) => PayloadForm::Batch(Blob(batch.bytes())),
+            (Payload::Blank, None) => PayloadForm::Blank,
+            (Payload::Blank, Some(tag)) => PayloadForm::Tagged(None, tag),
+            (Payload::Membership(membership), None) => PayloadForm::Membership(MembershipForm::of(membership)),
+            (Payload::Membership(membership), Some(tag)) => {
+                PayloadForm::Tagged(Some(MembershipForm::of(membership)), tag)
+            }
         };
         EntryForm { position: position(&entry.log_id), payload }
     }
 
     /// `row` is the buffer from which the entry was decoded. A batch shares it.
     pub(crate) fn restore(self, row: &Bytes) -> Result<Entry, CodecError> {
-        let payload = match self.payload {
-            PayloadForm::Blank => Payload::Blank,
-            PayloadForm::Batch(bytes) => Payload::Normal(Batch::stored(row.slice_ref(bytes.0))),
-            PayloadForm::Membership(form) => Payload::Membership(form.restore()?),
+        let (payload, tag) = match self.payload {
+            PayloadForm::Blank => (Payload::Blank, None),
+            PayloadForm::Batch(bytes) => (Payload::Normal(Batch::stored(row.slice_ref(bytes.0))), None),
+            PayloadForm::Membership(form) => (Payload::Membership(form.restore()?), None),
+            PayloadForm::Tagged(None, tag) => (Payload::Blank, Some(tag)),
+            PayloadForm::Tagged(Some(form), tag) => (Payload::Membership(form.restore()?), Some(tag)),
         };
-        Ok(Entry { log_id: log_id(self.position), payload })
+        Ok(Entry { log_id: log_id(self.position), payload, tag: tag.map(|tag| Bytes::copy_from_slice(tag.0)) })
     }
 }
 

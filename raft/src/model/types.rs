@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kontiki_storage::codec::{self, CodecError};
 use kontiki_storage::{Export, LogPosition, Outcome, Proposal, Ready};
+use openraft::entry::{RaftEntry, RaftPayload};
 use openraft::vote::leader_id_adv;
 use serde::{Deserialize, Serialize};
 
@@ -16,14 +17,13 @@ use crate::runtime::trace::Trace;
 pub type NodeId = u64;
 /// The newest feature level that this build supports. Commands that need a level are proposed only once all members
 /// support it (`kontiki_storage::Command::level`).
-pub const LEVEL: u32 = kontiki_storage::level::WITNESSES;
+pub const LEVEL: u32 = kontiki_storage::level::TAGGED_ENTRIES;
 /// Two leaders may share a term: the one with the higher id replaces the other. Candidates that start at the same time
 /// therefore don't split the vote, and an election takes one round.
 pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 pub(crate) type LogId = openraft::LogId<LeaderId>;
 pub(crate) type Vote = openraft::impls::Vote<LeaderId>;
 pub(crate) type Payload = openraft::EntryPayload<Batch, NodeId, Member>;
-pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
 pub(crate) type Membership = openraft::Membership<NodeId, Member>;
 pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, Member>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, Member>;
@@ -36,8 +36,51 @@ openraft::declare_raft_types!(
         NodeId = NodeId,
         Node = Member,
         LeaderId = LeaderId,
+        Entry = Entry,
         AsyncRuntime = host::Runtime,
 );
+
+/// An entry of the log.
+#[derive(Debug, Clone)]
+pub(crate) struct Entry {
+    pub(crate) log_id: LogId,
+    pub(crate) payload: Payload,
+    /// In a witness's log, the proof that a replica had this entry, unless it is encrypted (`peer::cipher`).
+    pub(crate) tag: Option<Bytes>,
+}
+
+impl Entry {
+    pub(crate) fn new(log_id: LogId, payload: Payload) -> Entry {
+        Entry { log_id, payload, tag: None }
+    }
+}
+
+impl RaftEntry for Entry {
+    type CommittedLeaderId = LeaderId;
+    type Payload = Payload;
+
+    fn new(log_id: LogId, payload: Payload) -> Entry {
+        Entry::new(log_id, payload)
+    }
+
+    fn log_id_parts(&self) -> (&LeaderId, u64) {
+        (&self.log_id.leader_id, self.log_id.index)
+    }
+
+    fn set_log_id(&mut self, new: LogId) {
+        self.log_id = new;
+    }
+
+    fn get_membership(&self) -> Option<Membership> {
+        self.payload.get_membership()
+    }
+}
+
+impl fmt::Display for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.log_id, self.payload)
+    }
+}
 
 /// A snapshot that is being sent or was received.
 pub(crate) enum Image {

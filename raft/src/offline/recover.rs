@@ -170,8 +170,8 @@ impl Survivor {
         let skip = Batch::new(vec![Proposal { client: 0, sequence: 0, acknowledged: 0, command }], None)
             .map_err(|error| StartError::Raft(error.to_string()))?;
         let entries = [
-            Entry { log_id: LogId::new(leader, index), payload: Payload::Membership(membership) },
-            Entry { log_id: LogId::new(leader, index + 1), payload: Payload::Normal(skip) },
+            Entry::new(LogId::new(leader, index), Payload::Membership(membership)),
+            Entry::new(LogId::new(leader, index + 1), Payload::Normal(skip)),
         ];
         let vote = Vote { leader_id: leader, committed: true };
         let ahead = self.ahead;

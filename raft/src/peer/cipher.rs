@@ -1,18 +1,23 @@
-//! Encrypts the proposals in log entries that go to a witness, and decrypts those that come from one. Only the state has
-//! the key. The position of an entry is authenticated with it, so a witness can neither invent a write nor move one.
+//! Keeps a witness from reading the log and from changing it. Only the state has the key.
+//!
+//! Proposals are encrypted, and their position is authenticated with them. A witness must read the other entries, so these
+//! get a tag, which also covers the id of the entry before. A replica then takes from a witness only what a replica has
+//! sent it, in that order, and the blank entries that begin the witness's own terms.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_storage::{
-    Command, Condition, Content, DATA_KEY_BYTES, DataKey, Encryption, Keyring, Store, Transaction, Write,
+    Command, Condition, Content, DATA_KEY_BYTES, DataKey, Encryption, Keyring, Store, Transaction, Write, codec, level,
 };
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use rand::Rng;
 
 use crate::log::Log;
-use crate::model::types::{Batch, Entry, LogId, Payload};
+use crate::model::format::EntryForm;
+use crate::model::types::{Batch, Entry, LogId, Payload, TypeConfig, position};
 use crate::runtime::host;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
@@ -22,6 +27,8 @@ const KEY: &str = "_raft/witness-key";
 const KEY_ID: u64 = 1;
 /// How much of the log is read at once.
 const SEARCH_BYTES: usize = 1 << 20;
+
+type Append = AppendEntriesRequest<TypeConfig>;
 
 /// Creates the key, unless there is one.
 pub(crate) fn create_key() -> Transaction {
@@ -42,37 +49,73 @@ impl Cipher {
         Cipher { store, log, last: Mutex::default() }
     }
 
-    pub(super) fn encrypt(&self, entries: &mut [Entry]) -> Result<(), String> {
-        self.replace(entries, |encryption, position, bytes| {
-            encryption.seal(Content::Changes, position, bytes.to_vec()).map_err(|error| error.to_string())
+    /// Prepares an append for a witness. One of a release before feature level 4 can't keep tags.
+    pub(super) fn seal(&self, append: &mut Append, keeps_tags: bool) -> Result<(), String> {
+        self.each(append, |encryption, before, entry| {
+            let seal = |context: &[u8], text: &[u8]| {
+                encryption.seal(Content::Changes, context, text.to_vec()).map_err(|error| error.to_string())
+            };
+            match &mut entry.payload {
+                Payload::Normal(batch) => {
+                    *batch = Batch::stored(seal(&position_of(&entry.log_id), batch.bytes())?.into())
+                }
+                _ if keeps_tags => entry.tag = Some(seal(&tagged(before, entry)?, &[])?.into()),
+                _ => {}
+            }
+            Ok(())
         })
     }
 
-    pub(crate) fn decrypt(&self, entries: &mut [Entry]) -> Result<(), String> {
-        self.replace(entries, |encryption, position, bytes| {
-            let opened = encryption.open(Content::Changes, position, bytes).map_err(|error| error.to_string())?;
-            opened.ok_or_else(|| "it is not encrypted".into())
+    /// Checks and decrypts an append of the witness that leads.
+    pub(crate) fn open(&self, append: &mut Append) -> Result<(), String> {
+        // In this order, every entry after `applied` was sent to the witness at that level or a later one.
+        let (has_tags, applied) = (self.store.level() >= level::TAGGED_ENTRIES, self.store.applied());
+        let witness = append.vote.leader_id;
+        self.each(append, |encryption, before, entry| {
+            let open = |context: &[u8], sealed: &[u8]| {
+                let opened = encryption.open(Content::Changes, context, sealed).map_err(|error| error.to_string())?;
+                opened.ok_or_else(|| "it is not encrypted".to_owned())
+            };
+            let (leader, earlier) = (entry.log_id.leader_id, before.map(|before| before.leader_id));
+            // A batch continues a term, and a blank entry begins one.
+            let follows = match entry.payload {
+                Payload::Normal(_) => earlier == Some(leader),
+                Payload::Blank if entry.tag.is_none() => earlier < Some(leader),
+                _ => earlier <= Some(leader),
+            };
+            if !follows || leader > witness {
+                return Err("it is out of order".into());
+            }
+            match (entry.tag.take(), &mut entry.payload) {
+                (_, Payload::Normal(batch)) => {
+                    *batch = Batch::stored(open(&position_of(&entry.log_id), batch.bytes())?.into())
+                }
+                (Some(tag), _) => drop(open(&tagged(before, entry)?, &tag)?),
+                (None, Payload::Blank) if leader.node_id == witness.node_id => {}
+                (None, _) if !has_tags || applied.is_some_and(|applied| applied.index >= entry.log_id.index) => {}
+                (None, _) => return Err("no replica has written it".into()),
+            }
+            Ok(())
         })
     }
 
-    fn replace(
+    /// Calls `convert` with each entry and the id of the one before it.
+    fn each(
         &self,
-        entries: &mut [Entry],
-        convert: impl Fn(&Encryption, &[u8], &[u8]) -> Result<Vec<u8>, String>,
+        append: &mut Append,
+        convert: impl Fn(&Encryption, Option<LogId>, &mut Entry) -> Result<(), String>,
     ) -> Result<(), String> {
         #[cfg(test)]
         if Host::has_bug(Bug::WitnessReadsEntries) {
             return Ok(());
         }
-        if !entries.iter().any(|entry| matches!(entry.payload, Payload::Normal(_))) {
+        if append.entries.is_empty() {
             return Ok(());
         }
-        let encryption = self.encryption()?;
-        for Entry { log_id, payload } in entries {
-            if let Payload::Normal(batch) = payload {
-                let bytes = convert(&encryption, &position_of(log_id), batch.bytes());
-                *batch = Batch::stored(bytes.map_err(|error| format!("entry {}: {error}", log_id.index))?.into());
-            }
+        let (encryption, mut before) = (self.encryption()?, append.prev_log_id);
+        for entry in &mut append.entries {
+            let id = entry.log_id;
+            convert(&encryption, before.replace(id), entry).map_err(|error| format!("entry {}: {error}", id.index))?;
         }
         Ok(())
     }
@@ -122,51 +165,138 @@ fn position_of(id: &LogId) -> Vec<u8> {
     [id.leader_id.term, id.leader_id.node_id, id.index].map(u64::to_be_bytes).concat()
 }
 
+/// What the tag of an entry without one covers. It is longer than a position, so a tag never opens as a batch.
+fn tagged(before: Option<LogId>, entry: &Entry) -> Result<Vec<u8>, String> {
+    let content = codec::encode(&(before.as_ref().map(position), EntryForm::of(entry)));
+    Ok([position_of(&entry.log_id), content.map_err(|error| error.to_string())?].concat())
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
     use kontiki_storage::{LogPosition, Options, Proposal};
     use openraft::storage::{IOFlushed, RaftLogStorage};
+    use tempfile::TempDir;
 
     use super::*;
-    use crate::model::types::log_id;
+    use crate::model::types::{Member, Membership, Vote, log_id};
+    use crate::peer::message::AppendCall;
     use crate::runtime::metrics::Metrics;
 
-    #[tokio::test]
-    async fn entries_open_only_unchanged_and_at_their_position() {
-        let at = |index| LogPosition { index, term: 1, node: 7 };
-        let proposal =
-            || Proposal { client: 0, sequence: 0, acknowledged: 0, command: Command::Transact(create_key()) };
-        let entry = |index, bytes: &[u8]| {
-            [Entry { log_id: log_id(at(index)), payload: Payload::Normal(Batch::stored(bytes.to_vec().into())) }]
-        };
-        let bytes = |[entry]: &[Entry; 1]| match &entry.payload {
-            Payload::Normal(batch) => batch.bytes().to_vec(),
-            other => panic!("{other:?}"),
-        };
-        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let [mut cipher, other] = dirs.each_ref().map(|dir| {
-            let log = Log::open(dir.path(), 1 << 20, Encryption::default(), Metrics::new().unwrap()).unwrap();
-            Cipher::new(Store::open(&dir.path().join("state"), Options::default()).unwrap(), log)
-        });
-        let mut entries = entry(5, b"password");
-        assert!(cipher.encrypt(&mut entries).is_err_and(|error| error.contains("has not received the key")));
-        other.store.apply(at(0), [&proposal()]).unwrap();
-        // The first key counts, also before it is applied.
-        let proposals = vec![proposal(), proposal()];
-        let logged = entry(0, Batch::new(proposals.clone(), None).unwrap().bytes());
-        cipher.log.append(logged, IOFlushed::noop()).await.unwrap();
-        cipher.encrypt(&mut entries).unwrap();
-        cipher.store.apply(at(0), &proposals).unwrap();
+    const REPLICA: u64 = 7;
+    const WITNESS: u64 = 1 << 32;
 
-        let encrypted = bytes(&entries);
-        assert!(!encrypted.windows(8).any(|window| window == b"password"));
-        assert!(other.decrypt(&mut entry(5, &encrypted)).is_err(), "another cluster");
-        assert!(cipher.decrypt(&mut entry(6, &encrypted)).is_err(), "another position");
-        assert!(cipher.decrypt(&mut entry(5, b"password")).is_err(), "not encrypted");
-        for end in 0..encrypted.len() {
-            assert!(cipher.decrypt(&mut entry(5, &encrypted[..end])).is_err(), "{end}");
+    fn id(term: u64, node: u64, index: u64) -> LogId {
+        log_id(LogPosition { index, term, node })
+    }
+
+    fn proposal(command: Command) -> Proposal {
+        Proposal { client: 0, sequence: 0, acknowledged: 0, command }
+    }
+
+    fn without_key() -> (Cipher, TempDir) {
+        let dir = tempfile::tempdir().unwrap();
+        let log = Log::open(dir.path(), 1 << 20, Encryption::default(), Metrics::new().unwrap()).unwrap();
+        (Cipher::new(Store::open(&dir.path().join("state"), Options::default()).unwrap(), log), dir)
+    }
+
+    /// It has applied entry 4 of term 1.
+    fn at_level(level: u32) -> (Cipher, TempDir) {
+        let (cipher, dir) = without_key();
+        let proposals = [Command::Transact(create_key()), Command::Raise { level }].map(proposal);
+        cipher.store.apply(position(&id(1, REPLICA, 4)), &proposals).unwrap();
+        (cipher, dir)
+    }
+
+    fn batch(bytes: &[u8]) -> Payload {
+        Payload::Normal(Batch::stored(bytes.to_vec().into()))
+    }
+
+    fn voters(ids: &[u64]) -> Payload {
+        let nodes: BTreeMap<_, _> = ids.iter().map(|id| (*id, Member::default())).collect();
+        Payload::Membership(Membership::new(vec![ids.iter().copied().collect::<BTreeSet<_>>()], nodes).unwrap())
+    }
+
+    /// The entries from 5 on, as the witness sends them in term 9.
+    fn append() -> Append {
+        let entries = vec![
+            Entry::new(id(1, REPLICA, 5), batch(b"password")),
+            Entry::new(id(1, REPLICA, 6), voters(&[REPLICA, 8, WITNESS])),
+            Entry::new(id(5, REPLICA, 7), Payload::Blank),
+            Entry::new(id(5, REPLICA, 8), batch(b"token")),
+        ];
+        Append {
+            vote: Vote::new_committed(9, WITNESS),
+            prev_log_id: Some(id(1, REPLICA, 4)),
+            entries,
+            leader_commit: None,
         }
-        cipher.decrypt(&mut entries).unwrap();
-        assert_eq!(bytes(&entries), b"password");
+    }
+
+    fn encoded(append: &Append) -> Bytes {
+        codec::encode(&AppendCall::of(append)).unwrap().into()
+    }
+
+    fn sealed(cipher: &Cipher, keeps_tags: bool) -> Append {
+        let mut append = append();
+        cipher.seal(&mut append, keeps_tags).unwrap();
+        AppendCall::decode(&encoded(&append)).unwrap()
+    }
+
+    #[tokio::test]
+    async fn first_key_counts_also_before_it_is_applied() {
+        let ((mut cipher, _dir), (other, _other_dir)) = (without_key(), at_level(4));
+        assert!(cipher.seal(&mut append(), true).is_err_and(|error| error.contains("has not received the key")));
+        let proposals = [(); 2].map(|()| proposal(Command::Transact(create_key()))).to_vec();
+        let logged = Entry::new(id(1, REPLICA, 0), batch(Batch::new(proposals.clone(), None).unwrap().bytes()));
+        cipher.log.append([logged], IOFlushed::noop()).await.unwrap();
+        let mut sent = sealed(&cipher, true);
+        cipher.store.apply(position(&id(1, REPLICA, 0)), &proposals).unwrap();
+
+        assert!(!encoded(&sent).windows(8).any(|window| window == b"password"));
+        assert!(other.open(&mut sent.clone()).is_err(), "another cluster");
+        cipher.open(&mut sent).unwrap();
+        assert_eq!(encoded(&sent), encoded(&append()));
+    }
+
+    #[tokio::test]
+    async fn witness_adds_nothing_but_its_own_blank_entries() {
+        let (cipher, _dir) = at_level(4);
+        let sent = sealed(&cipher, true);
+        let at = |index: usize| sent.entries[index - 5].clone();
+        let refusal = |entries: Vec<Entry>| cipher.open(&mut Append { entries, ..sent.clone() }).err();
+        let blank = |term, node, index| Entry::new(id(term, node, index), Payload::Blank);
+        assert_eq!(refusal(vec![at(5), at(6), at(7), at(8), blank(8, WITNESS, 9), blank(9, WITNESS, 10)]), None);
+
+        let Payload::Normal(encrypted) = at(5).payload else { panic!("not a batch") };
+        for end in 0..encrypted.bytes().len() {
+            assert!(refusal(vec![Entry { payload: batch(&encrypted.bytes()[..end]), ..at(5) }]).is_some(), "{end}");
+        }
+        for (entries, expected) in [
+            (vec![Entry { payload: batch(b"password"), ..at(5) }], "entry 5: it is not encrypted"),
+            (vec![at(5), Entry { log_id: at(6).log_id, ..at(5) }], "entry 6: the checksum"),
+            (vec![blank(1, REPLICA, 5), at(6)], "entry 5: it is out of order"),
+            (vec![blank(2, REPLICA, 5)], "entry 5: no replica has written it"),
+            (vec![blank(10, WITNESS, 5)], "entry 5: it is out of order"),
+            (vec![at(5), Entry { tag: None, ..at(6) }], "entry 6: no replica has written it"),
+            (vec![at(5), Entry::new(id(9, WITNESS, 6), voters(&[WITNESS]))], "entry 6: no replica has written it"),
+            (vec![at(5), Entry { payload: voters(&[REPLICA]), ..at(6) }], "entry 6: the checksum"),
+            (vec![at(5), blank(2, WITNESS, 6), at(7)], "entry 7: the checksum"),
+            (vec![at(5), at(6), blank(2, WITNESS, 7), at(8)], "entry 8: it is out of order"),
+        ] {
+            let refusal = refusal(entries);
+            assert!(refusal.as_ref().is_some_and(|text| text.starts_with(expected)), "{expected}: {refusal:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn entries_from_before_the_upgrade_need_no_tags() {
+        let ((old, _old_dir), (new, _new_dir)) = (at_level(3), at_level(4));
+        assert!(sealed(&old, false).entries.iter().all(|entry| entry.tag.is_none()));
+        old.open(&mut sealed(&old, false)).unwrap();
+        assert!(new.open(&mut sealed(&new, false)).is_err());
+        new.store.apply(position(&id(5, REPLICA, 7)), []).unwrap();
+        new.open(&mut sealed(&new, false)).unwrap();
     }
 }

@@ -30,6 +30,9 @@ use crate::runtime::host;
 use crate::runtime::metrics::Metrics;
 use crate::runtime::watch;
 
+/// More elections than a replica can miss, and few enough that terms never run out.
+const MAX_TERMS_AHEAD: u64 = 1 << 28;
+
 /// This replica as its peers see it, and the peers that it has met.
 pub(crate) struct Local {
     pub(crate) hello: Hello,
@@ -139,6 +142,20 @@ impl Local {
         if let Some(vote) = probe.leads.map(Vote::from).filter(|vote| vote.leader_id.node_id == id) {
             self.heard(&vote, Some(probe.process));
         }
+    }
+
+    /// Refuses the term of a witness that would use up all terms, after which nobody could be elected.
+    pub(super) fn check_term(&self, peer: NodeId, vote: &Vote) -> Result<(), &'static str> {
+        let limit = || self.log.vote().map_or(0, |own| own.leader_id.term).saturating_add(MAX_TERMS_AHEAD);
+        if is_witness(peer) && vote.leader_id.term > limit() { Err("the witness's term is too high") } else { Ok(()) }
+    }
+
+    /// Checks the vote with which a peer campaigns or leads. Replicas are trusted.
+    pub(crate) fn check_own_vote(&self, peer: NodeId, vote: &Vote) -> Result<(), &'static str> {
+        if is_witness(peer) && vote.leader_id.node_id != peer {
+            return Err("a witness speaks only for itself");
+        }
+        self.check_term(peer, vote)
     }
 
     /// Notes a message of a leader. Returns false if it must not reach Raft's core.

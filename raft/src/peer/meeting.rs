@@ -70,11 +70,11 @@ impl Local {
                 self.accept(&introduction, Some(dialed)).await?;
             }
         }
-        let peer = introduction.hello.name.clone();
+        let (peer, own) = (&introduction.hello, self.history()?);
         let text = match objection {
             None => return Ok(introduction.hello),
-            Some(Objection::Wiped) => self.exclude(Exclusion::Wiped { peer }),
-            Some(Objection::Duplicate { address }) => self.exclude(Exclusion::Duplicate { address }),
+            Some(Objection::Wiped) => self.stop_for(peer, &own, Exclusion::Wiped { peer: peer.name.clone() }),
+            Some(Objection::Duplicate { address }) => self.stop_for(peer, &own, Exclusion::Duplicate { address }),
             Some(Objection::Other(text)) => text,
         };
         Err(Unmet::Refused(format!("it refuses this replica: {text}")))
@@ -175,6 +175,17 @@ impl Local {
         !self.former.had_name(name) || self.book.has_member(name) || own.voters.len() < 3
     }
 
+    /// A witness may have been stolen, so a replica that knows of one never stops on its word. It has no need to: the
+    /// witness refuses it, and a quorum without the witness has another replica to tell it.
+    fn doubts(&self, peer: &Hello, own: &History) -> bool {
+        is_witness(peer.node) && !self.is_witness() && own.members.iter().copied().any(is_witness)
+    }
+
+    /// Stops this replica, unless it doubts the peer. Returns the reason.
+    fn stop_for(&self, peer: &Hello, own: &History, why: Exclusion) -> String {
+        if self.doubts(peer, own) { why.reason(&self.hello.name) } else { self.exclude(why) }
+    }
+
     fn compare_histories(&self, peer: &Introduction, own: &History) -> Result<(), Refusal> {
         let (name, theirs) = (&peer.hello.name, &peer.history);
         // First, because a removal on the wrong side of a fork doesn't count.
@@ -183,12 +194,15 @@ impl Local {
             return Err(Refusal::Forked);
         }
         if theirs.removes(self.hello.node, own) {
-            self.exclude(Exclusion::Removed { peer: name.clone() });
+            self.stop_for(&peer.hello, own, Exclusion::Removed { peer: name.clone() });
         }
+        let is_doubted = self.doubts(&peer.hello, own);
         // A history that never had this replica says nothing about what it must have.
-        if let Some(entry) = theirs.applied.filter(|_| theirs.members.contains(&self.hello.node)) {
+        if let Some(entry) = theirs.applied.filter(|_| theirs.members.contains(&self.hello.node))
+            && !(is_doubted && own.has_quorum)
+        {
             let could_go_on = theirs.has_newer_membership(own) || own.voters.len() == 1;
-            self.missing.hear(name, entry, could_go_on && own.applied.is_some());
+            self.missing.hear(name, entry, could_go_on && own.applied.is_some() && !is_doubted);
         }
         Ok(())
     }
@@ -197,7 +211,7 @@ impl Local {
     fn fork(&self, peer: &Introduction, own: &History) {
         let name = &peer.hello.name;
         let is_new = self.forked.lock().insert(name.clone(), peer.process) != Some(peer.process);
-        if peer.history.prevails_over(own) {
+        if peer.history.prevails_over(own) && !self.doubts(&peer.hello, own) {
             self.exclude(Exclusion::Forked { peer: name.clone() });
             return;
         }

@@ -450,7 +450,7 @@ mod tests {
                     };
                     Payload::Normal(Batch::new((0..count).map(compact).collect(), None).unwrap())
                 });
-                Entry { log_id: log_id(LogPosition { index, term, node }), payload }
+                Entry::new(log_id(LogPosition { index, term, node }), payload)
             };
             (first..).zip(all).map(entry).collect()
         })

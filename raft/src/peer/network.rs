@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use hyper::StatusCode;
-use kontiki_storage::{Basis, Export, codec};
+use kontiki_storage::{Basis, Export, codec, level};
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
@@ -105,6 +105,10 @@ impl Client {
         self.peers.get(self.id).unwrap_or_else(|| self.first.clone())
     }
 
+    fn check_term(&self, vote: Vote) -> Result<(), RPCError<TypeConfig>> {
+        self.peers.local().check_term(self.id, &vote).map_err(|error| Unreachable::from_string(error).into())
+    }
+
     async fn pipeline<'s>(
         &'s self,
         input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -127,7 +131,7 @@ impl Client {
                     request.entries.iter().filter_map(trace_of).map(|trace| (trace, std::time::Instant::now()));
                 let stamp = sender.confirmations.stamp(request.vote.leader_id);
                 sent.lock().push_back(Unanswered { stamp, traces: traces.collect() });
-                encrypt_for(id, &sender, &mut request).map_err(io::Error::other)?;
+                adapt_for(id, &sender, &mut request).map_err(io::Error::other)?;
                 codec::encode(&AppendCall::of(&request)).map(|message| frame(&message)).map_err(io::Error::other)
             });
         // A new leader searches for the end of a member's log with one stream for each step. Waiting for the member to end
@@ -190,6 +194,9 @@ impl Client {
                     trace.step("replicate", began, Some(&peer.bulk.member.name));
                 }
                 Some(match codec::decode::<StreamAnswer>(&bytes) {
+                    Ok(StreamAnswer::HigherVote(vote)) if let Err(error) = self.check_term(vote.into()) => {
+                        (Err(error), None)
+                    }
                     Ok(answer) => {
                         if !matches!(answer, StreamAnswer::HigherVote(_)) {
                             local.confirmations.record(self.id, stamp);
@@ -215,12 +222,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let (local, start) = (self.peers.local(), Instant::now());
-        encrypt_for(self.id, local, &mut rpc)?;
+        adapt_for(self.id, local, &mut rpc)?;
         let stamp = local.confirmations.stamp(rpc.vote.leader_id);
         let answer: AppendAnswer =
             self.peer().control.request(APPEND, &AppendCall::of(&rpc), local.allow(HEARTBEAT_TIMEOUT)).await?;
-        if !matches!(answer, AppendAnswer::HigherVote(_)) {
-            local.confirmations.record(self.id, stamp);
+        match answer {
+            AppendAnswer::HigherVote(vote) => self.check_term(vote.into())?,
+            _ => local.confirmations.record(self.id, stamp),
         }
         local.measurements.acknowledged(self.id);
         local.metrics.peer_seconds.observe(start.elapsed().as_secs_f64());
@@ -247,7 +255,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let answer: VoteAnswer = self.peer().control.request(VOTE, &VoteCall::from(&rpc), option.hard_ttl()).await?;
-        Ok(answer.into())
+        let response = VoteResponse::from(answer);
+        self.check_term(response.vote)?;
+        Ok(response)
     }
 
     async fn full_snapshot(
@@ -275,7 +285,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let result = tokio::select! {
             biased;
             sent = send_snapshot(&peer, local, vote, export, option.hard_ttl()) => {
-                sent.map_err(|error| RPCError::from(error).into())
+                let sent = sent.map_err(RPCError::from);
+                sent.and_then(|answer| self.check_term(answer.vote).map(|()| answer)).map_err(Into::into)
             }
             closed = cancel => Err(StreamingError::Closed(closed)),
         };
@@ -304,8 +315,16 @@ impl RaftNetworkV2<TypeConfig> for Client {
     }
 }
 
-fn encrypt_for(id: NodeId, local: &Local, append: &mut AppendEntriesRequest<TypeConfig>) -> Result<(), PeerError> {
-    if is_witness(id) { local.cipher.encrypt(&mut append.entries).map_err(PeerError::Unreachable) } else { Ok(()) }
+/// Changes the entries that go to a witness, and those that a witness sends to an earlier release.
+fn adapt_for(id: NodeId, local: &Local, append: &mut AppendEntriesRequest<TypeConfig>) -> Result<(), PeerError> {
+    let knows_tags = || local.levels.lock().get(&id).is_none_or(|known| *known >= level::TAGGED_ENTRIES);
+    if is_witness(id) {
+        return local.cipher.seal(append, knows_tags()).map_err(PeerError::Unreachable);
+    }
+    if local.is_witness() && !knows_tags() {
+        append.entries.iter_mut().for_each(|entry| entry.tag = None);
+    }
+    Ok(())
 }
 
 /// What a member may have of a state.
@@ -394,7 +413,7 @@ mod tests {
         let request = |before: Option<u64>, entries: std::ops::Range<u64>| AppendEntriesRequest::<TypeConfig> {
             vote: Vote::new_committed(1, 7),
             prev_log_id: before.map(at),
-            entries: entries.map(|index| Entry { log_id: at(index), payload: Payload::Blank }).collect(),
+            entries: entries.map(|index| Entry::new(at(index), Payload::Blank)).collect(),
             leader_commit: None,
         };
         let log = [request(None, 0..2), request(Some(1), 2..2), request(Some(1), 2..5)];

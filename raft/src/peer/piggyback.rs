@@ -83,7 +83,7 @@ mod tests {
 
     fn append((entries, commit): Summary) -> Append {
         let at = |index| LogId { leader_id: LeaderId { term: 1, node_id: 7 }, index };
-        let entries = (1..=entries).map(|n| Entry { log_id: at(commit + n), payload: Payload::Blank }).collect();
+        let entries = (1..=entries).map(|n| Entry::new(at(commit + n), Payload::Blank)).collect();
         Append {
             vote: Vote::new_committed(1, 7),
             prev_log_id: Some(at(commit)),

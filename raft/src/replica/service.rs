@@ -14,7 +14,7 @@ use hyper::body::Frame;
 use hyper::{Response, StatusCode};
 use kontiki_storage::{Basis, Ready, Revision, Staged, Store, Witness, codec};
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -248,8 +248,9 @@ impl Service {
                 encoded(&self.propose(node, batch, delay, trace).await?)
             }
             VOTE => {
-                let vote = self.elections.vote(decoded::<VoteCall>(&bytes)?.into()).await;
-                encoded(&VoteAnswer::from(vote.map_err(stopped)?))
+                let request = VoteRequest::from(decoded::<VoteCall>(&bytes)?);
+                self.local().check_own_vote(node, &request.vote).map_err(forbidden)?;
+                encoded(&VoteAnswer::from(self.elections.vote(request).await.map_err(stopped)?))
             }
             PRE_VOTE => encoded(&VoteAnswer::from(self.elections.pre_vote(&decoded::<VoteCall>(&bytes)?.into()))),
             APPEND => {
@@ -271,8 +272,10 @@ impl Service {
             // The leader may not know yet that this replica has diverged.
             TRANSFER if self.observer.has_diverged() => Err(stopped("this replica must not lead: it has diverged")),
             TRANSFER => {
+                let request = TransferLeaderRequest::from(decoded::<TransferCall>(&bytes)?);
+                self.local().check_own_vote(node, request.from_leader()).map_err(forbidden)?;
                 self.local().detector.expect_winner(Duration::ZERO);
-                let transfer = self.raft.handle_transfer_leader(decoded::<TransferCall>(&bytes)?.into()).await;
+                let transfer = self.raft.handle_transfer_leader(request).await;
                 encoded(&TransferAnswer::from(transfer.map_err(stopped)?))
             }
             CAN_LEAD if self.local().is_witness() => encoded(&false),
@@ -381,8 +384,9 @@ impl Service {
 
     fn decode_append(&self, leader: NodeId, bytes: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, String> {
         let mut append = AppendCall::decode(bytes).map_err(|error| error.to_string())?;
+        self.local().check_own_vote(leader, &append.vote)?;
         if is_witness(leader) {
-            self.local().cipher.decrypt(&mut append.entries)?;
+            self.local().cipher.open(&mut append)?;
         }
         Ok(append)
     }

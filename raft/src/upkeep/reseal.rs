@@ -151,7 +151,7 @@ mod tests {
             let at = LogPosition::default();
             first.store.apply(at, &proposals).unwrap();
             first.store.flush().unwrap();
-            let entry = Entry { log_id: log_id(at), payload: Payload::Normal(Batch::new(proposals, None).unwrap()) };
+            let entry = Entry::new(log_id(at), Payload::Normal(Batch::new(proposals, None).unwrap()));
             first.log.append([entry], IOFlushed::noop()).await.unwrap();
             // Waits for the entry, and leaves the files in a level where nothing else compacts them.
             first.pass().await.unwrap();

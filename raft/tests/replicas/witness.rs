@@ -1,8 +1,10 @@
 //! What a witness may do, with real certificates. The simulation tests its part in elections.
 
+use std::time::Duration;
+
 use hyper::StatusCode;
 use kontiki_raft::{LEVEL, Limits, ManageError, Operation, Refusal, StartError, Survivor, resident, verify};
-use kontiki_storage::Encryption;
+use kontiki_storage::{Encryption, LogPosition};
 
 use crate::certificates::{ask, connect};
 use crate::common::{Cluster, put, soon, until};
@@ -78,4 +80,61 @@ async fn certificate_of_a_witness_yields_no_records() {
         assert_eq!(ask(&mut witness, "/manage", &operation).await, Ok(StatusCode::FORBIDDEN), "{operation:?}");
     }
     assert_eq!(ask(&mut witness, "/manage", &move_to(id)).await, Ok(StatusCode::OK));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_of_a_witness_neither_changes_the_log_nor_stops_a_replica() {
+    let cluster = Cluster::start(Limits::default()).await;
+    let leader = &cluster.nodes[cluster.leader().await];
+    let (replica, address, incarnation) = (leader.replica(), leader.config.peer_listen.unwrap(), rand::random());
+    for add in [
+        Operation::AddWitness { name: "w".into(), address: "127.0.0.1:1".into(), incarnation },
+        Operation::Add { name: "r".into(), address: "127.0.0.1:2".into(), incarnation },
+    ] {
+        replica.manage(add, soon()).await.unwrap();
+    }
+    let id_of = |name: &str| replica.members().into_iter().find(|info| info.member.name == name).unwrap().id;
+    let hello = |name| (replica.cluster(), id_of(name), name, incarnation, LEVEL, ("", "", ""));
+    let (id, last) = (id_of("w"), replica.store().applied().unwrap());
+    let mut witness = connect(address, &cluster.ca.witness("w"), true).await.unwrap();
+    assert_eq!(ask(&mut witness, "/hello", &hello("w")).await, Ok(StatusCode::OK));
+
+    let next = |term, node| LogPosition { index: last.index + 1, term, node };
+    // An entry is its position and the number of its kind. 0 is a blank one.
+    let append = |vote: LogPosition, blank: LogPosition| {
+        ((vote.term, vote.node, true), Some(last), Some(blank), vec![(blank, 0_u32)])
+    };
+    let (own, others) = (next(last.term + 2, id), next(last.term + 1, last.node));
+    for (vote, blank) in [(others, others), (own, others), (own, next(last.term, last.node)), (next(u64::MAX, id), own)]
+    {
+        assert_eq!(
+            ask(&mut witness, "/append", &append(vote, blank)).await,
+            Ok(StatusCode::BAD_REQUEST),
+            "{vote:?} {blank:?}"
+        );
+    }
+    for (term, node) in [(last.term + 1, last.node), (u64::MAX, id)] {
+        assert_eq!(
+            ask(&mut witness, "/vote", &((term, node, false), Some(own), true)).await,
+            Ok(StatusCode::FORBIDDEN)
+        );
+    }
+    let transfer = ((last.term, last.node, true), replica.id(), Some(last));
+    assert_eq!(ask(&mut witness, "/transfer-leader", &transfer).await, Ok(StatusCode::FORBIDDEN));
+
+    // A history in which all replicas were removed, at an entry that follows or contradicts theirs.
+    let removal = |name, index| {
+        let (at, members) = (Some(LogPosition { index, ..own }), vec![id_of(name)]);
+        let history = (at, Vec::<()>::new(), at, members.clone(), members, vec![(replica.id(), true)], true);
+        (hello(name), 1_u64, Duration::ZERO, history, (0_u64, None::<()>, None::<()>), Vec::<()>::new())
+    };
+    for index in [last.index + 1_000, 1] {
+        assert_eq!(ask(&mut witness, "/meet", &removal("w", index)).await, Ok(StatusCode::OK));
+        replica.propose(put("a/1", "x"), soon()).await.unwrap();
+        replica.read_barrier(soon()).await.unwrap();
+    }
+    assert_eq!(replica.status().term, last.term);
+    let mut member = connect(address, &cluster.ca.member("r"), true).await.unwrap();
+    drop(ask(&mut member, "/meet", &removal("r", last.index + 1_000)).await);
+    assert!(replica.read_barrier(soon()).await.is_err(), "the word of a replica counts");
 }
