@@ -5,10 +5,12 @@
 //! as long as the cache has room and they are used. A list of all pods in protobuf, or the same event for a thousand watches, is then a
 //! copy.
 
+mod listed;
+
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ use kontiki_api::custom::Conversion;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
-use kontiki_api::schema::builtin;
+use kontiki_api::schema::{Node, builtin};
 use kontiki_api::table::{self, Row};
 use kontiki_limits::{MemoryLimit, compute};
 use kontiki_outgoing::callouts::Callouts;
@@ -29,14 +31,13 @@ use rand::Rng;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value};
 
+pub use self::listed::{Item, Listed};
 use crate::resources::convert::Call;
 use crate::resources::metrics::METRICS;
 use crate::resources::{Answer, Object, Request, selection};
 
 /// Overhead of a cache entry, in bytes.
 const ENTRY_BYTES: usize = 160;
-/// A full cache admits one in this many objects of a list, so that it still follows what clients list.
-const LIST_ADMISSION_DIVISOR: u32 = 16;
 /// With each new entry, this many random ones are evicted if their objects are gone.
 const SWEPT_ENTRIES: usize = 3;
 /// An entry is evicted after one to two times this without a use. Informers list once, and most events are sent only once.
@@ -121,15 +122,6 @@ impl Source {
     }
 }
 
-/// When a representation will probably be needed again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reuse {
-    /// For example by the other watches of an event.
-    Soon,
-    /// After all other objects of a list.
-    InNextList,
-}
-
 /// The kind of representation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
@@ -187,11 +179,15 @@ impl Derived {
 
 /// The cached representations of one object.
 #[derive(Default)]
-pub struct Slot(Mutex<Vec<Weak<Derived>>>);
+pub struct Slot {
+    entries: Mutex<Vec<Weak<Derived>>>,
+    /// Those of its whole message and of its metadata, which outlast the entries. 0 if unknown.
+    message_lengths: [AtomicU32; 2],
+}
 
 impl Slot {
     fn find(&self, resource: &Arc<Resource>, form: Form) -> Option<Arc<Derived>> {
-        let entries = self.0.lock();
+        let entries = self.entries.lock();
         let mut alive = entries.iter().filter_map(Weak::upgrade);
         let found = alive.find(|entry| entry.form == form && Arc::ptr_eq(&entry.resource, resource))?;
         found.is_used.store(true, Relaxed);
@@ -199,7 +195,7 @@ impl Slot {
     }
 
     fn add(&self, derived: &Arc<Derived>) {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         entries.retain(|entry| entry.strong_count() > 0);
         entries.reserve_exact(1);
         entries.push(Arc::downgrade(derived));
@@ -249,9 +245,9 @@ impl Cache {
         idle
     }
 
-    /// Evicts random entries. If the oldest entries were evicted, reading a list larger than the cache would always
-    /// evict the entries needed next. Even random evictions would halve its hits, so lists rarely cause any.
-    fn add(&mut self, derived: Arc<Derived>, reuse: Reuse) {
+    /// Evicts random entries. If the oldest entries were evicted, reading a table larger than the cache would always
+    /// evict the entries needed next.
+    fn add(&mut self, derived: Arc<Derived>) {
         let mut rng = rand::rng();
         for _ in 0..SWEPT_ENTRIES.min(self.entries.len()) {
             let at = rng.random_range(0..self.entries.len());
@@ -259,10 +255,6 @@ impl Cache {
             if Arc::weak_count(&self.entries[at]) == 0 {
                 self.bytes -= self.entries.swap_remove(at).size;
             }
-        }
-        let is_full = self.bytes + derived.size > self.max_bytes;
-        if is_full && reuse == Reuse::InNextList && !rng.random_ratio(1, LIST_ADMISSION_DIVISOR) {
-            return;
         }
         self.bytes += derived.size;
         self.entries.push(derived);
@@ -279,21 +271,14 @@ fn derive(
     form: Form,
     make: impl FnOnce() -> Result<Content>,
 ) -> Result<Arc<Derived>> {
-    derive_for(resource, source, form, Reuse::Soon, make)
+    match source.slot().and_then(|slot| slot.find(resource, form)) {
+        Some(derived) => Ok(derived),
+        None => Ok(keep(resource, source.slot(), form, make()?)),
+    }
 }
 
-fn derive_for(
-    resource: &Arc<Resource>,
-    source: &Source,
-    form: Form,
-    reuse: Reuse,
-    make: impl FnOnce() -> Result<Content>,
-) -> Result<Arc<Derived>> {
-    let slot = source.slot();
-    if let Some(derived) = slot.and_then(|slot| slot.find(resource, form)) {
-        return Ok(derived);
-    }
-    let content = make()?;
+/// Adds a representation to the cache, if its object has a slot.
+fn keep(resource: &Arc<Resource>, slot: Option<&Slot>, form: Form, content: Content) -> Arc<Derived> {
     let size = match &content {
         Content::Bytes(bytes) => bytes.len(),
         Content::Row(row) => row.size(),
@@ -303,10 +288,10 @@ fn derive_for(
     if let Some(slot) = slot {
         slot.add(&derived);
         let mut cache = CACHE.lock();
-        cache.add(derived.clone(), reuse);
+        cache.add(derived.clone());
         METRICS.derived_bytes.set(cache.bytes as i64);
     }
-    Ok(derived)
+    derived
 }
 
 /// Whether the stored bytes of all objects are the JSON that clients of the resource see.
@@ -499,28 +484,43 @@ fn written(object: &Value) -> Result<Vec<u8>> {
 
 /// Returns an object as a protobuf message, without its envelope.
 pub fn message(resource: &Arc<Resource>, source: &Source) -> Result<Arc<Derived>> {
-    message_for(resource, source, Reuse::Soon)
-}
-
-/// Like [`message`], with a hint for the cache.
-pub fn message_for(resource: &Arc<Resource>, source: &Source, reuse: Reuse) -> Result<Arc<Derived>> {
-    derive_for(resource, source, Form::Message, reuse, || {
-        let json = if is_stored_form(resource) { source.stored() } else { json(resource, source)? };
-        let message = source.read(protobuf::encode(resource.node(), &json))?;
-        Ok(Content::Bytes(message.into()))
-    })
+    let form = Form::Message;
+    derive(resource, source, form, || encode_message(resource, source, form, protobuf::encode).map(Content::Bytes))
 }
 
 /// Returns the metadata of an object as a `PartialObjectMetadata` message.
 pub fn metadata_message(resource: &Arc<Resource>, source: &Source) -> Result<Arc<Derived>> {
-    derive(resource, source, Form::MetadataMessage, || {
+    let form = Form::MetadataMessage;
+    derive(resource, source, form, || encode_message(resource, source, form, protobuf::encode).map(Content::Bytes))
+}
+
+/// Encodes either form of message, and remembers its length.
+fn encode_message<E: Display>(
+    resource: &Arc<Resource>,
+    source: &Source,
+    form: Form,
+    encode: impl FnOnce(Node<'_>, &[u8]) -> std::result::Result<Vec<u8>, E>,
+) -> Result<Bytes> {
+    let message = if form == Form::Message {
+        let json = if is_stored_form(resource) { source.stored() } else { json(resource, source)? };
+        source.read(encode(resource.node(), &json))?
+    } else {
         let mut json = b"{\"metadata\":".to_vec();
         write_metadata(resource, source, &mut json)?;
         json.push(b'}');
         let node = builtin().kind("meta.k8s.io", "v1", "PartialObjectMetadata");
-        let message = node.map_or_else(|| Ok(Vec::new()), |node| protobuf::encode(node, &json));
-        message.map(|message| Content::Bytes(message.into())).map_err(|error| ApiError::internal(error.to_string()))
-    })
+        let message = node.map_or_else(|| Ok(Vec::new()), |node| encode(node, &json));
+        message.map_err(|error| ApiError::internal(error.to_string()))?
+    };
+    if let Some(length) = source.slot().and_then(|slot| message_length(resource, slot, form)) {
+        length.store(message.len() as u32, Relaxed);
+    }
+    Ok(message.into())
+}
+
+/// Where the length of a message is remembered. None for other versions than the stored one.
+fn message_length<'s>(resource: &Resource, slot: &'s Slot, form: Form) -> Option<&'s AtomicU32> {
+    is_stored_form(resource).then(|| &slot.message_lengths[usize::from(form == Form::MetadataMessage)])
 }
 
 /// Appends the metadata of an object as JSON. For built-in types it is in the storage version, whatever version the
@@ -708,30 +708,21 @@ mod tests {
     }
 
     /// Adds an entry of 300 bytes, unless the slot has one. Returns whether it had.
-    fn hits(cache: &mut Cache, slot: &Slot, resource: &Arc<Resource>, reuse: Reuse) -> bool {
+    fn hits(cache: &mut Cache, slot: &Slot, resource: &Arc<Resource>) -> bool {
         let is_hit = slot.find(resource, Form::Json).is_some();
         if !is_hit {
             let content = Content::Bytes(Bytes::new());
             let derived = Derived::new(resource, Form::Json, content, 300);
             slot.add(&derived);
-            cache.add(derived, reuse);
+            cache.add(derived);
         }
         is_hit
     }
 
     #[test]
-    fn a_list_of_twice_the_size_of_the_cache_finds_nearly_half_of_its_objects() {
-        let (pods, mut cache) = (pods(), Cache::new(300 * 2000));
-        let slots: Vec<Slot> = (0..4000).map(|_| Slot::default()).collect();
-        let mut list = || slots.iter().filter(|slot| hits(&mut cache, slot, &pods, Reuse::InNextList)).count();
-        let found = [(); 5].map(|()| list());
-        assert!(found[1..].iter().all(|found| *found > 1800), "{found:?}");
-    }
-
-    #[test]
     fn entries_of_dropped_objects_leave_the_cache() {
         let (pods, mut cache) = (pods(), Cache::new(usize::MAX));
-        assert!((0..100).all(|_| !hits(&mut cache, &Slot::default(), &pods, Reuse::Soon)));
+        assert!((0..100).all(|_| !hits(&mut cache, &Slot::default(), &pods)));
         assert_eq!(cache.bytes, 300);
     }
 
@@ -739,11 +730,11 @@ mod tests {
     fn entries_that_are_not_used_for_an_interval_leave_the_cache() {
         let (pods, mut cache) = (pods(), Cache::new(usize::MAX));
         let [used, idle] = [(); 2].map(|()| Slot::default());
-        assert!(!hits(&mut cache, &used, &pods, Reuse::Soon) && !hits(&mut cache, &idle, &pods, Reuse::Soon));
+        assert!(!hits(&mut cache, &used, &pods) && !hits(&mut cache, &idle, &pods));
         assert!(cache.take_idle().is_empty());
-        assert!(hits(&mut cache, &used, &pods, Reuse::Soon));
+        assert!(hits(&mut cache, &used, &pods));
         assert_eq!((cache.take_idle().len(), cache.bytes), (1, 300));
-        assert!(hits(&mut cache, &used, &pods, Reuse::Soon) && !hits(&mut cache, &idle, &pods, Reuse::Soon));
+        assert!(hits(&mut cache, &used, &pods) && !hits(&mut cache, &idle, &pods));
     }
 
     #[test]
@@ -754,10 +745,10 @@ mod tests {
             let content = Content::Bytes(Bytes::new());
             let derived = Derived::new(&pods, Form::Json, content, 300);
             slot.add(&derived);
-            cache.add(derived, Reuse::Soon);
+            cache.add(derived);
             assert!(cache.bytes <= 1000 && cache.bytes == cache.entries.len() * 300);
         }
         // Evicted entries also disappear from the slot.
-        assert!(slot.0.lock().len() <= 4);
+        assert!(slot.entries.lock().len() <= 4);
     }
 }

@@ -192,6 +192,19 @@ impl<'t> Parser<'t> {
         Err(Syntax(format!("invalid character '{shown}' {context}")))
     }
 
+    pub(super) fn position(&self) -> usize {
+        self.at
+    }
+
+    pub(super) fn rest(&self) -> &'t [u8] {
+        &self.bytes[self.at..]
+    }
+
+    /// Skips a value that is known to have this length.
+    pub(super) fn advance(&mut self, length: usize) {
+        self.at += length;
+    }
+
     /// Checks that only whitespace follows.
     pub(super) fn end(&mut self) -> Result<()> {
         self.peek();

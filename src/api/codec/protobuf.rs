@@ -5,6 +5,7 @@
 //! prefix `k8s\0` and a `runtime.Unknown` message, which names the kind.
 
 mod encode;
+mod series;
 
 use std::cell::RefCell;
 
@@ -13,6 +14,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value};
 
 pub use encode::encode;
+pub use series::Series;
 
 use super::bounds::{MAX_DEPTH, Objects, TooDeep, TooManyObjects, deeper, objects_in};
 use super::canonical::{complete, left_out};

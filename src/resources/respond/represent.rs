@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 
 use super::body::List;
 use super::{content_type, pretty};
-use crate::resources::versions::{self, Derived, Reuse, Source};
+use crate::resources::versions::{self, Derived, Item, Listed, Source};
 use crate::resources::{Context, Object, Request, list};
 
 /// The `includeObject` parameter of a table.
@@ -177,7 +177,7 @@ impl Representation {
             }
         };
         if self.accept.media == Media::Protobuf {
-            let ((version, kind), message) = (self.message_type(), self.message(&source, Reuse::Soon)?);
+            let ((version, kind), message) = (self.message_type(), self.message(&source)?);
             let opening = protobuf::envelope(&version, kind, message.len());
             return Ok([&opening[..], &message, ENVELOPE_END].concat().into());
         }
@@ -207,16 +207,17 @@ impl Representation {
     }
 
     /// Returns an object as a protobuf message.
-    pub(super) fn message(&self, source: &Source, reuse: Reuse) -> Result<Bytes> {
+    pub(super) fn message(&self, source: &Source) -> Result<Bytes> {
         let message = match self.accept.shape {
-            Shape::Object => versions::message_for(&self.resource, source, reuse),
+            Shape::Object => versions::message(&self.resource, source),
             _ => versions::metadata_message(&self.resource, source),
         };
-        Ok(match reuse {
-            Reuse::Soon => message?.bytes().clone(),
-            // Concurrent lists then share a message, also if the cache has no room for it.
-            Reuse::InNextList => Bytes::from_owner(Held(message?)),
-        })
+        Ok(message?.bytes().clone())
+    }
+
+    /// The same for all objects of a list.
+    pub(super) fn listed(&self) -> Listed {
+        Listed::new(&self.resource, self.accept.shape == Shape::Object)
     }
 
     /// Appends an object as compact JSON.
@@ -314,7 +315,7 @@ impl Representation {
             }
         };
         if self.accept.media == Media::Protobuf {
-            return Ok(self.message_list(kind, &version, metadata, &list.records));
+            return Ok(self.message_list(kind, &version, metadata, list.records));
         }
         let head = format!("{{\"kind\":\"{kind}\",\"apiVersion\":\"{version}\",\"metadata\":{metadata},\"items\":");
         if list.records.is_empty() && self.accept.shape == Shape::PartialList {
@@ -411,10 +412,9 @@ impl Representation {
         List::new(head, next, TAIL)
     }
 
-    fn message_list(&self, kind: &str, version: &str, metadata: Value, records: &[Arc<Record>]) -> List {
-        let mut messages = Vec::with_capacity(records.len());
-        let message = |record: &Arc<Record>| self.message(&Source::Record(record.clone()), Reuse::InNextList);
-        messages.extend(records.iter().filter_map(|record| or_skip(message(record))));
+    fn message_list(&self, kind: &str, version: &str, metadata: Value, records: Vec<Arc<Record>>) -> List {
+        let (mut listed, mut messages) = (self.listed(), Vec::with_capacity(records.len()));
+        messages.extend(records.into_iter().filter_map(|record| or_skip(listed.item(record))));
         let mut head = Map::new();
         head.insert("kind".into(), kind.into());
         head.insert("apiVersion".into(), version.into());
@@ -423,17 +423,22 @@ impl Representation {
         let number = node.and_then(|node| node.field("items")?.as_field()).map_or(2, |items| items.number);
         let head = node.and_then(|node| protobuf::encode(node, Value::Object(head).to_string().as_bytes()).ok());
         let head = head.unwrap_or_default();
-        let items: usize = messages.iter().map(|message| protobuf::length_with_prefix(number, message.len())).sum();
+        let items: usize = messages.iter().map(|message| protobuf::length_with_prefix(number, message.length())).sum();
         let mut opening = protobuf::envelope(version, kind, head.len() + items);
         opening.extend_from_slice(&head);
         let length = opening.len() + items + ENVELOPE_END.len();
+        let are_copies = messages.iter().all(|message| matches!(message, Item::Ready(_)));
         let mut messages = messages.into_iter();
         let next = move |out: &mut Vec<u8>| {
-            let Some(message) = messages.next() else { return false };
-            protobuf::write_bytes(out, number, &message);
-            true
+            let message = messages.next().and_then(|message| match message {
+                Item::Ready(message) => Some(message),
+                // It was encoded before. If it failed now, the list would be short of its length, and no client would take it.
+                Item::Later(record, _) => listed.message(&record).ok(),
+            });
+            message.map(|message| protobuf::write_bytes(out, number, &message)).is_some()
         };
-        List::new(opening, next, ENVELOPE_END).of_length(length)
+        let list = List::new(opening, next, ENVELOPE_END);
+        if are_copies { list.of_length(length) } else { list }
     }
 
     /// Sorts the records in the order of the table's rows. Also returns the name of the default object, if the table
@@ -527,12 +532,4 @@ pub(super) fn or_skip<T>(outcome: Result<T>) -> Option<T> {
 fn to_yaml(json: &[u8]) -> Result<Vec<u8>> {
     let value: Value = codec::decode_untyped(json).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(codec::to_yaml(&value))
-}
-
-struct Held(Arc<versions::Derived>);
-
-impl AsRef<[u8]> for Held {
-    fn as_ref(&self) -> &[u8] {
-        self.0.bytes()
-    }
 }

@@ -21,7 +21,7 @@ use super::SHARED_FROM;
 use super::represent::{Representation, or_skip, plain};
 use crate::resources::metrics::{METRICS, Watched};
 use crate::resources::selection::Change;
-use crate::resources::versions::{Reuse, Source};
+use crate::resources::versions::{Listed, Source};
 use crate::resources::watch::{Notice, Watch};
 
 /// Maximum number of notices that are converted in one batch.
@@ -47,6 +47,7 @@ pub(super) fn stream(
         representation,
         connection,
         held: None,
+        listed: None,
         sent,
         columns: true,
         is_over: false,
@@ -81,6 +82,8 @@ struct Frames {
     connection: Arc<Connection>,
     /// The next notice, if it was too costly for the last chunk.
     held: Option<Box<Notice>>,
+    /// Encodes the initial objects of one chunk in protobuf.
+    listed: Option<Box<Listed>>,
     sent: Watched,
     /// Whether the next table must include its column definitions.
     columns: bool,
@@ -195,6 +198,11 @@ impl Frames {
 
     fn encode(&mut self, notice: Notice) {
         match notice {
+            Notice::Initial(record) if self.representation.media() == Media::Protobuf => {
+                let listed = self.listed.get_or_insert_with(|| Box::new(self.representation.listed()));
+                let message = listed.message(&record);
+                self.message(Change::Added, message);
+            }
             Notice::Initial(record) => self.object(Change::Added, &Source::Record(record)),
             Notice::Event(event, change) => self.object(change, &shown(event, change)),
             Notice::Bookmark { revision, initial_end } => {
@@ -211,15 +219,7 @@ impl Frames {
     fn object(&mut self, change: Change, source: &Source) {
         let representation = self.representation.clone();
         if representation.media() == Media::Protobuf {
-            if let Some(message) = or_skip(representation.message(source, Reuse::Soon)) {
-                let field = length_with_prefix(ENVELOPE_MESSAGE, message.len());
-                self.begin_message(change.name(), self.envelope.len() + field + ENVELOPE_END.len());
-                self.chunk.extend_from_slice(&self.envelope);
-                protobuf::write_length(&mut self.chunk, ENVELOPE_MESSAGE, message.len());
-                self.add(message);
-                self.chunk.extend_from_slice(ENVELOPE_END);
-            }
-            return;
+            return self.message(change, representation.message(source));
         }
         if representation.is_stored(source) {
             if or_skip(source.check()).is_some() {
@@ -245,6 +245,16 @@ impl Frames {
             }
             None => self.chunk.truncate(before),
         }
+    }
+
+    fn message(&mut self, change: Change, message: Result<Bytes>) {
+        let Some(message) = or_skip(message) else { return };
+        let field = length_with_prefix(ENVELOPE_MESSAGE, message.len());
+        self.begin_message(change.name(), self.envelope.len() + field + ENVELOPE_END.len());
+        self.chunk.extend_from_slice(&self.envelope);
+        protobuf::write_length(&mut self.chunk, ENVELOPE_MESSAGE, message.len());
+        self.add(message);
+        self.chunk.extend_from_slice(ENVELOPE_END);
     }
 
     /// Encodes an event for an object that is not stored.
@@ -288,6 +298,8 @@ impl Frames {
     }
 
     fn end_chunk(&mut self) {
+        // It has a copy of the last object, for which a watch that waits is not charged.
+        self.listed = None;
         // Only the length counts as memory of the client, and metadata or a row is much shorter than its object.
         self.chunk.shrink_to(2 * self.chunk.len());
         let chunk = Bytes::from(std::mem::take(&mut self.chunk));

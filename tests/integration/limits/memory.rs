@@ -4,9 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use http::{Method, StatusCode};
-use kontiki::credentials::client::{self, Failed};
+use bytes::Bytes;
+use http::header::ACCEPT;
+use http::{HeaderMap, Method, StatusCode};
+use kontiki::credentials::client::{self, Connection, Failed};
 use kontiki::credentials::kubeconfig::Kubeconfig;
+use kontiki_api::codec::protobuf;
+use kontiki_api::schema::builtin;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -204,4 +208,51 @@ fn write_that_is_too_large_to_decode_is_refused() {
     let (code, error) = send(&access(&replica), Method::POST, CONFIG_MAPS, wide).unwrap_err();
     assert_eq!(code, StatusCode::PAYLOAD_TOO_LARGE);
     assert_has(&error, &["replica n1 has 24 MiB", "higher memory limit"]);
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn in_protobuf(server: &Kubeconfig, path: &str, parameters: &str) -> Bytes {
+    let accept = format!("application/vnd.kubernetes.protobuf{parameters}");
+    let (headers, mut connection) =
+        (HeaderMap::from_iter([(ACCEPT, accept.parse().unwrap())]), Connection::open(server).await.unwrap());
+    client::body(connection.send(Method::GET, path, headers, Bytes::new()).await.unwrap()).await.unwrap()
+}
+
+fn decoded(version: &str, body: &[u8]) -> Value {
+    let (envelope, (group, version)) =
+        (protobuf::unwrap(body).unwrap(), version.split_once('/').unwrap_or(("", version)));
+    protobuf::decode(builtin().kind(group, version, &envelope.kind).unwrap(), &envelope.raw).unwrap()
+}
+
+/// The cache has 3 MiB, and the first list holds 4 MiB more.
+#[test]
+fn protobuf_lists_beyond_the_cache_equal_those_in_json() {
+    let dir = directory();
+    let replica = Replica::new(dir.path(), "n1");
+    let (_process, server) = (replica.start(&["--memory-limit=96Mi"]), access(&replica));
+    for number in 0..240 {
+        let mut object = config_map(&format!("c{number:03}"), if number % 80 == 0 { 100_000 } else { 40_000 });
+        object["data"]["group"] = (number / 3).to_string().into();
+        object["metadata"]["labels"] = json!({"group": (number / 7).to_string()});
+        send(&server, Method::POST, CONFIG_MAPS, object).unwrap();
+    }
+    let expected = send(&server, Method::GET, CONFIG_MAPS, Value::Null).unwrap()["items"].take();
+    let metadata =
+        |items: &Value| items.as_array().unwrap().iter().map(|item| item["metadata"].clone()).collect::<Vec<_>>();
+    for list in ["first", "second"] {
+        assert!(decoded("v1", &in_protobuf(&server, CONFIG_MAPS, ""))["items"] == expected, "the {list} list");
+        let partial = in_protobuf(&server, CONFIG_MAPS, ";as=PartialObjectMetadataList;g=meta.k8s.io;v=v1");
+        assert_eq!(metadata(&decoded("meta.k8s.io/v1", &partial)["items"]), metadata(&expected));
+    }
+    let cached = replica.metric("kontiki_encoded_objects_bytes").unwrap() as usize;
+    assert!((2 << 20..=3 << 20).contains(&cached), "{cached}");
+
+    let mut events = &in_protobuf(&server, &format!("{CONFIG_MAPS}?watch=true&timeoutSeconds=5"), "")[..];
+    for expected in expected.as_array().unwrap() {
+        let (length, rest) = events.split_first_chunk().expect("an event for each object");
+        let event;
+        (event, events) = rest.split_at(u32::from_be_bytes(*length) as usize);
+        let body = event.windows(4).position(protobuf::is_body).unwrap();
+        assert!(decoded("v1", &event[body..]) == *expected, "{}", expected["metadata"]["name"]);
+    }
 }

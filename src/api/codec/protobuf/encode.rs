@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
+use super::series::{Likeness, Part, Series, Siblings};
 use super::{BYTES, FIXED64, VARINT};
 use crate::codec::bounds::deeper;
 use crate::codec::json::{Parser, Result, Step, text_of};
@@ -20,16 +21,23 @@ use crate::time;
 /// # Errors
 /// Fails if the bytes are not valid JSON or exceed the maximum depth.
 pub fn encode(node: Node<'_>, json: &[u8]) -> Result<Vec<u8>> {
-    let text = text_of(json);
+    Ok(convert(node, &text_of(json), json, None)?.0)
+}
+
+/// Returns the message. With `last`, it copies the parts that are equal to its own, and also returns the new parts.
+pub(super) fn convert(node: Node<'_>, text: &str, json: &[u8], last: Option<&Series>) -> Result<(Vec<u8>, Vec<Part>)> {
     // An item takes 15 to 25 bytes of text.
-    let mut reader = Reader { parser: Parser::new(&text, json), items: Vec::with_capacity(json.len() / 16 + 8) };
-    reader.value(node, 0, 0)?;
+    let items = Vec::with_capacity(json.len() / 16 + 8);
+    let mut reader = Reader { parser: Parser::new(text, json), items, last, parts: Vec::new(), copies: Vec::new() };
+    reader.value(node, 0, 0, &mut last.map_or(0..0, Series::all))?;
     reader.parser.end()?;
-    let mut writer = Writer { items: &reader.items, stack: Vec::with_capacity(256), out: Backwards::new(json.len()) };
+    let Reader { items, parts, copies, .. } = reader;
+    let (stack, out) = (Vec::with_capacity(256), Backwards::new(json.len()));
+    let mut writer = Writer { items: &items, parts, copies: &copies, stack, out };
     if let Some(entry) = node.as_struct() {
         writer.structure(node, entry, Some(0));
     }
-    Ok(writer.out.written().to_vec())
+    Ok((writer.out.written().to_vec(), writer.parts))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +51,8 @@ enum Kind {
     List,
     /// For a struct, each value stores its field index. For a map, each key precedes its value.
     Object,
+    /// A part that the last object of a series also had.
+    Copy,
 }
 
 /// A value. Its descendants follow it in the list, up to the index `end`.
@@ -52,21 +62,54 @@ struct Item<'t> {
     /// The index of its field in the enclosing struct.
     field: u16,
     kind: Kind,
+    /// Its index in the parts of an object in a series, or [`ABSENT`].
+    part: u32,
 }
 
 struct Reader<'t> {
     parser: Parser<'t>,
     items: Vec<Item<'t>>,
+    last: Option<&'t Series>,
+    parts: Vec<Part>,
+    /// For each part, what the last message had for it. Empty unless its kind is [`Kind::Copy`].
+    copies: Vec<&'t [u8]>,
 }
 
 impl<'t> Reader<'t> {
     fn push(&mut self, kind: Kind, text: Cow<'t, str>, field: u16) {
         let end = self.items.len() as u32 + 1;
-        self.items.push(Item { text, end, field, kind });
+        self.items.push(Item { text, end, field, kind, part: ABSENT });
     }
 
     /// Parses the next value and adds it with all its descendants.
-    fn value(&mut self, node: Node<'_>, field: u16, depth: usize) -> Result<()> {
+    #[inline]
+    fn value(&mut self, node: Node<'_>, field: u16, depth: usize, siblings: &mut Siblings) -> Result<()> {
+        match (self.parser.peek(), self.last) {
+            (b'{' | b'[', Some(last)) => {
+                self.part(node, field, depth, last.compare(siblings, field, self.parser.rest()))
+            }
+            _ => self.parse(node, field, depth, 0..0),
+        }
+    }
+
+    fn part(&mut self, node: Node<'_>, field: u16, depth: usize, likeness: Likeness<'t>) -> Result<()> {
+        let (item, part, start) = (self.items.len(), self.parts.len(), self.parser.position());
+        self.parts.push(Part { field, end: 0, text: start..start, message: None });
+        self.copies.push(&[]);
+        match likeness {
+            Likeness::Equal { text_length, message } => {
+                self.parser.advance(text_length);
+                self.copies[part] = message;
+                self.push(Kind::Copy, Cow::Borrowed(""), field);
+            }
+            Likeness::Different(within) => self.parse(node, field, depth, within)?,
+        }
+        self.items[item].part = part as u32;
+        (self.parts[part].end, self.parts[part].text.end) = (self.parts.len(), self.parser.position());
+        Ok(())
+    }
+
+    fn parse(&mut self, node: Node<'_>, field: u16, depth: usize, within: Siblings) -> Result<()> {
         let next = self.parser.peek();
         match (next, node.ty()) {
             (b'n', _) => {
@@ -88,11 +131,13 @@ impl<'t> Reader<'t> {
                     (
                         b'{',
                         Type::Struct(id) | Type::SchemaOrBool(id) | Type::SchemaOrArray(id) | Type::SchemaOrStrings(id),
-                    ) => self.members(node, node.struct_at(id), deeper(depth)?)?,
+                    ) => self.members(node, node.struct_at(id), deeper(depth)?, within)?,
                     (b'{', Type::Map(of)) => self.pairs(node.at(of), deeper(depth)?)?,
-                    (b'[', Type::List(of)) => self.elements(node.at(of), deeper(depth)?)?,
+                    (b'[', Type::List(of)) => self.elements(node.at(of), deeper(depth)?, within)?,
                     // The elements are schemas or strings, which have the same type node as the list.
-                    (b'[', Type::SchemaOrArray(_) | Type::SchemaOrStrings(_)) => self.elements(node, deeper(depth)?)?,
+                    (b'[', Type::SchemaOrArray(_) | Type::SchemaOrStrings(_)) => {
+                        self.elements(node, deeper(depth)?, within)?
+                    }
                     _ => drop(self.parser.skip(depth)?),
                 }
                 self.items[at].end = self.items.len() as u32;
@@ -109,12 +154,12 @@ impl<'t> Reader<'t> {
         Ok(())
     }
 
-    fn members(&mut self, node: Node<'_>, entry: &Struct, depth: usize) -> Result<()> {
+    fn members(&mut self, node: Node<'_>, entry: &Struct, depth: usize, mut within: Siblings) -> Result<()> {
         let mut first = true;
         while let Step::Item(name) = self.parser.key(first)? {
             first = false;
             match entry.index_of(&name) {
-                Some(index) => self.value(node.of_field(&entry.fields()[index]), index as u16, depth)?,
+                Some(index) => self.value(node.of_field(&entry.fields()[index]), index as u16, depth, &mut within)?,
                 None => drop(self.parser.skip(depth)?),
             }
         }
@@ -126,16 +171,16 @@ impl<'t> Reader<'t> {
         while let Step::Item(key) = self.parser.key(first)? {
             first = false;
             self.push(Kind::Text, key, 0);
-            self.value(of, 0, depth)?;
+            self.parse(of, 0, depth, 0..0)?;
         }
         Ok(())
     }
 
-    fn elements(&mut self, of: Node<'_>, depth: usize) -> Result<()> {
+    fn elements(&mut self, of: Node<'_>, depth: usize, mut within: Siblings) -> Result<()> {
         let mut first = true;
         while let Step::Item(()) = self.parser.element(first)? {
             first = false;
-            self.value(of, 0, depth)?;
+            self.value(of, 0, depth, &mut within)?;
         }
         Ok(())
     }
@@ -222,12 +267,14 @@ impl Backwards {
 
 struct Writer<'r, 't> {
     items: &'r [Item<'t>],
+    parts: Vec<Part>,
+    copies: &'r [&'t [u8]],
     /// A stack of indexes into `items`: the fields of a struct, the elements of a list or the keys of a map.
     stack: Vec<u32>,
     out: Backwards,
 }
 
-/// The index of an absent field.
+/// The index of an absent field or part.
 const ABSENT: u32 = u32::MAX;
 
 impl Writer<'_, '_> {
@@ -275,11 +322,25 @@ impl Writer<'_, '_> {
                     let field = &entry.fields()[usize::from(index)];
                     let at = self.stack[base + usize::from(index)];
                     let at = (at != ABSENT).then_some(at as usize);
-                    self.field(node.of_field(field), field, at.filter(|at| self.items[*at].kind != Kind::Null));
+                    let at = at.filter(|at| self.items[*at].kind != Kind::Null);
+                    self.part(at, |writer| writer.field(node.of_field(field), field, at));
                 }
             }
         }
         self.stack.truncate(base);
+    }
+
+    /// Copies a field or an element, or else calls `write`. Notes the place of a part for the next object.
+    #[inline]
+    fn part(&mut self, at: Option<usize>, write: impl FnOnce(&mut Self)) {
+        let (part, before) = (at.map_or(ABSENT, |at| self.items[at].part) as usize, self.out.len());
+        match self.kind(at) {
+            Kind::Copy => self.out.put(self.copies[part]),
+            _ => write(self),
+        }
+        if let Some(part) = self.parts.get_mut(part) {
+            part.message = Some(before..self.out.len());
+        }
     }
 
     fn field(&mut self, node: Node<'_>, field: &Field, at: Option<usize>) {
@@ -296,7 +357,7 @@ impl Writer<'_, '_> {
         let base = self.stack.len();
         self.each_within(at, |stack, next, _| stack.push(next));
         while let Some(at) = self.pop(base) {
-            self.value(of, number, Some(at));
+            self.part(Some(at), |writer| writer.value(of, number, Some(at)));
         }
     }
 

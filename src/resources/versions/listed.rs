@@ -1,0 +1,90 @@
+//! The protobuf messages of a list, which need not fit into the cache.
+//!
+//! A list begins with its length. Records remember the length of their messages, so these can be encoded while the list is
+//! sent, each with the help of the one before. They enter the cache only while it has room.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use kontiki_api::codec::protobuf::Series;
+use kontiki_api::discovery::Resource;
+use kontiki_api::error::Result;
+use kontiki_storage::Record;
+
+use super::{CACHE, Content, ENTRY_BYTES, Form, Source, encode_message, keep, message_length};
+use crate::resources::selection;
+
+/// How many bytes of messages a list keeps that it has encoded only to learn their length. This is a page of 500 pods.
+const MAX_HELD_BYTES: usize = 4 << 20;
+
+pub struct Listed {
+    resource: Arc<Resource>,
+    form: Form,
+    series: Series,
+    held_bytes: usize,
+}
+
+/// A message of a list that is not sent yet.
+pub enum Item {
+    Ready(Bytes),
+    /// The length of a message for [`Listed::message`].
+    Later(Arc<Record>, usize),
+}
+
+impl Item {
+    pub fn length(&self) -> usize {
+        match self {
+            Item::Ready(message) => message.len(),
+            Item::Later(_, length) => *length,
+        }
+    }
+}
+
+impl Listed {
+    /// Without `is_whole`, the messages are `PartialObjectMetadata`.
+    pub fn new(resource: &Arc<Resource>, is_whole: bool) -> Listed {
+        let form = if is_whole { Form::Message } else { Form::MetadataMessage };
+        Listed { resource: resource.clone(), form, series: Series::default(), held_bytes: 0 }
+    }
+
+    pub fn item(&mut self, record: Arc<Record>) -> Result<Item> {
+        if let Some(message) = self.cached(&record) {
+            return Ok(Item::Ready(message));
+        }
+        let known = message_length(&self.resource, selection::derived(&record), self.form);
+        let known = known.map(|length| length.load(Relaxed) as usize);
+        if let Some(length) = known.filter(|length| *length > 0 && !has_room(*length)) {
+            return Ok(Item::Later(record, length));
+        }
+        let (message, is_cached) = self.encode(&record)?;
+        // Only the first list holds a message, so that many unread lists take no more memory than one.
+        let is_held = !is_cached && known == Some(0) && self.held_bytes + message.len() <= MAX_HELD_BYTES;
+        self.held_bytes += if is_held { message.len() } else { 0 };
+        Ok(if is_cached || is_held { Item::Ready(message) } else { Item::Later(record, message.len()) })
+    }
+
+    pub fn message(&mut self, record: &Arc<Record>) -> Result<Bytes> {
+        self.cached(record).map_or_else(|| Ok(self.encode(record)?.0), Ok)
+    }
+
+    fn cached(&self, record: &Record) -> Option<Bytes> {
+        selection::derived(record).find(&self.resource, self.form).map(|derived| derived.bytes().clone())
+    }
+
+    /// Also returns whether the message is in the cache now.
+    fn encode(&mut self, record: &Arc<Record>) -> Result<(Bytes, bool)> {
+        let source = Source::Record(record.clone());
+        let message = encode_message(&self.resource, &source, self.form, |node, json| self.series.encode(node, json))?;
+        let is_cached = has_room(message.len());
+        if is_cached {
+            keep(&self.resource, source.slot(), self.form, Content::Bytes(message.clone()));
+        }
+        Ok((message, is_cached))
+    }
+}
+
+fn has_room(length: usize) -> bool {
+    let cache = CACHE.lock();
+    cache.bytes + length + ENTRY_BYTES <= cache.max_bytes
+}
