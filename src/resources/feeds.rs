@@ -7,6 +7,8 @@
 //!
 //! A scope can contain events that a watch doesn't select, so the watch still checks its whole selection.
 
+mod backlog;
+
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
@@ -22,6 +24,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, interval_at};
 
+use self::backlog::{Backlog, Blocks};
 use crate::resources::selection::{field_values, selectable};
 use crate::resources::waiters::{Waiter, Waiters};
 
@@ -53,6 +56,7 @@ struct Table {
     selectable: &'static [Selectable],
     runtime: Handle,
     index: Mutex<Index>,
+    blocks: Blocks,
 }
 
 /// The feeds that have followers, by scope.
@@ -94,8 +98,8 @@ pub struct Follower {
     scope: Scope,
     feed: Arc<Feed>,
     waiter: Waiter,
-    /// Reads the table's events from before the feed was complete, up to this revision.
-    backlog: Option<(Cursor, Revision)>,
+    /// Reads the table's events from before the feed was complete.
+    backlog: Option<Box<Backlog>>,
     /// Index of the next event, counted from the start of the feed.
     next: u64,
     /// Events up to this revision are skipped. A client that comes from another replica may have seen events that this
@@ -134,7 +138,7 @@ impl Feeds {
         drop(index);
         let waiter = feed.waiters.join(owner);
         let events = feed.events.read();
-        let backlog = (after < events.complete_after).then_some((backlog, events.complete_after));
+        let backlog = (after < events.complete_after).then(|| Box::new(Backlog::new(backlog, events.complete_after)));
         let next = events.dropped + events.retained.partition_point(|event| event.revision <= after) as u64;
         drop(events);
         Ok(Follower { table, scope, feed, waiter, backlog, next, after })
@@ -152,7 +156,8 @@ impl Feeds {
         let by_field = selectable.iter().map(|_| HashMap::new()).collect();
         let index = Index { cursor, by_key: HashMap::new(), by_field };
         let (name, store, runtime) = (resource.table.clone(), self.store.clone(), self.runtime.clone());
-        let table = Arc::new(Table { name: name.clone(), store, selectable, runtime, index: Mutex::new(index) });
+        let (index, blocks) = (Mutex::new(index), Blocks::default());
+        let table = Arc::new(Table { name: name.clone(), store, selectable, runtime, index, blocks });
         self.runtime.spawn(run(Arc::downgrade(&table)));
         tables.insert(name, table.clone());
         Ok(table)
@@ -179,6 +184,7 @@ async fn run(table: Weak<Table>) {
         if must_trim || compacted > trimmed.0 && trimmed.1.elapsed() >= BUSY_TRIM_INTERVAL {
             trimmed = (compacted, Instant::now());
             table.index.lock().slots().for_each(|slot| slot.feed.events.write().trim(compacted));
+            table.blocks.trim(compacted);
         }
         drop(table);
         must_trim = tokio::select! {
@@ -306,10 +312,10 @@ impl Follower {
     /// Returns the next event of the scope, if it has been delivered. Events from before the feed was created may lie
     /// outside the scope. Fails if undelivered events have been compacted.
     pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Compacted> {
-        if let Some((backlog, last)) = &mut self.backlog {
-            match backlog.try_next()? {
-                Some(event) if event.revision <= *last => return Ok(Some(event)),
-                _ => self.backlog = None,
+        if let Some(backlog) = &mut self.backlog {
+            match backlog.try_next(&self.table, &self.scope)? {
+                Some(event) => return Ok(Some(event)),
+                None => self.backlog = None,
             }
         }
         let events = self.feed.events.read();
@@ -427,6 +433,45 @@ mod tests {
     fn revisions(follower: &mut Follower) -> Vec<Revision> {
         follower.catch_up();
         std::iter::from_fn(|| follower.try_next().unwrap()).map(|event| event.revision).collect()
+    }
+
+    #[tokio::test]
+    async fn watches_that_resume_share_the_reading_of_old_events() {
+        const BLOCK: Revision = backlog::BLOCK_REVISIONS;
+        let (mut cluster, mut all) = (Cluster::new(), Vec::new());
+        let mut nodes = HashMap::new();
+        for turn in 0..4 * BLOCK + 100 {
+            // A pod stays on its node for some events.
+            let (pod, node) = (format!("p{}", turn % 301), format!("n{}", (turn % 301 + turn / 1000) % 100));
+            let before = nodes.insert(pod.clone(), node.clone());
+            all.push((cluster.write(&pod, &node), [Some(format!("pods/default/{pod}")), before, Some(node)]));
+        }
+        // Keeps the table.
+        let _other = cluster.follow(keys("pods/other/"), 0);
+        let read = |wanted: &str, after: Revision| {
+            let scope = if wanted.contains('/') { keys(wanted) } else { on_node(wanted) };
+            let read = revisions(&mut cluster.follow(scope, after));
+            let matching =
+                all.iter().filter(|(revision, values)| *revision > after && values.contains(&Some(wanted.into())));
+            let missed: Vec<_> = matching.filter(|(revision, _)| read.binary_search(revision).is_err()).collect();
+            assert!(
+                missed.is_empty() && read.is_sorted_by(|a, b| a < b) && read[0] > after,
+                "{wanted} after {after}: {missed:?}"
+            );
+            read.len() as Revision
+        };
+        for [one, other] in [["n1", "n2"], ["pods/default/p1", "pods/default/p2"]] {
+            assert_eq!(read(one, 2 * BLOCK + 500), 2 * BLOCK - 400);
+            assert!(read(other, 2 * BLOCK + 500) < 200);
+            // The block of the first watch lacks the beginning.
+            assert!((3 * BLOCK - 10..3 * BLOCK + 200).contains(&read(other, 10)));
+            for after in [10, 11, BLOCK - 2, BLOCK - 1, BLOCK, 2 * BLOCK + 499, 4 * BLOCK - 1] {
+                assert!(read(one, after) < 300, "{one} after {after}");
+            }
+        }
+        let table = cluster.feeds.table(&cluster.pods).unwrap();
+        table.blocks.trim(3 * BLOCK - 1);
+        assert!((3 * BLOCK - 10..3 * BLOCK + 200).contains(&read("n1", 10)));
     }
 
     #[tokio::test]

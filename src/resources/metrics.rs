@@ -17,6 +17,7 @@ pub struct Metrics {
     /// The memory of the cache of encoded objects.
     pub derived_bytes: IntGauge,
     pub index_entries: IntGauge,
+    pub backlog_entries: IntGauge,
     pub paused_watches: IntGauge,
     lists: [IntCounterVec; 4],
     listed: ByLabels<[IntCounter; 4]>,
@@ -44,6 +45,10 @@ impl Metrics {
             index_entries: gauge(
                 "kontiki_list_index_entries",
                 "Number of entries in the indexes for lists by label or field.",
+            ),
+            backlog_entries: gauge(
+                "kontiki_watch_backlog_index_entries",
+                "Number of entries in the indexes of retained events, for watches that resume.",
             ),
             paused_watches: gauge(
                 "kontiki_watches_paused",
