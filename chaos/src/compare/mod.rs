@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::value_parser;
+use futures_util::future::try_join_all;
 
 use self::servers::{Contender, REPLICAS, Servers};
 use crate::authority::Authority;
@@ -149,11 +150,13 @@ async fn operations(
         }
         tables::print_operation(name, samples);
     }
-    Ok(())
+    try_join_all(running.into_iter().map(Servers::stop)).await.map(drop)
 }
 
 async fn simulate(args: &Args, contender: &Contender, dir: &Path) -> anyhow::Result<cluster::Report> {
     let mut servers = Servers::start(contender, dir).await?;
     let simulation = Simulation::new(&servers.target, &Authority::read(&servers.ca_key)?, args.shape, NAMESPACE)?;
-    simulation.run(servers.leader()).await
+    let report = simulation.run(servers.leader()).await?;
+    drop(simulation);
+    servers.stop().await.map(|()| report)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::ensure;
 
@@ -80,6 +81,17 @@ impl Servers {
             (Target::new(endpoints, cluster.pids()), Processes::Kontiki(Box::new(cluster)))
         };
         Ok(Servers { target, ca_key: dir.join("pki/ca.key"), processes })
+    }
+
+    /// Lets Kontiki exit by itself, so that an instrumented build writes its profile.
+    pub async fn stop(self) -> anyhow::Result<()> {
+        let Processes::Kontiki(mut cluster) = self.processes else { return Ok(()) };
+        for index in 0..REPLICAS {
+            if !cluster.ends_within(index, Duration::ZERO).await? {
+                cluster.stop(index).await?;
+            }
+        }
+        Ok(())
     }
 
     pub fn is_kontiki(&self) -> bool {
