@@ -48,8 +48,8 @@
 //!
 //! - Its id and its certificate show what it is (`model::identity`, `peer::tls`). Replicas answer only the requests that
 //!   a voter needs (`replica::service`), and send it neither proposals nor reads (`consensus::route`).
-//! - Its entries are encrypted or tagged (`peer::cipher`), and its snapshots are empty (`peer::network`). Replicas don't
-//!   stop on its word (`peer::meeting`).
+//! - Its entries are encrypted or tagged (`peer::cipher`), and its snapshots are empty (`peer::network`). Its word excludes
+//!   no replica for good (`peer::meeting`).
 //! - It refuses its vote to a replica that lacks its entries, like any voter. Then it is elected itself, sends the
 //!   entries, and transfers the leadership (`consensus::election`).
 //! - It keeps entries until all replicas have them, within a budget (`peer::retention`, `upkeep::purge`).

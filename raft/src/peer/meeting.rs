@@ -70,11 +70,11 @@ impl Local {
                 self.accept(&introduction, Some(dialed)).await?;
             }
         }
-        let (peer, own) = (&introduction.hello, self.history()?);
+        let peer = introduction.hello.name.clone();
         let text = match objection {
             None => return Ok(introduction.hello),
-            Some(Objection::Wiped) => self.stop_for(peer, &own, Exclusion::Wiped { peer: peer.name.clone() }),
-            Some(Objection::Duplicate { address }) => self.stop_for(peer, &own, Exclusion::Duplicate { address }),
+            Some(Objection::Wiped) => self.exclude(Exclusion::Wiped { peer }),
+            Some(Objection::Duplicate { address }) => self.exclude(Exclusion::Duplicate { address }),
             Some(Objection::Other(text)) => text,
         };
         Err(Unmet::Refused(format!("it refuses this replica: {text}")))
@@ -175,15 +175,10 @@ impl Local {
         !self.former.had_name(name) || self.book.has_member(name) || own.voters.len() < 3
     }
 
-    /// A witness may have been stolen, so a replica that knows of one never stops on its word. It has no need to: the
-    /// witness refuses it, and a quorum without the witness has another replica to tell it.
+    /// A witness may have been stolen, so a replica that knows of one takes nothing from its history that would outlast
+    /// a restart. It has no need to: the witness refuses it, and a quorum without the witness has another replica to tell it.
     fn doubts(&self, peer: &Hello, own: &History) -> bool {
         is_witness(peer.node) && !self.is_witness() && own.members.iter().copied().any(is_witness)
-    }
-
-    /// Stops this replica, unless it doubts the peer. Returns the reason.
-    fn stop_for(&self, peer: &Hello, own: &History, why: Exclusion) -> String {
-        if self.doubts(peer, own) { why.reason(&self.hello.name) } else { self.exclude(why) }
     }
 
     fn compare_histories(&self, peer: &Introduction, own: &History) -> Result<(), Refusal> {
@@ -193,10 +188,10 @@ impl Local {
             self.fork(peer, own);
             return Err(Refusal::Forked);
         }
-        if theirs.removes(self.hello.node, own) {
-            self.stop_for(&peer.hello, own, Exclusion::Removed { peer: name.clone() });
-        }
         let is_doubted = self.doubts(&peer.hello, own);
+        if theirs.removes(self.hello.node, own) && !is_doubted {
+            self.exclude(Exclusion::Removed { peer: name.clone() });
+        }
         // A history that never had this replica says nothing about what it must have.
         if let Some(entry) = theirs.applied.filter(|_| theirs.members.contains(&self.hello.node))
             && !(is_doubted && own.has_quorum)

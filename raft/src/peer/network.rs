@@ -19,7 +19,7 @@ use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
-use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse};
+use openraft::raft::{StreamAppendError, TransferLeaderRequest, TransferLeaderResponse};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -105,8 +105,10 @@ impl Client {
         self.peers.get(self.id).unwrap_or_else(|| self.first.clone())
     }
 
-    fn check_term(&self, vote: Vote) -> Result<(), RPCError<TypeConfig>> {
-        self.peers.local().check_term(self.id, &vote).map_err(|error| Unreachable::from_string(error).into())
+    /// Checks the vote in an answer. That of a witness may end a term, but doesn't say who leads the next.
+    fn checked(&self, vote: Vote) -> Result<Vote, RPCError<TypeConfig>> {
+        self.peers.local().check_term(self.id, &vote).map_err(Unreachable::from_string)?;
+        Ok(Vote { committed: vote.committed && !is_witness(self.id), ..vote })
     }
 
     async fn pipeline<'s>(
@@ -194,13 +196,11 @@ impl Client {
                     trace.step("replicate", began, Some(&peer.bulk.member.name));
                 }
                 Some(match codec::decode::<StreamAnswer>(&bytes) {
-                    Ok(StreamAnswer::HigherVote(vote)) if let Err(error) = self.check_term(vote.into()) => {
-                        (Err(error), None)
+                    Ok(StreamAnswer::HigherVote(vote)) => {
+                        (self.checked(vote.into()).map(|vote| Err(StreamAppendError::HigherVote(vote))), None)
                     }
                     Ok(answer) => {
-                        if !matches!(answer, StreamAnswer::HigherVote(_)) {
-                            local.confirmations.record(self.id, stamp);
-                        }
+                        local.confirmations.record(self.id, stamp);
                         let result = StreamResult::from(answer);
                         let next = result.is_ok().then_some((frames, true, proceed));
                         (Ok(result), next)
@@ -226,13 +226,14 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let stamp = local.confirmations.stamp(rpc.vote.leader_id);
         let answer: AppendAnswer =
             self.peer().control.request(APPEND, &AppendCall::of(&rpc), local.allow(HEARTBEAT_TIMEOUT)).await?;
-        match answer {
-            AppendAnswer::HigherVote(vote) => self.check_term(vote.into())?,
+        let mut answer = AppendEntriesResponse::from(answer);
+        match &mut answer {
+            AppendEntriesResponse::HigherVote(vote) => *vote = self.checked(*vote)?,
             _ => local.confirmations.record(self.id, stamp),
         }
         local.measurements.acknowledged(self.id);
         local.metrics.peer_seconds.observe(start.elapsed().as_secs_f64());
-        Ok(answer.into())
+        Ok(answer)
     }
 
     fn stream_append<'s, S>(
@@ -256,8 +257,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let answer: VoteAnswer = self.peer().control.request(VOTE, &VoteCall::from(&rpc), option.hard_ttl()).await?;
         let response = VoteResponse::from(answer);
-        self.check_term(response.vote)?;
-        Ok(response)
+        Ok(VoteResponse { vote: self.checked(response.vote)?, ..response })
     }
 
     async fn full_snapshot(
@@ -285,8 +285,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let result = tokio::select! {
             biased;
             sent = send_snapshot(&peer, local, vote, export, option.hard_ttl()) => {
-                let sent = sent.map_err(RPCError::from);
-                sent.and_then(|answer| self.check_term(answer.vote).map(|()| answer)).map_err(Into::into)
+                let checked = |answered: Vote| if answered == vote { Ok(vote) } else { self.checked(answered) };
+                let answered = sent.map_err(RPCError::from).and_then(|answer| checked(answer.vote));
+                answered.map(|vote| SnapshotResponse { vote }).map_err(Into::into)
             }
             closed = cancel => Err(StreamingError::Closed(closed)),
         };

@@ -83,7 +83,7 @@ async fn certificate_of_a_witness_yields_no_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificate_of_a_witness_neither_changes_the_log_nor_stops_a_replica() {
+async fn certificate_of_a_witness_neither_changes_the_log_nor_excludes_a_replica() {
     let cluster = Cluster::start(Limits::default()).await;
     let leader = &cluster.nodes[cluster.leader().await];
     let (replica, address, incarnation) = (leader.replica(), leader.config.peer_listen.unwrap(), rand::random());
