@@ -334,6 +334,11 @@ impl Follower {
         events.broken.map_or(Ok(None), Err)
     }
 
+    /// The number of old events that [`Follower::try_next`] has read for others since the last call.
+    pub fn take_indexed(&mut self) -> usize {
+        self.backlog.as_mut().map_or(0, |backlog| std::mem::take(&mut backlog.indexed))
+    }
+
     /// Waits for the next event. This method is cancel safe.
     pub async fn next(&mut self) -> Result<Arc<Event>, Compacted> {
         loop {
@@ -448,9 +453,14 @@ mod tests {
         }
         // Keeps the table.
         let _other = cluster.follow(keys("pods/other/"), 0);
+        // Returns how many blocks it has indexed.
         let read = |wanted: &str, after: Revision| {
-            let scope = if wanted.contains('/') { keys(wanted) } else { on_node(wanted) };
-            let read = revisions(&mut cluster.follow(scope, after));
+            let mut follower = cluster.follow(if wanted.contains('/') { keys(wanted) } else { on_node(wanted) }, after);
+            let (mut read, mut indexed) = (Vec::new(), Vec::new());
+            while let Some(event) = follower.try_next().unwrap() {
+                read.push(event.revision);
+                indexed.push(follower.take_indexed() as Revision);
+            }
             let matching =
                 all.iter().filter(|(revision, values)| *revision > after && values.contains(&Some(wanted.into())));
             let missed: Vec<_> = matching.filter(|(revision, _)| read.binary_search(revision).is_err()).collect();
@@ -458,20 +468,18 @@ mod tests {
                 missed.is_empty() && read.is_sorted_by(|a, b| a < b) && read[0] > after,
                 "{wanted} after {after}: {missed:?}"
             );
-            read.len() as Revision
+            assert!(read.len() < 250 && indexed.iter().all(|entries| *entries <= 2 * BLOCK), "{wanted} after {after}");
+            indexed.iter().filter(|entries| **entries > 0).count()
         };
         for [one, other] in [["n1", "n2"], ["pods/default/p1", "pods/default/p2"]] {
-            assert_eq!(read(one, 2 * BLOCK + 500), 2 * BLOCK - 400);
-            assert!(read(other, 2 * BLOCK + 500) < 200);
-            // The block of the first watch lacks the beginning.
-            assert!((3 * BLOCK - 10..3 * BLOCK + 200).contains(&read(other, 10)));
+            assert_eq!([read(one, 2 * BLOCK + 500), read(other, 2 * BLOCK + 500)], [2, 0]);
+            assert_eq!(read(other, 10), 3, "the first watch has left out the beginning of a block");
             for after in [10, 11, BLOCK - 2, BLOCK - 1, BLOCK, 2 * BLOCK + 499, 4 * BLOCK - 1] {
-                assert!(read(one, after) < 300, "{one} after {after}");
+                assert_eq!(read(one, after), 0, "{one} after {after}");
             }
         }
-        let table = cluster.feeds.table(&cluster.pods).unwrap();
-        table.blocks.trim(3 * BLOCK - 1);
-        assert!((3 * BLOCK - 10..3 * BLOCK + 200).contains(&read("n1", 10)));
+        cluster.feeds.table(&cluster.pods).unwrap().blocks.trim(3 * BLOCK - 1);
+        assert_eq!(read("n1", 10), 3);
     }
 
     #[tokio::test]

@@ -252,7 +252,10 @@ impl Watch {
                 return Some(Notice::Busy);
             }
             match &mut self.source {
-                Source::Feed(follower) => match follower.try_next() {
+                Source::Feed(follower) => match follower
+                    .try_next()
+                    .inspect(|_| self.comparisons += follower.take_indexed())
+                {
                     Ok(Some(_)) if self.context.types.is_replaced(&self.resource) => self.source = Source::Over,
                     Ok(event @ Some(_)) if self.selection.needs_converter(&self.resource) => self.unconverted = event,
                     Ok(Some(event)) => {
