@@ -198,7 +198,10 @@ impl Frames {
 
     fn encode(&mut self, notice: Notice) {
         match notice {
-            Notice::Initial(record) if self.representation.media() == Media::Protobuf => {
+            // Large ones go through the cache, so that watches share them.
+            Notice::Initial(record)
+                if self.representation.media() == Media::Protobuf && record.value.len() < SHARED_FROM =>
+            {
                 let listed = self.listed.get_or_insert_with(|| Box::new(self.representation.listed()));
                 let message = listed.message(&record);
                 self.message(Change::Added, message);
