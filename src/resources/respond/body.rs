@@ -29,7 +29,7 @@ pub struct List {
     next: Next,
     tail: &'static [u8],
     ended: bool,
-    /// Remaining bytes, if known. The items are then copies, which are cheap enough for connection threads.
+    /// Remaining bytes, if known. The items are then cheap enough for connection threads.
     left: Option<usize>,
     /// Keeps converted objects in the cache until the list has been sent.
     kept: Vec<Arc<Derived>>,

@@ -15,6 +15,7 @@ use kontiki_api::schema::{Node, builtin};
 use kontiki_api::table::{self, Cell, Row};
 use kontiki_api::time::Time;
 use kontiki_base::request::{Accept, Shape};
+use kontiki_limits::compute;
 use kontiki_storage::{Record, Revision};
 use serde_json::{Map, Value, json};
 
@@ -427,7 +428,12 @@ impl Representation {
         let mut opening = protobuf::envelope(version, kind, head.len() + items);
         opening.extend_from_slice(&head);
         let length = opening.len() + items + ENVELOPE_END.len();
-        let are_copies = messages.iter().all(|message| matches!(message, Item::Ready(_)));
+        // A chunk of small objects takes less time than moving it to another thread.
+        let is_direct = self.accept.shape == Shape::Object && versions::is_stored_form(&self.resource);
+        let is_cheap = messages.iter().all(|message| match message {
+            Item::Ready(_) => true,
+            Item::Later(record, _) => is_direct && record.value.len() < compute::LARGE,
+        });
         let mut messages = messages.into_iter();
         let next = move |out: &mut Vec<u8>| {
             let message = messages.next().and_then(|message| match message {
@@ -438,7 +444,7 @@ impl Representation {
             message.map(|message| protobuf::write_bytes(out, number, &message)).is_some()
         };
         let list = List::new(opening, next, ENVELOPE_END);
-        if are_copies { list.of_length(length) } else { list }
+        if is_cheap { list.of_length(length) } else { list }
     }
 
     /// Sorts the records in the order of the table's rows. Also returns the name of the default object, if the table
