@@ -23,6 +23,8 @@ pub mod object;
 pub mod openapi;
 pub mod patch;
 pub mod quantity;
+#[doc(hidden)]
+pub mod release;
 pub mod schema;
 pub mod selector;
 pub mod table;

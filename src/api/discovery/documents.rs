@@ -9,6 +9,7 @@ use sha2::{Digest, Sha512};
 
 use super::catalog::Catalog;
 use super::{Group, GroupVersionKind, Name, Registry, Resource, Subresource, Version, join};
+use crate::release::Release;
 
 /// An encoded `APIGroupDiscoveryList`.
 #[derive(Debug)]
@@ -71,6 +72,12 @@ pub fn root_paths<'a>(catalog: &Catalog, others: impl IntoIterator<Item = &'a st
 
 /// `/version`: the Kubernetes version, with the version of Kontiki as build metadata.
 pub fn version() -> Value {
+    version_of(Release::DEFAULT)
+}
+
+/// Like [`version`], for a release.
+#[doc(hidden)]
+pub fn version_of(release: Release) -> Value {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -78,12 +85,12 @@ pub fn version() -> Value {
     };
     json!({
         "major": "1",
-        "minor": "36",
+        "minor": release.minor().to_string(),
         "emulationMajor": "1",
-        "emulationMinor": "36",
+        "emulationMinor": release.minor().to_string(),
         "minCompatibilityMajor": "1",
-        "minCompatibilityMinor": "35",
-        "gitVersion": crate::version::GIT,
+        "minCompatibilityMinor": (release.minor() - 1).to_string(),
+        "gitVersion": release.git_version(),
         "gitCommit": "",
         "gitTreeState": "",
         "buildDate": "1970-01-01T00:00:00Z",

@@ -29,6 +29,7 @@ use crate::kinds::{self, Kind};
 use crate::managed::Versions;
 use crate::managed::reset::{self, Reset};
 use crate::object::Fields;
+use crate::release::Release;
 pub use crate::schema::Name;
 use crate::schema::{self, Node, TypeId};
 
@@ -417,6 +418,12 @@ pub static BUILTIN: LazyLock<Registry> = LazyLock::new(Registry::builtin);
 
 /// The registry of all built-in resources that can be served.
 pub static ALL_VERSIONS: LazyLock<Registry> = LazyLock::new(|| Registry::new(table::read()));
+
+/// The registry of all built-in resources that a release can serve.
+#[doc(hidden)]
+pub fn all_versions(_release: Release) -> &'static Registry {
+    &ALL_VERSIONS
+}
 
 /// Objects can be converted to every served version.
 impl Versions for Registry {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{ALL_VERSIONS, Registry, Resource, Stage, table};
 use crate::features::Gates;
 use crate::field::go_quote;
+use crate::release::Release;
 
 /// Keys for many versions, in the order in which they apply. `None` stands for all stages.
 const STAGES: [(&str, Option<Stage>); 4] = [
@@ -44,6 +45,15 @@ impl RuntimeConfig {
     /// # Errors
     /// Those of kube-apiserver.
     pub fn parse<'a>(items: impl IntoIterator<Item = &'a str>) -> Result<(RuntimeConfig, Vec<&'a str>), String> {
+        RuntimeConfig::parse_for(Release::DEFAULT, items)
+    }
+
+    /// Like [`RuntimeConfig::parse`], with the resources of a release.
+    #[doc(hidden)]
+    pub fn parse_for<'a>(
+        _release: Release,
+        items: impl IntoIterator<Item = &'a str>,
+    ) -> Result<(RuntimeConfig, Vec<&'a str>), String> {
         let values = values(items);
         if values.len() == 1 && values.get("api/all") == Some(&"false") {
             return Err("invalid runtime-config with only api/all=false".into());

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Gate, Gates, Stage, Support};
+use crate::release::Release;
 
 /// Switch all gates of a stage that are not named themselves.
 const STAGES: [(&str, Stage); 2] = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
@@ -24,8 +25,14 @@ pub struct Refusal {
 
 /// Parses items such as `WatchList=false` or `kube:AllBeta=true`. The last value of a gate counts.
 pub fn parse<'a>(items: impl IntoIterator<Item = &'a str>) -> Result<Parsed, Refusal> {
+    parse_for(Release::DEFAULT, items)
+}
+
+/// Like [`parse`], with the gates of a release.
+#[doc(hidden)]
+pub fn parse_for<'a>(release: Release, items: impl IntoIterator<Item = &'a str>) -> Result<Parsed, Refusal> {
     let mut given = values(items)?;
-    let (mut gates, mut warnings) = (Gates::default(), Vec::new());
+    let (mut gates, mut warnings) = (Gates::of(release), Vec::new());
     for (name, stage) in STAGES {
         if let Some(on) = given.remove(name) {
             let all = Gate::all().filter(|gate| gate.spec().stage == stage && !gate.spec().locked);

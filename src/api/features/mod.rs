@@ -17,6 +17,8 @@ mod support;
 
 use std::fmt;
 
+use crate::release::Release;
+
 /// Declares [`Gate`] and its table.
 macro_rules! gates {
     ($($name:ident $stage:ident default=$default:literal locked=$locked:literal server=$server:literal
@@ -99,20 +101,31 @@ impl fmt::Display for Gate {
 
 const WORDS: usize = SPECS.len().div_ceil(64);
 
-/// The gates that are on.
+/// A release of Kubernetes, and the gates that are on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Gates([u64; WORDS]);
+pub struct Gates([u64; WORDS], Release);
 
 impl Gates {
     /// The defaults of Kubernetes.
     pub const DEFAULT: Gates = {
-        let (mut gates, mut index) = (Gates([0; WORDS]), 0);
+        let (mut gates, mut index) = (Gates([0; WORDS], Release::DEFAULT), 0);
         while index < SPECS.len() {
             gates = gates.with(SPECS[index].gate, SPECS[index].default);
             index += 1;
         }
         gates
     };
+
+    /// The defaults of a release.
+    #[doc(hidden)]
+    pub const fn of(release: Release) -> Gates {
+        Gates(Gates::DEFAULT.0, release)
+    }
+
+    #[doc(hidden)]
+    pub const fn release(self) -> Release {
+        self.1
+    }
 
     pub const fn is_on(self, gate: Gate) -> bool {
         (self.0[gate as usize / 64] >> (gate as usize % 64)) & 1 == 1
