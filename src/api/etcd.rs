@@ -13,9 +13,11 @@ use crate::codec::bounds::TooDeep;
 use crate::codec::protobuf::{self, Envelope};
 use crate::codec::request::Meta;
 use crate::codec::{Target, Texts, canonicalize, decode, decode_untyped, encode_for_store};
-use crate::discovery::{ALL_VERSIONS, Resource, split, table_of};
+use crate::discovery::{Resource, all_versions, split, table_of};
+use crate::features::Gates;
 use crate::kinds::apiextensions::v1beta1;
 use crate::object::Fields;
+use crate::release::Release;
 
 /// Paths that aren't the plural name (`SpecialDefaultResourcePrefixes` of kube-apiserver), by table.
 const SPECIAL_PATHS: &[(&str, &str)] = &[
@@ -71,8 +73,18 @@ pub struct Layout {
 impl Layout {
     /// The built-in types, also those that are off by default.
     pub fn builtin() -> Layout {
+        Layout::of(Release::DEFAULT)
+    }
+
+    /// The built-in types as a release reads and writes them, and those that only other releases have.
+    #[doc(hidden)]
+    pub fn of(release: Release) -> Layout {
         let mut layout = Layout { types: Vec::new(), by_path: HashMap::new(), by_table: HashMap::new() };
-        for resource in ALL_VERSIONS.resources().filter(|resource| resource.is_stored_version()) {
+        let releases = [release].into_iter().chain(Release::ALL.into_iter().rev());
+        for resource in releases.flat_map(stored_resources) {
+            if layout.by_table.contains_key(&*resource.table) {
+                continue;
+            }
             let special = SPECIAL_PATHS.iter().find(|(table, _)| *table == &*resource.table);
             let path = match special {
                 Some((_, path)) => (*path).to_owned(),
@@ -127,6 +139,13 @@ impl Layout {
     }
 }
 
+/// The stored resources of a release: first those in their storage version, which an older release may not have.
+fn stored_resources(release: Release) -> Vec<&'static Arc<Resource>> {
+    let mut all: Vec<_> = all_versions(release).resources().filter(|resource| resource.stored.is_some()).collect();
+    all.sort_by_key(|resource| !resource.is_stored_version());
+    all
+}
+
 impl StoredType {
     /// Decodes a value from etcd. The object is in the storage version of this server, with defaults.
     pub fn decode(&self, bytes: &[u8]) -> Result<Value, Unreadable> {
@@ -166,6 +185,9 @@ impl StoredType {
         object.take_at(&["metadata", "resourceVersion"]);
         match &self.builtin {
             Some(resource) if !SEPARATE_GROUPS.contains(&&*resource.group) => {
+                if !resource.is_stored_version() {
+                    object.set(&["apiVersion"], resource.api_version());
+                }
                 protobuf::to_body(resource.stored_node(), &object)
             }
             // Go's encoder ends with a line feed.
@@ -208,12 +230,13 @@ fn decode_builtin(resource: &Resource, bytes: &[u8]) -> Result<Value, Unreadable
     };
     // The fields of versions that are no longer served are those of the storage version.
     let (group, version) = split(&api_version);
-    let is_served = ALL_VERSIONS.find_kind(group, version, &actual.kind).is_some();
+    let release = resource.node().release();
+    let is_served = all_versions(release).find_kind(group, version, &actual.kind).is_some();
     let api_version = if is_served { api_version } else { resource.api_version() };
     object.set(&["kind"], actual.kind);
     object.set(&["apiVersion"], api_version);
     let rules = resource.rules();
-    rules.default(&mut object);
+    rules.default_with(&mut object, Gates::of(release));
     rules.to_storage(&mut object);
     canonicalize(resource.stored_node(), &mut object);
     Ok(object)

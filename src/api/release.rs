@@ -54,6 +54,41 @@ impl Release {
     }
 }
 
+/// A range of releases in a generated table: `[..35]`, `[35..36]`, `[37..]` or `[..]`.
+#[derive(Debug, Clone, Copy)]
+pub struct Span(u8, u8);
+
+impl Span {
+    pub const fn parse(text: &str) -> Span {
+        let (text, mut ends, mut end, mut at) = (text.as_bytes(), [0, 0], 0, 0);
+        while at < text.len() {
+            match text[at] {
+                b'.' => end = 1,
+                digit @ b'0'..=b'9' => ends[end] = ends[end] * 10 + (digit - b'0'),
+                _ => {}
+            }
+            at += 1;
+        }
+        Span(ends[0], if ends[1] == 0 { u8::MAX } else { ends[1] })
+    }
+
+    pub const fn has_begun(self, release: Release) -> bool {
+        self.0 <= release.0
+    }
+
+    pub const fn covers(self, release: Release) -> bool {
+        self.has_begun(release) && release.0 <= self.1
+    }
+}
+
+/// The lines of a generated table that belong to a release: those that begin with its [`Span`], and those without one.
+pub fn lines(table: &str, release: Release) -> impl Iterator<Item = &str> {
+    table.lines().filter_map(move |line| match line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((span, line)) => Span::parse(span).covers(release).then_some(line),
+        None => Some(line),
+    })
+}
+
 impl fmt::Display for Release {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "1.{}", self.0)
@@ -102,6 +137,13 @@ impl<'de> serde::Deserialize<'de> for Release {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lines_belong_to_the_releases_of_their_span() {
+        let table = "a []s\n[..35]b\n[35..36] c\n[37..]\n";
+        let read = Release::ALL.map(|release| lines(table, release).collect::<Vec<_>>().join("|"));
+        assert_eq!(read, ["a []s|b", "a []s|b| c", "a []s| c", "a []s|"]);
+    }
 
     #[test]
     fn releases_are_read_from_versions() {

@@ -9,7 +9,7 @@ use kontiki_api::discovery::{Resource, join};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::patch::PatchKind;
-use kontiki_api::schema::builtin;
+use kontiki_api::schema;
 use kontiki_base::request::Verb;
 use kontiki_storage::Record;
 use serde_json::Value;
@@ -66,7 +66,7 @@ pub(super) fn decode_with(
     let media = media(&request.headers)?;
     let (mut object, findings) = match request.resource.custom().filter(|version| version.kind == target.kind) {
         Some(version) => version.decode(media, &request.body, options.validation)?,
-        None => codec::decode_body(target, media, &request.body, options.validation)?,
+        None => codec::decode_body_in(request.gates().release(), target, media, &request.body, options.validation)?,
     };
     if let Some(why) = request.resource.rules().conversion_error(&object) {
         return Err(target.cannot_be_handled(&why));
@@ -84,7 +84,7 @@ fn audited(request: &Request, target: Target<'_>, mut object: Value) -> Value {
         resource.rules().default_with(&mut object, request.gates());
     }
     if resource.custom().is_none_or(|version| version.kind != target.kind)
-        && let Some(node) = builtin().kind(target.group, target.version, target.kind)
+        && let Some(node) = schema::of(request.gates().release()).kind(target.group, target.version, target.kind)
     {
         codec::canonicalize(node, &mut object);
     }

@@ -140,14 +140,15 @@ pub fn write_metrics(replica: &Replica, text: &mut String) -> fmt::Result {
 pub fn write_gates(gates: Gates, text: &mut String) -> fmt::Result {
     let name = "kubernetes_feature_enabled";
     family(text, name, "gauge", "Whether a feature gate is on.")?;
-    for gate in Gate::all() {
-        let stage = match gate.spec().stage {
+    for spec in Gate::specs_in(gates.release()) {
+        let (gate, is_on) = (spec.gate, gates.is_on(spec.gate) && !spec.gate.is_lacking());
+        let stage = match spec.stage {
             Stage::Alpha => "ALPHA",
             Stage::Beta => "BETA",
             Stage::GA => "",
             Stage::Deprecated => "DEPRECATED",
         };
-        writeln!(text, "{name}{{name=\"{gate}\",stage=\"{stage}\"}} {}", u8::from(gates.is_on(gate)))?;
+        writeln!(text, "{name}{{name=\"{gate}\",stage=\"{stage}\"}} {}", u8::from(is_on))?;
     }
     Ok(())
 }

@@ -8,7 +8,8 @@ use super::yaml::from_yaml;
 use super::{decode_untyped, protobuf};
 use crate::discovery::join;
 use crate::error::ApiError;
-use crate::schema::{Node, builtin};
+use crate::release::Release;
+use crate::schema::{self, Node};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Media {
@@ -66,12 +67,24 @@ pub fn decode_body(
     body: &[u8],
     validation: Validation,
 ) -> Result<(Value, Vec<String>), ApiError> {
+    decode_body_in(Release::DEFAULT, target, media, body, validation)
+}
+
+/// Like [`decode_body`], with the fields of a release.
+#[doc(hidden)]
+pub fn decode_body_in(
+    release: Release,
+    target: Target<'_>,
+    media: Media,
+    body: &[u8],
+    validation: Validation,
+) -> Result<(Value, Vec<String>), ApiError> {
     let unrecognized = |why: &dyn std::fmt::Display| {
         let kind = target.kind;
         let shown = summary(body);
         ApiError::bad_request(format!("the object provided is unrecognized (must be of type {kind}): {why} ({shown})"))
     };
-    let node = builtin().kind(target.group, target.version, target.kind);
+    let node = schema::of(release).kind(target.group, target.version, target.kind);
     let node = node.ok_or_else(|| ApiError::internal(format!("no schema for kind {:?}", target.kind)))?;
     if media == Media::Protobuf {
         let envelope = protobuf::unwrap(body).map_err(|why| unrecognized(&why))?;
@@ -263,14 +276,15 @@ impl Actual {
 
     /// Returns the schema for decoding the body. A version that is no longer served uses the schema of the served one.
     pub fn node<'n>(&self, target: Target<'_>, taken: Node<'n>) -> Result<Node<'n>, String> {
-        if let Some(node) = builtin().kind(&self.group, &self.version, &self.kind) {
+        let builtin = schema::of(taken.release());
+        if let Some(node) = builtin.kind(&self.group, &self.version, &self.kind) {
             return Ok(node);
         }
         let old = UNSERVED_VERSIONS.iter().find(|(group, version, _)| *group == self.group && *version == self.version);
         let now = |place: &&str| match place.split_once('/') {
             Some((_, only)) if only != self.kind => None,
-            Some((group, only)) => builtin().kind(group, "v1", only),
-            None => builtin().kind(place, "v1", &self.kind),
+            Some((group, only)) => builtin.kind(group, "v1", only),
+            None => builtin.kind(place, "v1", &self.kind),
         };
         let node = old.and_then(|(_, _, groups)| groups.iter().find_map(now));
         if let Some(node) = node {

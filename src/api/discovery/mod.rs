@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 
 pub use self::custom_types::{resources as custom_resources, table_of};
 pub use self::runtime_config::RuntimeConfig;
+pub(crate) use self::table::stored_elsewhere;
 use crate::codec::canonicalize;
 use crate::custom::{self, Definition, compare_versions};
 use crate::features::Gate;
@@ -31,7 +32,7 @@ use crate::managed::reset::{self, Reset};
 use crate::object::Fields;
 use crate::release::Release;
 pub use crate::schema::Name;
-use crate::schema::{self, Node, TypeId};
+use crate::schema::{self, Node, Schema, TypeId};
 
 /// The verbs that a resource supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -154,7 +155,7 @@ pub struct Resource {
 /// The source of a type's rules and schemas.
 #[derive(Clone)]
 enum Origin {
-    BuiltIn { rules: &'static dyn Kind, schema: TypeId, stored_schema: TypeId },
+    BuiltIn { rules: &'static dyn Kind, types: &'static Schema, schema: TypeId, stored_schema: TypeId },
     Custom { definition: Arc<Definition>, version: Arc<custom::Version>, stored: Arc<custom::Version> },
 }
 
@@ -210,7 +211,7 @@ impl Resource {
     /// The schema in this version.
     pub fn node(&self) -> Node<'_> {
         match &self.origin {
-            Origin::BuiltIn { schema, .. } => schema::builtin().node(*schema),
+            Origin::BuiltIn { types, schema, .. } => types.node(*schema),
             Origin::Custom { version, .. } => version.node(),
         }
     }
@@ -218,7 +219,7 @@ impl Resource {
     /// The schema in the storage version, or in this version if the resource isn't stored.
     pub fn stored_node(&self) -> Node<'_> {
         match &self.origin {
-            Origin::BuiltIn { stored_schema, .. } => schema::builtin().node(*stored_schema),
+            Origin::BuiltIn { types, stored_schema, .. } => types.node(*stored_schema),
             Origin::Custom { stored, .. } => stored.node(),
         }
     }
@@ -417,12 +418,23 @@ impl Registry {
 pub static BUILTIN: LazyLock<Registry> = LazyLock::new(Registry::builtin);
 
 /// The registry of all built-in resources that can be served.
-pub static ALL_VERSIONS: LazyLock<Registry> = LazyLock::new(|| Registry::new(table::read()));
+pub static ALL_VERSIONS: LazyLock<Registry> = LazyLock::new(|| Registry::new(table::read(Release::DEFAULT)));
 
 /// The registry of all built-in resources that a release can serve.
 #[doc(hidden)]
-pub fn all_versions(_release: Release) -> &'static Registry {
-    &ALL_VERSIONS
+pub fn all_versions(release: Release) -> &'static Registry {
+    static OTHERS: [OnceLock<Registry>; Release::ALL.len()] = [const { OnceLock::new() }; Release::ALL.len()];
+    match release {
+        Release::DEFAULT => &ALL_VERSIONS,
+        _ => OTHERS[release.index()].get_or_init(|| Registry::new(table::read(release))),
+    }
+}
+
+/// The paths of the fields of a stored object that a release doesn't have. `None` if it has no resource for the table.
+#[doc(hidden)]
+pub fn lost_fields(release: Release, table: &str, object: &Value) -> Option<Vec<String>> {
+    let resource = all_versions(release).resources().find(|resource| resource.table == table)?;
+    Some(resource.stored_node().unknown_fields(object))
 }
 
 /// Objects can be converted to every served version.

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ALL_VERSIONS, Registry, Resource, Stage, table};
+use super::{Registry, Resource, Stage, all_versions, table};
 use crate::features::Gates;
 use crate::field::go_quote;
 use crate::release::Release;
+use crate::schema;
 
 /// Keys for many versions, in the order in which they apply. `None` stands for all stages.
 const STAGES: [(&str, Option<Stage>); 4] = [
@@ -20,6 +21,7 @@ const STAGES: [(&str, Option<Stage>); 4] = [
 pub struct RuntimeConfig {
     /// The group, version and plural name of the resources that differ from the default.
     changed: BTreeSet<[&'static str; 3]>,
+    items: Vec<String>,
 }
 
 /// A key for one group version, or for one of its resources.
@@ -51,10 +53,10 @@ impl RuntimeConfig {
     /// Like [`RuntimeConfig::parse`], with the resources of a release.
     #[doc(hidden)]
     pub fn parse_for<'a>(
-        _release: Release,
+        release: Release,
         items: impl IntoIterator<Item = &'a str>,
     ) -> Result<(RuntimeConfig, Vec<&'a str>), String> {
-        let values = values(items);
+        let (all, values) = (all_versions(release), values(items));
         if values.len() == 1 && values.get("api/all") == Some(&"false") {
             return Err("invalid runtime-config with only api/all=false".into());
         }
@@ -68,8 +70,17 @@ impl RuntimeConfig {
         }
         let (mut choices, mut unserved) = (Vec::new(), Vec::new());
         for (key, value) in values.into_iter().filter(|(key, _)| STAGES.iter().all(|(other, _)| other != key)) {
-            let choice = choice(key, value)?;
-            if choice.is_on && !ALL_VERSIONS.resources().any(|resource| choice.covers(resource)) {
+            let choice = choice(release, key, value)?;
+            if choice.is_on && !all.resources().any(|resource| choice.covers(resource)) {
+                // The schema has the kinds of an alpha or beta version only if Kubernetes serves it.
+                let (group, version) = (choice.group, choice.version);
+                let has_kinds = schema::of(release).kinds().any(|kind| (kind.0, kind.1) == (group, version));
+                if has_kinds && Stage::of(version) != Stage::Stable && all.version(group, version).is_none() {
+                    return Err(format!(
+                        "Kontiki {} does not implement {key} of Kubernetes {release}",
+                        crate::version::OWN
+                    ));
+                }
                 unserved.push(key);
             }
             choices.push(choice);
@@ -82,8 +93,16 @@ impl RuntimeConfig {
             let is_on = specific.map(|choice| choice.is_on).or(general.map(|(_, is_on)| *is_on));
             is_on.is_some_and(|is_on| is_on != (own == Stage::Stable))
         };
-        let changed = ALL_VERSIONS.resources().filter(|resource| differs(resource));
-        Ok((RuntimeConfig { changed: changed.map(|resource| name(resource)).collect() }, unserved))
+        let changed: BTreeSet<_> =
+            all.resources().filter(|resource| differs(resource)).map(|resource| name(resource)).collect();
+        let item = |[group, version, plural]: &[&str; 3]| {
+            let siblings = all.version(group, version).into_iter().flat_map(|version| &version.resources);
+            let is_whole = siblings.map(|sibling| name(sibling)).all(|sibling| changed.contains(&sibling));
+            let resource = if is_whole { String::new() } else { format!("/{plural}") };
+            format!("{group}/{version}{resource}={}", Stage::of(version) != Stage::Stable)
+        };
+        let items = changed.iter().map(item).collect::<BTreeSet<_>>().into_iter().collect();
+        Ok((RuntimeConfig { changed, items }, unserved))
     }
 
     /// Whether a built-in resource is switched on. It may also need a [feature gate](Resource::gate).
@@ -94,18 +113,13 @@ impl RuntimeConfig {
 
     /// The differences from the default, as sorted items of the flag. Equivalent configurations have the same items.
     pub fn items(&self) -> Vec<String> {
-        let item = |[group, version, plural]: &[&str; 3]| {
-            let siblings = ALL_VERSIONS.version(group, version).into_iter().flat_map(|version| &version.resources);
-            let is_whole = siblings.map(|sibling| name(sibling)).all(|sibling| self.changed.contains(&sibling));
-            let resource = if is_whole { String::new() } else { format!("/{plural}") };
-            format!("{group}/{version}{resource}={}", Stage::of(version) != Stage::Stable)
-        };
-        self.changed.iter().map(item).collect::<BTreeSet<_>>().into_iter().collect()
+        self.items.clone()
     }
 
     /// The registry of the built-in resources that are switched on, and whose feature gates are on.
     pub fn registry(&self, gates: Gates) -> Registry {
-        ALL_VERSIONS.only(|resource| self.is_on(resource) && resource.gate().is_none_or(|gate| gates.is_on(gate)))
+        all_versions(gates.release())
+            .only(|resource| self.is_on(resource) && resource.gate().is_none_or(|gate| gates.is_on(gate)))
     }
 }
 
@@ -124,17 +138,18 @@ fn values<'a>(items: impl IntoIterator<Item = &'a str>) -> BTreeMap<&'a str, &'a
     items.into_iter().filter(|item| !item.is_empty()).map(entry).filter(|(key, _)| *key != "api/legacy").collect()
 }
 
-fn choice<'a>(key: &'a str, value: &str) -> Result<Choice<'a>, String> {
+fn choice<'a>(release: Release, key: &'a str, value: &str) -> Result<Choice<'a>, String> {
     let (group, version, plural) = match key.split('/').collect::<Vec<_>>()[..] {
         [group, version] => (group, version, None),
         [group, version, plural] => (group, version, Some(plural)),
         _ => return Err(format!("runtime-config invalid key {key}")),
     };
     let group_version = super::join(group, version);
-    if !table::group_versions().any(|(known, _)| known == group) {
+    let known = table::group_versions(release);
+    if !known.iter().any(|(known, _)| *known == group) {
         return Err(format!("unknown api groups {group_version}"));
     }
-    if !table::group_versions().any(|known| known == (group, version)) {
+    if !known.contains(&(group, version)) {
         return Err(format!("group version {group_version} that has not been registered"));
     }
     let is_on = match value {
@@ -155,7 +170,7 @@ fn choice<'a>(key: &'a str, value: &str) -> Result<Choice<'a>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::discovery::BUILTIN;
+    use crate::discovery::{ALL_VERSIONS, BUILTIN};
     use crate::features::Gate;
 
     fn read(text: &str) -> RuntimeConfig {

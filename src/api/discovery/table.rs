@@ -1,4 +1,5 @@
-//! Parses `resources.txt`, which `generate.py` writes. The file has a paragraph for each group version:
+//! Parses `resources.txt`, which `src/api/generate/run` writes. The [lines of a release](release::lines) have a paragraph
+//! for each group version:
 //!
 //! ```text
 //! apps/v1 17800 15
@@ -13,27 +14,53 @@
 //! or the one after `=`. `hashed=` and `returned` are described in `Resource`. `gate=` names the feature gate that
 //! the resource needs. `deprecated=` and `removed=` are releases, and `use=` is the kind that replaces a deprecated one.
 //!
-//! A paragraph without resources is a group version that Kubernetes knows, but doesn't serve.
+//! A paragraph without resources is a group version that Kubernetes knows, but that Kontiki doesn't serve.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::{Group, GroupVersionKind, Name, Origin, Resource, Subresource, Verbs, Version};
 use crate::features::Gate;
 use crate::kinds;
-use crate::schema::{TypeId, builtin};
+use crate::release::{self, Release};
+use crate::schema;
 
-const TEXT: &str = include_str!("resources.txt");
-
-/// All group versions, also those without resources.
-pub(super) fn group_versions() -> impl Iterator<Item = (&'static str, &'static str)> {
-    TEXT.split("\n\n").filter_map(|paragraph| paragraph.split_whitespace().next()).map(group_version)
+fn lines(release: Release) -> Vec<&'static str> {
+    release::lines(include_str!("resources.txt"), release).collect()
 }
 
-pub(super) fn read() -> Vec<Group> {
+fn paragraphs<'l>(lines: &'l [&'static str]) -> impl Iterator<Item = (&'static str, &'l [&'static str])> {
+    lines.split(|line| line.is_empty()).filter_map(<[_]>::split_first).map(|(head, rest)| (*head, rest))
+}
+
+/// All group versions, also those without resources.
+pub(super) fn group_versions(release: Release) -> Vec<(&'static str, &'static str)> {
+    paragraphs(&lines(release)).filter_map(|(head, _)| head.split(' ').next()).map(group_version).collect()
+}
+
+/// The `apiVersion` in which a kind is stored, if that is another one than its own. It is the same in all releases.
+pub(crate) fn stored_elsewhere(api_version: &str, kind: &str) -> Option<&'static str> {
+    static KINDS: LazyLock<Vec<[&str; 3]>> = LazyLock::new(|| {
+        let mut kinds = Vec::new();
+        for release in Release::ALL {
+            for (head, lines) in paragraphs(&lines(release)) {
+                let row = |line: &&'static str| {
+                    let stored = line.split_once(" stored=")?.1.split(' ').next()?;
+                    Some([line.split(' ').nth(2)?, head.split(' ').next()?, stored.trim_start_matches("core/")])
+                };
+                kinds.extend(lines.iter().filter_map(row));
+            }
+        }
+        kinds.sort_unstable();
+        kinds.dedup();
+        kinds
+    });
+    KINDS.iter().find(|row| row[..2] == [kind, api_version]).map(|row| row[2])
+}
+
+pub(super) fn read(release: Release) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
-    for paragraph in TEXT.split("\n\n") {
-        let mut lines = paragraph.trim_matches('\n').lines();
-        let mut head = lines.next().unwrap_or_default().split(' ');
+    for (head, lines) in paragraphs(&lines(release)) {
+        let mut head = head.split(' ');
         let (group, version) = group_version(head.next().unwrap_or_default());
         let priority = head.next().and_then(|word| word.parse().ok()).unwrap_or(i32::MAX);
         let order = head.next().and_then(|word| word.parse().ok()).unwrap_or_default();
@@ -41,7 +68,7 @@ pub(super) fn read() -> Vec<Group> {
         for line in lines {
             match (line.strip_prefix(' '), resources.last_mut()) {
                 (Some(line), Some(resource)) => resource.subresources.push(subresource(line, group, version)),
-                _ => resources.push(resource(line, group, version)),
+                _ => resources.push(resource(release, line, group, version)),
             }
         }
         if resources.is_empty() {
@@ -57,10 +84,12 @@ pub(super) fn read() -> Vec<Group> {
     groups
 }
 
-fn resource(line: &'static str, group: &'static str, version: &'static str) -> Resource {
+fn resource(release: Release, line: &'static str, group: &'static str, version: &'static str) -> Resource {
     let mut words = line.split(' ');
     let mut word = || words.next().unwrap_or_default();
     let (plural, singular, kind, scope, letters) = (word(), word(), word(), word(), word());
+    let types = schema::of(release);
+    let own = types.kind_type(group, version, kind).unwrap_or_default();
     let mut resource = Resource {
         group: group.into(),
         version: version.into(),
@@ -82,8 +111,9 @@ fn resource(line: &'static str, group: &'static str, version: &'static str) -> R
         entry: Default::default(),
         origin: Origin::BuiltIn {
             rules: kinds::find(group, kind).unwrap_or(&kinds::PLAIN),
-            schema: schema(group, version, kind),
-            stored_schema: schema(group, version, kind),
+            types,
+            schema: own,
+            stored_schema: own,
         },
     };
     for word in words {
@@ -91,7 +121,7 @@ fn resource(line: &'static str, group: &'static str, version: &'static str) -> R
             ("short", names) => resource.short_names = names.split(',').map(Name::from).collect(),
             ("categories", names) => resource.categories = names.split(',').map(Name::from).collect(),
             ("hashed", version) => resource.hashed = Some(version.into()),
-            ("gate", name) => resource.gate = Gate::named(name),
+            ("gate", name) => resource.gate = Gate::named_in(release, name).map(|spec| spec.gate),
             ("deprecated", release) => resource.lifecycle.deprecated = release,
             ("removed", release) => resource.lifecycle.removed = release,
             ("use", kind) => resource.lifecycle.replacement = kind,
@@ -101,7 +131,8 @@ fn resource(line: &'static str, group: &'static str, version: &'static str) -> R
                 resource.table = table(plural, group);
                 resource.stored = Some(gvk(group, version, kind));
                 if let Origin::BuiltIn { stored_schema, .. } = &mut resource.origin {
-                    *stored_schema = schema(group, version, kind);
+                    // A release that is older than the storage version stores the fields of its own version.
+                    *stored_schema = types.kind_type(group, version, kind).unwrap_or(own);
                 }
             }
             _ => {}
@@ -129,10 +160,6 @@ fn group_version(text: &'static str) -> (&'static str, &'static str) {
 
 fn table(plural: &'static str, group: &'static str) -> Name {
     if group.is_empty() { plural.into() } else { format!("{plural}.{group}").into() }
-}
-
-fn schema(group: &str, version: &str, kind: &str) -> TypeId {
-    builtin().kind_type(group, version, kind).unwrap_or_default()
 }
 
 fn verbs(letters: &str) -> Verbs {

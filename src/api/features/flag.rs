@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Gate, Gates, Stage, Support};
+use super::{Gate, Gates, Spec, Stage, Support};
 use crate::release::Release;
 
 /// Switch all gates of a stage that are not named themselves.
@@ -35,25 +35,25 @@ pub fn parse_for<'a>(release: Release, items: impl IntoIterator<Item = &'a str>)
     let (mut gates, mut warnings) = (Gates::of(release), Vec::new());
     for (name, stage) in STAGES {
         if let Some(on) = given.remove(name) {
-            let all = Gate::all().filter(|gate| gate.spec().stage == stage && !gate.spec().locked);
-            gates = all.fold(gates, |gates, gate| gates.with(gate, on));
+            let all = Gate::specs_in(release).filter(|spec| spec.stage == stage && !spec.locked);
+            gates = all.fold(gates, |gates, spec| gates.with(spec.gate, on));
             if stage == Stage::Beta && !on {
                 warnings.push("AllBeta=false also switches off checks of permissions, such as that for exec".into());
             }
         }
     }
     for (name, on) in given {
-        let problem = match Gate::named(name) {
+        let problem = match Gate::named_in(release, name) {
             None => format!("unrecognized feature gate: {name}"),
-            Some(gate) if gate.spec().locked && gate.spec().default != on => {
+            Some(spec) if spec.locked && spec.default != on => {
                 format!("cannot set feature gate {name} to {on}, feature is locked to {}", !on)
             }
-            Some(gate) => {
-                gates = gates.with(gate, on);
+            Some(spec) => {
+                gates = gates.with(spec.gate, on);
                 continue;
             }
         };
-        if !was_accepted(name, on) {
+        if !was_accepted(release, name, on) {
             return Err(Refusal { problem, fix: format!("remove {name}={on}") });
         }
         warnings.push(format!("{name}={on} has no effect, and kube-apiserver refuses it: {problem}"));
@@ -86,22 +86,32 @@ fn values<'a>(items: impl IntoIterator<Item = &'a str>) -> Result<BTreeMap<&'a s
 }
 
 /// Whether the first release started with an item that kube-apiserver refuses. Its command lines keep working.
-fn was_accepted(name: &str, on: bool) -> bool {
+fn was_accepted(release: Release, name: &str, on: bool) -> bool {
     match on {
         true => name == "HonorPVReclaimPolicy",
-        false => name == "NodeLogQuery" || name != "HonorPVReclaimPolicy" && Gate::named(name).is_none(),
+        false => name == "NodeLogQuery" || name != "HonorPVReclaimPolicy" && Gate::named_in(release, name).is_none(),
     }
 }
 
 fn check_support(gates: Gates, warnings: &mut Vec<String>) -> Result<(), Refusal> {
     let (mut missing, mut foreign) = (Vec::new(), Vec::new());
     for (gate, on) in gates.changed() {
-        match gate.support() {
+        match gate.support_in(gates.release()) {
+            // That is how Kontiki behaves.
+            Support::Missing if !on && gate.is_lacking() => {}
             Support::Switched => {}
             Support::NoEffect(why) => warnings.push(format!("{gate}={on} has no effect: {why}")),
             Support::Foreign => foreign.push(gate.name()),
             Support::Missing => missing.push(format!("{gate}={on}")),
         }
+    }
+    let on = Gate::specs_in(gates.release()).filter(|spec| spec.default && gates.is_on(spec.gate));
+    let lacking: Vec<&str> = on.filter(|spec| spec.gate.is_lacking()).map(|spec| spec.name).collect();
+    if !lacking.is_empty() {
+        let (release, names) = (gates.release(), lacking.join(", "));
+        warnings.push(format!(
+            "these gates are on in Kubernetes {release}, but Kontiki behaves as if they were off: {names}"
+        ));
     }
     if !foreign.is_empty() {
         warnings.push(format!("these gates only have an effect in other components: {}", foreign.join(", ")));
@@ -114,13 +124,15 @@ fn check_support(gates: Gates, warnings: &mut Vec<String>) -> Result<(), Refusal
 }
 
 fn check_dependencies(gates: Gates) -> Result<(), Refusal> {
-    let unmet = |gate: Gate| {
-        let off = gate.spec().needs.iter().filter(|needed| !gates.is_on(**needed));
+    let unmet = |spec: &Spec| {
+        let gate = spec.gate;
+        let off = spec.needs.iter().filter(|needed| !gates.is_on(**needed));
         let off: Vec<&str> = off.map(|needed| needed.name()).collect();
         (!off.is_empty())
             .then(|| format!("{gate} is enabled, but depends on features that are disabled: [{}]", off.join(" ")))
     };
-    let problems: Vec<String> = Gate::all().filter(|gate| gates.is_on(*gate)).filter_map(unmet).collect();
+    let problems: Vec<String> =
+        Gate::specs_in(gates.release()).filter(|spec| gates.is_on(spec.gate)).filter_map(unmet).collect();
     if problems.is_empty() {
         return Ok(());
     }

@@ -9,6 +9,9 @@
 //! - **Defaults, preparation and warnings** that depend on a gate override the methods of [`Kind`](crate::kinds::Kind)
 //!   that end in `_with`. The method without the suffix then calls it with the default gates.
 //!
+//! - **Rules that differ by release** ask for the gate that made the change. A gate is off in the releases before its first.
+//!   For a change without a gate, they ask for [`Gates::release`].
+//!
 //! [`flag`] refuses a gate of the API server until [`Gate::support`] lists it.
 
 pub mod fields;
@@ -17,20 +20,22 @@ mod support;
 
 use std::fmt;
 
-use crate::release::Release;
+use crate::release::{Release, Span};
 
-/// Declares [`Gate`] and its table.
+/// Declares [`Gate`] and its table. A gate has a row for each range of releases in which nothing about it changes.
 macro_rules! gates {
-    ($($name:ident $stage:ident default=$default:literal locked=$locked:literal server=$server:literal
-        needs=[$($needs:ident)*] fields=[$($fields:literal)*];)*) => {
+    ($($(#[$hidden:meta])? $name:ident {
+        $($span:literal $stage:ident default=$default:literal locked=$locked:literal server=$server:literal
+            needs=[$($needs:ident)*] fields=[$($fields:literal)*];)+
+    })*) => {
         /// A feature gate of any component of Kubernetes.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Gate {
-            $($name,)*
+            $($(#[$hidden])? $name,)*
         }
 
-        /// In the order of the variants, which is that of the names.
-        pub const SPECS: &[Spec] = &[$(Spec {
+        /// The rows of each gate, oldest first. In the order of the variants, which is that of the names.
+        pub const LIVES: &[&[(Span, Spec)]] = &[$(&[$((Span::parse($span), Spec {
             gate: Gate::$name,
             name: stringify!($name),
             stage: Stage::$stage,
@@ -39,7 +44,7 @@ macro_rules! gates {
             concerns_server: $server,
             needs: &[$(Gate::$needs),*],
             fields: &[$($fields),*],
-        },)*];
+        }),)+],)*];
     };
 }
 
@@ -47,7 +52,7 @@ mod table;
 
 pub use support::Support;
 pub use table::Gate;
-use table::SPECS;
+use table::LIVES;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
@@ -75,17 +80,36 @@ pub struct Spec {
 }
 
 impl Gate {
-    /// All gates, sorted by name.
+    /// All gates of the default release, sorted by name.
     pub fn all() -> impl Iterator<Item = Gate> {
-        SPECS.iter().map(|spec| spec.gate)
+        Gate::specs_in(Release::DEFAULT).map(|spec| spec.gate)
+    }
+
+    /// The gates that a release has, sorted by name.
+    #[doc(hidden)]
+    pub fn specs_in(release: Release) -> impl Iterator<Item = &'static Spec> {
+        LIVES.iter().filter_map(move |life| life[0].1.gate.spec_in(release))
     }
 
     pub fn named(name: &str) -> Option<Gate> {
-        Gate::all().find(|gate| gate.name() == name)
+        Gate::named_in(Release::DEFAULT, name).map(|spec| spec.gate)
     }
 
+    #[doc(hidden)]
+    pub fn named_in(release: Release, name: &str) -> Option<&'static Spec> {
+        Gate::specs_in(release).find(|spec| spec.name == name)
+    }
+
+    /// What the default release says about the gate, or else the last release that has it.
     pub fn spec(self) -> &'static Spec {
-        &SPECS[self as usize]
+        let life = LIVES[self as usize];
+        self.spec_in(Release::DEFAULT).unwrap_or(&life[life.len() - 1].1)
+    }
+
+    /// `None` if the release doesn't have the gate yet, or no longer.
+    #[doc(hidden)]
+    pub fn spec_in(self, release: Release) -> Option<&'static Spec> {
+        LIVES[self as usize].iter().find(|(span, _)| span.covers(release)).map(|(_, spec)| spec)
     }
 
     pub fn name(self) -> &'static str {
@@ -99,27 +123,41 @@ impl fmt::Display for Gate {
     }
 }
 
-const WORDS: usize = SPECS.len().div_ceil(64);
+const WORDS: usize = LIVES.len().div_ceil(64);
 
 /// A release of Kubernetes, and the gates that are on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Gates([u64; WORDS], Release);
 
-impl Gates {
-    /// The defaults of Kubernetes.
-    pub const DEFAULT: Gates = {
-        let (mut gates, mut index) = (Gates([0; WORDS], Release::DEFAULT), 0);
-        while index < SPECS.len() {
-            gates = gates.with(SPECS[index].gate, SPECS[index].default);
+/// The defaults of each release. A gate is off before its first release, and keeps its last default after its last one.
+const DEFAULTS: [Gates; Release::ALL.len()] = {
+    let (mut all, mut at) = ([Gates([0; WORDS], Release::OLDEST); Release::ALL.len()], 0);
+    while at < all.len() {
+        let (mut gates, mut index) = (Gates([0; WORDS], Release::ALL[at]), 0);
+        while index < LIVES.len() {
+            let mut life = LIVES[index];
+            while let [(span, spec), later @ ..] = life {
+                if span.has_begun(gates.1) {
+                    gates = gates.with(spec.gate, spec.default);
+                }
+                life = later;
+            }
             index += 1;
         }
-        gates
-    };
+        all[at] = gates;
+        at += 1;
+    }
+    all
+};
+
+impl Gates {
+    /// The defaults of Kubernetes.
+    pub const DEFAULT: Gates = Gates::of(Release::DEFAULT);
 
     /// The defaults of a release.
     #[doc(hidden)]
     pub const fn of(release: Release) -> Gates {
-        Gates(Gates::DEFAULT.0, release)
+        DEFAULTS[release.index()]
     }
 
     #[doc(hidden)]
@@ -141,7 +179,9 @@ impl Gates {
 
     /// The gates that differ from their defaults, sorted by name, and whether they are on.
     pub fn changed(self) -> impl Iterator<Item = (Gate, bool)> {
-        Gate::all().map(move |gate| (gate, self.is_on(gate))).filter(|(gate, on)| *on != gate.spec().default)
+        Gate::specs_in(self.1)
+            .filter(move |spec| self.is_on(spec.gate) != spec.default)
+            .map(|spec| (spec.gate, !spec.default))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Converts objects between the storage version of a built-in kind and its alpha and beta versions.
+//! Converts objects between the storage version of a built-in kind and its other versions.
 //!
 //! Most of these versions have the same fields, so only `apiVersion` changes. A test compares their schemas, and names the
 //! kinds that need more.
@@ -6,20 +6,15 @@
 use serde_json::Value;
 
 use super::resource::v1beta1;
-use crate::discovery::{ALL_VERSIONS, Stage, join, split};
+use crate::discovery::{join, split, stored_elsewhere};
 use crate::object::Fields;
 
 pub(super) fn to_storage(object: &mut Value) {
-    let (group, version) = split(object.text_at(&["apiVersion"]));
-    if Stage::of(version) == Stage::Stable {
-        return;
-    }
-    let resource = ALL_VERSIONS.find_kind(group, version, object.text_at(&["kind"]));
-    let Some(stored) = resource.and_then(|resource| resource.stored.as_ref()) else { return };
+    let Some(stored) = stored_elsewhere(object.text_at(&["apiVersion"]), object.text_at(&["kind"])) else { return };
     if object["apiVersion"] == v1beta1::API_VERSION {
         v1beta1::to_v1(object);
     }
-    object.set(&["apiVersion"], stored.api_version());
+    object.set(&["apiVersion"], stored);
 }
 
 pub(super) fn from_storage(object: &mut Value, version: &str) {
@@ -38,7 +33,7 @@ pub(super) fn from_storage(object: &mut Value, version: &str) {
 mod tests {
     use super::*;
     use crate::codec::{canonicalize, decode};
-    use crate::discovery::Resource;
+    use crate::discovery::{ALL_VERSIONS, Resource, Stage};
     use crate::schema::{Node, Type};
 
     fn other_versions() -> impl Iterator<Item = &'static Resource> {

@@ -29,7 +29,8 @@ use crate::cache::Cache;
 use crate::custom;
 use crate::discovery::{Registry, Resource, Version};
 use crate::features::{Gate, Gates};
-use crate::schema::builtin;
+use crate::release::Release;
+use crate::schema::{self, builtin};
 use components::{Components, Kinds, reference};
 use descriptions::Descriptions;
 
@@ -185,7 +186,7 @@ impl OpenApi {
     }
 
     fn each_builtin(&self, registry: &Registry, mut take: impl FnMut(String, Value)) {
-        each_document(registry, |path, mut document| {
+        each_document(self.gates.release(), registry, |path, mut document| {
             if !self.gates.is_on(Gate::OpenAPIEnums) {
                 remove_enums(&mut document);
             }
@@ -229,7 +230,7 @@ impl OpenApi {
         registry: &Arc<Registry>,
         others: Vec<Arc<Part>>,
         form: fn(&mut Whole) -> &mut Option<Arc<Document>>,
-        write: fn(v2::Collector) -> Vec<u8>,
+        write: fn(v2::Collector, Release) -> Vec<u8>,
     ) -> Arc<Document> {
         let mut whole = self.whole.lock();
         let is_current = |whole: &Whole| Arc::ptr_eq(&whole.registry, registry) && whole.others == others;
@@ -245,7 +246,7 @@ impl OpenApi {
         }
         let mut all = self.collected(registry);
         whole.others.iter().for_each(|part| all.merge(unpack(&part.0)));
-        let document = Arc::new(Document::new(&write(all)));
+        let document = Arc::new(Document::new(&write(all, self.gates.release())));
         *form(whole) = Some(document.clone());
         document
     }
@@ -357,10 +358,10 @@ static SHARED: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 /// Generates the documents of version 3 one after the other.
-fn each_document(registry: &Registry, mut take: impl FnMut(String, Value)) {
+fn each_document(release: Release, registry: &Registry, mut take: impl FnMut(String, Value)) {
     let descriptions = Descriptions::load();
-    let kinds = components::kinds(builtin());
-    let maker = Maker { descriptions: &descriptions, kinds: &kinds };
+    let kinds = components::kinds(schema::of(release));
+    let maker = Maker { release, descriptions: &descriptions, kinds: &kinds };
     for group in registry.groups().iter().filter(|group| group.is_builtin()) {
         let path = if group.name.is_empty() { "api".to_owned() } else { format!("apis/{}", group.name) };
         for version in group.versions.iter().filter(|version| version.is_builtin()) {
@@ -401,31 +402,33 @@ fn each_document(registry: &Registry, mut take: impl FnMut(String, Value)) {
 }
 
 struct Maker<'a> {
+    release: Release,
     descriptions: &'a Descriptions,
     kinds: &'a Kinds,
 }
 
 impl Maker<'_> {
     fn version(&self, group: &str, version: &Version) -> Value {
-        let mut components = Components::new(builtin(), self.descriptions, self.kinds, group, &version.name);
+        let mut components =
+            Components::new(schema::of(self.release), self.descriptions, self.kinds, group, &version.name);
         let mut writer = paths::Writer::new(&mut components, group, version);
         writer.version();
         let paths = writer.paths.items;
-        document(paths, components)
+        document(self.release, paths, components)
     }
 
     /// Creates a document with a single path.
     fn single(&self, path: &str, item: impl FnOnce(&mut Components<'_>) -> Value) -> Value {
-        let mut components = Components::new(builtin(), self.descriptions, self.kinds, "", "");
+        let mut components = Components::new(schema::of(self.release), self.descriptions, self.kinds, "", "");
         let item = item(&mut components);
-        document(Map::from_iter([(format!("/{path}/"), item)]), components)
+        document(self.release, Map::from_iter([(format!("/{path}/"), item)]), components)
     }
 }
 
-fn document(paths: Map<String, Value>, components: Components<'_>) -> Value {
+fn document(release: Release, paths: Map<String, Value>, components: Components<'_>) -> Value {
     let mut document = json!({
         "openapi": "3.0.0",
-        "info": {"title": "Kubernetes", "version": "1.36"},
+        "info": {"title": "Kubernetes", "version": release},
         "paths": paths,
         "components": {
             "securitySchemes": {"BearerToken": {

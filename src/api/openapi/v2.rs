@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::proto;
+use crate::release::Release;
 
 /// Collects paths and definitions as JSON text. Parsed values of all documents would take much more memory.
 #[derive(Default, Serialize, Deserialize)]
@@ -66,12 +67,12 @@ impl Collector {
         }
     }
 
-    pub(super) fn protobuf(self) -> Vec<u8> {
-        proto::document(&head(), &self.paths, &self.definitions)
+    pub(super) fn protobuf(self, release: Release) -> Vec<u8> {
+        proto::document(&head(release), &self.paths, &self.definitions)
     }
 
-    pub(super) fn json(self) -> Vec<u8> {
-        let mut out = head().to_string().into_bytes();
+    pub(super) fn json(self, release: Release) -> Vec<u8> {
+        let mut out = head(release).to_string().into_bytes();
         out.pop();
         for (name, members) in [("paths", self.paths), ("definitions", self.definitions)] {
             out.extend_from_slice(format!(",\"{name}\":{{").as_bytes());
@@ -90,9 +91,9 @@ impl Collector {
     }
 }
 
-fn head() -> Value {
+fn head(release: Release) -> Value {
     json!({
-        "info": {"title": "Kubernetes", "version": "1.36"},
+        "info": {"title": "Kubernetes", "version": release},
         "security": [{"BearerToken": []}],
         "securityDefinitions": {"BearerToken": {
             "description": "Bearer Token authentication",

@@ -7,9 +7,11 @@
 mod table;
 
 use std::borrow::Cow;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use serde_json::Value;
+
+use crate::release::Release;
 
 /// A name, borrowed from the built-in table or owned by the schema of a custom resource.
 pub type Name = Cow<'static, str>;
@@ -173,6 +175,8 @@ pub struct Schema {
     structs: Vec<Struct>,
     types: Vec<TypeDef>,
     kinds: Vec<((Name, Name, Name), TypeId)>,
+    /// `None` for custom resources.
+    release: Option<Release>,
 }
 
 /// A node of a schema: a type and the field that uses it, if any. Cheap to copy.
@@ -185,8 +189,14 @@ pub struct Node<'a> {
 
 /// The schema of the built-in kinds.
 pub fn builtin() -> &'static Schema {
-    static BUILTIN: LazyLock<Schema> = LazyLock::new(|| table::read(include_str!("builtin.txt")));
-    &BUILTIN
+    of(Release::DEFAULT)
+}
+
+/// The schema of the built-in kinds of a release. It is parsed on first use.
+#[doc(hidden)]
+pub fn of(release: Release) -> &'static Schema {
+    static SCHEMAS: [OnceLock<Schema>; Release::ALL.len()] = [const { OnceLock::new() }; Release::ALL.len()];
+    SCHEMAS[release.index()].get_or_init(|| table::read(include_str!("builtin.txt"), release))
 }
 
 impl TypeDef {
@@ -449,6 +459,46 @@ impl Schema {
 }
 
 impl<'a> Node<'a> {
+    /// The release of a built-in type. For a custom resource, the default release.
+    #[doc(hidden)]
+    pub fn release(&self) -> Release {
+        self.schema.release.unwrap_or(Release::DEFAULT)
+    }
+
+    /// The paths of the fields of a value that this type doesn't have, such as `spec.containers[0].color`. Fields that are
+    /// `null` or empty don't count.
+    #[doc(hidden)]
+    pub fn unknown_fields(&self, value: &Value) -> Vec<String> {
+        fn is_empty(value: &Value) -> bool {
+            value.is_null() || value == "" || value.as_object().is_some_and(|fields| fields.values().all(is_empty))
+        }
+        let within =
+            |step: String, path: String| format!("{step}{}{path}", if path.starts_with('[') { "" } else { "." });
+        let mut found = Vec::new();
+        match (self.ty(), value) {
+            (Type::List(item), Value::Array(items)) => {
+                for (index, value) in items.iter().enumerate() {
+                    let inner = self.at(item).unknown_fields(value);
+                    found.extend(inner.into_iter().map(|path| within(format!("[{index}]"), path)));
+                }
+            }
+            (Type::Struct(_) | Type::Map(_), Value::Object(fields)) => {
+                for (name, value) in fields.iter().filter(|(_, value)| !is_empty(value)) {
+                    match self.field(name) {
+                        Some(node) => {
+                            found.extend(
+                                node.unknown_fields(value).into_iter().map(|path| within(name.to_string(), path)),
+                            );
+                        }
+                        None => found.push(name.to_string()),
+                    }
+                }
+            }
+            _ => {}
+        }
+        found
+    }
+
     pub fn ty(&self) -> Type {
         self.def.of
     }

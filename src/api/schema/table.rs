@@ -1,4 +1,4 @@
-//! Parses `builtin.txt`, the generated table of the built-in types.
+//! Parses `builtin.txt`, the generated table of the built-in types. A line may begin with its [releases](lines).
 //!
 //! `kind GROUP VERSION KIND STRUCT` declares a served kind. `core` is the group with the empty name, `*` means all
 //! groups.
@@ -18,6 +18,7 @@
 use std::collections::HashMap;
 
 use super::{Field, ListType, Name, Schema, Struct, StructId, Type, TypeDef, TypeId};
+use crate::release::{Release, lines};
 
 /// The words of a field that define its type.
 #[derive(Default)]
@@ -27,10 +28,10 @@ struct Topology<'t> {
     map: &'t str,
 }
 
-pub(super) fn read(text: &'static str) -> Schema {
-    let mut schema = Schema::default();
+pub(super) fn read(text: &'static str, release: Release) -> Schema {
+    let mut schema = Schema { release: Some(release), ..Schema::default() };
     let mut ids = HashMap::new();
-    for head in text.lines().filter_map(|line| line.strip_prefix("struct ")) {
+    for head in lines(text, release).filter_map(|line| line.strip_prefix("struct ")) {
         let mut words = head.split(' ');
         let full = words.next().unwrap_or_default();
         let (package, name) = full.rsplit_once('.').unwrap_or(("", full));
@@ -46,7 +47,7 @@ pub(super) fn read(text: &'static str) -> Schema {
     }
     let mut reader = Reader { schema, ids, types: HashMap::new() };
     let mut current = None;
-    for line in text.lines() {
+    for line in lines(text, release) {
         if let Some(field) = line.strip_prefix(' ') {
             if let Some(id) = current {
                 let field = reader.field(field);

@@ -6,16 +6,17 @@
 
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
 use serde_json::Value;
 
 use super::objects;
 
 /// The objects of `objects.txt`, which has the default gates, for a server with these gates.
 pub fn read(gates: Gates) -> Vec<Value> {
-    let mut objects = objects::read();
+    let mut objects = objects::read(gates.release());
     for (gate, is_on) in gates.changed() {
         let change = if is_on { add } else { remove };
-        granted_by(gate).into_iter().for_each(|part| change(&mut objects, part));
+        granted_by(gates.release(), gate).into_iter().for_each(|part| change(&mut objects, part));
     }
     // These pages share a rule with others.
     for (gate, page) in [(Gate::ComponentFlagz, "/flagz"), (Gate::ComponentStatusz, "/statusz")] {
@@ -31,8 +32,11 @@ fn paragraphs() -> impl Iterator<Item = (&'static str, &'static str)> {
     include_str!("gated.txt").split("\n\n").filter_map(|paragraph| paragraph.split_once('\n'))
 }
 
-fn granted_by(gate: Gate) -> Vec<Value> {
-    paragraphs().filter(|(name, _)| *name == gate.name()).flat_map(|(_, lines)| objects::parse(lines)).collect()
+fn granted_by(release: Release, gate: Gate) -> Vec<Value> {
+    paragraphs()
+        .filter(|(name, _)| *name == gate.name())
+        .flat_map(|(_, lines)| objects::parse(lines, release))
+        .collect()
 }
 
 /// The list in which a role or binding grants permissions.
@@ -76,7 +80,7 @@ mod tests {
             let gate = Gate::named(name).unwrap_or_else(|| panic!("{name} is no gate"));
             for is_on in [false, true] {
                 let objects = read(Gates::DEFAULT.with(gate, is_on));
-                for part in granted_by(gate) {
+                for part in granted_by(Release::DEFAULT, gate) {
                     let list = [grants(&part)];
                     let present = position(&objects, &part).map_or(&[][..], |at| objects[at].list_at(&list));
                     let wrong = part.list_at(&list).iter().find(|item| present.contains(item) != is_on);

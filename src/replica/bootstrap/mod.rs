@@ -144,7 +144,7 @@ pub fn rules_with(cluster_role: &str, gates: Gates) -> Vec<Rule> {
 
 /// The flow schemas and priority levels of a new cluster.
 pub fn flow_control() -> Vec<Value> {
-    let mut objects = objects::read();
+    let mut objects = objects::read(kontiki_api::release::Release::DEFAULT);
     objects.retain(|object| object.text_at(&["apiVersion"]).starts_with("flowcontrol.apiserver.k8s.io/"));
     objects
 }

@@ -1,20 +1,21 @@
 //! Parses `objects.txt`, which contains roles, bindings, flow control objects and priority classes.
 
 use kontiki_api::object::Fields;
+use kontiki_api::release::{Release, lines};
 use serde_json::{Value, json};
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io/v1";
 
 /// The objects without the fields that the server adds.
-pub fn read() -> Vec<Value> {
-    parse(include_str!("objects.txt"))
+pub fn read(release: Release) -> Vec<Value> {
+    parse(include_str!("objects.txt"), release)
 }
 
-/// Parses lines in the format of `objects.txt`.
-pub fn parse(text: &'static str) -> Vec<Value> {
+/// Parses the lines of a release in the format of `objects.txt`.
+pub fn parse(text: &'static str, release: Release) -> Vec<Value> {
     let mut objects = Vec::new();
-    for line in text.lines() {
+    for line in lines(text, release) {
         let read = match line.strip_prefix(' ') {
             Some(line) => objects.last_mut().and_then(|object| detail(object, line)),
             None => object(line).map(|object| objects.push(object)),
@@ -194,7 +195,7 @@ mod tests {
                 .map(|path| object.text_at(path).to_owned())
         };
         let mut recorded: Vec<Value> = recorded.map(|line| serde_json::from_str(line).unwrap()).collect();
-        let mut ours = read();
+        let mut ours = read(Release::DEFAULT);
         recorded.sort_by_key(name);
         ours.sort_by_key(name);
         assert_eq!(ours.len(), recorded.len());

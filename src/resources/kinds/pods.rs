@@ -54,7 +54,7 @@ pub async fn binding(request: &mut Request) -> Result<Answer> {
         let mut pod = decode_stored(record)?;
         meant_for(&binding, &pod)?;
         bind_with(&mut pod, &binding, request.gates())?;
-        canonicalize(pod_node()?, &mut pod);
+        canonicalize(pod_node(request)?, &mut pod);
         let (value, revision_at) = encode_for_store(&pod)?;
         let mut plan = Plan::new(success(), None).on(Condition::At(key.clone(), record.modified));
         plan.join(admitted);
@@ -65,8 +65,10 @@ pub async fn binding(request: &mut Request) -> Result<Answer> {
     .await
 }
 
-fn pod_node() -> Result<Node<'static>> {
-    schema::builtin().kind("", "v1", "Pod").ok_or_else(|| ApiError::internal("no schema for kind Pod"))
+fn pod_node(request: &Request) -> Result<Node<'static>> {
+    schema::of(request.gates().release())
+        .kind("", "v1", "Pod")
+        .ok_or_else(|| ApiError::internal("no schema for kind Pod"))
 }
 
 /// Checks that a binding is not for a deleted pod of the same name. Schedulers specify the uid.
@@ -188,7 +190,7 @@ fn evict(
         "message": "Eviction API: evicting",
     });
     set_condition(&mut pod, condition);
-    canonicalize(pod_node()?, &mut pod);
+    canonicalize(pod_node(request)?, &mut pod);
     let (mut plan, then) = delete::remove(request, record, pod, delete)?;
     *next = then;
     plan.reply = success();

@@ -18,6 +18,7 @@ use http::{Response, StatusCode};
 use kontiki_api::codec::Media;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
 use serde_json::Value;
 
 pub use kontiki_limits::body::{Body, BoxError};
@@ -193,7 +194,7 @@ pub fn failure(error: &ApiError, accept: Accept, query: &Query, headers: &Header
 
 /// Builds a response with a document that is not a resource object.
 pub fn document(code: u16, value: &Value, accept: Accept, query: &Query, headers: &HeaderMap) -> Response<Body> {
-    let (content_type, bytes) = represent::plain(accept.media, value, pretty(accept, query, headers));
+    let (content_type, bytes) = represent::plain(Release::DEFAULT, accept.media, value, pretty(accept, query, headers));
     whole(code, content_type, bytes, accepts_gzip(headers))
 }
 

@@ -11,7 +11,8 @@ use kontiki_api::codec::{self, Media};
 use kontiki_api::discovery::{Name, Resource};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
-use kontiki_api::schema::{Node, builtin};
+use kontiki_api::release::Release;
+use kontiki_api::schema::{self, Node};
 use kontiki_api::table::{self, Cell, Row};
 use kontiki_api::time::Time;
 use kontiki_base::request::{Accept, Shape};
@@ -42,7 +43,7 @@ pub struct Representation {
 }
 
 /// Encodes an object in a media type. The schema is that of its `kind` and `apiVersion`.
-pub(super) fn plain(media: Media, value: &Value, pretty: bool) -> (&'static str, Bytes) {
+pub(super) fn plain(release: Release, media: Media, value: &Value, pretty: bool) -> (&'static str, Bytes) {
     let bytes = match media {
         Media::Json if pretty => codec::to_pretty(value),
         Media::Json => {
@@ -53,9 +54,9 @@ pub(super) fn plain(media: Media, value: &Value, pretty: bool) -> (&'static str,
         Media::Yaml => codec::to_yaml(value),
         Media::Protobuf => {
             // Objects without a schema can only be encoded as JSON. The server has no such objects.
-            match value.as_object().and_then(schema_of) {
+            match value.as_object().and_then(|object| schema_of(release, object)) {
                 Some(node) => protobuf::to_body(node, value),
-                None => return plain(Media::Json, value, pretty),
+                None => return plain(release, Media::Json, value, pretty),
             }
         }
     };
@@ -63,13 +64,17 @@ pub(super) fn plain(media: Media, value: &Value, pretty: bool) -> (&'static str,
 }
 
 /// Returns the schema for an object's `kind` and `apiVersion`.
-fn schema_of(object: &Map<String, Value>) -> Option<Node<'static>> {
+fn schema_of(release: Release, object: &Map<String, Value>) -> Option<Node<'static>> {
     let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
     let (group, version) = text("apiVersion").split_once('/').unwrap_or(("", text("apiVersion")));
-    builtin().kind(group, version, text("kind")).or_else(|| builtin().kind("*", "v1", text("kind")))
+    schema::of(release).kind(group, version, text("kind"))
 }
 
 impl Representation {
+    pub(super) fn release(&self) -> Release {
+        self.resource.node().release()
+    }
+
     pub fn new(request: &Request) -> Result<Representation> {
         let include = match (request.accept.shape, request.query.text("includeObject")) {
             (Shape::Table, "None") => Include::None,
@@ -174,7 +179,7 @@ impl Representation {
             Object::Stored(source) => source,
             Object::Made(value) => {
                 let value = self.shaped(value, true);
-                return Ok(plain(self.accept.media, &value, self.pretty).1);
+                return Ok(plain(self.release(), self.accept.media, &value, self.pretty).1);
             }
         };
         if self.accept.media == Media::Protobuf {
@@ -420,7 +425,7 @@ impl Representation {
         head.insert("kind".into(), kind.into());
         head.insert("apiVersion".into(), version.into());
         head.insert("metadata".into(), metadata);
-        let node = schema_of(&head);
+        let node = schema_of(self.release(), &head);
         let number = node.and_then(|node| node.field("items")?.as_field()).map_or(2, |items| items.number);
         let head = node.and_then(|node| protobuf::encode(node, Value::Object(head).to_string().as_bytes()).ok());
         let head = head.unwrap_or_default();

@@ -263,7 +263,7 @@ impl Frames {
     /// Encodes an event for an object that is not stored.
     fn made(&mut self, change: &str, object: &Value) {
         if self.representation.media() == Media::Protobuf {
-            let (_, body) = plain(Media::Protobuf, object, false);
+            let (_, body) = plain(self.representation.release(), Media::Protobuf, object, false);
             self.begin_message(change, body.len());
             self.chunk.extend_from_slice(&body);
             return;
