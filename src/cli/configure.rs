@@ -27,6 +27,7 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
     let advertise = SocketAddr::new(advertise(&flags), flags.advertise_port.unwrap_or(flags.secure_port));
     check_ranges(&flags.service_cluster_ip_range)?;
     check_seats(&flags)?;
+    check_virtual_ip(&flags)?;
     let authorization = authorization(&flags)?;
     let allows_all = authorization.modes.contains(&AuthorizationMode::AlwaysAllow);
     let front_proxy_files =
@@ -117,6 +118,28 @@ fn check_shared_pki(flags: &ServeFlags, cluster: &Cluster) -> Result<(), ConfigE
     if !cluster.members.is_empty() && flags.pki_dir.is_none() {
         let fix = "run `kontiki pki init --pki-dir DIR` once and copy the directory to every replica";
         return Err(error("--pki-dir", "the replicas of a cluster must share their CAs", fix));
+    }
+    Ok(())
+}
+
+fn check_virtual_ip(flags: &ServeFlags) -> Result<(), ConfigError> {
+    const FLAG: &str = "--virtual-ip";
+    let Some(address) = flags.virtual_ip.map(|address| address.to_canonical()) else { return Ok(()) };
+    let is_link_local = matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
+    if address.is_unspecified() || address.is_loopback() || address.is_multicast() || is_link_local {
+        let fix = "choose a free address of the subnet that the replicas share";
+        return Err(error(FLAG, format!("{address} can't be the address of an API for other machines"), fix));
+    }
+    if !flags.bind_address.is_unspecified() {
+        let problem = format!("with --bind-address {}, the replica would not answer at {address}", flags.bind_address);
+        return Err(error(FLAG, problem, "remove --bind-address"));
+    }
+    let peer = flags.peer_address.as_deref().and_then(ip_of);
+    for (flag, own) in [("--advertise-address", flags.advertise_address), ("--peer-address", peer)] {
+        if own == Some(address) {
+            let problem = format!("{address} is also in {flag}, which must stay with this machine");
+            return Err(error(FLAG, problem, "choose a free address of its subnet"));
+        }
     }
     Ok(())
 }
@@ -387,6 +410,9 @@ mod tests {
         for (line, flag, fix) in [
             ("--secure-port 0", "--secure-port", "choose"),
             ("--request-timeout 0", "--request-timeout", "1m"),
+            ("--virtual-ip ::1", "--virtual-ip", "free address"),
+            ("--virtual-ip 192.0.2.9 --bind-address 192.0.2.1", "--virtual-ip", "remove --bind-address"),
+            ("--virtual-ip 192.0.2.9 --peer-address 192.0.2.9:1", "--peer-address", "free address"),
             ("--name N1", "--name", "lower case"),
             ("--initial-cluster n1=127.0.0.1:7001 --name n1", "--pki-dir", "kontiki pki init"),
             ("--initial-cluster n1 --name n1", "--initial-cluster", "name=host:port"),

@@ -71,6 +71,10 @@ pub struct ServeFlags {
     /// Join as a permanent learner, which serves requests but has no vote
     #[arg(long, requires = "join", help_heading = REPLICA)]
     pub learner: bool,
+    /// Free address in the subnet of the replicas, which one of them has at a time. It moves when that replica fails. Needs
+    /// CAP_NET_ADMIN and CAP_NET_RAW
+    #[arg(long, value_name = "ip", help_heading = REPLICA)]
+    pub(super) virtual_ip: Option<IpAddr>,
     /// Run a witness, which votes but holds no objects and serves no API. It joins with a token from `kontiki token create
     /// --witness`, and refuses the flags that only concern replicas
     #[arg(long, requires = "peer_address", help_heading = REPLICA)]

@@ -57,6 +57,7 @@ fn check_initial_member(name: &str, cluster: &Cluster) -> Result<(), ConfigError
 pub fn check_service_ranges(config: &Config) {
     let own = [
         ("--advertise-address", Some(config.advertise.ip())),
+        ("--virtual-ip", config.virtual_ip()),
         ("--bind-address", Some(config.listen.ip())),
         ("--peer-address", config.cluster.peer_address.as_deref().and_then(ip_of)),
         ("--peer-bind-address", config.cluster.peer_bind.map(|address| address.ip())),

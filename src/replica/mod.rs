@@ -20,6 +20,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 pub mod threads;
+mod virtual_ip;
 pub mod witness;
 
 use std::convert::Infallible;
@@ -67,6 +68,7 @@ use crate::resources::registry::Types;
 use crate::resources::{Context, versions};
 use crate::server::aggregator::Aggregator;
 use crate::server::browsers::BrowserHeaders;
+use crate::server::clients::Clients;
 use crate::server::config::{Config, ConfigError};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
@@ -81,6 +83,7 @@ use pki::{Pki, record_expiration};
 use start::{AuthorizationFile, Parts, Prepared, Started};
 use target::Target;
 use threads::Threads;
+use virtual_ip::VirtualIp;
 
 /// The time that running requests have to finish after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -132,6 +135,8 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     }
     let connections =
         Connections::within(config.memory_limit, descriptors.clients, threads.listener.clone(), threads.serving);
+    let virtual_ip = VirtualIp::start(&config, &pki.cluster.service_account_key, &server, &listener)?;
+    let listener = (listener, virtual_ip.as_ref().map(VirtualIp::clients));
     let accepting = accept(&server, &egress, &config, listener, tls, &threads.listener, &connections)?;
 
     let keeper = Keeper::new(&server.context, config.clone(), in_force, notes);
@@ -140,10 +145,15 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         reason = replica.failed() => Err(anyhow::anyhow!("the replicated store has failed: {reason}")),
         signal = signals.next() => Ok(signal),
     };
+    let virtual_ip = match virtual_ip {
+        Some(virtual_ip) if stopped.is_ok() => Some(virtual_ip.hand_over(&server).await),
+        other => other.map(VirtualIp::abandon),
+    };
     match stopped {
         Ok(signal) => drain(&server, &config, &identity, accepting, &connections, signal).await,
         Err(_) => drain_after_failure(&server, accepting, &connections).await,
     }
+    drop(virtual_ip);
     server.audit.stop().await;
     replica.shutdown().await;
     history::close(history).await;
@@ -182,7 +192,7 @@ fn divide_descriptors() -> Descriptors {
 /// Starts metrics and traces, and returns the identity that they name.
 fn start_telemetry(config: &Config) -> anyhow::Result<Arc<Identity>> {
     let tracing = config.tracing_file.as_deref().map(traces::Configuration::read).transpose()?;
-    let identity = Arc::new(Identity::new(&config.name, config.advertise));
+    let identity = Arc::new(Identity::new(&config.name, config.advertise).with_virtual_ip(config));
     metrics::register();
     kontiki_base::metrics::identify(&identity.name);
     if let Some(tracing) = tracing {
@@ -297,13 +307,20 @@ fn accept(
     server: &Arc<Server>,
     egress: &Egress,
     config: &Config,
-    listener: TcpListener,
+    (listener, clients): (TcpListener, Option<Arc<Clients>>),
     tls: ServerConfig,
     threads: &Scheduler,
     connections: &Connections,
 ) -> io::Result<JoinHandle<()>> {
     let tls = Arc::new(ArcSwap::from_pointee(tls));
-    let accepting = listen::serve(server.clone(), listener, tls.clone(), config.http2_streams, connections.clone());
+    let accepting = listen::serve_listing(
+        server.clone(),
+        listener,
+        tls.clone(),
+        config.http2_streams,
+        connections.clone(),
+        clients,
+    );
     let accepting = threads.runtime().spawn(accepting);
     tokio::spawn(listen::serve_in_process(server.clone(), egress.listen(), connections.clone()));
     tokio::spawn(renew(server.clone(), config.clone(), server.certificate.clone(), tls, signal(SignalKind::hangup())?));

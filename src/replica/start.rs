@@ -28,7 +28,7 @@ use super::pki::Pki;
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::settings::{self, InForce};
 use super::threads::Threads;
-use super::{addresses, front_proxy_certificate, history, kubeadm, serving_certificate};
+use super::{addresses, front_proxy_certificate, history, kubeadm, serving_certificate, virtual_ip};
 use crate::admission::Plugins;
 use crate::server::config::{Config, ConfigError};
 use crate::server::settings::Published;
@@ -139,6 +139,7 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     let audit = Audit::through(&egress, &config.audit, config.memory_limit.audit_events())?;
     let listener = bind(config.listen, threads)?;
     check_peer_listener(&config)?;
+    virtual_ip::check(&config, &prepared.pki.cluster.service_account_key, resident.is_some()).await?;
     let mut joining = match attempt {
         Some(attempt) => Some(attempt.enter(&config, &mut notes).await?),
         None => None,

@@ -30,6 +30,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use super::clients::{Clients, Entry};
 use super::coalesce::Coalesced;
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle;
@@ -101,6 +102,18 @@ pub async fn serve(
     streams: u32,
     connections: Connections,
 ) {
+    serve_listing(server, listener, tls, streams, connections, None).await;
+}
+
+/// [`serve`], which keeps the connections to the virtual IP in `clients`.
+pub(crate) async fn serve_listing(
+    server: Arc<Server>,
+    listener: TcpListener,
+    tls: Arc<ArcSwap<ServerConfig>>,
+    streams: u32,
+    connections: Connections,
+    clients: Option<Arc<Clients>>,
+) {
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(connections.clone().end_unread()));
     let take = |stream: TcpStream, address: SocketAddr, socket| {
         let local = stream.local_addr().ok().map(|own| own.ip());
@@ -108,7 +121,8 @@ pub async fn serve(
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let slot = connections.enter(socket, address.ip(), is_local);
         let (server, tls) = (server.clone(), TlsAcceptor::from(server.certificate.config_at(local, tls.load_full())));
-        slot.connection.clone().spawn(connection(server, tls, stream, address, streams, slot));
+        let entry = clients.as_ref().and_then(|clients| clients.enter(&stream, address, &slot.connection.leave));
+        slot.connection.clone().spawn(connection(server, tls, stream, entry, address, streams, slot));
     };
     loop {
         let next = async { Some((connections.socket().await?, listener.accept().await)) };
@@ -153,6 +167,7 @@ async fn connection(
     server: Arc<Server>,
     tls: TlsAcceptor,
     stream: TcpStream,
+    entry: Option<Entry>,
     address: SocketAddr,
     streams: u32,
     slot: Slot,
@@ -160,7 +175,7 @@ async fn connection(
     let ending = Ending::new(server.context.dismissal.of_connection());
     // The phases are boxed, so that a connection has the memory of only one of them.
     let accepted = tokio::select! {
-        accepted = Box::pin(timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, &slot.connection))) => accepted,
+        accepted = Box::pin(timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, entry, &slot.connection))) => accepted,
         () = slot.connection.leave.cancelled() => return,
     };
     let error = match accepted {
@@ -186,9 +201,9 @@ async fn connection(
 type Tls = Box<TlsStream<Socket>>;
 
 /// Waits for the first bytes before allocating TLS buffers.
-async fn accept(tls: TlsAcceptor, stream: TcpStream, own: &Arc<Connection>) -> io::Result<Tls> {
+async fn accept(tls: TlsAcceptor, stream: TcpStream, entry: Option<Entry>, own: &Arc<Connection>) -> io::Result<Tls> {
     stream.readable().await?;
-    tls.accept(Socket::new(stream, own.clone())).await.map(Box::new)
+    tls.accept(Socket::listed(stream, own.clone(), entry)).await.map(Box::new)
 }
 
 /// Runs the requests of an HTTP/2 connection as its tasks.

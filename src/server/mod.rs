@@ -2,6 +2,7 @@
 
 pub mod aggregator;
 pub mod browsers;
+pub(crate) mod clients;
 mod coalesce;
 pub mod config;
 pub mod discovery;

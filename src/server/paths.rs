@@ -149,7 +149,7 @@ fn only_get(head: &Parts) -> Result<()> {
 
 /// Returns the reason why this replica can't serve, if any. Readiness needs a linearizable read as proof, because
 /// a partitioned replica still knows its last leader.
-async fn obstacle(server: &Server, path: &str) -> Option<&'static str> {
+pub(crate) async fn obstacle(server: &Server, path: &str) -> Option<&'static str> {
     if !path.starts_with("/readyz") {
         return (!server.context.replica.is_alive()).then_some("the replicated store has failed or does not respond");
     }

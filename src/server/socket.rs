@@ -11,6 +11,8 @@ use kontiki_limits::scheduler;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
+use super::clients::Entry;
+
 /// The bytes that the listener threads read from one connection: a TLS handshake with a certificate chain, and a hundred
 /// health checks.
 const MAX_LISTENER_BYTES: usize = 16 << 10;
@@ -20,6 +22,8 @@ pub struct Socket {
     stream: Option<TcpStream>,
     /// `None` once the serving threads poll the socket.
     new: Option<New>,
+    /// Present for a connection to the virtual IP.
+    _entry: Option<Entry>,
 }
 
 struct New {
@@ -29,7 +33,11 @@ struct New {
 
 impl Socket {
     pub fn new(stream: TcpStream, connection: Arc<Connection>) -> Socket {
-        Socket { stream: Some(stream), new: Some(New { connection, read: 0 }) }
+        Socket::listed(stream, connection, None)
+    }
+
+    pub(super) fn listed(stream: TcpStream, connection: Arc<Connection>, entry: Option<Entry>) -> Socket {
+        Socket { stream: Some(stream), new: Some(New { connection, read: 0 }), _entry: entry }
     }
 
     fn stream(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {

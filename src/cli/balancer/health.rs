@@ -266,7 +266,10 @@ fn addresses(text: &str) -> BTreeSet<String> {
     let endpoints: Value = serde_json::from_str(text).unwrap_or_default();
     let subset = |subset: &Value| {
         let port = subset.list_at(&["ports"]).iter().find_map(|port| port.int_at(&["port"]));
-        let ips = subset.list_at(&["addresses"]).iter().filter_map(|address| address.text_at(&["ip"]).parse().ok());
+        // Beside a virtual IP, the replicas are listed as not ready.
+        let all = subset.list_at(&["addresses"]).iter().chain(subset.list_at(&["notReadyAddresses"]));
+        let replicas = all.filter(|address| address.text_at(&["hostname"]) != crate::replica::loops::VIRTUAL_HOSTNAME);
+        let ips = replicas.filter_map(|address| address.text_at(&["ip"]).parse().ok());
         let address = |ip| Some(std::net::SocketAddr::new(ip, u16::try_from(port?).ok()?).to_string());
         ips.filter_map(address).collect::<Vec<String>>()
     };
@@ -282,10 +285,11 @@ mod tests {
         let text = r#"{"subsets": [
             {"addresses": [{"ip": "10.0.0.2"}, {"ip": "fd00::1"}], "ports": [{"name": "https", "port": 6443}]},
             {"addresses": [{"ip": "10.0.0.1"}], "ports": [{"name": "https", "port": 7443}]},
-            {"notReadyAddresses": [{"ip": "10.0.0.3"}], "ports": [{"port": 6443}]}]}"#;
+            {"addresses": [{"ip": "10.0.0.9", "hostname": "virtual-ip"}], "notReadyAddresses": [{"ip": "10.0.0.3"}],
+             "ports": [{"port": 6443}]}]}"#;
         assert_eq!(
             addresses(text).into_iter().collect::<Vec<_>>(),
-            ["10.0.0.1:7443", "10.0.0.2:6443", "[fd00::1]:6443"]
+            ["10.0.0.1:7443", "10.0.0.2:6443", "10.0.0.3:6443", "[fd00::1]:6443"]
         );
         assert!(addresses("not JSON").is_empty());
     }

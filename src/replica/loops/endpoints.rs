@@ -1,4 +1,7 @@
 //! Maintains the `kubernetes` Service and its endpoints, which are the replicas that serve.
+//!
+//! With a virtual IP, that address is the only ready endpoint: the connections of pods then follow it at once when a machine
+//! fails. The replicas are listed as not ready, for those who look for them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
 use super::WRITE_TIMEOUT;
-use super::identity::{ADDRESS, Identity, LABEL};
+use super::identity::{ADDRESS, Identity, LABEL, VIRTUAL_ADDRESS};
 use crate::server::Server;
 use crate::server::config::EndpointReconciler;
 
@@ -27,6 +30,24 @@ const LEASE_TIMEOUT: Duration = Duration::from_secs(15);
 /// An expired lease is deleted after this time.
 const LEASE_RETENTION: Duration = Duration::from_secs(3600);
 
+/// Marks the virtual IP in the Endpoints.
+pub(crate) const VIRTUAL_HOSTNAME: &str = "virtual-ip";
+
+/// The addresses at which the API is served.
+#[derive(Default)]
+struct Live {
+    replicas: BTreeSet<SocketAddr>,
+    virtual_ips: BTreeSet<SocketAddr>,
+}
+
+impl Live {
+    /// All addresses, and whether each is ready.
+    fn all(&self) -> impl Iterator<Item = (SocketAddr, bool)> {
+        let replicas = self.replicas.iter().map(|address| (*address, self.virtual_ips.is_empty()));
+        self.virtual_ips.iter().map(|address| (*address, true)).chain(replicas)
+    }
+}
+
 #[derive(Default)]
 pub struct Reconciler {
     /// For each lease, the last observed revision and the time of the observation.
@@ -38,7 +59,7 @@ impl Reconciler {
         let (registry, view) = (server.context.registry(), server.context.replica.store().view());
         let mut transactions = Vec::new();
         let live = self.live(&view, &mut transactions)?;
-        if !live.is_empty() {
+        if !live.replicas.is_empty() {
             service(server, &registry, &view, identity.address.port(), &mut transactions)?;
             if are_maintained(server) {
                 endpoints(&registry, &view, &live, &mut transactions)?;
@@ -53,9 +74,9 @@ impl Reconciler {
     }
 
     /// Returns the addresses of the replicas that serve.
-    fn live(&mut self, view: &View, transactions: &mut Vec<Transaction>) -> Result<BTreeSet<SocketAddr>> {
+    fn live(&mut self, view: &View, transactions: &mut Vec<Transaction>) -> Result<Live> {
         let now = Instant::now();
-        let mut live = BTreeSet::new();
+        let mut live = Live::default();
         let mut seen = HashMap::new();
         for record in view.prefix(LEASES) {
             let key = record.key.as_str();
@@ -69,7 +90,9 @@ impl Reconciler {
                 continue;
             }
             if now - at < LEASE_TIMEOUT {
-                live.extend(lease.text_at(&["metadata", "annotations", ADDRESS]).parse::<SocketAddr>());
+                let address = |name| lease.text_at(&["metadata", "annotations", name]).parse::<SocketAddr>();
+                live.replicas.extend(address(ADDRESS));
+                live.virtual_ips.extend(address(VIRTUAL_ADDRESS));
             } else if now - at > LEASE_RETENTION {
                 transactions.push(internal::delete(record));
             }
@@ -87,14 +110,17 @@ pub fn are_maintained(server: &Server) -> bool {
 /// The changes that remove an address from the endpoints. The last one stays: clients have no better one to try.
 pub fn without(registry: &Registry, view: &View, address: SocketAddr) -> Result<Vec<Transaction>> {
     let listed = view.get(ENDPOINTS).map(|record| decode_stored(record)).transpose()?.unwrap_or_default();
-    let mut live = BTreeSet::new();
+    let mut live = Live::default();
     for subset in listed.list_at(&["subsets"]) {
         let port = subset.list_at(&["ports"]).iter().find_map(|port| u16::try_from(port.int_at(&["port"])?).ok());
-        let ips = subset.list_at(&["addresses"]).iter().filter_map(|entry| entry.text_at(&["ip"]).parse().ok());
-        live.extend(ips.filter_map(|ip| Some(SocketAddr::new(ip, port?))));
+        for entry in subset.list_at(&["addresses"]).iter().chain(subset.list_at(&["notReadyAddresses"])) {
+            let is_virtual = entry.text_at(&["hostname"]) == VIRTUAL_HOSTNAME;
+            let list = if is_virtual { &mut live.virtual_ips } else { &mut live.replicas };
+            list.extend(entry.text_at(&["ip"]).parse::<IpAddr>().ok().zip(port).map(SocketAddr::from));
+        }
     }
     let mut transactions = Vec::new();
-    if live.remove(&address) && !live.is_empty() {
+    if live.replicas.remove(&address) && !live.replicas.is_empty() {
         endpoints(registry, view, &live, &mut transactions)?;
         slices(registry, view, &live, &mut transactions)?;
     }
@@ -156,10 +182,10 @@ fn service(server: &Server, registry: &Registry, view: &View, port: u16, to: &mu
 }
 
 /// Groups the addresses by port. Usually all replicas have the same.
-fn by_port(live: &BTreeSet<SocketAddr>) -> BTreeMap<u16, Vec<IpAddr>> {
-    let mut groups: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
-    for address in live {
-        groups.entry(address.port()).or_default().push(address.ip());
+fn by_port(live: &Live) -> BTreeMap<u16, Vec<(IpAddr, bool)>> {
+    let mut groups: BTreeMap<u16, Vec<(IpAddr, bool)>> = BTreeMap::new();
+    for (address, is_ready) in live.all() {
+        groups.entry(address.port()).or_default().push((address.ip(), is_ready));
     }
     groups
 }
@@ -168,10 +194,21 @@ fn ports(port: u16) -> Value {
     json!([{"name": "https", "port": port, "protocol": "TCP"}])
 }
 
-fn endpoints(registry: &Registry, view: &View, live: &BTreeSet<SocketAddr>, to: &mut Vec<Transaction>) -> Result<()> {
-    let subset = |(port, addresses): (u16, Vec<IpAddr>)| {
-        let addresses: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip.to_string()})).collect();
-        json!({"addresses": addresses, "ports": ports(port)})
+fn endpoints(registry: &Registry, view: &View, live: &Live, to: &mut Vec<Transaction>) -> Result<()> {
+    let subset = |(port, addresses): (u16, Vec<(IpAddr, bool)>)| {
+        let entry = |(ip, _): &(IpAddr, bool)| match live.virtual_ips.contains(&SocketAddr::new(*ip, port)) {
+            true => json!({"ip": ip.to_string(), "hostname": VIRTUAL_HOSTNAME}),
+            false => json!({"ip": ip.to_string()}),
+        };
+        let mut subset = json!({});
+        for (list, is_ready) in [("addresses", true), ("notReadyAddresses", false)] {
+            let entries: Vec<Value> = addresses.iter().filter(|address| address.1 == is_ready).map(entry).collect();
+            if !entries.is_empty() {
+                subset[list] = entries.into();
+            }
+        }
+        subset["ports"] = ports(port);
+        subset
     };
     let wanted = json!({
         "kind": "Endpoints",
@@ -187,10 +224,10 @@ fn endpoints(registry: &Registry, view: &View, live: &BTreeSet<SocketAddr>, to: 
 }
 
 /// An EndpointSlice has one port and one IP family. The first one has the name of the Service.
-fn slices(registry: &Registry, view: &View, live: &BTreeSet<SocketAddr>, to: &mut Vec<Transaction>) -> Result<()> {
-    let mut groups: BTreeMap<(bool, u16), Vec<IpAddr>> = BTreeMap::new();
-    for address in live {
-        groups.entry((address.is_ipv6(), address.port())).or_default().push(address.ip());
+fn slices(registry: &Registry, view: &View, live: &Live, to: &mut Vec<Transaction>) -> Result<()> {
+    let mut groups: BTreeMap<(bool, u16), Vec<(IpAddr, bool)>> = BTreeMap::new();
+    for (address, is_ready) in live.all() {
+        groups.entry((address.is_ipv6(), address.port())).or_default().push((address.ip(), is_ready));
     }
     let mut names = BTreeSet::new();
     for (index, ((ipv6, port), addresses)) in groups.into_iter().enumerate() {
@@ -199,7 +236,8 @@ fn slices(registry: &Registry, view: &View, live: &BTreeSet<SocketAddr>, to: &mu
             0 => "kubernetes".to_owned(),
             _ => format!("kubernetes-{}-{port}", family.to_ascii_lowercase()),
         };
-        let endpoint = |ip: &IpAddr| json!({"addresses": [ip.to_string()], "conditions": {"ready": true}});
+        let endpoint =
+            |(ip, is_ready): &(IpAddr, bool)| json!({"addresses": [ip.to_string()], "conditions": {"ready": is_ready}});
         let wanted = json!({
             "kind": "EndpointSlice",
             "apiVersion": "discovery.k8s.io/v1",

@@ -16,13 +16,15 @@ use tokio::time::{Duration, Instant};
 
 use super::{TICK, WRITE_TIMEOUT, endpoints};
 use crate::server::Server;
-use crate::server::config::hostname;
+use crate::server::config::{Config, hostname};
 
 /// The interval between renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a renewal waits for another write. With it, the renewals of a controller manager take these along.
 const RENEWAL_DELAY: Duration = Duration::from_secs(3);
 pub const ADDRESS: &str = "kubernetes.io/peer-advertise-address";
+/// The address of the API at the virtual IP, if the replica has one.
+pub const VIRTUAL_ADDRESS: &str = "kontiki.io/virtual-address";
 pub const LABEL: &str = "apiserver.kubernetes.io/identity";
 
 /// The identity of this replica among the API servers of the cluster.
@@ -33,6 +35,7 @@ pub struct Identity {
     holder: String,
     /// The address for clients in the cluster.
     pub address: SocketAddr,
+    virtual_address: Option<SocketAddr>,
     has_resigned: AtomicBool,
 }
 
@@ -40,10 +43,20 @@ impl Identity {
     pub fn new(replica: &str, address: SocketAddr) -> Identity {
         let name = format!("apiserver-{}", base32(&Sha256::digest(replica)[..16]));
         let holder = format!("{name}_{}", uuid::Uuid::new_v4());
-        Identity { name, holder, address, has_resigned: AtomicBool::new(false) }
+        Identity { name, holder, address, virtual_address: None, has_resigned: AtomicBool::new(false) }
+    }
+
+    /// Offers the virtual IP as the endpoint of the `kubernetes` service, if it has the IP family of this replica's endpoint.
+    pub(crate) fn with_virtual_ip(self, config: &Config) -> Identity {
+        let ip = config.virtual_ip().filter(|ip| ip.is_ipv4() == self.address.is_ipv4());
+        Identity { virtual_address: ip.map(|ip| SocketAddr::new(ip, config.listen.port())), ..self }
     }
 
     fn lease(&self) -> Value {
+        let mut annotations = json!({ADDRESS: self.address.to_string()});
+        if let Some(address) = self.virtual_address {
+            annotations[VIRTUAL_ADDRESS] = address.to_string().into();
+        }
         json!({
             "kind": "Lease",
             "apiVersion": "coordination.k8s.io/v1",
@@ -51,7 +64,7 @@ impl Identity {
                 "name": self.name,
                 "namespace": "kube-system",
                 "labels": {LABEL: "kube-apiserver", "kubernetes.io/hostname": hostname()},
-                "annotations": {ADDRESS: self.address.to_string()},
+                "annotations": annotations,
             },
             "spec": {
                 "holderIdentity": self.holder,

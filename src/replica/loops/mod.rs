@@ -26,6 +26,7 @@ use kontiki_storage::{Condition, News, Revision, Transaction, Write};
 use kontiki_store::quota;
 use tokio::time::{Duration, Instant, MissedTickBehavior, sleep};
 
+pub(crate) use endpoints::VIRTUAL_HOSTNAME;
 pub use endpoints::ensure_service;
 pub use identity::Identity;
 

@@ -171,6 +171,11 @@ impl Config {
         Duration::from_nanos(nanos.unwrap_or_default())
     }
 
+    /// `--virtual-ip`
+    pub(crate) fn virtual_ip(&self) -> Option<IpAddr> {
+        self.flags.get("virtual-ip")?.parse().ok().as_ref().map(IpAddr::to_canonical)
+    }
+
     /// The directory with the certificates of this replica.
     pub fn own_pki(&self) -> PathBuf {
         self.data_dir.join("pki")
@@ -218,7 +223,10 @@ impl Config {
         let mut addresses = vec!["127.0.0.1".to_owned(), "::1".to_owned()];
         let bind = Some(self.listen.ip()).filter(|ip| !ip.is_unspecified());
         addresses.extend(
-            [bind, Some(self.advertise.ip()), self.service_address()].into_iter().flatten().map(|a| a.to_string()),
+            [bind, Some(self.advertise.ip()), self.virtual_ip(), self.service_address()]
+                .into_iter()
+                .flatten()
+                .map(|a| a.to_string()),
         );
         hosts.extend(addresses);
         let mut seen = std::collections::HashSet::new();

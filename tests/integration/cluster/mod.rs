@@ -10,3 +10,4 @@ mod members;
 mod partial;
 mod performance;
 mod startup;
+mod virtual_ip;

@@ -1,0 +1,145 @@
+//! The thread that exchanges heartbeats, and tells the [`holder`] what the election has decided.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::{self, ScopedJoinHandle};
+use std::time::{Duration, Instant};
+
+use super::election::{Election, INTERVAL, Rank, SILENCE, Step};
+use super::heartbeat::{self, Heard, Heartbeat};
+use super::holder::{self, Connection, Order};
+use super::segment::Segment;
+use super::{METRICS, Shared, packets};
+use crate::server::config::ConfigError;
+
+/// The connections of other holders that a replica remembers.
+pub const MAX_CONNECTIONS: usize = 65_536;
+/// The pause after a failure of the interface, or when another machine has the address.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The same failure is logged again after this time.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Orders that wait for the other thread. If it hangs, heartbeats cease, and the address expires.
+const MAX_ORDERS: usize = 8;
+
+pub fn start(shared: Arc<Shared>, cluster: u64, id: u64) -> io::Result<()> {
+    let run = move || {
+        let mut logged: Option<(String, Instant)> = None;
+        while let Err(error) = take_part(&shared, cluster, id) {
+            METRICS.failures.inc();
+            let text = error.to_string();
+            if logged.as_ref().is_none_or(|(last, at)| *last != text || at.elapsed() >= LOG_INTERVAL) {
+                tracing::error!("{text}");
+                logged = Some((text, Instant::now()));
+            }
+            thread::sleep(RETRY_INTERVAL);
+        }
+    };
+    thread::Builder::new().name("virtual-ip".into()).spawn(run).map(drop)
+}
+
+/// Returns when the replica has left for good, or on a failure.
+fn take_part(shared: &Arc<Shared>, cluster: u64, id: u64) -> Result<(), ConfigError> {
+    let segment = &Segment::open(shared.address)?;
+    let (orders, received) = sync_channel(MAX_ORDERS);
+    thread::scope(|scope| {
+        let holder = scope.spawn(move || holder::run(shared, segment, &received));
+        let (election, known) = (Election::new(id, Instant::now()), Known::default());
+        let watched = Watch { shared, segment, cluster, election, known, orders }.run(&holder);
+        holder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(watched)
+    })
+}
+
+struct Watch<'a> {
+    shared: &'a Shared,
+    segment: &'a Segment,
+    cluster: u64,
+    election: Election,
+    known: Known,
+    orders: SyncSender<Order>,
+}
+
+impl Watch<'_> {
+    fn run<T>(mut self, holder: &ScopedJoinHandle<'_, T>) -> Result<(), ConfigError> {
+        let (mut next_beat, mut next_insistence) = (Instant::now(), Instant::now());
+        while !holder.is_finished() {
+            let heard = self.segment.receive(&self.shared.key, next_beat)?;
+            let now = Instant::now();
+            if let Some((_, Heard::Authentic(heard))) = heard
+                && (heard.cluster, heard.address.ip()) == (self.cluster, self.shared.address)
+                && heard.claim.id != self.election.own.id
+            {
+                self.election.hear(heard.claim, now);
+                self.known.learn(&heard);
+            }
+            let step = self.election.step(self.shared.rank(now), now);
+            let order = match step {
+                Some(Step::Take { has_predecessor }) => {
+                    Some(Order::Hold { has_predecessor, orphans: self.known.take() })
+                }
+                Some(Step::Insist) if now >= next_insistence => {
+                    next_insistence = now + SILENCE;
+                    Some(Order::Hold { has_predecessor: true, orphans: self.known.take() })
+                }
+                Some(Step::Release) => Some(Order::Release),
+                _ => None,
+            };
+            if order.is_some() || now >= next_beat {
+                // A holder that has ended is noticed in the next round.
+                let _ = order.map(|order| self.orders.send(order));
+                self.beat()?;
+                next_beat = now + INTERVAL;
+                if self.election.own.rank == Rank::Out {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn beat(&self) -> Result<(), ConfigError> {
+        let (shared, claim) = (self.shared, self.election.own);
+        shared.has_successor.store(self.election.peers().any(|peer| peer.rank >= Rank::Stale), Ordering::Relaxed);
+        METRICS.peers.set(self.election.peers().count() as i64);
+        METRICS.clients.set(self.known.connections.len() as i64);
+        let (round, clients) = shared.clients.next(heartbeat::MAX_CLIENTS);
+        let address = SocketAddr::new(shared.address, shared.port);
+        let heartbeat = Heartbeat { cluster: self.cluster, address, claim, round, clients };
+        self.segment.send(&packets::broadcast(self.segment.mac, &heartbeat.encode(&shared.key)))
+    }
+}
+
+/// The connections that other replicas have at the address.
+#[derive(Default)]
+struct Known {
+    /// Each with the time of its last mention, on a clock that ticks when a holder has listed all of its clients.
+    connections: BTreeMap<Connection, u64>,
+    clock: u64,
+    last_round: u64,
+}
+
+impl Known {
+    /// A connection is forgotten after so many lists without it. It outlasts lost heartbeats, and the time in which a new
+    /// holder that fails at once would have reset it.
+    const RETENTION: u64 = 16;
+
+    fn learn(&mut self, heard: &Heartbeat) {
+        if heard.claim.epoch.is_some() && std::mem::replace(&mut self.last_round, heard.round) != heard.round {
+            self.clock += 1;
+            self.connections.retain(|_, mentioned| self.clock - *mentioned <= Known::RETENTION);
+        }
+        for client in &heard.clients {
+            let connection = (heard.address, *client);
+            if self.connections.len() < MAX_CONNECTIONS || self.connections.contains_key(&connection) {
+                self.connections.insert(connection, self.clock);
+            }
+        }
+    }
+
+    fn take(&mut self) -> BTreeSet<Connection> {
+        std::mem::take(&mut self.connections).into_keys().collect()
+    }
+}

@@ -1,0 +1,335 @@
+//! `--virtual-ip`, with replicas and clients in network namespaces that a bridge connects.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::support::logged::{Logged, run};
+use crate::support::{KONTIKI, assert_has, eventually, skip, wait_until};
+
+/// A client without pings and keepalives, which learns of a dead connection only by a reset. `watch` runs until then, and
+/// `write` until the file of its last argument exists.
+const CLIENT: &str = r#"
+import http.client, json, os, ssl, sys
+mode, host, port, argument = sys.argv[1:]
+def send(method, path, body=None):
+    connection = http.client.HTTPSConnection(host, int(port), context=ssl._create_unverified_context())
+    connection.request(method, path, body, {"Authorization": "Bearer secret", "Content-Type": "application/json"})
+    response = connection.getresponse()
+    assert response.status < 300, response.read()
+    return response
+if mode == "get":
+    print(send("GET", argument).read().decode())
+elif mode == "watch":
+    response = send("GET", argument)
+    print("watching", flush=True)
+    try:
+        response.read()
+    except (OSError, http.client.IncompleteRead):
+        pass
+    print("ended", flush=True)
+else:
+    while not os.path.exists(argument):
+        send("POST", "/api/v1/namespaces/default/configmaps", json.dumps({"metadata": {"generateName": "a"}})).read()
+        print("written", flush=True)
+    print("no request failed", flush=True)
+"#;
+const WATCH: &str = "/api/v1/namespaces/default/secrets?watch=1";
+const WORKER: u8 = 9;
+const POD: u8 = 10;
+const VIRTUAL: u8 = 100;
+
+/// The machines 1, 2, 3 and [`WORKER`], and a namespace [`POD`] that is not connected.
+struct Lan {
+    name: String,
+    prefix: &'static str,
+    dir: TempDir,
+}
+
+impl Lan {
+    fn new(name: &str, prefix: &'static str) -> Option<Lan> {
+        if !rustix::process::geteuid().is_root() {
+            skip::skip("network namespaces need root");
+            return None;
+        }
+        let lan = Lan { name: format!("kv{}{name}", std::process::id()), prefix, dir: tempfile::tempdir().unwrap() };
+        for host in [0, 1, 2, 3, WORKER, POD] {
+            run(Command::new("ip").args(["netns", "add", &lan.namespace(host)])).unwrap();
+            lan.shell(host, "ip link set lo up");
+        }
+        lan.shell(0, "ip link add lan up type bridge");
+        for host in [1, 2, 3, WORKER] {
+            lan.shell(
+                0,
+                &format!("ip link add n{host} up master lan type veth peer eth0 netns {}", lan.namespace(host)),
+            );
+            lan.add_address(host, host);
+            lan.shell(host, "ip link set eth0 up");
+        }
+        std::fs::write(lan.file("tokens"), "secret,admin,admin,system:masters\n").unwrap();
+        run(Command::new(KONTIKI).args(["pki", "init", "--pki-dir"]).arg(lan.file("pki"))).unwrap();
+        Some(lan)
+    }
+
+    fn namespace(&self, host: u8) -> String {
+        format!("{}-{host}", self.name)
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn ip(&self, host: u8) -> String {
+        format!("{}{host}", self.prefix)
+    }
+
+    fn socket(&self, host: u8, port: u16) -> String {
+        std::net::SocketAddr::new(self.ip(host).parse().unwrap(), port).to_string()
+    }
+
+    fn add_address(&self, host: u8, address: u8) {
+        let rest = if self.prefix.contains(':') { "64 nodad" } else { "24" };
+        self.shell(host, &format!("ip address add dev eth0 {}/{rest}", self.ip(address)));
+    }
+
+    fn on(&self, host: u8) -> Command {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.namespace(host)]).current_dir(self.dir.path());
+        command
+    }
+
+    fn shell(&self, host: u8, script: &str) -> String {
+        run(self.on(host).args(["sh", "-ec", script])).unwrap()
+    }
+
+    /// Starts a member of a cluster of three.
+    fn start(&self, host: u8) -> Logged {
+        let members = [1, 2, 3].map(|host| format!("n{host}={}", self.socket(host, 7001))).join(",");
+        let mut command = self.on(host);
+        command.args([KONTIKI, "serve", "--pki-dir=pki", "--token-auth-file=tokens", "--initial-cluster", &members]);
+        command.args(["--name", &format!("n{host}"), "--data-dir", &format!("n{host}")]);
+        command.args(["--advertise-address", &self.ip(host), "--virtual-ip", &self.ip(VIRTUAL)]);
+        Logged::start(&mut command, self.file(&format!("n{host}.log")))
+    }
+
+    fn start_all(&self) -> [Logged; 3] {
+        let mut replicas = [1, 2, 3].map(|host| self.start(host));
+        replicas.iter_mut().for_each(|replica| replica.wait_for(&["is ready:"]));
+        replicas
+    }
+
+    fn client(&self, host: u8, arguments: [&str; 4]) -> Command {
+        let mut command = self.on(host);
+        command.args(["python3", "-c", CLIENT]).args(arguments);
+        command
+    }
+
+    fn get(&self, path: &str) -> String {
+        eventually(|| run(&mut self.client(WORKER, ["get", &self.ip(VIRTUAL), "6443", path])))
+    }
+
+    fn watch(&self, host: u8, address: &str, port: &str) -> Logged {
+        let mut command = self.client(host, ["watch", address, port, WATCH]);
+        let mut client = Logged::start(&mut command, self.file(&format!("watch-{host}-{port}.log")));
+        client.wait_for(&["watching"]);
+        client
+    }
+
+    fn has_address(&self, host: u8) -> bool {
+        self.shell(host, "ip -brief address").contains(&format!("{}/", self.ip(VIRTUAL)))
+    }
+
+    /// Waits until one of these machines has the address, and no other.
+    fn holder(&self, among: &[u8]) -> u8 {
+        eventually(|| match [1, 2, 3].into_iter().filter(|host| self.has_address(*host)).collect::<Vec<u8>>()[..] {
+            [holder] if among.contains(&holder) => Ok(holder),
+            ref holders => Err(format!("the holders are {holders:?}")),
+        })
+    }
+
+    /// Waits until the replicas have heard of so many connections.
+    fn wait_until_known(&self, hosts: &[u8], connections: f64) {
+        for host in hosts {
+            wait_until("the list of connections", || {
+                let metrics = run(&mut self.client(WORKER, ["get", &self.ip(*host), "6443", "/metrics"])).unwrap();
+                crate::support::logged::metric(&metrics, "kontiki_virtual_ip_known_connections") == Some(connections)
+            });
+        }
+    }
+}
+
+impl Drop for Lan {
+    fn drop(&mut self) {
+        for host in [0, 1, 2, 3, WORKER, POD] {
+            let _ = Command::new("ip").args(["netns", "del", &self.namespace(host)]).status();
+        }
+    }
+}
+
+fn others(host: u8) -> Vec<u8> {
+    (1..=3).filter(|other| *other != host).collect()
+}
+
+fn signal(replicas: &[Logged; 3], host: u8, name: &str) {
+    run(Command::new("kill").args([name, &replicas[usize::from(host) - 1].id().to_string()])).unwrap();
+}
+
+/// The holder loses its cable. Returns it.
+fn unplug_holder(lan: &Lan, clients: &mut [Logged]) -> u8 {
+    let holder = lan.holder(&[1, 2, 3]);
+    lan.wait_until_known(&others(holder), clients.len() as f64);
+    lan.shell(0, &format!("ip link set n{holder} down"));
+    clients.iter_mut().for_each(|client| client.wait_for(&["ended"]));
+    lan.holder(&others(holder));
+    lan.get("/api/v1/namespaces");
+    holder
+}
+
+/// The holder gets SIGTERM while a client writes. Returns it.
+fn stop_holder(lan: &Lan, replicas: &[Logged; 3]) -> u8 {
+    let holder = lan.holder(&[1, 2, 3]);
+    let mut command = lan.client(WORKER, ["write", &lan.ip(VIRTUAL), "6443", "enough"]);
+    let mut writer = Logged::start(&mut command, lan.file("writer.log"));
+    writer.wait_for(&["written"]);
+    signal(replicas, holder, "-TERM");
+    lan.holder(&others(holder));
+    std::fs::write(lan.file("enough"), "").unwrap();
+    writer.wait_for(&["no request failed"]);
+    holder
+}
+
+#[test]
+fn address_follows_a_ready_replica_and_idle_clients_notice() {
+    let Some(lan) = Lan::new("a", "192.168.10.") else { return };
+    let mut replicas = lan.start_all();
+    let address = lan.ip(VIRTUAL);
+    let expected = json!([{
+        "addresses": [{"ip": address, "hostname": "virtual-ip"}],
+        "notReadyAddresses": [{"ip": lan.ip(1)}, {"ip": lan.ip(2)}, {"ip": lan.ip(3)}],
+        "ports": [{"name": "https", "port": 6443, "protocol": "TCP"}],
+    }]);
+    eventually(|| {
+        let endpoints: Value =
+            serde_json::from_str(&lan.get("/api/v1/namespaces/default/endpoints/kubernetes")).unwrap();
+        if endpoints["subsets"] == expected { Ok(()) } else { Err(endpoints) }
+    });
+
+    // A pod, for which the worker translates the address of the service as kube-proxy does.
+    let pod = lan.namespace(POD);
+    lan.shell(
+        WORKER,
+        &format!(
+            "ip link add pod up type veth peer eth0 netns {pod}; ip address add 10.244.0.1/24 dev pod
+             echo 1 >/proc/sys/net/ipv4/ip_forward
+             nft 'table ip proxy {{
+               chain before {{ type nat hook prerouting priority dstnat; ip daddr 10.0.0.1 tcp dport 443 dnat to {address}:6443; }}
+               chain through {{ type filter hook forward priority filter; ct state invalid drop; }}
+               chain after {{ type nat hook postrouting priority srcnat; ip saddr 10.244.0.0/24 masquerade; }}
+             }}'"
+        ),
+    );
+    lan.shell(POD, "ip address add 10.244.0.2/24 dev eth0; ip link set eth0 up; ip route add default via 10.244.0.1");
+    let lost = unplug_holder(&lan, &mut [lan.watch(WORKER, &address, "6443"), lan.watch(POD, "10.0.0.1", "443")]);
+    lan.shell(0, &format!("ip link set n{lost} up"));
+
+    // A replica that is heard on the segment, but not by Raft.
+    let isolated = lan.holder(&[1, 2, 3]);
+    let rules = "type filter hook input priority 0; tcp dport 7001 drop; tcp sport 7001 drop;";
+    lan.shell(isolated, &format!("nft 'table inet cut {{ chain in {{ {rules} }}; }}'"));
+    lan.holder(&others(isolated));
+    lan.shell(isolated, "nft delete table inet cut");
+
+    let frozen = lan.holder(&[1, 2, 3]);
+    signal(&replicas, frozen, "-STOP");
+    lan.holder(&others(frozen));
+    signal(&replicas, frozen, "-CONT");
+    for host in [1, 2, 3] {
+        eventually(|| run(&mut lan.client(WORKER, ["get", &lan.ip(host), "6443", "/readyz"])));
+    }
+
+    let stopped = stop_holder(&lan, &replicas);
+    let killed = lan.holder(&others(stopped));
+    signal(&replicas, killed, "-KILL");
+    // Without a quorum.
+    let last = 6 - stopped - killed;
+    lan.holder(&[last]);
+    assert_has(&lan.get("/api/v1/namespaces?resourceVersion=0"), &["kube-system"]);
+
+    // A replica starts while another has the address, and its certificate is valid for it.
+    replicas[usize::from(killed) - 1] = lan.start(killed);
+    replicas[usize::from(killed) - 1].wait_for(&["is ready:"]);
+    let mut kubectl = lan.on(WORKER);
+    kubectl.arg(crate::support::kubectl_program().get_program());
+    kubectl.args(["--certificate-authority=pki/ca.crt", "--token=secret", "get", "--raw=/readyz"]);
+    eventually(|| run(kubectl.arg(format!("--server=https://{address}:6443"))));
+}
+
+#[test]
+fn address_moves_in_ipv6() {
+    let Some(lan) = Lan::new("b", "fd00:10::") else { return };
+    let replicas = lan.start_all();
+    lan.get("/readyz");
+    let lost = unplug_holder(&lan, &mut [lan.watch(WORKER, &lan.ip(VIRTUAL), "6443")]);
+    lan.shell(0, &format!("ip link set n{lost} up"));
+    eventually(|| run(&mut lan.client(WORKER, ["get", &lan.ip(lost), "6443", "/readyz"])));
+    // This client has the virtual IP as its own address.
+    let mut local = lan.watch(lan.holder(&[1, 2, 3]), &lan.ip(VIRTUAL), "6443");
+    stop_holder(&lan, &replicas);
+    local.wait_for(&["ended"]);
+}
+
+#[test]
+fn address_that_cannot_work_is_an_error() {
+    let Some(lan) = Lan::new("c", "192.168.10.") else { return };
+    lan.shell(WORKER, "ip address add fd00:10::9/64 dev eth0 nodad");
+    lan.shell(2, "ip address add fd00:10::2/64 dev eth0 nodad");
+    let start = |name: &str, host: u8, capabilities: &str, address: &str| {
+        let mut command = lan.on(host);
+        command.args(["setpriv", "--bounding-set", capabilities, KONTIKI, "serve", "--data-dir", name]);
+        let port = (6443 + name.len()).to_string();
+        Logged::start(command.args(["--secure-port", &port, "--virtual-ip", address]), lan.file(&format!("{name}.log")))
+    };
+    let mut first = start("a", 1, "-all,+net_admin,+net_raw", "192.168.10.100");
+    first.wait_for(&["took the virtual IP"]);
+    let refused = [
+        ("+all", "192.168.11.100", "is in no subnet of this machine's Ethernet interfaces (192.168.10.2/24 on eth0"),
+        ("+all", "192.168.10.255", "stands for the whole subnet"),
+        ("+all", "192.168.10.2", "is in use by this machine"),
+        ("+all", "192.168.10.9", "which is no replica of this cluster"),
+        ("+all", "fd00:10::9", "which is no replica of this cluster"),
+        ("+all", "192.168.10.100", "which is no replica of this cluster"),
+        ("-net_raw", "192.168.10.101", "without CAP_NET_RAW"),
+        ("-net_admin", "192.168.10.101", "without CAP_NET_ADMIN"),
+    ];
+    let processes =
+        refused.iter().zip(2..).map(|((rights, address, _), length)| start(&"a".repeat(length), 2, rights, address));
+    for (mut process, (.., text)) in processes.collect::<Vec<Logged>>().into_iter().zip(refused) {
+        process.wait_for(&["--virtual-ip", text]);
+        assert!(!process.log().contains("is ready"));
+    }
+    // No address stays behind.
+    drop(first);
+    wait_until("the address to expire", || !lan.has_address(1));
+}
+
+#[test]
+fn balancer_closes_idle_connections_to_a_silent_machine() {
+    let Some(lan) = Lan::new("d", "192.168.10.") else { return };
+    let _replicas = lan.start_all();
+    let servers = [1, 2, 3].map(|host| format!("https://{}", lan.socket(host, 6443))).join(",");
+    let mut command = lan.on(WORKER);
+    command.args([KONTIKI, "balancer", "--certificate-authority=pki/ca.crt", "--server", &servers]);
+    let _balancer = Logged::start(&mut command, lan.file("balancer.log"));
+    eventually(|| run(&mut lan.client(WORKER, ["get", "127.0.0.1", "6444", "/readyz"])));
+    let mut client = lan.watch(WORKER, "127.0.0.1", "6444");
+    let watches = |host: &u8| {
+        let metrics = run(&mut lan.client(WORKER, ["get", &lan.ip(*host), "6443", "/metrics"])).unwrap();
+        let is_watch = |line: &&str| line.starts_with("apiserver_longrunning_requests") && line.contains("secrets");
+        metrics.lines().filter(is_watch).any(|line| line.ends_with(" 1"))
+    };
+    let serving = [1, 2, 3].into_iter().find(watches).expect("a replica with the watch");
+    lan.shell(0, &format!("ip link set n{serving} down"));
+    client.wait_for(&["ended"]);
+}
