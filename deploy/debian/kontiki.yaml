@@ -8,6 +8,7 @@ data-dir: /var/lib/kontiki
 # Examples:
 # name: n1                                    # unique in the cluster
 # peer-address: 192.168.10.1:7001             # where the other replicas reach this one
+# virtual-ip: 192.168.10.100                  # needs /usr/share/kontiki/virtual-ip.conf
 # tls-san: [api.example.com, 192.168.10.100]  # names and addresses of a load balancer in front of the replicas
 # service-cluster-ip-range: 10.96.0.0/16
 # witness: true                               # only vote; see /usr/share/doc/kontiki/docs/witness.md

@@ -21,3 +21,14 @@ apiServer:
   - {name: control-plane-endpoint, value: "192.168.10.100:8443"}
   extraVolumes:
   - {name: kontiki-data, hostPath: /var/lib/kontiki, mountPath: /var/lib/kontiki, pathType: DirectoryOrCreate}
+# Short leases, so that another machine takes over within seconds (docs/failover.md, "Controllers and the scheduler").
+controllerManager:
+  extraArgs:
+  - {name: leader-elect-lease-duration, value: 4s}
+  - {name: leader-elect-renew-deadline, value: 3s}
+  - {name: leader-elect-retry-period, value: 500ms}
+scheduler:
+  extraArgs:
+  - {name: leader-elect-lease-duration, value: 4s}
+  - {name: leader-elect-renew-deadline, value: 3s}
+  - {name: leader-elect-retry-period, value: 500ms}

@@ -19,6 +19,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ENDPOINT = "192.168.10.100"
+GATEWAY = "192.168.10.254"
 WAIT_SECONDS = 300
 COMMAND_SECONDS = 900
 
@@ -119,7 +120,7 @@ def write_image(archive: Path, names: list[str], programs: list[Path], entrypoin
 class Network:
     """Also has the files that all machines see. Images in `images` are imported at the first start of a machine."""
 
-    def __init__(self, work: Path, pause: str, dns: str) -> None:
+    def __init__(self, work: Path, pause: str, dns: str, has_balancer: bool) -> None:
         call("mount", "-t", "tmpfs", "tmpfs", work)
         self.work, self.files = work, work / "files"
         self.images, self.programs, self.home = (self.files / path for path in ("images", "usr/local/bin", "root"))
@@ -139,10 +140,12 @@ class Network:
         esac; trap exit TERM; busybox sleep 1000000 & wait"""
         names = [pause, dns, "docker.io/library/busybox:1"]
         write_image(self.images / "busybox.tar", names, [busybox], ["busybox", "sh", "-c", script])
-        for command in ("link set lo up", "link add lan up type bridge", f"address add {ENDPOINT}/24 dev lan"):
+        for command in ("link set lo up", "link add lan up address 02:00:00:00:00:fe type bridge", f"address add {GATEWAY}/24 dev lan"):
             call("ip", *command.split())
-        (work / "haproxy.cfg").write_text(HAPROXY)
-        call("haproxy", "-q", "-D", "-f", work / "haproxy.cfg")
+        if has_balancer:
+            call("ip", "address", "add", f"{ENDPOINT}/24", "dev", "lan")
+            (work / "haproxy.cfg").write_text(HAPROXY)
+            call("haproxy", "-q", "-D", "-f", work / "haproxy.cfg")
 
 
 class Machine:
@@ -172,11 +175,15 @@ class Machine:
         wait_for(f"{self.name} to start", children.read_text)
         self.init = children.read_text().strip()
         wait_for(f"{self.name} to boot", Path(f"/proc/{self.init}/root/run/booted").exists)
-        call("ip", "link", "add", self.name, "up", "master", "lan", "type", "veth", "peer", "eth0", "netns", self.init)
+        # A machine keeps its hardware address, which its neighbours remember.
+        cable = ["peer", "eth0", "address", f"02:00:00:00:00:{self.host:02x}", "netns", self.init]
+        call("ip", "link", "add", self.name, "up", "master", "lan", "type", "veth", *cable)
         self.run(
             f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up\n"
-            f"ip route add default via {ENDPOINT}"
+            f"ip route add default via {GATEWAY}"
         )
+        for host in {1, 2, 3, 4} - {self.host}:
+            self.run(f"ip route add 10.244.{host}.0/24 via 192.168.10.{host}")
         wait_for(f"containerd on {self.name}", lambda: self.run("ctr version"))
 
     def switch_off(self) -> None:

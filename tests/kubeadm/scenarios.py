@@ -12,6 +12,7 @@ import socket
 import ssl
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +65,7 @@ def check(is_true: object, what: object) -> None:
 
 
 class Cluster:
-    def __init__(self, work: Path, kontiki: Path) -> None:
+    def __init__(self, work: Path, kontiki: Path, has_balancer: bool) -> None:
         self.kontiki, self.began = kontiki, time.monotonic()
         self.page = (REPOSITORY / "docs/kubeadm.md").read_text()
         self.words: dict[str, str] = {}
@@ -76,14 +77,22 @@ class Cluster:
         self.words["--yes"] = "--yes --force"
         images = call("kubeadm", "config", "images", "list", "--kubernetes-version", kubeadm)
         pause, dns = (next(image for image in images.split() if name in image) for name in ("/pause:", "/coredns:"))
-        self.network = Network(work, pause, dns)
+        self.network = Network(work, pause, dns, has_balancer)
         nft = Path(os.environ["NODE_ROOT"], "usr/sbin/nft")
         for name, helpers in (("kube-controller-manager", []), ("kube-scheduler", []), ("kube-proxy", [nft])):
             names = [f"registry.k8s.io/{name}:{self.words[version]}" for version in (INSTALLED, UPGRADED)]
             write_image(self.network.images / f"{name}.tar", names, [program(name), *helpers])
-        self.example = self.adapt((REPOSITORY / "deploy/kubeadm/kubeadm.yaml").read_text()) + FOR_THESE_MACHINES
-        (self.network.home / "kubeadm.yaml").write_text(self.example)
+        self.configure("kubeadm.yaml")
         self.machines: dict[str, Machine] = {}
+
+    def configure(self, name: str) -> None:
+        """Gives the machines an example of deploy/kubeadm."""
+        example = self.adapt((REPOSITORY / "deploy/kubeadm" / name).read_text())
+        (self.network.home / name).write_text(example + FOR_THESE_MACHINES)
+
+    def add_kubectl_image(self) -> None:
+        programs = [self.network.programs / "kubectl", next(Path(os.environ["NODE_ROOT"]).glob("**/bin/busybox"))]
+        write_image(self.network.images / "kubectl.tar", ["docker.io/library/kubectl:1"], programs)
 
     def say(self, text: str) -> None:
         print(f"{time.monotonic() - self.began:4.0f}s {text}")
@@ -267,13 +276,13 @@ def three(cluster: Cluster) -> None:
     cluster.deploy(5)
 
 
-def move(cluster: Cluster) -> None:
-    """A cluster with kube-apiserver and etcd moves to Kontiki, and its pods continue. Then it loses its quorum."""
+def create_with_etcd(cluster: Cluster, count: int, prepare: Callable[[Machine], None] = lambda _: None) -> None:
+    """Starts the machines. The first three become a control plane with kube-apiserver and etcd."""
     version, images = cluster.words[INSTALLED], cluster.network.images
     write_image(images / "api.tar", [f"registry.k8s.io/kube-apiserver:{version}"], [program("kube-apiserver")])
     etcd = call(os.environ["ETCD"], "--version").split()[2]
     write_image(images / "etcd.tar", [f"registry.k8s.io/etcd:{etcd}"], [Path(os.environ["ETCD"])])
-    n1, n2, n3 = cluster.start(3, [INSTALLED])
+    n1, n2, n3, *_ = cluster.start(count, [INSTALLED])
     header = "apiVersion: kubeadm.k8s.io/v1beta4\nkind:"
     with_etcd = f"{header} InitConfiguration\npatches: {{directory: /patches}}\n---\n{header} ClusterConfiguration\n"
     with_etcd += (
@@ -283,10 +292,17 @@ def move(cluster: Cluster) -> None:
     join = f"kubeadm join {ENDPOINT}:8443 --token TOKEN --discovery-token-ca-cert-hash HASH --control-plane --certificate-key KEY"
     for machine in (n1, n2, n3):
         cluster.say(f"creating the cluster with etcd: {machine.name}")
+        prepare(machine)
         machine.write("/patches/etcd.yaml", ETCD_PATCH)
         cluster.run(
             machine, "kubeadm init --config etcd.yaml --upload-certs" if machine is n1 else f"{join} --patches /patches"
         )
+
+
+def move(cluster: Cluster) -> None:
+    """A cluster with kube-apiserver and etcd moves to Kontiki, and its pods continue. Then it loses its quorum."""
+    create_with_etcd(cluster, 3)
+    _, n2, n3 = cluster.machines.values()
     cluster.deploy(3)
     pods = cluster.pods()
     check("kontiki" not in cluster.kubectl("get --raw /version"), "kube-apiserver serves")
@@ -314,12 +330,12 @@ def move(cluster: Cluster) -> None:
     cluster.kubectl("annotate deployment web recovered=yes")
 
 
-def main() -> int:
+def main(scenarios: dict[str, Callable[[Cluster], None]], has_balancer: bool) -> int:
     work, kontiki, name = sys.argv[1:]
-    scenario = {"one": one, "three": three, "move": move}[name]
+    scenario = scenarios[name]
     # The first process of a namespace ignores signals without a handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    cluster = Cluster(Path(work), Path(kontiki))
+    cluster = Cluster(Path(work), Path(kontiki), has_balancer)
     try:
         scenario(cluster)
     except Failed as error:
@@ -336,4 +352,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main({"one": one, "three": three, "move": move}, has_balancer=True))

@@ -109,17 +109,17 @@ fn runbook_works_on_fresh_machines() {
         runbook.machines["w1"].run(&format!("{kubectl} https://{server} {command}"))
     };
     const BALANCER: &str = "127.0.0.1:6444";
-    const VIRTUAL: &str = "192.168.10.100:8443";
+    const VIRTUAL: &str = "192.168.10.100:6443";
+    const HAPROXY: &str = "192.168.10.100:8443";
 
     runbook.follow("A balancer on each machine", None);
     kubectl(&runbook, BALANCER, "create configmap kept");
-    runbook.follow("A virtual IP", None);
-    let reaches_virtual_ip = |runbook: &Runbook| {
+    let reaches = |runbook: &Runbook, server: &str| {
         let ready =
-            format!("kubectl --kubeconfig /etc/kubernetes/kubelet.conf --server https://{VIRTUAL} get --raw /readyz");
+            format!("kubectl --kubeconfig /etc/kubernetes/kubelet.conf --server https://{server} get --raw /readyz");
         runbook.machines["w1"].run_until(&ready, "ok");
     };
-    reaches_virtual_ip(&runbook);
+    reaches(&runbook, VIRTUAL);
     kubectl(&runbook, VIRTUAL, "get configmap kept");
 
     runbook.follow("Add a replica", None);
@@ -137,17 +137,9 @@ fn runbook_works_on_fresh_machines() {
     runbook.machines["n1"].run("kontiki-chaos drill kill-leader pause --kubeconfig /var/lib/kontiki/admin.kubeconfig");
     runbook.follow("Rehearse a failover", None);
     kubectl(&runbook, BALANCER, "get configmap kept");
-    kubectl(&runbook, VIRTUAL, "get configmap kept");
+    reaches(&runbook, VIRTUAL);
 
     voters(&runbook, 3);
-
-    // The virtual IP moves when HAProxy stops.
-    let has_virtual_ip =
-        |name: &&str| runbook.machines[*name].run("ip -brief address show eth0").contains("192.168.10.100");
-    let holder = ["n1", "n2", "n3"].into_iter().find(has_virtual_ip).expect("a machine with the virtual IP");
-    runbook.machines[holder].run("systemctl stop haproxy");
-    reaches_virtual_ip(&runbook);
-    runbook.machines[holder].run("systemctl start haproxy");
 
     network.unplug("n3");
     kubectl(&runbook, BALANCER, "get configmap kept");
@@ -161,6 +153,16 @@ fn runbook_works_on_fresh_machines() {
     runbook.follow("Back up and restore", None);
     voters(&runbook, 3);
     kubectl(&runbook, BALANCER, "get configmap kept");
+    reaches(&runbook, VIRTUAL);
+
+    runbook.follow("HAProxy", None);
+    reaches(&runbook, HAPROXY);
+    // The virtual IP moves when HAProxy stops.
+    let has_virtual_ip =
+        |name: &&str| runbook.machines[*name].run("ip -brief address show eth0").contains("192.168.10.100");
+    let holder = ["n1", "n2", "n3"].into_iter().find(has_virtual_ip).expect("a machine with the virtual IP");
+    runbook.machines[holder].run("systemctl stop haproxy");
+    reaches(&runbook, HAPROXY);
 }
 
 #[test]

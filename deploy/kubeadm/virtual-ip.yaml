@@ -1,0 +1,34 @@
+# Like kubeadm.yaml, with a virtual IP that the replicas hold themselves in place of a load balancer (docs/kubeadm.md).
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: InitConfiguration
+nodeRegistration:
+  ignorePreflightErrors: [ExternalEtcdVersion]
+patches:
+  # Has kube-apiserver.yaml, which allows the replica to add the address.
+  directory: /etc/kubernetes/patches
+---
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: ClusterConfiguration
+kubernetesVersion: v1.36.2
+controlPlaneEndpoint: 192.168.10.100:6443
+etcd:
+  external:
+    endpoints: [https://etcd.invalid:2379]
+apiServer:
+  extraArgs:
+  - {name: etcd-servers, value: ""}
+  - {name: control-plane-endpoint, value: "192.168.10.100:6443"}
+  - {name: virtual-ip, value: 192.168.10.100}
+  extraVolumes:
+  - {name: kontiki-data, hostPath: /var/lib/kontiki, mountPath: /var/lib/kontiki, pathType: DirectoryOrCreate}
+# Short leases, so that another machine takes over within seconds (docs/failover.md, "Controllers and the scheduler").
+controllerManager:
+  extraArgs:
+  - {name: leader-elect-lease-duration, value: 4s}
+  - {name: leader-elect-renew-deadline, value: 3s}
+  - {name: leader-elect-retry-period, value: 500ms}
+scheduler:
+  extraArgs:
+  - {name: leader-elect-lease-duration, value: 4s}
+  - {name: leader-elect-renew-deadline, value: 3s}
+  - {name: leader-elect-retry-period, value: 500ms}
