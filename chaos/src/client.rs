@@ -177,6 +177,11 @@ impl Access {
 
     /// A client with its own connections.
     pub fn client(&self) -> Client {
+        self.client_with_pings(Duration::from_secs(1), Duration::from_secs(2))
+    }
+
+    /// One that sends a ping after `interval` without a frame, and gives a connection up after `timeout` more.
+    pub fn client_with_pings(&self, interval: Duration, timeout: Duration) -> Client {
         let mut connector = HttpsConnectorBuilder::new().with_tls_config(self.tls.clone()).https_only();
         if let Some(name) = &self.server_name {
             connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name.clone()));
@@ -186,8 +191,8 @@ impl Access {
         http.enforce_http(false);
         http.set_connect_timeout(Some(Duration::from_secs(2)));
         let client = legacy::Client::builder(TokioExecutor::new())
-            .http2_keep_alive_interval(Duration::from_secs(1))
-            .http2_keep_alive_timeout(Duration::from_secs(2))
+            .http2_keep_alive_interval(interval)
+            .http2_keep_alive_timeout(timeout)
             .timer(hyper_util::rt::TokioTimer::new())
             .pool_timer(hyper_util::rt::TokioTimer::new())
             .build(connector.enable_all_versions().wrap_connector(http));

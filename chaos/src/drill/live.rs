@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::clients::{self, Profile};
 use super::faults::{Fault, Remote, Victim};
+use super::felt::Feeling;
 use super::page::{Events, plural};
 use super::report::{Report, Round};
 use super::round::{self, BALANCED_PACERS, Running};
@@ -129,6 +130,9 @@ impl Live {
                 println!("Plan for {}, seed {seed}:", self.describe());
                 println!("  create a namespace like {}", self.profile.namespace);
                 println!("  read and write ConfigMaps in it, up to {} requests a second", args.rate);
+                if let Some(image) = &args.pods {
+                    println!("  start and delete one pod of {image} after the other in it");
+                }
                 for ((fault, action), number) in rounds.iter().zip(1..) {
                     println!("  round {number}, {fault}: {action}");
                 }
@@ -197,6 +201,10 @@ impl Live {
         let endpoints = round::endpoints(args, &self.access, &[]);
         let running = Running::start(&self.profile, &self.admin, endpoints, rng.random(), number);
         let running = interrupts.abort(running).await?;
+        let feeling = match &args.pods {
+            Some(image) => Some(interrupts.abort(Feeling::start(&self.access, &self.profile, image, number)).await?),
+            None => None,
+        };
         let (began, hold) = (Instant::now(), args.hold(fault));
         let note = match fault.remote {
             Remote::Request(name, victim) => interrupts.abort(self.inject(name, victim, hold, &mut rng)).await?,
@@ -208,9 +216,13 @@ impl Live {
             }
         };
         let took = began.elapsed();
+        let felt = match feeling {
+            Some(feeling) => Some(interrupts.abort(feeling.finish()).await?),
+            None => None,
+        };
         let events = || Events { notes: self.journal.notes(), ..Events::default() };
         let (mut round, _) = interrupts.abort(running.finish(args, records, fault, None, events)).await?;
-        (round.note, round.took) = (note, took);
+        (round.note, round.took, round.felt) = (note, took, felt);
         let replicas = interrupts.abort(self.statuses()).await?;
         let diverged = replicas.iter().filter(|replica| replica.diverged);
         round.violations.extend(diverged.map(|replica| format!("the state of {} has diverged", replica.name)));

@@ -4,6 +4,7 @@
 mod clients;
 mod comparison;
 mod faults;
+mod felt;
 mod live;
 mod local;
 mod pacer;
@@ -100,6 +101,10 @@ pub struct Args {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=2000))]
     #[arg(requires = "kubeconfig", help_heading = OWN_CLUSTER)]
     rate: u32,
+    /// Also start one pod with this image after the other, and report the slowest with the share of each component, and how
+    /// long a watcher like client-go's receives nothing. For example registry.k8s.io/pause:3.10
+    #[arg(long, value_name = "IMAGE", requires = "kubeconfig", help_heading = OWN_CLUSTER)]
+    pods: Option<String>,
     /// Check that the drill is possible and print its plan, but change nothing
     #[arg(long, requires = "kubeconfig", help_heading = OWN_CLUSTER)]
     dry_run: bool,

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::clients::Errors;
 use super::faults::Fault;
+use super::felt::Felt;
 use crate::client::RETRIED;
 use crate::drill::page::{Timeline, plural};
 use crate::history::Verdict;
@@ -40,6 +41,8 @@ pub struct Round {
     pub resumed: usize,
     /// `None` without `--report`.
     pub timeline: Option<Timeline>,
+    /// `None` without `--pods`.
+    pub felt: Option<Felt>,
 }
 
 const LEGEND: &str = "\
@@ -77,6 +80,9 @@ impl Round {
             errors.cut,
             if violations.is_empty() { "clean" } else { "FAILED" }
         );
+        for line in self.felt.iter().flat_map(Felt::lines) {
+            eprintln!("     {line}");
+        }
         for violation in violations.iter().take(MAX_PRINTED_VIOLATIONS) {
             eprintln!("     {violation}");
         }
@@ -358,6 +364,7 @@ impl Report {
                 "note": round.note,
                 "readyMilliseconds": round.took.as_millis() as u64,
                 "violations": round.violations,
+                "pods": round.felt.as_ref().map(Felt::json),
                 "sum": columns(&Sum::of([round].into_iter())),
             })
         });

@@ -3,8 +3,9 @@
 
 use std::process::{Command, Stdio};
 
+use crate::support::logged::{Logged, run};
 use crate::support::skip::{skip, tool};
-use crate::support::{Cluster, Running, eventually, repository, steps};
+use crate::support::{Cluster, Running, assert_has, eventually, repository, steps, wait_until};
 
 const MANAGER: &str = "kube-controller-manager";
 const SCHEDULER: &str = "kube-scheduler";
@@ -49,6 +50,32 @@ fn workloads_run_and_end() {
     call_from_pod(&cluster);
     cluster.kill_leader();
     take_steps(&cluster, "changes", include_str!("../../kubectl/changes.steps"));
+}
+
+#[test]
+fn drill_names_the_component_for_which_a_pod_has_waited() {
+    if Command::new(MANAGER).arg("--version").output().is_err() {
+        return skip(&format!("{MANAGER} is not in PATH (tests/tools.sh installs it with micromamba)"));
+    }
+    let cluster = Cluster::start(1, &[]);
+    let kubeconfig = format!("--kubeconfig={}", cluster.kubeconfig.display());
+    let flags = [&kubeconfig, "--secure-port=0", "--leader-elect=false"];
+    let (_manager, scheduler) = (start(MANAGER, &flags), start(SCHEDULER, &flags));
+    let mut command = Command::new(crate::support::program("kontiki-chaos"));
+    command.args(["drill", "external", "--pods=pause", "--hold=600000", "--rate=20", "-o=json", &kubeconfig]);
+    let mut drill = Logged::start(&mut command, cluster.dir.path().join("drill.log"));
+    drill.wait_for(&["Cause the fault now"]);
+    drop(scheduler);
+    // The fault is longer than the 5 s from which the drill gives advice, counted from a pod that waits.
+    let waiting = r"-o=jsonpath={range .items[*]}[{.status.conditions[*].type}]{end}";
+    wait_until("a pod that waits", || cluster.kubectl(&["get", "pods", "-A", waiting]).contains("[]"));
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    let _scheduler = start(SCHEDULER, &flags);
+    run(Command::new("kill").args(["-INT", &drill.id().to_string()])).unwrap();
+    drill.wait_for(&["\"verdict\""]);
+    let expected =
+        ["was found to fit no node", "the scheduler took", "\"runningMilliseconds\": null", "\"failed\": false"];
+    assert_has(&drill.log(), &expected);
 }
 
 /// Calls the API like a container, with the token of its pod and the CA that the controller publishes for it.
