@@ -104,6 +104,13 @@ fn check_basics(flags: &ServeFlags) -> Result<(), ConfigError> {
     if flags.request_timeout.is_zero() {
         return Err(error("--request-timeout", "with 0, every request would time out", "use a duration like 1m"));
     }
+    if flags.replace_member_after.is_some_and(|after| after < Duration::from_secs(1)) {
+        return Err(error(
+            "--replace-member-after",
+            "the time is too short",
+            "use one that outlasts a reboot, like 2m",
+        ));
+    }
     if flags.secure_port == 0 {
         return Err(error("--secure-port", "0 is not a valid port", "choose one between 1 and 65535"));
     }

@@ -71,6 +71,10 @@ pub struct ServeFlags {
     /// Join as a permanent learner, which serves requests but has no vote
     #[arg(long, requires = "join", help_heading = REPLICA)]
     pub learner: bool,
+    /// Let a replica that joins without data take the place of the voter of its name, once it has seen that one silent for
+    /// this time. Default: that member must be removed first
+    #[arg(long, value_name = "duration", value_parser = duration, help_heading = REPLICA)]
+    pub(super) replace_member_after: Option<Duration>,
     /// Free address in the subnet of the replicas, which one of them has at a time. It moves when that replica fails. Needs
     /// CAP_NET_ADMIN and CAP_NET_RAW
     #[arg(long, value_name = "ip", help_heading = REPLICA)]

@@ -28,6 +28,7 @@ use super::{pki, target};
 use crate::server::Server;
 use crate::server::config::{Config, ConfigError, Join};
 use crate::server::members::{AUTHORITY, JOIN, Offer, Request, Welcome};
+use crate::server::replacement::Replacement;
 use crate::server::settings::Values;
 use crate::server::witness::{Promotion, WitnessRequest, WitnessWelcome};
 
@@ -273,6 +274,9 @@ impl Attempt {
     pub async fn enter(self, config: &Config, notes: &mut Notes) -> anyhow::Result<Joining> {
         let Attempt { mut joining, settings } = self;
         if let (Some(join), Some(_)) = (&config.join, settings) {
+            if let Some(after) = config.replace_member_after().filter(|_| joining.invitation.is_none()) {
+                replace(join, &config.name, after).await.context("--replace-member-after")?;
+            }
             let invitation = match config.witness {
                 None => add(config, join, &joining).await?.invitation,
                 Some(_) => add_witness(config, join, &joining).await?,
@@ -285,6 +289,42 @@ impl Attempt {
             tracing::info!("the cluster has added this member as a learner");
         }
         Ok(joining)
+    }
+}
+
+pub(super) fn check_replacement(config: &Config) -> Result<(), ConfigError> {
+    let can_join = config.join.is_some() || config.kubeadm.as_ref().is_some_and(|kubeadm| kubeadm.endpoint.is_some());
+    if config.replace_member_after().is_none() || can_join {
+        return Ok(());
+    }
+    let (problem, fix) = ("this replica joins no cluster".into(), "set --join and --token, or remove the flag".into());
+    Err(ConfigError { flag: "--replace-member-after", problem, fix })
+}
+
+/// Has the voter of this name removed, once it has been silent for this time. Fails if it answers.
+async fn replace(join: &Join, name: &str, after: Duration) -> anyhow::Result<()> {
+    let mut silent: Option<(u64, Instant)> = None;
+    loop {
+        let remove = silent.filter(|(_, since)| since.elapsed() >= after).map(|(id, _)| id);
+        let request = Replacement { name: name.to_owned(), remove };
+        let voter = match ask::<Option<u64>>(join, Method::DELETE, Some(&request), JOIN_TIMEOUT).await {
+            Err(error) if code(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
+                tracing::warn!(
+                    url = join.url,
+                    "--replace-member-after: that replica has an older release, and replaces nobody"
+                );
+                None
+            }
+            voter => voter?,
+        };
+        let Some(id) = voter else { return Ok(()) };
+        if silent.is_none_or(|(known, _)| known != id) {
+            tracing::warn!(
+                "the member {name} doesn't answer. If that lasts for {after:?}, this replica takes its place"
+            );
+            silent = Some((id, Instant::now()));
+        }
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

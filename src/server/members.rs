@@ -241,7 +241,8 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     let token = head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.strip_prefix("Bearer ")).and_then(|text| text.parse::<Token>().ok());
     let is_promotion = head.method == Method::PUT && token.as_ref().is_some_and(Token::is_for_witness);
-    if !is_promotion {
+    let is_replacement = head.method == Method::DELETE && token.as_ref().is_some_and(|token| !token.is_for_witness());
+    if !is_promotion && !is_replacement {
         allow(head, &Method::POST).or_else(|_| allow(head, &Method::GET))?;
     }
     let unknown = || {
@@ -269,6 +270,9 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     let _turn = server.joining.lock().await;
     if token.is_for_witness() {
         return witness::admit(server, &token, &head.method, &body).await;
+    }
+    if is_replacement {
+        return json(&super::replacement::answer(server, parse(&body)?).await?);
     }
     let files = pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
     if head.method == Method::GET {

@@ -171,6 +171,12 @@ impl Config {
         Duration::from_nanos(nanos.unwrap_or_default())
     }
 
+    /// `--replace-member-after`
+    pub(crate) fn replace_member_after(&self) -> Option<Duration> {
+        let nanos = kontiki_api::time::parse_duration(self.flags.get("replace-member-after")?).ok()?;
+        u64::try_from(nanos).ok().map(Duration::from_nanos)
+    }
+
     /// `--virtual-ip`
     pub(crate) fn virtual_ip(&self) -> Option<IpAddr> {
         self.flags.get("virtual-ip")?.parse().ok().as_ref().map(IpAddr::to_canonical)

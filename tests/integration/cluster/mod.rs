@@ -9,5 +9,6 @@ mod failover;
 mod members;
 mod partial;
 mod performance;
+mod replacement;
 mod startup;
 mod virtual_ip;

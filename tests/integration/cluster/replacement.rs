@@ -1,0 +1,29 @@
+//! `--replace-member-after`: a reinstalled machine takes the place of its member.
+
+use crate::support::assert_has;
+use crate::support::logged::Replica;
+
+#[test]
+fn replica_without_data_replaces_only_a_silent_member_and_only_with_the_flag() {
+    let (dir, fresh) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let [n1, n2, n3] = ["n1", "n2", "n3"].map(|name| Replica::new(dir.path(), name));
+    let (_first, _second) = (n1.start(&[]), n2.join(&n1, &[]));
+    let old = n3.join(&n1, &[]);
+    n1.admin(&["leader", "transfer", "n1"]).unwrap();
+    let (new, url, token) = (Replica::new(fresh.path(), "n3"), n1.url(), n1.token());
+    let flags = ["--join", &url, "--token", &token, "--replace-member-after=2s"];
+
+    new.spawn(&flags).wait_for(&["the member n3 answers"]);
+    drop(old);
+    new.spawn(&flags[..4]).wait_for(&["n3 is a member already"]);
+    new.spawn(&flags[4..]).wait_for(&["--replace-member-after", "--join"]);
+    assert_has(&n1.admin(&["member", "list"]).unwrap(), &[&n3.peer_address]);
+
+    let mut replaced = new.start(&flags);
+    replaced.wait_for(&["promoted to a voter"]);
+    let members = n1.admin(&["member", "list"]).unwrap();
+    assert!(members.contains(&new.peer_address) && !members.contains(&n3.peer_address), "{members}");
+    // With data, the flag changes nothing.
+    drop(replaced);
+    assert!(!new.start(&flags).log().contains("takes its place"));
+}
