@@ -25,10 +25,10 @@ apiServer:
 controllerManager:
   extraArgs:
   - {name: leader-elect-lease-duration, value: 4s}
-  - {name: leader-elect-renew-deadline, value: 3s}
+  - {name: leader-elect-renew-deadline, value: 2500ms}
   - {name: leader-elect-retry-period, value: 500ms}
 scheduler:
   extraArgs:
   - {name: leader-elect-lease-duration, value: 4s}
-  - {name: leader-elect-renew-deadline, value: 3s}
+  - {name: leader-elect-renew-deadline, value: 2500ms}
   - {name: leader-elect-retry-period, value: 500ms}

@@ -2,7 +2,7 @@
 users feel. `run` starts this file: `plug` for Kontiki, `plug-etcd` for stacked etcd with keepalived and HAProxy.
 
 $ROUNDS is the number of rounds (20). Times are reported, and not judged. A round fails if a node that runs becomes NotReady,
-a pod of the worker is replaced, or a lease changes hands before it has expired.
+a pod of the worker is replaced, or a lease changes hands while its old holder could still act.
 """
 
 import http.client
@@ -202,7 +202,8 @@ class Plug:
         for controller, old in leases.items():
             new = self.api.lease(controller)
             unheld = datetime.fromisoformat(new["acquireTime"]) - datetime.fromisoformat(old["renewTime"])
-            check(unheld.total_seconds() >= old["leaseDurationSeconds"], f"{controller} has waited: {old} {new}")
+            # client-go overlooks a renewal within the same second as the one before.
+            check(unheld.total_seconds() > old["leaseDurationSeconds"] - 1, f"{controller} has waited: {old} {new}")
             check(new["leaseTransitions"] == old["leaseTransitions"] + 1, f"{controller} has one successor: {new}")
         self.api.send("DELETE", f"{DEPLOYMENTS}/{name}", patience=10)
         self.victim.switch_on()
