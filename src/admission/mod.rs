@@ -24,6 +24,7 @@ use std::time::Duration;
 use kontiki_api::error::ApiError;
 use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
 use kontiki_base::request::Verb;
 use kontiki_outgoing::external::{Decided, Undecided};
 use kontiki_storage::{Condition, Transaction, View};
@@ -96,6 +97,10 @@ impl SecondPass {
 impl<'a> Admission<'a> {
     fn plugins(&self) -> &'a Plugins {
         self.request.services.plugins
+    }
+
+    fn release(&self) -> Release {
+        self.request.services.gates.release()
     }
 
     fn is_on(&self, gate: Gate) -> bool {

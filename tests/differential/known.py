@@ -1,7 +1,6 @@
 """The differences between kube-apiserver 1.34 and Kontiki that are no faults, each with its reason.
 
-Kontiki follows 1.36, of which no binary is packaged. Each function recognizes one difference. The first line of its
-docstring names it in the summary of a run.
+Each function recognizes one difference. The first line of its docstring names it in the summary of a run.
 """
 
 import re
@@ -30,13 +29,6 @@ def explain(exchange: Exchange, difference: Difference) -> str | None:
 
 def explain_definition(reference: Response, kontiki: Response) -> str | None:
     """The reason why the responses to a definition differ."""
-    if reference.status == kontiki.status and kontiki.warnings == [
-        text for text in reference.warnings if "k8s-short-name" not in text
-    ]:
-        return "1.36: the format k8s-short-name is known."
-    if reference.status == kontiki.status and all("unrecognized format" in text for text in kontiki.warnings):
-        is_stricter = set(reference.warnings) < set(kontiki.warnings)
-        return "1.36: the format of another type gets a warning." if is_stricter else None
     if kontiki.status < 400 and re.search(r'"Enum":\[\],.* allowed at the root', reference.body.get("message", "")):
         return "Deliberate: an empty enum at the root of a schema is ignored, as it is elsewhere."
     causes = reference.body.get("details", {}).get("causes", [])
@@ -231,12 +223,12 @@ def status_through_object(exchange: Exchange, difference: Difference) -> bool:
     return is_ignored and exchange.has_custom_versions and is_about(exchange, difference, {"status"})
 
 
-# Differences between 1.34 and 1.36.
+# Faults of 1.34 that later releases have mended. Kontiki has the mended behaviour in every release.
 
 
 @known
 def emptied_by_apply(exchange: Exchange, difference: Difference) -> bool:
-    """1.36: a map from which apply has removed everything is empty, and such a list is removed. In 1.34 they are null.
+    """Mended: a map from which apply has removed everything is empty, and such a list is removed. In 1.34 they are null.
 
     That null is then refused, pruned, or replaced by the default.
     """
@@ -260,7 +252,7 @@ def emptied_by_apply(exchange: Exchange, difference: Difference) -> bool:
 
 @known
 def defaulted_list(exchange: Exchange, difference: Difference) -> bool:
-    """1.36: a list that apply removes loses its other owners, even if a default replaces it. In 1.34 it is null."""
+    """Mended: a list that apply removes loses its other owners, even if a default replaces it. In 1.34 it is null."""
     if exchange.step.verb != "apply" or not is_managed(difference) or difference.kontiki != ABSENT:
         return False
     of = schema_at(exchange, tuple(str(step).removeprefix("f:") for step in difference.steps[4:]))
@@ -268,14 +260,8 @@ def defaulted_list(exchange: Exchange, difference: Difference) -> bool:
 
 
 @known
-def integer_formats(exchange: Exchange, _: Difference) -> bool:
-    """1.36: the format int32 limits the range of an integer."""
-    return exchange.reference.status < 400 and "must be of type integer with format int32" in exchange.kontiki.message
-
-
-@known
 def object_through_status(exchange: Exchange, difference: Difference) -> bool:
-    """1.36: a write to the status doesn't affect the managers of the metadata, nor those of other versions' spec."""
+    """Mended: a write to the status doesn't affect the managers of the metadata, nor those of other versions' spec."""
     roots = {"metadata", "spec"} if exchange.has_custom_versions else {"metadata"}
     is_custom_status = bool(exchange.subject.definition) and exchange.step.subresource == "status"
     return is_custom_status and is_about(exchange, difference, roots)

@@ -17,6 +17,8 @@ Json = Any
 JSON = "application/json"
 TOKEN = "admin-token"
 WAIT_SECONDS = 120
+# The flag with which Kontiki serves the release of the kube-apiserver that `tests/tools.sh` installs.
+SAME_RELEASE = "--emulated-version=1.34"
 
 
 @dataclass
@@ -100,16 +102,16 @@ def serving_flags(directory: Path, port: int) -> list[str]:
 
 
 @contextlib.contextmanager
-def kontiki(program: str, directory: Path) -> Iterator[Server]:
+def kontiki(program: str, directory: Path, *flags: str) -> Iterator[Server]:
     with reserved_port() as port:
         server = Server(port)
-        command = [program, "serve", f"--data-dir={directory / 'kontiki'}", *serving_flags(directory, port)]
+        command = [program, "serve", f"--data-dir={directory / 'kontiki'}", *serving_flags(directory, port), *flags]
         with running(command, directory / "kontiki.log", server.is_ready):
             yield server
 
 
 @contextlib.contextmanager
-def kube_apiserver(directory: Path) -> Iterator[Server]:
+def kube_apiserver(directory: Path, *flags: str) -> Iterator[Server]:
     """Runs `kube-apiserver` from PATH, and $ETCD or `etcd`."""
     key = directory / "sa.key"
     subprocess.run(["openssl", "genrsa", "-out", str(key), "2048"], check=True, capture_output=True)
@@ -136,6 +138,7 @@ def kube_apiserver(directory: Path) -> Iterator[Server]:
             "--endpoint-reconciler-type=none",
             # A dry run or a failed patch may be answered from the cache, which lags behind the last write.
             "--watch-cache=false",
+            *flags,
         ]
         server = Server(port)
         with (

@@ -40,6 +40,7 @@ IDENTITY = ("apiVersion", "kind", "metadata")
 # Most rules for updates concern whole fields, so values of deeper ones aren't collected.
 MAX_DEPTH = 4
 UNTOUCHED = [("apiVersion",), ("kind",), ("metadata",)]
+REFUSALS = {f"status {status}" for status in range(400, 500)}
 SERVER_OWNED = ("managedFields", "resourceVersion", "uid", "name", "namespace")
 
 
@@ -267,6 +268,7 @@ def main():
     parser.add_argument("--server", required=True, help="URL of the other server")
     parser.add_argument("--token", required=True, help="token of an administrator")
     parser.add_argument("--update", action="store_true", help="compare updates instead of creates")
+    parser.add_argument("--outcomes", action="store_true", help="don't compare the wording of errors")
     parser.add_argument("--kind", action="append", help="only objects of this kind; may be given again")
     parser.add_argument("--limit", type=int, default=500, help="the most mutations of an object (default 500)")
     parser.add_argument("--seed", type=int, default=1, help="selects the mutations if there are more")
@@ -279,7 +281,7 @@ def main():
     for server in servers:
         server.request("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
         server.request("POST", f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts", {"metadata": {"name": "default"}})
-    collections, seen = resources(servers[0]), set()
+    collections, seen, count = resources(servers[0]), set(), 0
     for whole in objects:
         kind = whole.get("kind")
         collection = collections.get((whole.get("apiVersion"), kind))
@@ -291,6 +293,12 @@ def main():
         else:
             compared = compare_creates(servers, collection, whole, options.limit)
         for path, new, theirs, ours in compared:
+            count += 1
+            if options.outcomes:
+                if theirs & ours & REFUSALS:
+                    continue
+                # Some warnings quote the error about a length, whose unit has changed.
+                theirs, ours = ({line.replace(" characters", " bytes") for line in one} for one in (theirs, ours))
             field = ".".join("[]" if isinstance(step, int) else step for step in path)
             difference = (kind, field, *sorted(re.sub(r"\d+", "N", line) for line in theirs ^ ours))
             if theirs != ours and difference not in seen:
@@ -298,6 +306,7 @@ def main():
                 print(f"{kind} {field or 'unchanged'} = {json.dumps(new)[:60]}", flush=True)
                 for name, those in [("reference", theirs - ours), ("server", ours - theirs)]:
                     print(*(f"  {name}: {line[:400]}" for line in sorted(those)[:6]), sep="\n")
+    print(f"{count} requests, {len(seen)} differences")
     raise SystemExit(1 if seen else 0)
 
 

@@ -7,6 +7,7 @@ use kontiki_api::field::go_quote;
 use kontiki_api::kinds::core::pods::resources::is_sidecar;
 use kontiki_api::object::Fields;
 use kontiki_api::quantity::{Format, Quantity};
+use kontiki_api::release::Release;
 use kontiki_store::decode_stored;
 use serde_json::Value;
 
@@ -19,8 +20,11 @@ pub(super) const DECLARED_FEATURES: Plugin = Plugin {
     validate: check_features,
 };
 
-pub(super) const CAPACITY: Plugin =
-    Plugin { handles: |admission| changes_pod(admission, &["resize"]), mutate: unchanged, validate: check_capacity };
+pub(super) const CAPACITY: Plugin = Plugin {
+    handles: |admission| admission.release() >= Release::V1_36 && changes_pod(admission, &["resize"]),
+    mutate: unchanged,
+    validate: check_capacity,
+};
 
 fn changes_pod(admission: &Admission<'_>, subresources: &[&str]) -> bool {
     let subresource = admission.request.info.subresource.as_str();

@@ -14,6 +14,7 @@ use std::borrow::Cow;
 
 use kontiki_api::codec::{Target, canonicalize};
 use kontiki_api::error::ApiError;
+use kontiki_api::features::Gate;
 use kontiki_api::managed::{self, Versions};
 use kontiki_api::object::Fields;
 use kontiki_api::patch::{Unfit, amend, run_operations};
@@ -35,7 +36,13 @@ pub(super) const VALIDATING: Plugin<Undecided> = Plugin { handles, mutate: uncha
 
 /// Webhooks aren't called for webhook and policy configurations, so they can't prevent their repair.
 fn handles(admission: &Admission<'_>) -> bool {
-    &*admission.request.resource.group != "admissionregistration.k8s.io"
+    match &*admission.request.resource.group {
+        "admissionregistration.k8s.io" => false,
+        "authentication.k8s.io" | "authorization.k8s.io" => {
+            !admission.is_on(Gate::ExcludeAdmissionWebhookVirtualResources)
+        }
+        _ => true,
+    }
 }
 
 fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {

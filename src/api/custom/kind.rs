@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::embedded::Malformed;
-use super::validate::{NOWHERE, validate};
+use super::validate::{NOWHERE, validate_in};
 use super::{Version, coerce, embedded, unique};
 use crate::codec::go::{go, go_type};
 use crate::field::{ErrorKind, Errors, Path, Raw, go_quote};
@@ -52,7 +52,7 @@ impl Kind for Version {
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
         let shape = self.compiled.shape();
-        errors.append(validate(shape, object, None, ""));
+        errors.append(validate_in(errors.gates().release(), shape, object, None, ""));
         self.check_scale(object, true, errors);
         embedded::check(shape, object, &ROOT, errors);
         unique::check(shape, object, &ROOT, errors);
@@ -61,7 +61,7 @@ impl Kind for Version {
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         let shape = self.compiled.shape();
-        errors.append(validate(shape, object, Some(old), ""));
+        errors.append(validate_in(errors.gates().release(), shape, object, Some(old), ""));
         self.check_scale(object, true, errors);
         embedded::check(shape, object, &ROOT, errors);
         self.check_unique(object, old, errors);
@@ -71,7 +71,7 @@ impl Kind for Version {
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         let status = self.compiled.shape().property("status").zip(object.get("status"));
         if let Some((shape, status)) = status {
-            errors.append(validate(shape, status, Some(&old["status"]), "status"));
+            errors.append(validate_in(errors.gates().release(), shape, status, Some(&old["status"]), "status"));
         }
         self.check_scale(object, false, errors);
         self.check_unique(object, old, errors);

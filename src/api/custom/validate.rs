@@ -11,6 +11,7 @@ use super::unique::{Keyed, is_unchanged};
 use crate::codec::go;
 use crate::field::{ErrorKind, Errors, Lazy, Path, Raw, Shown, counted, go_quote};
 use crate::kinds::go_regex;
+use crate::release::Release;
 
 /// The path of errors that name no field.
 pub const NOWHERE: Path<'static> = Path::new("<nil>");
@@ -18,7 +19,12 @@ pub const NOWHERE: Path<'static> = Path::new("<nil>");
 /// Validates a value. `at` is its path, which is empty for a whole object. With `old`, errors about unchanged values
 /// are ignored (ratcheting).
 pub fn validate(shape: &Shape, value: &Value, old: Option<&Value>, at: &str) -> Errors {
-    let mut run = Run { at, errors: Errors::default() };
+    validate_in(Release::DEFAULT, shape, value, old, at)
+}
+
+/// Like [`validate`], with the formats of a release.
+pub(super) fn validate_in(release: Release, shape: &Shape, value: &Value, old: Option<&Value>, at: &str) -> Errors {
+    let mut run = Run { release, at, errors: Errors::default() };
     run.ratcheted(shape, value, old, &Path::new(""));
     let mut seen = HashSet::new();
     run.errors.retain(|error| seen.insert(error.to_string()));
@@ -26,6 +32,7 @@ pub fn validate(shape: &Shape, value: &Value, old: Option<&Value>, at: &str) -> 
 }
 
 struct Run<'r> {
+    release: Release,
     at: &'r str,
     errors: Errors,
 }
@@ -105,6 +112,8 @@ impl Run<'_> {
             self.wrong_type(name, wanted, type_of(value).0);
         }
         let format = if shape.checks.is_empty() { None } else { shape.format() };
+        // Older releases ignore the formats of numbers.
+        let format = format.filter(|(format, _)| self.release >= Release::V1_36 || matches!(format, Format::Text(_)));
         if shape.of != Type::Any || format.is_some() {
             matches += 1 + u32::from(self.is_of_type(shape.of, format, value, name));
         }
@@ -155,7 +164,7 @@ impl Run<'_> {
     }
 
     fn attempt(&self, shape: &Shape, value: &Value, name: &Path<'_>) -> Attempt {
-        let mut run = Run { at: self.at, errors: Errors::default() };
+        let mut run = Run { release: self.release, at: self.at, errors: Errors::default() };
         let matches = run.value(shape, value, None, name);
         Attempt { errors: run.errors, matches }
     }

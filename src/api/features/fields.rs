@@ -5,6 +5,7 @@
 use serde_json::Value;
 
 use super::{Gate, Gates};
+use crate::kinds::texts_of;
 use crate::object::Fields;
 
 /// Where the paths of a row start.
@@ -28,14 +29,28 @@ const POD: Root = Object("", "Pod");
 const CLAIM: Root = Object(RESOURCE, "ResourceClaim");
 const SLICE: Root = Object(RESOURCE, "ResourceSlice");
 const RESOURCE: &str = "resource.k8s.io";
+const STORAGE: &str = "storage.k8s.io";
 
 /// In the order of the gates' names.
 const ROWS: &[Row] = &[
+    (
+        Gate::AtomicWriteVolumeUserFields,
+        PodSpec,
+        &[
+            "volumes.*.configMap|secret|downwardAPI|projected.defaultUser",
+            "volumes.*.configMap|secret|downwardAPI.items.*.user",
+            "volumes.*.projected.sources.*.configMap|secret|downwardAPI.items.*.user",
+            "volumes.*.projected.sources.*.serviceAccountToken|clusterTrustBundle|podCertificate.user",
+        ],
+    ),
     (
         Gate::CRDObservedGenerationTracking,
         Object("apiextensions.k8s.io", "CustomResourceDefinition"),
         &["status.observedGeneration", "status.conditions.*.observedGeneration"],
     ),
+    (Gate::CSIVolumeHealth, POD, &["status.volumeHealth"]),
+    (Gate::CSIVolumeHealth, Object("", "PersistentVolumeClaim"), &["status.healthStatus"]),
+    (Gate::CSIVolumeHealth, Object(STORAGE, "CSINode"), &["status.storageHealth"]),
     (Gate::ClusterTrustBundleProjection, PodSpec, &["volumes.*.projected.sources.*.clusterTrustBundle"]),
     (
         Gate::ContainerRestartRules,
@@ -89,6 +104,9 @@ const ROWS: &[Row] = &[
     (Gate::DRADeviceTaints, SLICE, &["spec.devices.*.taints"]),
     (Gate::DRAExtendedResource, Object(RESOURCE, "DeviceClass"), &["spec.extendedResourceName"]),
     (Gate::DRAExtendedResource, POD, &["status.extendedResourceClaimStatus"]),
+    (Gate::DRANodeAllocatableResources, POD, &["status.nodeAllocatableResourceClaimStatuses"]),
+    (Gate::DRAOptionalNodeOperations, CLAIM, &["status.allocation.devices.results.*.skipNodeOperations"]),
+    (Gate::DRAOptionalNodeOperations, SLICE, &["spec.skipNodeOperations"]),
     (
         Gate::DRAPartitionableDevices,
         SLICE,
@@ -97,24 +115,53 @@ const ROWS: &[Row] = &[
             "spec.devices.*.consumesCounters|nodeName|nodeSelector|allNodes",
         ],
     ),
+    (Gate::DRAPartitionableDevicesType, SLICE, &["spec.partitionTypeAttribute"]),
     (Gate::DRAPrioritizedList, ClaimSpec, &["devices.requests.*.firstAvailable"]),
     (Gate::DRAResourceClaimDeviceStatus, CLAIM, &["status.devices"]),
     (Gate::DeploymentReplicaSetTerminatingReplicas, Object("apps", "Deployment"), &["status.terminatingReplicas"]),
     (Gate::DeploymentReplicaSetTerminatingReplicas, Object("apps", "ReplicaSet"), &["status.terminatingReplicas"]),
+    (Gate::EmptyDirVolumeMode, PodSpec, &["volumes.*.emptyDir.mode"]),
     (Gate::EnvFiles, PodSpec, &["containers|initContainers|ephemeralContainers.*.env.*.valueFrom.fileKeyRef"]),
-    (Gate::GenericWorkload, PodSpec, &["schedulingGroup"]),
+    (Gate::EvictionRequestAPI, PodSpec, &["evictionResponders"]),
+    (
+        Gate::GRPCContainerProbeTLS,
+        PodSpec,
+        &["containers|initContainers|ephemeralContainers.*.livenessProbe|readinessProbe|startupProbe.grpc.mode"],
+    ),
+    (Gate::GenericWorkload, PodSpec, &["schedulingGroup|workloadRef"]),
+    (
+        Gate::H2CContainerProbe,
+        PodSpec,
+        &[
+            "containers|initContainers|ephemeralContainers.*.livenessProbe|readinessProbe|startupProbe.httpGet.protocol",
+            "containers|initContainers|ephemeralContainers.*.lifecycle.postStart|preStop.httpGet.protocol",
+        ],
+    ),
     (
         Gate::HPAConfigurableTolerance,
         Object("autoscaling", "HorizontalPodAutoscaler"),
         &["spec.behavior.scaleUp|scaleDown.tolerance"],
     ),
     (Gate::HostnameOverride, PodSpec, &["hostnameOverride"]),
+    (Gate::ImageVolume, PodSpec, &["volumes.*.image"]),
+    (
+        Gate::ImageVolumeWithDigest,
+        POD,
+        &["status.containerStatuses|initContainerStatuses|ephemeralContainerStatuses.*.volumeMounts.*.volumeStatus"],
+    ),
     (Gate::InPlacePodLevelResourcesVerticalScaling, POD, &["status.resources|allocatedResources"]),
+    (Gate::InPlacePodVerticalScalingSchedulerPreemption, Object("", "Node"), &["spec.podPreemptionPolicy"]),
     (Gate::MatchLabelKeysInPodTopologySpread, PodSpec, &["topologySpreadConstraints.*.matchLabelKeys"]),
     (
         Gate::MaxUnavailableStatefulSet,
         Object("apps", "StatefulSet"),
         &["spec.updateStrategy.rollingUpdate.maxUnavailable"],
+    ),
+    (Gate::MutableCSINodeAllocatableCount, Object(STORAGE, "CSIDriver"), &["spec.nodeAllocatableUpdatePeriodSeconds"]),
+    (
+        Gate::MutableCSINodeAllocatableCount,
+        Object(STORAGE, "VolumeAttachment"),
+        &["status.attachError|detachError.errorCode"],
     ),
     (Gate::NodeDeclaredFeatures, Object("", "Node"), &["status.declaredFeatures"]),
     (Gate::PodCertificateRequest, PodSpec, &["volumes.*.projected.sources.*.podCertificate"]),
@@ -130,6 +177,14 @@ const ROWS: &[Row] = &[
         &["status.containerStatuses|initContainerStatuses|ephemeralContainerStatuses.*.\
            allocatedResourcesStatus.*.resources.*.message"],
     ),
+    (
+        Gate::VolumeBindMountOptions,
+        PodSpec,
+        &["containers|initContainers|ephemeralContainers.*.volumeMounts.*.bindMountOptions"],
+    ),
+    (Gate::VolumeLimitScaling, Object(STORAGE, "CSIDriver"), &["spec.preventPodSchedulingIfMissing"]),
+    (Gate::WorkloadWithJob, Object("batch", "Job"), &["spec.scheduling"]),
+    (Gate::WorkloadWithJob, Object("batch", "CronJob"), &["spec.jobTemplate.spec.scheduling"]),
 ];
 
 impl Root {
@@ -152,18 +207,42 @@ impl Root {
 
 /// Drops the fields of gates that are off from an object of a built-in kind, unless `old` uses them.
 pub fn drop_disabled(gates: Gates, group: &str, kind: &str, object: &mut Value, old: Option<&Value>) {
-    for (_, root, paths) in ROWS.iter().filter(|(gate, ..)| !gates.is_on(*gate)) {
+    for (gate, root, paths) in rows_off(gates) {
         let Some(root) = root.path(group, kind) else { continue };
         let in_use = old.and_then(|old| old.at(root)).is_some_and(|old| paths.iter().any(|path| has(old, path)));
         if !in_use && let Some(object) = object.at_mut(root) {
-            paths.iter().for_each(|path| remove(object, path));
+            match gate {
+                Gate::ImageVolume => remove_image_volumes(object),
+                _ => paths.iter().for_each(|path| remove(object, path)),
+            }
+        }
+    }
+}
+
+/// The rows of the gates that are off. A release that lacks a gate also lacks its fields.
+fn rows_off(gates: Gates) -> impl Iterator<Item = &'static Row> {
+    ROWS.iter().filter(move |(gate, ..)| !gates.is_on(*gate) && gate.spec_in(gates.release()).is_some())
+}
+
+/// These volumes are dropped as a whole, with their mounts.
+fn remove_image_volumes(spec: &mut Value) {
+    let Some(Value::Array(volumes)) = spec.get_mut("volumes") else { return };
+    let images: Vec<Value> = volumes.extract_if(.., |volume| volume.at(&["image"]).is_some()).collect();
+    let names = texts_of(&images, "name");
+    for list in ["containers", "initContainers", "ephemeralContainers"] {
+        for mounts in spec
+            .items_mut(&[list])
+            .into_iter()
+            .filter_map(|container| container.get_mut("volumeMounts")?.as_array_mut())
+        {
+            mounts.retain(|mount| !names.contains(mount.text_at(&["name"])));
         }
     }
 }
 
 /// The gates that apply to an update of a pod spec: those that are on, and those whose fields the old spec uses.
 pub fn with_used(gates: Gates, old_spec: &Value) -> Gates {
-    let off = ROWS.iter().filter(|(gate, root, _)| matches!(root, PodSpec) && !gates.is_on(*gate));
+    let off = rows_off(gates).filter(|(_, root, _)| matches!(root, PodSpec));
     let used = off.filter(|(.., paths)| paths.iter().any(|path| has(old_spec, path)));
     used.fold(gates, |gates, (gate, ..)| gates.with(*gate, true))
 }
@@ -213,6 +292,7 @@ mod tests {
 
     use super::super::Support;
     use super::*;
+    use crate::release::Release;
 
     #[test]
     fn fields_are_dropped_unless_the_old_object_uses_the_feature() {
@@ -246,7 +326,11 @@ mod tests {
 
     #[test]
     fn every_marked_field_has_a_row() {
-        for gate in Gate::all().filter(|gate| gate.support() == Support::Switched) {
+        // These gates mark fields of alpha versions.
+        let unserved = [Gate::CompositePodGroup, Gate::PodGroupPreemptionPolicy, Gate::DRAPartitionableDevicesType];
+        let is_new = |gate: Gate| gate.spec_in(Release::DEFAULT).is_none() && !unserved.contains(&gate);
+        let newest = Gate::specs_in(Release::NEWEST).map(|spec| spec.gate).filter(|gate| is_new(*gate));
+        for gate in Gate::all().filter(|gate| gate.support() == Support::Switched).chain(newest) {
             let paths = ROWS.iter().filter(|row| row.0 == gate).flat_map(|row| row.2);
             let dropped: Vec<&str> =
                 paths.flat_map(|path| path.rsplit('.').take(1)).flat_map(|last| last.split('|')).collect();

@@ -80,12 +80,12 @@ const SWITCHED: &[Gate] = &[
     StructuredAuthenticationConfigurationJWKSMetrics,
     TokenRequestServiceAccountUIDValidation,
     TranslateStreamCloseWebsocketRequests,
+    VolumeLimitScaling,
     WatchList,
 ];
 
 /// Gates that are on by default in some release, and whose features Kontiki doesn't have.
 const LACKING: &[Gate] = &[
-    AllowUnsafeMalformedObjectDeletion,
     ManifestBasedAdmissionControlConfig,
     PodLevelResourcesFixDefaulting,
     PodLevelResourcesFixKubeletQOSClass,

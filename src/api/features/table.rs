@@ -13,7 +13,7 @@ gates! {
         "[..36]" GA default=true locked=true server=true needs=[] fields=[];
     }
     #[doc(hidden)] APIServerWebhookAuthenticationToken {
-        "[37..]" Alpha default=false locked=false server=false needs=[] fields=[];
+        "[37..]" Alpha default=false locked=false server=true needs=[] fields=[];
     }
     APIServingWithRoutine {
         "[..]" Alpha default=false locked=false server=true needs=[] fields=[];
@@ -208,7 +208,7 @@ gates! {
         "[36..]" Beta default=true locked=false server=true needs=[DynamicResourceAllocation] fields=["AllocatedDeviceStatus.shareID" "BasicDevice.allowMultipleAllocations" "Device.allowMultipleAllocations" "DeviceCapacity.requestPolicy" "DeviceConstraint.distinctAttribute" "DeviceRequest.capacity" "DeviceRequestAllocationResult.consumedCapacity" "DeviceRequestAllocationResult.shareID" "DeviceSubRequest.capacity" "ExactDeviceRequest.capacity"];
     }
     #[doc(hidden)] DRADerivedAttributes {
-        "[37..]" Alpha default=false locked=false server=false needs=[DynamicResourceAllocation] fields=[];
+        "[37..]" Alpha default=false locked=false server=true needs=[DynamicResourceAllocation] fields=[];
     }
     DRADeviceBindingConditions {
         "[..34]" Alpha default=false locked=false server=true needs=[] fields=["AllocationResult.allocationTimestamp" "BasicDevice.bindingConditions" "BasicDevice.bindingFailureConditions" "BasicDevice.bindsToNode" "Device.bindingConditions" "Device.bindingFailureConditions" "Device.bindsToNode" "DeviceRequestAllocationResult.bindingConditions" "DeviceRequestAllocationResult.bindingFailureConditions"];
@@ -216,7 +216,7 @@ gates! {
         "[36..]" Beta default=true locked=false server=true needs=[DRAResourceClaimDeviceStatus DynamicResourceAllocation] fields=["AllocationResult.allocationTimestamp" "BasicDevice.bindingConditions" "BasicDevice.bindingFailureConditions" "BasicDevice.bindsToNode" "Device.bindingConditions" "Device.bindingFailureConditions" "Device.bindsToNode" "DeviceRequestAllocationResult.bindingConditions" "DeviceRequestAllocationResult.bindingFailureConditions"];
     }
     #[doc(hidden)] DRADeviceCompatibilityGroups {
-        "[37..]" Alpha default=false locked=false server=false needs=[DRAPartitionableDevices DynamicResourceAllocation] fields=[];
+        "[37..]" Alpha default=false locked=false server=true needs=[DRAPartitionableDevices DynamicResourceAllocation] fields=[];
     }
     DRADeviceTaintRules {
         "[35..35]" Alpha default=false locked=false server=true needs=[DRADeviceTaints] fields=[];
@@ -624,7 +624,7 @@ gates! {
         "[37..]" Alpha default=false locked=false server=false needs=[] fields=[];
     }
     NodeLogQuery {
-        "[..35]" Beta default=true locked=false server=false needs=[] fields=[];
+        "[..35]" Beta default=false locked=false server=false needs=[] fields=[];
         "[36..]" GA default=true locked=true server=false needs=[] fields=[];
     }
     NodeSwap {

@@ -17,6 +17,8 @@ SERVER = [
 ]
 # Gates that the API server asks for in a library that all components share.
 SHARED = {"NativeHistograms"}
+# Stages whose default the copy of Kubernetes in OpenShift changes.
+OFF_UPSTREAM = {("NodeLogQuery", "Beta")}
 # The release whose gates are public variants of `Gate`.
 PUBLIC = 36
 
@@ -50,6 +52,7 @@ def stages(checkout: Path, minor: int) -> dict[str, str]:
         # By default, a server stays compatible with the previous release.
         for version, compatible, stage, default, locked in life:
             if int(version.split(".")[1]) <= minor and int(compatible.split(".")[1]) < minor:
+                default = default and (name, stage) not in OFF_UPSTREAM
                 found[name] = f"{stage} default={default} locked={locked}".replace("=T", "=t").replace("=F", "=f")
     return found
 

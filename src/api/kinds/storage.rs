@@ -4,11 +4,13 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Value, json};
 
+use super::default_gates::prepare_with_default_gates;
 use super::go_struct;
 use super::meta;
 use super::names;
 use super::quantity;
 use super::{Facts, Kind, Selectable, copy_field, keep_metadata};
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, MAX_ERRORS, Path, Raw};
 use crate::kinds::core::node;
 use crate::kinds::core::persistent;
@@ -159,11 +161,10 @@ const MUTABLE_DRIVER_FIELDS: &[&str] = &[
     "seLinuxMount",
     "nodeAllocatableUpdatePeriodSeconds",
     "serviceAccountTokenInSecrets",
-    DISABLED_DRIVER_FIELD,
+    PREVENTS_SCHEDULING,
 ];
 
-/// Its feature gate is disabled by default.
-const DISABLED_DRIVER_FIELD: &str = "preventPodSchedulingIfMissing";
+const PREVENTS_SCHEDULING: &str = "preventPodSchedulingIfMissing";
 
 impl Kind for CsiDriver {
     fn facts(&self) -> Facts<'_> {
@@ -188,14 +189,18 @@ impl Kind for CsiDriver {
         }
     }
 
-    fn prepare_create(&self, object: &mut Value) {
-        object.take_at(&["spec", DISABLED_DRIVER_FIELD]);
+    fn default_with(&self, object: &mut Value, gates: Gates) {
+        self.default(object);
+        if gates.is_on(Gate::VolumeLimitScaling) && object.at(&["spec", PREVENTS_SCHEDULING]).is_none() {
+            object.set(&["spec", PREVENTS_SCHEDULING], false);
+        }
     }
 
-    fn prepare_update(&self, object: &mut Value, old: &Value) {
-        if old.at(&["spec", DISABLED_DRIVER_FIELD]).is_none() {
-            object.take_at(&["spec", DISABLED_DRIVER_FIELD]);
-        }
+    prepare_with_default_gates!();
+
+    fn prepare_create_with(&self, _object: &mut Value, _gates: Gates) {}
+
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, _gates: Gates) {
         let generation = old.int_at(&["metadata", "generation"]).unwrap_or_default();
         if MUTABLE_DRIVER_FIELDS.iter().any(|field| object.at(&["spec", field]) != old.at(&["spec", field])) {
             // Clients choose the first one.
@@ -270,6 +275,13 @@ impl Kind for CsiDriver {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
+        self.warnings_with(object, old, Gates::DEFAULT)
+    }
+
+    fn warnings_with(&self, object: &Value, old: Option<&Value>, gates: Gates) -> Vec<String> {
+        if !gates.is_on(Gate::CSIServiceAccountTokenSecrets) {
+            return Vec::new();
+        }
         let requests = object.list_at(&["spec", "tokenRequests"]);
         let asks = !requests.is_empty() && old.is_none_or(|old| old.list_at(&["spec", "tokenRequests"]) != requests);
         if asks && object.at(&["spec", "serviceAccountTokenInSecrets"]).is_none() {
@@ -336,9 +348,12 @@ impl Kind for CsiNode {
         self.validate(object, errors);
         self.validate(object, errors);
         let spec = Path::new("spec");
+        let is_count_mutable = errors.gates().is_on(Gate::MutableCSINodeAllocatableCount);
         let bare = |driver: &Value| {
             let mut driver = driver.clone();
-            driver.take_at(&["allocatable"]);
+            if is_count_mutable {
+                driver.take_at(&["allocatable"]);
+            }
             driver
         };
         let mut drivers: HashMap<&str, Vec<&Value>> = HashMap::new();
@@ -525,7 +540,7 @@ mod tests {
     fn csi_driver_drops_field_of_disabled_feature() {
         let driver = json!({"spec": {"attachRequired": true}});
         let mut asking = driver.clone();
-        asking["spec"][DISABLED_DRIVER_FIELD] = json!(true);
+        asking["spec"][PREVENTS_SCHEDULING] = json!(true);
         let mut created = asking.clone();
         CsiDriver.prepare_create(&mut created);
         assert_eq!(created, driver);
@@ -534,7 +549,7 @@ mod tests {
         assert_eq!(changed, driver);
         let old = asking.clone();
         CsiDriver.prepare_update(&mut asking, &old);
-        assert_eq!(asking["spec"][DISABLED_DRIVER_FIELD], true);
+        assert_eq!(asking["spec"][PREVENTS_SCHEDULING], true);
     }
 
     #[test]

@@ -78,13 +78,14 @@ mod tests {
     fn permissions_of_a_gate_exist_only_while_it_is_on() {
         for (name, _) in paragraphs() {
             let gate = Gate::named(name).unwrap_or_else(|| panic!("{name} is no gate"));
-            for is_on in [false, true] {
-                let objects = read(Gates::DEFAULT.with(gate, is_on));
-                for part in granted_by(Release::DEFAULT, gate) {
+            let releases = Release::ALL.into_iter().filter(|release| gate.spec_in(*release).is_some());
+            for (release, is_on) in releases.flat_map(|release| [(release, false), (release, true)]) {
+                let objects = read(Gates::of(release).with(gate, is_on));
+                for part in granted_by(release, gate) {
                     let list = [grants(&part)];
                     let present = position(&objects, &part).map_or(&[][..], |at| objects[at].list_at(&list));
                     let wrong = part.list_at(&list).iter().find(|item| present.contains(item) != is_on);
-                    assert_eq!(wrong, None, "{name}={is_on}: {}", part["metadata"]["name"]);
+                    assert_eq!(wrong, None, "{release} {name}={is_on}: {}", part["metadata"]["name"]);
                 }
             }
         }

@@ -32,6 +32,13 @@ fn the_table_holds_for_kube_apiserver() {
 }
 
 #[test]
+fn release_has_the_resources_fields_gates_and_roles_of_kube_apiserver() {
+    if has_reference() {
+        run("release", &[KONTIKI]);
+    }
+}
+
+#[test]
 fn random_requests_have_the_same_outcome_as_on_kube_apiserver() {
     if has_reference() {
         run("run", &[KONTIKI, "--seeds", "10"]);

@@ -7,6 +7,7 @@ mod egress;
 mod fidelity;
 mod golden;
 mod images;
+mod releases;
 mod revisions;
 mod streams;
 mod webhooks;

@@ -27,7 +27,8 @@ fn workloads_run_and_end() {
         return skip(&format!("{missing} is not in PATH (tests/tools.sh installs it with micromamba)"));
     }
     let Some(python) = tool("KUBERNETES_PYTHON") else { return };
-    let cluster = Cluster::start(3, &[]);
+    // The release of the installed controllers.
+    let cluster = Cluster::start(3, &["--emulated-version=1.34"]);
     let kubeconfig = format!("--kubeconfig={}", cluster.kubeconfig.display());
     let pki = cluster.dir.path().join("cluster/pki");
     let _manager = start(

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
 use serde_json::Value;
 
 use super::{Level, Policy};
@@ -80,16 +81,17 @@ const USER_NAMESPACES: u32 = 35;
 const WINDOWS: u32 = 25;
 
 /// Returns the violations of a policy by a pod or pod template.
-pub(super) fn violations(policy: Policy, pod: &Value) -> Vec<Violation> {
+pub(super) fn violations(release: Release, policy: Policy, pod: &Value) -> Vec<Violation> {
     if policy.level == Level::Privileged {
         return Vec::new();
     }
+    // `latest`, and a version that is newer than the cluster, stand for the release of the cluster.
+    let version = policy.version.min(release.minor().into());
     let subject = Subject {
         spec: pod.at(&["spec"]).unwrap_or(&Value::Null),
         annotations: pod.at(&["metadata", "annotations"]).unwrap_or(&Value::Null),
-        version: policy.version,
+        version,
     };
-    let version = policy.version.min(NEWEST);
     let belongs = |check: &&Check| {
         let level = match policy.level {
             Level::Restricted => version < check.covered,
@@ -99,9 +101,6 @@ pub(super) fn violations(policy: Policy, pod: &Value) -> Vec<Violation> {
     };
     CHECKS.iter().filter(belongs).filter_map(|check| (check.run)(&subject)).collect()
 }
-
-/// The newest minor version in which a check differs.
-const NEWEST: u32 = USER_NAMESPACES;
 
 impl<'p> Subject<'p> {
     fn containers(&self) -> impl Iterator<Item = &'p Value> + use<'p> {
@@ -306,6 +305,8 @@ const SAFE_SYSCTLS: &[(&str, u32)] = &[
     ("net.ipv4.tcp_keepalive_probes", 29),
     ("net.ipv4.tcp_rmem", 32),
     ("net.ipv4.tcp_wmem", 32),
+    ("net.ipv4.tcp_slow_start_after_idle", 37),
+    ("net.ipv4.tcp_notsent_lowat", 37),
 ];
 
 fn sysctls(pod: &Subject<'_>) -> Option<Violation> {
@@ -515,7 +516,7 @@ mod tests {
     use super::*;
 
     fn reasons(level: Level, version: u32, spec: &Value) -> Vec<String> {
-        let found = violations(Policy { level, version }, &json!({ "spec": spec }));
+        let found = violations(Release::DEFAULT, Policy { level, version }, &json!({ "spec": spec }));
         found.into_iter().map(|violation| violation.reason).collect()
     }
 

@@ -68,7 +68,7 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     let mut refused = Vec::new();
     if enforces {
         annotate(admission, "enforce-policy", || enforce.to_string());
-        refused = violations(enforce, pod);
+        refused = violations(admission.release(), enforce, pod);
         metrics::evaluated(admission, "enforce", enforce, !refused.is_empty());
     }
     if let Some(told) = reported(admission, "audit", audit, pod) {
@@ -120,7 +120,7 @@ fn annotate(admission: &Admission<'_>, name: &str, value: impl FnOnce() -> Strin
 
 /// The violations of a policy that isn't enforced.
 fn reported(admission: &Admission<'_>, mode: &str, policy: Policy, pod: &Value) -> Option<String> {
-    let found = violations(policy, pod);
+    let found = violations(admission.release(), policy, pod);
     if found.is_empty() {
         return None;
     }
@@ -234,7 +234,8 @@ fn existing(admission: &Admission<'_>, namespace: &str, enforce: Policy) -> Vec<
         if has_exempt_class(admission, &pod) {
             continue;
         }
-        let reasons: Vec<String> = violations(enforce, &pod).into_iter().map(|v| v.reason).collect();
+        let reasons: Vec<String> =
+            violations(admission.release(), enforce, &pod).into_iter().map(|v| v.reason).collect();
         if !reasons.is_empty() {
             let name = pod.text_at(&["metadata", "name"]).to_owned();
             found.entry(reasons.join(", ")).or_insert((name, 0)).1 += 1;

@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 
+use crate::features::Gates;
 use crate::field::{Errors, Path, Raw, go_quote};
 use crate::go::url::Url;
 use crate::kinds::admissionregistration::webhooks;
@@ -20,6 +21,7 @@ use crate::kinds::meta;
 use crate::kinds::names;
 use crate::kinds::{Facts, Kind, NameForm, copy_field, texts_of};
 use crate::object::Fields;
+use crate::release::Release;
 
 pub static KINDS: &[&dyn Kind] = &[&CustomResourceDefinition];
 
@@ -161,13 +163,18 @@ impl Kind for CustomResourceDefinition {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
+        self.warnings_with(object, old, Gates::DEFAULT)
+    }
+
+    fn warnings_with(&self, object: &Value, old: Option<&Value>, gates: Gates) -> Vec<String> {
+        let unknown_formats = |object| unknown_formats(gates.release(), object);
         let known: HashSet<String> = old.map(unknown_formats).unwrap_or_default().into_iter().collect();
         let formats = unknown_formats(object).into_iter().filter(|format| !known.contains(format));
         formats.map(|format| format!("unrecognized format {}", go_quote(&format))).collect()
     }
 }
 
-fn unknown_formats(object: &Value) -> Vec<String> {
+fn unknown_formats(release: Release, object: &Value) -> Vec<String> {
     let mut found = Vec::new();
     let schemas: Vec<&Value> = alike(object, "schema").map_or_else(
         || versions(object).iter().filter_map(|version| version.at(&["schema"])).collect(),
@@ -177,6 +184,8 @@ fn unknown_formats(object: &Value) -> Vec<String> {
         schemas::walk(schema, &mut |schema| {
             let format = schema.text_at(&["format"]);
             let known = match schema.text_at(&["type"]) {
+                "string" if release < Release::V1_35 && format.replace('-', "").starts_with("k8s") => false,
+                of if release < Release::V1_36 && of != "string" => true,
                 "" | "string" => FORMATS.contains(&format.replace('-', "").as_str()),
                 "integer" => matches!(format, "int32" | "int64"),
                 "number" => matches!(format, "float" | "double"),

@@ -5,7 +5,7 @@ mod v1;
 
 use serde_json::{Value, json};
 
-use crate::features::Gate;
+use crate::features::{Gate, Gates};
 use crate::field::{Errors, Path};
 use crate::kinds::apps::nonnegative_fields;
 use crate::kinds::{Facts, Kind, meta, names, quantity};
@@ -329,6 +329,21 @@ impl Kind for HorizontalPodAutoscaler {
     fn from_storage(&self, object: &mut Value, version: &str) {
         if version == "v1" && object.text_at(&["apiVersion"]) != "autoscaling/v1" {
             v1::to_v1(object);
+        }
+    }
+
+    fn prepare_create_with(&self, object: &mut Value, gates: Gates) {
+        self.prepare_create(object);
+        if gates.is_on(Gate::HPAGeneration) {
+            object.set(&["metadata", "generation"], 1);
+        }
+    }
+
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
+        self.prepare_update(object, old);
+        if gates.is_on(Gate::HPAGeneration) && object.at(&["spec"]) != old.at(&["spec"]) {
+            let generation = old.int_at(&["metadata", "generation"]).unwrap_or_default();
+            object.set(&["metadata", "generation"], generation.wrapping_add(1));
         }
     }
 

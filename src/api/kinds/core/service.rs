@@ -14,6 +14,7 @@ use crate::kinds::names;
 use crate::kinds::networking::balancer_hostname;
 use crate::kinds::{Facts, Kind, NameForm, Selectable, copy_field, texts_of};
 use crate::object::Fields;
+use crate::release::Release;
 
 pub static KINDS: &[&dyn Kind] = &[&Service];
 
@@ -185,7 +186,11 @@ impl Kind for Service {
         }
     }
 
-    fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
+    fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
+        self.warnings_with(object, old, Gates::DEFAULT)
+    }
+
+    fn warnings_with(&self, object: &Value, _old: Option<&Value>, gates: Gates) -> Vec<String> {
         let mut warnings = Vec::new();
         if object.at(&["metadata", "annotations", TOPOLOGY_HINTS]).is_some() {
             warnings.push(format!("annotation {TOPOLOGY_HINTS} is deprecated, please use {TOPOLOGY_MODE} instead"));
@@ -207,7 +212,7 @@ impl Kind for Service {
                     warnings.push(format!("spec.{what} is ignored for headless services"));
                 }
             }
-        } else if external_ips && !external_name {
+        } else if external_ips && !external_name && gates.release() >= Release::V1_36 {
             warnings
                 .push("spec.externalIPs is deprecated and may no longer be implemented in some clusters".to_owned());
         }
@@ -217,7 +222,7 @@ impl Kind for Service {
         if !external_name && !object.text_at(&["spec", "externalName"]).is_empty() {
             warnings.push("spec.externalName is ignored when spec.type is not \"ExternalName\"".to_owned());
         }
-        if object.text_at(&["spec", "trafficDistribution"]) == "PreferClose" {
+        if object.text_at(&["spec", "trafficDistribution"]) == "PreferClose" && gates.release() >= Release::V1_35 {
             warnings.push("spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"".to_owned());
         }
         warnings

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
+use crate::features::Gates;
 use crate::field::{Errors, Path, Raw};
 use crate::kinds::Selectable;
 use crate::kinds::core::pod_parts;
@@ -17,6 +18,7 @@ use crate::kinds::resource::claims::{
 use crate::kinds::{Facts, Kind};
 use crate::object::Fields;
 use crate::quantity::Quantity;
+use crate::release::Release;
 use crate::time;
 
 pub static KINDS: &[&dyn Kind] = &[&ResourceSlice];
@@ -35,7 +37,7 @@ const MAX_OPTIONS: usize = 10;
 const MAX_KEY_BYTES: usize = 63 + 1 + 32;
 
 /// Fields of devices and attributes that are not stable yet, and are dropped.
-const DISABLED_FIELDS: &[&str] = &["nodeAllocatableResourceMappings"];
+const DISABLED_FIELDS: &[&str] = &["nodeAllocatableResourceMappings", "nodeAllocatableResources"];
 const DISABLED_VALUES: &[&str] = &["ints", "bools", "strings", "versions"];
 
 pub struct ResourceSlice;
@@ -92,9 +94,13 @@ impl Kind for ResourceSlice {
         check_slice(object, Some(old), errors);
     }
 
-    fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
+    fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
+        self.warnings_with(object, old, Gates::DEFAULT)
+    }
+
+    fn warnings_with(&self, object: &Value, _old: Option<&Value>, gates: Gates) -> Vec<String> {
         let driver = object.text_at(&["spec", "driver"]);
-        if driver == driver.to_lowercase() {
+        if driver == driver.to_lowercase() || gates.release() < Release::V1_35 {
             return Vec::new();
         }
         let driver = crate::field::go_quote(driver);

@@ -15,6 +15,7 @@ use crate::kinds::core::volume_sources::no_backsteps;
 use crate::kinds::{names, quantity, texts_of};
 use crate::object::Fields;
 use crate::quantity::Quantity;
+use crate::release::Release;
 
 /// The parts of the enclosing pod that container validation needs.
 pub struct Pod<'p> {
@@ -93,7 +94,8 @@ pub fn check_init_containers(pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors
                 }
             }
             let list = at.child("resizePolicy");
-            for j in restarting_policies(container).filter(|_| !pod.options.any_resize_restart) {
+            let is_refused = !pod.options.any_resize_restart && errors.gates().release() >= Release::V1_36;
+            for j in restarting_policies(container).filter(|_| is_refused) {
                 let at = list.index(j);
                 let detail = "must not be set to 'RestartContainer' for non-sidecar initContainers";
                 errors.invalid(&at.child("restartPolicy"), "RestartContainer", detail);
