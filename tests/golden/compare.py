@@ -36,6 +36,7 @@ VARYING = [
 ]
 # Allocated by each server for itself.
 ALLOCATED = [(r"\b10\.0\.0\.\d+", "ADDRESS"), (r"\b3[0-2]\d{3}\b", "PORT")]
+MADE = [*ALLOCATED, (r"(metadata\.name = '[^\0]*)[b-df-hj-np-tv-xz24-9]{5}'", r"\1SUFFIX'")]
 IDENTITY = ("apiVersion", "kind", "metadata")
 # Most rules for updates concern whole fields, so values of deeper ones aren't collected.
 MAX_DEPTH = 4
@@ -243,7 +244,7 @@ def compare_updates(servers, collection, whole, known, limit):
 def compare_creates(servers, collection, whole, limit):
     changes = [((), None, whole), *mutations(whole)]
     for path, new, changed in random.sample(changes, min(len(changes), limit)):
-        yield path, new, *(lines(server.request("POST", f"{collection}?dryRun=All", changed)) for server in servers)
+        yield path, new, *(lines(server.request("POST", f"{collection}?dryRun=All", changed), MADE) for server in servers)
 
 
 def lines(response, varying=()):

@@ -20,7 +20,7 @@ PRIMITIVE = {
     "float64": "f", "interface{}": "J", "any": "J",
 }
 FIELD = re.compile(r"^(?:([A-Za-z_]\w*)\s+)?(\S+(?: \S+)*?)\s+`([^`]*)`")
-CONSTANT = re.compile(r'^\s*(?:const\s+)?(?!type )(\w+)\s+(?:(\w+)\s+)?=\s*(?:(\w+)\()?("[^"]*"|[\w.]+)\)?\s*(?://.*)?$', re.M)
+CONSTANT = re.compile(r'^\s*(?:const\s+)?(?!type )(\w+)\s+(?:(\w+)\s+)?=\s*(?:(\w+)\()?("[^"]*"|[\w.]+)\)?\s*(?://.*)?$', re.MULTILINE)
 
 # The values of each marker, such as `+listType=map`.
 Markers = dict[str, list[str]]
@@ -82,11 +82,11 @@ class Source:
             self.lifecycles.setdefault(f"{package}.{kind}", {})[stage] = told
 
     def read(self, package: str, text: str) -> None:
-        imported = re.findall(r'^\s*(?:import\s+)?(\w+\s+)?"(k8s\.io/[^"]+)"', text, re.M)
+        imported = re.findall(r'^\s*(?:import\s+)?(\w+\s+)?"(k8s\.io/[^"]+)"', text, re.MULTILINE)
         imports = {a.strip() or path.rsplit("/", 1)[1]: self.imports[path] for a, path in imported if path in self.imports}
         if group := re.search(r'GroupName\s*=\s*"([^"]*)"', text):
             self.groups[package] = group[1]
-        text = re.sub(r"^\s*/\*.*?\*/", "", text, flags=re.S | re.M)
+        text = re.sub(r"^\s*/\*.*?\*/", "", text, flags=re.DOTALL | re.MULTILINE)
         for name, declared, converted, value in CONSTANT.findall(text):
             known = value if value.startswith('"') or value.isdigit() else self.resolve(package, imports, value)
             self.constants[f"{package}.{name}"] = (f"{package}.{declared or converted}", known)

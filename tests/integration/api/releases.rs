@@ -120,6 +120,15 @@ fn objects_are_stored_alike_in_all_releases() {
 }
 
 #[test]
+fn stable_certificate_request_lacks_the_fields_that_only_its_storage_version_has() {
+    let resource = all_versions(Release::V1_37).find("certificates.k8s.io", "v1", "podcertificaterequests").unwrap();
+    let spec = json!({"podName": "a", "pkixPublicKey": null, "proofOfPossession": null});
+    let mut object = json!({"apiVersion": "certificates.k8s.io/v1beta1", "spec": spec});
+    resource.rules().from_storage(&mut object, "v1");
+    assert_eq!(object, json!({"apiVersion": "certificates.k8s.io/v1", "spec": {"podName": "a"}}));
+}
+
+#[test]
 fn etcd_gets_a_version_that_the_release_can_read() {
     let (stored, beta) = ("admissionregistration.k8s.io/v1", "admissionregistration.k8s.io/v1beta1");
     let object = json!({"apiVersion": stored, "kind": "MutatingAdmissionPolicyBinding", "metadata": {"name": "a"}});

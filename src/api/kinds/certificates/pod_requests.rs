@@ -10,6 +10,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 use super::keys::{self, KeyType};
 use super::{GROUP, check_signer_name, pod_status};
 use crate::field::{Errors, Path};
+use crate::kinds::conversion;
 use crate::kinds::{Facts, Kind, Selectable, go_struct, keep_all_but_status, meta, names};
 use crate::managed::reset;
 use crate::object::Fields;
@@ -43,6 +44,15 @@ impl Kind for PodCertificateRequest {
     fn default(&self, object: &mut Value) {
         if object.at(&["spec", "maxExpirationSeconds"]).is_none() {
             object.set(&["spec", "maxExpirationSeconds"], DAY_SECONDS);
+        }
+    }
+
+    /// The stable version has no key and no proof beside the stub.
+    fn from_storage(&self, object: &mut Value, version: &str) {
+        conversion::from_storage(object, version);
+        if version == "v1" {
+            object.take_at(&["spec", KEY]);
+            object.take_at(&["spec", PROOF]);
         }
     }
 
