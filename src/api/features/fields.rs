@@ -230,10 +230,7 @@ fn remove_image_volumes(spec: &mut Value) {
     let images: Vec<Value> = volumes.extract_if(.., |volume| volume.at(&["image"]).is_some()).collect();
     let names = texts_of(&images, "name");
     for list in ["containers", "initContainers", "ephemeralContainers"] {
-        for mounts in spec
-            .items_mut(&[list])
-            .into_iter()
-            .filter_map(|container| container.get_mut("volumeMounts")?.as_array_mut())
+        for mounts in spec.items_mut(&[list]).filter_map(|container| container.get_mut("volumeMounts")?.as_array_mut())
         {
             mounts.retain(|mount| !names.contains(mount.text_at(&["name"])));
         }
