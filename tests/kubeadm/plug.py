@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -78,6 +79,20 @@ def when(what: str, is_met: Callable[[], object], interval: float = POLL_SECONDS
             failure = str(error)
         time.sleep(interval)
     raise Failed(f"timed out waiting for {what}\n{failure}")
+
+
+def ask_etcd(machine: Machine, method: str, request: dict[str, str]) -> dict[str, Any]:
+    """Calls the maintenance service of a machine's etcd, through its gateway for JSON."""
+    pki = Path(f"/proc/{machine.init}/root/etc/kubernetes/pki/etcd")
+    context = ssl.create_default_context(cafile=pki / "ca.crt")
+    context.load_cert_chain(pki / "peer.crt", pki / "peer.key")
+    with closing(http.client.HTTPSConnection(machine.address, 2379, context=context, timeout=30)) as connection:
+        connection.request("POST", f"/v3/maintenance/{method}", json.dumps(request))
+        response = connection.getresponse()
+        body = response.read()
+    check(response.status == 200, body)
+    answer: dict[str, Any] = json.loads(body)
+    return answer
 
 
 def on_worker(name: str, command: list[str] | None = None) -> dict[str, Any]:
@@ -149,11 +164,10 @@ class Plug:
                 machine.run(f"cd /etc/kubernetes; mv {files} manifests")
             self.wait_until_whole()
         if self.has_etcd:
-            pki = "/etc/kubernetes/pki/etcd"
-            etcdctl = f"ETCDCTL_API=3 etcdctl --cacert {pki}/ca.crt --cert {pki}/peer.crt --key {pki}/peer.key"
-            status = json.loads(victim.run(f"{etcdctl} endpoint status --write-out json"))[0]["Status"]
-            all_members = ",".join(f"https://{machine.address}:2379" for machine in self.masters)
-            victim.run(f"{etcdctl} --endpoints {all_members} move-leader {status['header']['member_id']:x}")
+            statuses = {machine: ask_etcd(machine, "status", {}) for machine in self.masters}
+            ids = {machine: status["header"]["member_id"] for machine, status in statuses.items()}
+            (leader,) = (machine for machine in self.masters if ids[machine] == statuses[victim]["leader"])
+            ask_etcd(leader, "transfer-leadership", {"targetID": ids[victim]})
         else:
             victim.run(f"kontiki leader transfer {victim.name} {ADMIN}")
         # Controllers that have just started, or have just got their lease, fill their caches.
@@ -261,8 +275,6 @@ def with_etcd(cluster: Cluster) -> None:
     """With the runbook's files for HAProxy and keepalived, and the default leases."""
     cluster.add_kubectl_image()
     files = cluster.network.files
-    (files / "usr/local/bin/etcdctl").write_bytes(Path(os.environ["ETCD"]).with_name("etcdctl").read_bytes())
-    (files / "usr/local/bin/etcdctl").chmod(0o755)
     haproxy = (REPOSITORY / "deploy/haproxy.cfg").read_text()
     # HAProxy starts before kubeadm has made the CA.
     (files / "root/haproxy.cfg").write_text(haproxy.replace("required ca-file /etc/haproxy/kubernetes-ca.crt", "none"))

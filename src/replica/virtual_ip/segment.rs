@@ -181,11 +181,13 @@ impl Segment {
             let listened = Instant::now() + SILENCE;
             while Instant::now() < listened {
                 match self.receive(key, listened)? {
-                    Some((_, Heard::Authentic(heard))) if heard.address.ip() == self.address.addr() => {
-                        // The cluster has the address, so this replica does no harm by running.
-                        if heard.claim.epoch.is_some() && here.is_none() {
-                            return Ok(());
-                        }
+                    // The cluster has the address, so this replica does no harm by running.
+                    Some((_, Heard::Authentic(heard)))
+                        if heard.address.ip() == self.address.addr()
+                            && heard.claim.epoch.is_some()
+                            && here.is_none() =>
+                    {
+                        return Ok(());
                     }
                     Some((sender, Heard::Foreign)) if senders.len() < MAX_SENDERS => senders.extend([sender]),
                     _ => {}
