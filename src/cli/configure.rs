@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use kontiki_api::features::{self, Gates};
+use kontiki_api::release::Release;
 use kontiki_limits::MemoryLimit;
 use kontiki_store::backup::Location;
 use kontiki_store::backup::cipher::Key;
@@ -164,17 +165,18 @@ fn check_seats(flags: &ServeFlags) -> Result<(), ConfigError> {
 }
 
 fn settings(flags: &ServeFlags) -> Result<Settings, ConfigError> {
+    let release = release(flags.emulated_version.iter().map(String::as_str))?;
     Ok(Settings {
         service_ranges: flags.service_cluster_ip_range.iter().map(IpNet::trunc).collect(),
         node_ports: flags.service_node_port_range.clone(),
-        runtime_config: super::runtime_config::read(&flags.runtime_config)?,
+        runtime_config: super::runtime_config::read(release, &flags.runtime_config)?,
         event_ttl: flags.event_ttl,
         not_ready_toleration_seconds: flags.default_not_ready_toleration_seconds,
         unreachable_toleration_seconds: flags.default_unreachable_toleration_seconds,
         endpoint_reconciler: flags.endpoint_reconciler_type,
         min_request_timeout: timeout(Duration::from_secs(flags.min_request_timeout)),
         request_timeout: flags.request_timeout,
-        gates: gates(&flags.feature_gates)?,
+        gates: gates(release, &flags.feature_gates)?,
         ..Settings::default()
     })
 }
@@ -194,8 +196,21 @@ fn non_empty(path: Option<PathBuf>) -> Option<PathBuf> {
     path.filter(|path| !path.as_os_str().is_empty())
 }
 
-fn gates(items: &[String]) -> Result<Gates, ConfigError> {
-    let parsed = features::flag::parse(items.iter().map(String::as_str));
+/// Reads the items of `--emulated-version`, such as `1.34` or `kube=1.34`.
+pub(super) fn release<'a>(items: impl Iterator<Item = &'a str>) -> Result<Release, ConfigError> {
+    const FLAG: &str = "--emulated-version";
+    let versions = items.filter(|item| !item.is_empty()).map(|item| item.strip_prefix("kube=").unwrap_or(item));
+    let releases: BTreeSet<Release> = versions
+        .map(|version| version.trim().parse().map_err(|problem: String| error(FLAG, problem, "use one such as 1.36")))
+        .collect::<Result<_, _>>()?;
+    match releases.len() {
+        0 | 1 => Ok(releases.first().copied().unwrap_or(Release::DEFAULT)),
+        _ => Err(error(FLAG, "several releases are given", "name one")),
+    }
+}
+
+fn gates(release: Release, items: &[String]) -> Result<Gates, ConfigError> {
+    let parsed = features::flag::parse_for(release, items.iter().map(String::as_str));
     parsed.map(|parsed| parsed.gates).map_err(|refusal| error("--feature-gates", refusal.problem, &refusal.fix))
 }
 

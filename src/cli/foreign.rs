@@ -76,8 +76,7 @@ const IGNORED_VALUES: &[IgnoredValues] = &[
     ("aggregator-reject-forwarding-redirect", Switch, ON, "redirects of API servers are always refused", REDIRECTS),
     ("cloud-provider", Value, &["external"], "cloud providers are always external", "built-in cloud providers"),
     ("disable-http2-serving", Switch, OFF, "HTTP/2 is always served", "option to disable HTTP/2"),
-    ("emulated-version", Value, SERVED, "this is the served version", EMULATION),
-    ("emulation-forward-compatible", Switch, OFF, "versions are not emulated", EMULATION),
+    ("emulation-forward-compatible", Switch, OFF, "only the API versions of the release are served", EMULATION),
     ("enable-garbage-collector", Switch, ON, "the garbage collector always deletes dependents", NO_COLLECTOR),
     ("enable-logs-handler", Switch, OFF, "logs are not served", "endpoint for logs"),
     ("insecure-port", Value, &["0"], "there is no insecure port", "insecure port"),
@@ -85,7 +84,13 @@ const IGNORED_VALUES: &[IgnoredValues] = &[
     ("logtostderr", Switch, ON, "logs go to stderr", "log output other than stderr"),
     ("max-connection-bytes-per-sec", Value, &["0"], "bandwidth is not limited", "bandwidth limit"),
     ("min-compatibility-version", Value, COMPATIBLE, "it is that of this release", "mode for older releases"),
-    ("runtime-config-emulation-forward-compatible", Switch, OFF, "versions are not emulated", EMULATION),
+    (
+        "runtime-config-emulation-forward-compatible",
+        Switch,
+        OFF,
+        "only the API versions of the release are served",
+        EMULATION,
+    ),
     ("service-account-lookup", Switch, ON, "service accounts are always looked up", "option to skip the lookup"),
     ("storage-backend", Value, &["etcd3"], "Kontiki's replicas are their own store", "other storage backend"),
     // Kontiki has these flags itself, with these values excluded.
@@ -98,11 +103,10 @@ const IGNORED_VALUES: &[IgnoredValues] = &[
 
 const ON: &[&str] = &["true", "True", "TRUE", "t", "T", "1"];
 const OFF: &[&str] = &["false", "False", "FALSE", "f", "F", "0"];
-const SERVED: &[&str] = &["1.36", "kube=1.36"];
 /// kube-apiserver's default is the release before its own.
 const COMPATIBLE: &[&str] = &["1.36", "kube=1.36", "1.35", "kube=1.35"];
 const PLUGIN_LIST: &str = "complete list of plugins, but --enable-admission-plugins and --disable-admission-plugins";
-const EMULATION: &str = "emulation of other versions";
+const EMULATION: &str = "option to serve API versions of later releases";
 const NO_COLLECTOR: &str = "option to disable garbage collection";
 const REDIRECTS: &str = "option to pass on redirects of aggregated API servers";
 
@@ -123,7 +127,6 @@ const LISTS: &[&str] = &[
     "admission-control",
     "allow-metric-labels",
     "disabled-metrics",
-    "emulated-version",
     "etcd-servers",
     "etcd-servers-overrides",
     "min-compatibility-version",
@@ -234,9 +237,13 @@ pub fn remove_ignored(flags: Vec<Flag>, warnings: &mut Vec<String>) -> Result<Ve
 
 /// Refuses the feature gates that Kontiki lacks, and adds warnings for those without an effect.
 fn check_gates(flags: &[Flag], warnings: &mut Vec<String>) -> Result<(), String> {
-    let values = flags.iter().filter(|flag| flag.name == "feature-gates").map(|flag| flag.value.to_string_lossy());
-    let items = values.collect::<Vec<_>>().join(",");
-    let parsed = features::flag::parse(items.split(',')).map_err(|refusal| format!("--feature-gates: {refusal}"))?;
+    let items = |name: &str| {
+        let values = flags.iter().filter(|flag| flag.name == name).map(|flag| flag.value.to_string_lossy());
+        values.collect::<Vec<_>>().join(",")
+    };
+    let release = super::configure::release(items("emulated-version").split(',')).map_err(|error| error.to_string())?;
+    let parsed = features::flag::parse_for(release, items("feature-gates").split(','))
+        .map_err(|refusal| format!("--feature-gates: {refusal}"))?;
     warnings.extend(parsed.warnings.iter().map(|warning| format!("--feature-gates: {warning}")));
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Reads `--runtime-config`, and warns if it switches off what the server itself uses.
 
 use kontiki_api::discovery::{BUILTIN, Resource, RuntimeConfig};
+use kontiki_api::release::Release;
 use kontiki_base::config::ConfigError;
 
 use super::pflag::boolean;
@@ -24,11 +25,11 @@ const USED: &[(&str, &[&str])] = &[
 ];
 
 /// Reads the items of the flag, and logs those without effect.
-pub fn read(items: &[String]) -> Result<RuntimeConfig, ConfigError> {
+pub fn read(release: Release, items: &[String]) -> Result<RuntimeConfig, ConfigError> {
     let items: Vec<&str> = items.iter().map(|item| item.trim()).filter(|item| !item.is_empty()).collect();
-    match read_strictly(&items) {
+    match read_strictly(release, &items) {
         // The first release accepted these, unlike kube-apiserver.
-        Err(error) if items.iter().all(|item| states_default(item)) => {
+        Err(error) if release == Release::DEFAULT && items.iter().all(|item| states_default(item)) => {
             tracing::warn!("--runtime-config has no effect: {}", error.problem);
             Ok(RuntimeConfig::default())
         }
@@ -36,9 +37,9 @@ pub fn read(items: &[String]) -> Result<RuntimeConfig, ConfigError> {
     }
 }
 
-fn read_strictly(items: &[&str]) -> Result<RuntimeConfig, ConfigError> {
+fn read_strictly(release: Release, items: &[&str]) -> Result<RuntimeConfig, ConfigError> {
     let error = |problem, fix: &str| ConfigError { flag: "--runtime-config", problem, fix: fix.into() };
-    let (config, unserved) = RuntimeConfig::parse(items.iter().copied())
+    let (config, unserved) = RuntimeConfig::parse_for(release, items.iter().copied())
         .map_err(|problem| error(problem, "use items such as api/beta=true or resource.k8s.io/v1beta2=true"))?;
     let hidden = hidden(&config);
     if !hidden.is_empty() {
@@ -89,7 +90,7 @@ mod tests {
 
     fn items(text: &str) -> Result<String, String> {
         let items: Vec<String> = text.split(',').map(str::to_owned).collect();
-        read(&items).map(|config| config.items().join(",")).map_err(|error| error.problem)
+        read(Release::DEFAULT, &items).map(|config| config.items().join(",")).map_err(|error| error.problem)
     }
 
     #[test]
@@ -107,7 +108,7 @@ mod tests {
 
     #[test]
     fn resources_that_the_server_uses_are_named() {
-        let named = |text: &str| hidden(&read(&[text.to_owned()]).unwrap()).join(", ");
+        let named = |text: &str| hidden(&read(Release::DEFAULT, &[text.to_owned()]).unwrap()).join(", ");
         assert_eq!(["apps/v1=false", "/v1/podtemplates=false"].map(named), ["", ""]);
         assert_eq!(["policy/v1=false", "/v1/pods=false"].map(named), ["policy/v1", "v1/pods"]);
     }

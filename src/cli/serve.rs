@@ -189,6 +189,10 @@ pub struct ServeFlags {
     #[arg(long, value_name = "float", default_value_t = 0.0, value_parser = goaway_chance, allow_negative_numbers = true,
           help_heading = GENERIC)]
     pub goaway_chance: f64,
+    /// Release of Kubernetes that a new cluster serves: 1.34 to 1.37, of which 1.37 is a preview. A cluster keeps its
+    /// release. Default: that of the cluster, and 1.36 for a new one
+    #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = GENERIC)]
+    pub emulated_version: Vec<String>,
     /// Feature gates of Kubernetes to switch on or off, for example HPAScaleToZero=true,WatchList=false. AllBeta switches
     /// all beta gates. Gates of other components are accepted
     #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = GENERIC)]
@@ -449,7 +453,10 @@ pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow:
     for what in notes.warnings {
         tracing::warn!("{what}");
     }
-    let told = told(matches).into_iter().chain(notes.empty_lists).collect();
+    let mut told: BTreeSet<String> = told(matches).into_iter().chain(notes.empty_lists).collect();
+    if flags.emulated_version.iter().all(String::is_empty) {
+        told.remove(crate::server::settings::RELEASE);
+    }
     Ok(Config { flags: values(matches), told, ..configure(flags)? })
 }
 

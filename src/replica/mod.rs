@@ -14,6 +14,7 @@ mod memory;
 pub mod metrics;
 pub mod pki;
 mod records;
+mod release;
 mod settings;
 mod start;
 mod target;
@@ -31,6 +32,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kontiki_api::openapi::OpenApi;
+use kontiki_api::release::Release;
 use kontiki_api::version;
 use kontiki_audit::Audit;
 use kontiki_auth::Authorizer;
@@ -416,11 +418,19 @@ async fn get_ready(
     drop(progress);
     // No write is acknowledged before the credentials know their cluster.
     keeper.write_files().await;
+    release::check(config, &replica.store().view())?;
     server.health.set_caught_up();
     if let Some(joining) = joining {
         tokio::spawn(joining.finish(server.clone(), config.clone()));
     }
     keeper.publish().await;
+    // With objects but without settings, the cluster would have the default release.
+    while config.settings.gates.release() != Release::DEFAULT && release::stored(&replica.store().view())?.is_none() {
+        tokio::time::sleep(START_RETRY_INTERVAL).await;
+        keeper.publish().await;
+    }
+    // Another founder may have published first.
+    release::check(config, &replica.store().view())?;
     let create = async || {
         bootstrap::ensure(server, Scope::All).await?;
         loops::ensure_service(server, identity).await
@@ -460,8 +470,11 @@ fn announce(config: &Config, pki: &Pki) {
             String::new()
         }
     };
-    let (name, url) = (&config.name, config.local_url());
-    announce!("Kontiki {} is ready: {name} serves Kubernetes {} at {url}{steps}", version::OWN, version::GIT);
+    let (name, url, release) = (&config.name, config.local_url(), config.settings.gates.release());
+    if release.is_preview() {
+        tracing::warn!("Kubernetes {release} is a preview: Kontiki has not been compared with a server of it");
+    }
+    announce!("Kontiki {} is ready: {name} serves Kubernetes {} at {url}{steps}", version::OWN, release.git_version());
 }
 
 fn serving_certificate(config: &Config, pki: &Pki) -> anyhow::Result<CertifiedKey> {

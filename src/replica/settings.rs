@@ -11,9 +11,10 @@ use kontiki_auth::authorization_config::{self, Member};
 use kontiki_outgoing::egress::Egress;
 use tokio::sync::watch;
 
+use super::release;
 use crate::admission::Plugins;
 use crate::server::config::{Authorization, AuthorizationMode, Config, ConfigError};
-use crate::server::settings::{Values, shown, value_of};
+use crate::server::settings::{RELEASE, Values, shown, value_of};
 
 /// The audiences, as long as they follow the issuers.
 const THE_ISSUERS: &str = "the issuers";
@@ -36,6 +37,15 @@ const NEEDS_FILE: Inherit = |_, _| None;
 
 /// Rows are inherited in this order.
 const SETTINGS: &[Setting] = &[
+    Setting {
+        flags: &[RELEASE],
+        what: "release of Kubernetes",
+        value: |own| vec![own.config.settings.gates.release().to_string()],
+        inherit: |config, value| {
+            let applied = release::apply(config, value.first()?.parse().ok()?);
+            applied.inspect_err(|error| tracing::warn!("can't inherit --{RELEASE}: {error}")).ok()
+        },
+    },
     Setting {
         flags: &["service-cluster-ip-range"],
         what: "ranges of cluster IPs",
@@ -63,7 +73,8 @@ const SETTINGS: &[Setting] = &[
         what: "API versions that differ from the default",
         value: |own| own.config.settings.runtime_config.items(),
         inherit: |config, value| {
-            config.settings.runtime_config = RuntimeConfig::parse(value.iter().map(String::as_str)).ok()?.0;
+            let (release, items) = (config.settings.gates.release(), value.iter().map(String::as_str));
+            config.settings.runtime_config = RuntimeConfig::parse_for(release, items).ok()?.0;
             Some(())
         },
     },
@@ -189,7 +200,8 @@ const SETTINGS: &[Setting] = &[
             changed.map(|(gate, on)| format!("{gate}={on}")).collect()
         },
         inherit: |config, value| {
-            config.settings.gates = features::flag::parse(value.iter().map(String::as_str)).ok()?.gates;
+            let (release, items) = (config.settings.gates.release(), value.iter().map(String::as_str));
+            config.settings.gates = features::flag::parse_for(release, items).ok()?.gates;
             Some(())
         },
     },

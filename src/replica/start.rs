@@ -28,10 +28,10 @@ use super::pki::Pki;
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::settings::{self, InForce};
 use super::threads::Threads;
-use super::{addresses, front_proxy_certificate, history, kubeadm, serving_certificate, virtual_ip};
+use super::{addresses, front_proxy_certificate, history, kubeadm, release, serving_certificate, virtual_ip};
 use crate::admission::Plugins;
 use crate::server::config::{Config, ConfigError};
-use crate::server::settings::Published;
+use crate::server::settings::{Published, RELEASE};
 use crate::server::sni::Sni;
 use crate::server::{listen, tls};
 
@@ -169,6 +169,17 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
         notes = Notes { cluster, past: Past::Alone, inherited };
         notes.write(&config.data_dir)?;
     }
+    let view = replica.store().view();
+    let other = release::stored(&view)?.filter(|stored| *stored != config.settings.gates.release());
+    if let Some(stored) = other.filter(|_| !told.told.contains(RELEASE)) {
+        // The replica has had the flag before, or its peers have.
+        config = told.clone();
+        release::apply(&mut config, stored)?;
+        notes.inherited.insert(RELEASE.into(), vec![stored.to_string()]);
+        notes.inherited = settings::inherit(&mut config, &notes.inherited);
+        prepared = Prepared::new(&config, &egress).await?;
+    }
+    release::check(&config, &view)?;
     if let Some(keys) = &data_keys {
         prepared.in_force.encrypted = keys.encrypted();
     }

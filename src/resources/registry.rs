@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use kontiki_api::custom::Definition;
-use kontiki_api::discovery::{ALL_VERSIONS, Registry, Resource, custom_resources, table_of};
+use kontiki_api::discovery::{ALL_VERSIONS, Registry, Resource, all_versions, custom_resources, table_of};
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::apiextensions::status::is_established;
 use kontiki_api::object::Fields;
@@ -117,7 +117,8 @@ impl Types {
 
     /// Serves the built-in resources that the settings switch on.
     pub fn follow_with(settings: &Settings, store: &Store, stopping: &CancellationToken) -> Types {
-        for resource in ALL_VERSIONS.resources().filter(|resource| settings.runtime_config.is_on(resource)) {
+        let all = all_versions(settings.gates.release());
+        for resource in all.resources().filter(|resource| settings.runtime_config.is_on(resource)) {
             if let Some(gate) = resource.gate().filter(|gate| !settings.gates.is_on(*gate)) {
                 tracing::warn!("{resource:?} is not served, because the feature gate {gate} is off");
             }
@@ -141,7 +142,7 @@ impl Types {
     pub fn check_new(&self, resource: &Resource, view: &View, name: &str, errors: &mut Errors) {
         let is_in = |registry: &Registry| registry.resources().any(|builtin| builtin.table == name);
         if &*resource.table == DEFINITIONS
-            && is_in(&ALL_VERSIONS)
+            && (is_in(&ALL_VERSIONS) || is_in(&self.builtin))
             && table_of(name) == name
             && view.get(&format!("{DEFINITIONS}/{name}")).is_none()
             && (is_in(&self.builtin) || view.prefix(&format!("{name}/")).next().is_some())

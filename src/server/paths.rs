@@ -195,8 +195,8 @@ fn index(server: &Server) -> Response<Body> {
     pretty(&documents::root_paths(&server.aggregator.catalog(), others))
 }
 
-fn version(_: &Server) -> Response<Body> {
-    pretty(&documents::version())
+fn version(server: &Server) -> Response<Body> {
+    pretty(&documents::version_of(server.context.settings.gates.release()))
 }
 
 /// The OpenID Connect discovery document.

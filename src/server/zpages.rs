@@ -9,7 +9,6 @@ use jiff::Timestamp;
 use kontiki_api::codec::Media;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::{Gate, Gates};
-use kontiki_api::version::{GIT, MAJOR, MINOR};
 use kontiki_base::request::negotiate::first_of;
 use kontiki_base::request::{Accept, Query};
 use serde_json::{Value, json};
@@ -56,7 +55,8 @@ impl Pages {
     pub fn statusz(&self, query: &Query, headers: &HeaderMap) -> Result<Response<Body>> {
         let paths: Vec<&str> = PATHS.into_iter().filter(|path| !self.is_disabled(path)).collect();
         let up = Timestamp::now().duration_since(self.started).as_secs().max(0);
-        let (version, emulated) = (GIT.trim_start_matches('v'), format!("{MAJOR}.{MINOR}"));
+        let (git, emulated) = (self.gates.release().git_version(), self.gates.release().to_string());
+        let version = git.trim_start_matches('v');
         let text = format!(
             "\nStarted: {}\nUp: {} hr {:02} min {:02} sec\nBinary version: {version}\nEmulation version: {emulated}\n\
              Paths: {}\n",

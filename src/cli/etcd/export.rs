@@ -7,12 +7,14 @@ use kontiki_api::codec::decode_untyped;
 use kontiki_api::discovery::table_of;
 use kontiki_api::etcd::Layout;
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
 use kontiki_base::records::restore_builtin_type;
 use kontiki_storage::Record;
 use serde_json::Value;
 
 use super::import::is_server_lease;
 use crate::resources::registry::DEFINITIONS;
+use crate::server::settings::{self, Published};
 
 /// An object for etcd.
 #[derive(Debug)]
@@ -22,6 +24,14 @@ pub struct Exported {
     pub value: Bytes,
     /// Unix seconds.
     pub expires_at: Option<u64>,
+}
+
+/// The release of the cluster. Its kube-apiserver must be able to read the versions that are written.
+fn release(records: &[Record]) -> anyhow::Result<Release> {
+    let record = records.iter().find(|record| record.key.as_str() == settings::KEY);
+    let published: Option<Published> = record.map(|record| serde_json::from_slice(&record.value)).transpose()?;
+    let release = settings::release_in(&published.unwrap_or_default().agreed).map_err(anyhow::Error::msg)?;
+    Ok(release.unwrap_or(Release::DEFAULT))
 }
 
 /// Internal records have no counterpart: kube-apiserver derives allocated addresses and ports from the services.
@@ -35,7 +45,7 @@ pub fn convert(records: &[Record]) -> anyhow::Result<Vec<Exported>> {
         restore_builtin_type(record, &mut object);
         Ok(object)
     };
-    let (mut layout, mut custom_kinds) = (Layout::builtin(), HashMap::new());
+    let (mut layout, mut custom_kinds) = (Layout::of(release(records)?), HashMap::new());
     for record in records.iter().filter(|record| record.key.table() == DEFINITIONS) {
         let definition = read(record)?;
         layout.define(&definition);

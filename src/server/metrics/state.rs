@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use ipnet::IpNet;
 use kontiki_api::discovery::documents;
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
 use kontiki_base::metrics::family;
 use kontiki_raft::{PeerTiming, Replica};
 use kontiki_storage::{DatabaseStats, Stats, View};
@@ -32,7 +33,7 @@ impl State<'_> {
         database_metrics(text, &[("state", &self.store.database), ("log", self.log)])?;
         cache_metrics(text)?;
         process_metrics(text)?;
-        build_info(text)
+        build_info(self.settings.gates.release(), text)
     }
 
     fn objects(&self, text: &mut String) -> fmt::Result {
@@ -222,8 +223,8 @@ pub fn process_metrics(text: &mut String) -> fmt::Result {
 }
 
 /// The version as in `/version`.
-fn build_info(text: &mut String) -> fmt::Result {
-    let version = documents::version();
+fn build_info(release: Release, text: &mut String) -> fmt::Result {
+    let version = documents::version_of(release);
     let labels = [
         ("build_date", "buildDate"),
         ("compiler", "compiler"),

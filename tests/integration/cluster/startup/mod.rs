@@ -6,6 +6,7 @@ mod gates;
 mod joining;
 mod machine;
 mod mishaps;
+mod releases;
 mod settings;
 mod versions;
 mod witness;
