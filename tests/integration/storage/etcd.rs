@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use kontiki::credentials::kubeconfig::Kubeconfig;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::support::single::{get, serve};
-use crate::support::{KONTIKI, Running, eventually, free_port, repository};
+use crate::support::single::{create, get, serve};
+use crate::support::{KONTIKI, Running, eventually, free_port, repository, wait_until};
 
 fn kontiki(line: &str) -> Command {
     let mut command = Command::new(KONTIKI);
@@ -121,4 +121,36 @@ fn objects_are_unchanged_after_import_and_export() {
         }
         assert_eq!(after, before, "{path}");
     }
+}
+
+#[test]
+fn imported_cluster_refuses_another_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let (source, data) = (repository().join("tests/etcd/kube-apiserver.db"), dir.path().display());
+    run(&format!("import --etcd-snapshot {} --data-dir {data}/d", source.display()));
+    let flags = format!("--data-dir {data}/d --bind-address 127.0.0.1 --secure-port {}", free_port());
+    let output = kontiki(&format!("serve {flags} --emulated-version 1.34")).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && error.contains("the cluster serves Kubernetes 1.36"), "{error}");
+}
+
+#[test]
+fn export_has_the_versions_of_the_release_of_the_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data, version) = (dir.path().join("data"), "admissionregistration.k8s.io/v1beta1");
+    let api = format!("--runtime-config={version}=true");
+    let (_running, server) =
+        serve(&data, &["--emulated-version=1.34", "--feature-gates=MutatingAdmissionPolicy=true", &api]);
+    let binding = json!({"metadata": {"name": "a"}, "spec": {"policyName": "b"}});
+    create(&server, &format!("/apis/{version}/mutatingadmissionpolicybindings"), &binding);
+    let (_etcd, endpoint) = etcd(dir.path(), &data.join("pki"));
+    let data = data.display();
+    run(&format!("snapshot save {data}.snapshot --kubeconfig {data}/admin.kubeconfig"));
+    let client = format!("{data}/pki/apiserver-kubelet-client");
+    let access = format!("--etcd-cacert {data}/pki/ca.crt --etcd-cert {client}.crt --etcd-key {client}.key");
+    run(&format!("export {data}.snapshot --etcd-endpoints {endpoint} {access}"));
+    // The version and the kind, as they begin an object in protobuf. For 1.36, the version would be v1.
+    let start = format!("{version}\x12\x1eMutatingAdmissionPolicyBinding");
+    let database = || fs::read(dir.path().join("etcd/member/snap/db")).unwrap();
+    wait_until("the binding in etcd", || String::from_utf8_lossy(&database()).contains(&start));
 }
