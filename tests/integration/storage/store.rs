@@ -368,7 +368,8 @@ fn disk_writes_are_counted_in_metrics() {
     }
     let after = metrics(&replica, names);
     let (written, given) = (after[0] - before[0], after[1] - before[1]);
-    assert!(written >= given && written < given * 1.3 && given > 0.0, "{written} for {given}");
+    // A scrape reads the counters one after the other, so a small background write may be in only one of them.
+    assert!(written >= given * 0.99 && written < given * 1.3 && given > 0.0, "{written} for {given}");
     assert_eq!(metrics(&replica, ["kontiki_rocksdb_wal_bytes_total{database=\"state\"}"]), [0.0]);
     for database in ["log", "state"] {
         let names =
