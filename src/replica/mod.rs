@@ -86,6 +86,8 @@ use start::{AuthorizationFile, Parts, Prepared, Started};
 use target::Target;
 use threads::Threads;
 use virtual_ip::VirtualIp;
+#[doc(hidden)]
+pub use virtual_ip::fuzz as fuzz_heartbeat;
 
 /// The time that running requests have to finish after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);

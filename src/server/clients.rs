@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use kontiki_limits::connections::Connection;
 use parking_lot::Mutex;
 use socket2::{SockRef, Socket};
 use tokio::net::TcpStream;
-use tokio_util::sync::CancellationToken;
 
 pub struct Clients {
     address: IpAddr,
@@ -32,7 +32,7 @@ struct State {
 }
 
 struct Open {
-    leave: CancellationToken,
+    connection: Weak<Connection>,
     /// Present if the client has the virtual IP too. No packet reaches it once the address has moved.
     socket: Option<Socket>,
 }
@@ -53,20 +53,29 @@ impl Clients {
         Clients { address, state: Mutex::default() }
     }
 
-    /// `None` if the connection is to another address. `leave` ends it.
-    pub fn enter(self: &Arc<Self>, stream: &TcpStream, client: SocketAddr, leave: &CancellationToken) -> Option<Entry> {
+    /// `None` if the connection is to another address.
+    pub fn enter(self: &Arc<Self>, stream: &TcpStream, client: SocketAddr, own: &Arc<Connection>) -> Option<Entry> {
         stream.local_addr().ok().filter(|local| local.ip().to_canonical() == self.address)?;
         let socket = (client.ip() == self.address).then(|| SockRef::from(stream).try_clone().ok()).flatten();
         let mut state = self.state.lock();
         state.accepted += 1;
         let key = (client, state.accepted);
-        state.open.insert(key, Open { leave: leave.clone(), socket });
+        state.open.insert(key, Open { connection: Arc::downgrade(own), socket });
         state.new.insert(key);
         Some(Entry(self.clone(), key))
     }
 
     pub fn is_empty(&self) -> bool {
         self.state.lock().open.is_empty()
+    }
+
+    /// Whether no connection can be expected to end by itself.
+    pub fn has_only_streams(&self) -> bool {
+        self.connections().iter().all(|connection| connection.has_had_stream())
+    }
+
+    fn connections(&self) -> Vec<Arc<Connection>> {
+        self.state.lock().open.values().filter_map(|open| open.connection.upgrade()).collect()
     }
 
     /// The next part of an endless listing, and the number of its round. New connections come first.
@@ -82,8 +91,8 @@ impl Clients {
 
     /// Ends all connections, because the address is about to leave this machine.
     pub fn close(&self) {
+        self.connections().iter().for_each(|connection| connection.leave.cancel());
         for open in self.state.lock().open.values() {
-            open.leave.cancel();
             // It fails if the client has gone.
             let _ = open.socket.as_ref().map(|socket| socket.shutdown(Shutdown::Both));
         }
@@ -98,7 +107,7 @@ mod tests {
     fn each_round_lists_all_connections() {
         let clients = Clients::new(IpAddr::from([192, 0, 2, 100]));
         for port in 0..100 {
-            let open = Open { leave: CancellationToken::new(), socket: None };
+            let open = Open { connection: Weak::new(), socket: None };
             clients.state.lock().open.insert((SocketAddr::from(([192, 0, 2, 1], port)), 0), open);
         }
         let sizes = |(round, part): (u64, Vec<SocketAddr>)| (round, part[0].port(), part.len());

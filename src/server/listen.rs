@@ -121,7 +121,7 @@ pub(crate) async fn serve_listing(
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let slot = connections.enter(socket, address.ip(), is_local);
         let (server, tls) = (server.clone(), TlsAcceptor::from(server.certificate.config_at(local, tls.load_full())));
-        let entry = clients.as_ref().and_then(|clients| clients.enter(&stream, address, &slot.connection.leave));
+        let entry = clients.as_ref().and_then(|clients| clients.enter(&stream, address, &slot.connection));
         slot.connection.clone().spawn(connection(server, tls, stream, entry, address, streams, slot));
     };
     loop {

@@ -75,13 +75,16 @@ fn unpack(bytes: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_be_bytes(*port)))
 }
 
+fn seal(message: &[u8], key: &Key) -> Vec<u8> {
+    [MAGIC, &(message.len() as u16).to_be_bytes(), message, hmac::sign(&key.0, message).as_ref()].concat()
+}
+
 impl Heartbeat {
     pub fn encode(&self, key: &Key) -> Vec<u8> {
         let Claim { rank, epoch, id } = self.claim;
         let (address, clients) = (pack(&self.address), self.clients.iter().map(pack).collect());
         let wire = Wire { cluster: self.cluster, address, id, rank: rank as u32, epoch, round: self.round, clients };
-        let message = wire.encode_to_vec();
-        [MAGIC, &(message.len() as u16).to_be_bytes(), &message, hmac::sign(&key.0, &message).as_ref()].concat()
+        seal(&wire.encode_to_vec(), key)
     }
 
     /// Nothing is decoded before it is authenticated. Ethernet may have padded the frame.
@@ -102,6 +105,18 @@ impl Heartbeat {
             Some(Heartbeat { cluster, address: unpack(&address)?, claim, round, clients })
         };
         read().map_or(Heard::Other, Heard::Authentic)
+    }
+}
+
+/// For fuzzers: reads the input as each kind of frame that arrives from the segment, and as an authentic message.
+pub fn fuzz(input: &[u8]) {
+    let key = Key::new("");
+    for address in [IpAddr::from([192, 0, 2, 100]), IpAddr::from([1; 16])] {
+        super::packets::owner(input, address);
+    }
+    Heartbeat::decode(input, &key);
+    if let Heard::Authentic(heard) = Heartbeat::decode(&seal(&input[..input.len().min(4096)], &key), &key) {
+        assert_eq!(Heartbeat::decode(&heard.encode(&key), &key), Heard::Authentic(heard));
     }
 }
 
@@ -141,6 +156,19 @@ mod tests {
             prop_assert_eq!(Heartbeat::decode(&bytes[..at], &key), Heard::Other);
             bytes[at] ^= 1;
             prop_assert!(!matches!(Heartbeat::decode(&bytes, &key), Heard::Authentic(_)));
+        }
+
+        #[test]
+        fn damaged_message_with_the_key_is_refused_or_settles(
+            sent in heartbeats(),
+            changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 0..4),
+        ) {
+            let frame = sent.encode(&Key::new(""));
+            let mut message = frame[MAGIC.len() + 2..frame.len() - TAG_BYTES].to_vec();
+            for (at, byte) in changes {
+                *at.get_mut(&mut message) = byte;
+            }
+            fuzz(&message);
         }
     }
 }

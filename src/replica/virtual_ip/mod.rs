@@ -24,13 +24,14 @@ use kontiki_base::metrics::{counter, gauge};
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 use tokio::net::TcpListener;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::server::clients::Clients;
 use crate::server::config::{Config, ConfigError};
 use crate::server::{Server, paths};
 use election::Rank;
 use heartbeat::Key;
+pub use heartbeat::fuzz;
 use segment::Segment;
 
 /// The interval between the checks of readiness.
@@ -38,6 +39,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a replica that stops keeps the address for running requests. Clients that connect meanwhile repeat their first
 /// packet after 1 s and 3 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The same for connections with a stream such as `kubectl exec`, which doesn't end by itself. The address then moves before the
+/// first repetition, and a controller that renews its lease meanwhile keeps it.
+const STREAM_DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
 /// The time for connections that the kernel has established to reach the listener, and between two looks at a state.
 const SETTLING_TIME: Duration = Duration::from_millis(20);
 
@@ -164,14 +168,17 @@ impl VirtualIp {
                 }
             };
             let drained = async {
-                while !shared.clients.is_empty() {
+                let (clients, began) = (&shared.clients, Instant::now());
+                while !(clients.is_empty() || began.elapsed() >= STREAM_DRAIN_TIMEOUT && clients.has_only_streams()) {
                     sleep(SETTLING_TIME).await;
                 }
             };
-            let _ = timeout(DRAIN_TIMEOUT, async {
-                tokio::select! { biased; () = drained => {}, () = dismiss => {} }
-            })
-            .await;
+            tokio::select! {
+                biased;
+                () = drained => {}
+                () = dismiss => {}
+                () = sleep(DRAIN_TIMEOUT) => tracing::warn!("leaving the virtual IP although requests still run there"),
+            }
         }
         shared.set_rank(Rank::Out, Duration::ZERO);
         leaving

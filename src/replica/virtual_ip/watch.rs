@@ -64,16 +64,28 @@ struct Watch<'a> {
 
 impl Watch<'_> {
     fn run<T>(mut self, holder: &ScopedJoinHandle<'_, T>) -> Result<(), ConfigError> {
-        let (mut next_beat, mut next_insistence) = (Instant::now(), Instant::now());
+        let [mut next_beat, mut next_insistence, mut next_warning] = [Instant::now(); 3];
         while !holder.is_finished() {
             let heard = self.segment.receive(&self.shared.key, next_beat)?;
             let now = Instant::now();
             if let Some((_, Heard::Authentic(heard))) = heard
-                && (heard.cluster, heard.address.ip()) == (self.cluster, self.shared.address)
+                && heard.cluster == self.cluster
                 && heard.claim.id != self.election.own.id
             {
-                self.election.hear(heard.claim, now);
-                self.known.learn(&heard);
+                let own = SocketAddr::new(self.shared.address, self.shared.port);
+                // No error, because a change of either flag reaches one replica after the other.
+                if heard.address != own && now >= next_warning {
+                    next_warning = now + LOG_INTERVAL;
+                    tracing::warn!(
+                        "another replica serves the virtual IP at {}, and this one at {own}. Neither can take over the \
+                         clients of the other: give all the same --virtual-ip and --secure-port",
+                        heard.address
+                    );
+                }
+                if heard.address.ip() == own.ip() {
+                    self.election.hear(heard.claim, now);
+                    self.known.learn(&heard);
+                }
             }
             let step = self.election.step(self.shared.rank(now), now);
             let order = match step {

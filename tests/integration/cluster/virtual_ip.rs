@@ -22,6 +22,8 @@ def send(method, path, body=None):
     return response
 if mode == "get":
     print(send("GET", argument).read().decode())
+elif mode == "node":
+    send("POST", "/api/v1/nodes", argument)
 elif mode == "watch":
     response = send("GET", argument)
     print("watching", flush=True)
@@ -35,6 +37,16 @@ else:
         send("POST", "/api/v1/namespaces/default/configmaps", json.dumps({"metadata": {"generateName": "a"}})).read()
         print("written", flush=True)
     print("no request failed", flush=True)
+"#;
+/// Begins a response that never ends.
+const BACKEND: &str = r#"
+import socket, time
+server = socket.create_server(("", 8080))
+print("listening", flush=True)
+client, _ = server.accept()
+client.recv(65536)
+client.sendall(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
+time.sleep(3600)
 "#;
 const WATCH: &str = "/api/v1/namespaces/default/secrets?watch=1";
 const WORKER: u8 = 9;
@@ -106,11 +118,16 @@ impl Lan {
 
     /// Starts a member of a cluster of three.
     fn start(&self, host: u8) -> Logged {
-        let members = [1, 2, 3].map(|host| format!("n{host}={}", self.socket(host, 7001))).join(",");
+        self.start_among(host, &[1, 2, 3], &[])
+    }
+
+    fn start_among(&self, host: u8, members: &[u8], flags: &[&str]) -> Logged {
+        let members = Vec::from_iter(members.iter().map(|host| format!("n{host}={}", self.socket(*host, 7001))));
+        let members = members.join(",");
         let mut command = self.on(host);
         command.args([KONTIKI, "serve", "--pki-dir=pki", "--token-auth-file=tokens", "--initial-cluster", &members]);
         command.args(["--name", &format!("n{host}"), "--data-dir", &format!("n{host}")]);
-        command.args(["--advertise-address", &self.ip(host), "--virtual-ip", &self.ip(VIRTUAL)]);
+        command.args(["--advertise-address", &self.ip(host), "--virtual-ip", &self.ip(VIRTUAL)]).args(flags);
         Logged::start(&mut command, self.file(&format!("n{host}.log")))
     }
 
@@ -135,6 +152,11 @@ impl Lan {
         let mut client = Logged::start(&mut command, self.file(&format!("watch-{host}-{port}.log")));
         client.wait_for(&["watching"]);
         client
+    }
+
+    /// Writes until the file `enough` exists.
+    fn write(&self) -> Logged {
+        Logged::start(&mut self.client(WORKER, ["write", &self.ip(VIRTUAL), "6443", "enough"]), self.file("writer.log"))
     }
 
     fn has_address(&self, host: u8) -> bool {
@@ -190,8 +212,7 @@ fn unplug_holder(lan: &Lan, clients: &mut [Logged]) -> u8 {
 /// The holder gets SIGTERM while a client writes. Returns it.
 fn stop_holder(lan: &Lan, replicas: &[Logged; 3]) -> u8 {
     let holder = lan.holder(&[1, 2, 3]);
-    let mut command = lan.client(WORKER, ["write", &lan.ip(VIRTUAL), "6443", "enough"]);
-    let mut writer = Logged::start(&mut command, lan.file("writer.log"));
+    let mut writer = lan.write();
     writer.wait_for(&["written"]);
     signal(replicas, holder, "-TERM");
     lan.holder(&others(holder));
@@ -267,6 +288,27 @@ fn address_follows_a_ready_replica_and_idle_clients_notice() {
 }
 
 #[test]
+fn planned_stop_does_not_wait_for_a_stream() {
+    let Some(lan) = Lan::new("g", "192.168.10.") else { return };
+    let mut replicas = lan.start_all();
+    lan.get("/readyz");
+    let mut command = lan.on(WORKER);
+    let mut backend = Logged::start(command.args(["python3", "-c", BACKEND]), lan.file("backend.log"));
+    backend.wait_for(&["listening"]);
+    let (address, path) = (lan.ip(VIRTUAL), "/api/v1/nodes/worker:8080/proxy/");
+    let addresses = json!([{"type": "InternalIP", "address": lan.ip(WORKER)}]);
+    let node = json!({"metadata": {"name": "worker"}, "status": {"addresses": addresses}});
+    run(&mut lan.client(WORKER, ["node", &address, "6443", &node.to_string()])).unwrap();
+    let mut stream = Logged::start(&mut lan.client(WORKER, ["watch", &address, "6443", path]), lan.file("stream.log"));
+    stream.wait_for(&["watching"]);
+    let stopped = &mut replicas[usize::from(lan.holder(&[1, 2, 3])) - 1];
+    run(Command::new("kill").args(["-TERM", &stopped.id().to_string()])).unwrap();
+    stopped.wait_for(&["gave up the virtual IP"]);
+    assert!(!stopped.log().contains("although requests still run"));
+    stream.wait_for(&["ended"]);
+}
+
+#[test]
 fn address_moves_in_ipv6() {
     let Some(lan) = Lan::new("b", "fd00:10::") else { return };
     let replicas = lan.start_all();
@@ -278,6 +320,45 @@ fn address_moves_in_ipv6() {
     let mut local = lan.watch(lan.holder(&[1, 2, 3]), &lan.ip(VIRTUAL), "6443");
     stop_holder(&lan, &replicas);
     local.wait_for(&["ended"]);
+}
+
+#[test]
+fn two_replicas_with_a_witness_lose_either_machine() {
+    let Some(lan) = Lan::new("e", "192.168.10.") else { return };
+    let mut replicas = [1, 2].map(|host| lan.start_among(host, &[1, 2], &[]));
+    replicas.iter_mut().for_each(|replica| replica.wait_for(&["is ready:"]));
+    let address = lan.ip(VIRTUAL);
+    lan.get("/readyz");
+    let admin =
+        |arguments: &[&str]| run(lan.on(1).arg(KONTIKI).args(arguments).arg("--kubeconfig=pki/admin.kubeconfig"));
+    let token = eventually(|| admin(&["token", "create", "--witness", "-o=json"]));
+    let token: Value = serde_json::from_str(&token).unwrap();
+    let mut command = lan.on(3);
+    command.args([KONTIKI, "serve", "--witness", "--name=w3", "--data-dir=w3", "--peer-address", &lan.socket(3, 7001)]);
+    command.args(["--join", &format!("https://{address}:6443"), "--token", token["token"].as_str().unwrap()]);
+    let mut witness = Logged::start(&mut command, lan.file("w3.log"));
+    witness.wait_for(&["promoted to a voter"]);
+    for _ in 0..2 {
+        eventually(|| admin(&["status", "--check"]));
+        let holder = lan.holder(&[1, 2]);
+        let mut client = lan.watch(WORKER, &address, "6443");
+        lan.wait_until_known(&[3 - holder], 1.0);
+        lan.shell(0, &format!("ip link set n{holder} down"));
+        client.wait_for(&["ended"]);
+        lan.holder(&[3 - holder]);
+        lan.get("/readyz");
+        lan.write().wait_for(&["written"]);
+        lan.shell(0, &format!("ip link set n{holder} up"));
+    }
+}
+
+#[test]
+fn replica_with_another_port_is_reported() {
+    let Some(lan) = Lan::new("f", "192.168.10.") else { return };
+    let mut replicas = [lan.start_among(1, &[1, 2], &[]), lan.start_among(2, &[1, 2], &["--secure-port=7443"])];
+    for replica in &mut replicas {
+        replica.wait_for(&["192.168.10.100:6443", "192.168.10.100:7443", "the same --virtual-ip and --secure-port"]);
+    }
 }
 
 #[test]
