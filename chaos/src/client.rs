@@ -148,6 +148,12 @@ impl Access {
         Access { server: server.to_owned(), ..self.clone() }
     }
 
+    /// The same credentials for an endpoint of the `kubernetes` service. Its certificate may lack the address.
+    pub fn at_endpoint(&self, address: std::net::SocketAddr) -> Access {
+        let server_name = ServerName::try_from("kubernetes.default.svc").ok();
+        Access { server: format!("https://{address}"), server_name, ..self.clone() }
+    }
+
     /// The same server for the user of a certificate.
     pub fn with_certificate(
         &self,

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::clients::{self, Profile};
 use super::faults::{Fault, Remote, Victim};
-use super::felt::Feeling;
+use super::felt::{self, Feeling};
 use super::page::{Events, plural};
 use super::report::{Report, Round};
 use super::round::{self, BALANCED_PACERS, Running};
@@ -95,6 +95,9 @@ impl Live {
         if deleted.status != StatusCode::NOT_FOUND {
             deleted.ok().context("deleting a namespace")?;
         }
+        if let Some(image) = &args.pods {
+            felt::try_out(&live.admin, &live.profile, image).await.context("--pods")?;
+        }
         Ok(live)
     }
 
@@ -122,6 +125,7 @@ impl Live {
                     "server": self.access.server,
                     "replicas": self.replicas.iter().map(|replica| &replica.name).collect::<Vec<_>>(),
                     "requestsPerSecond": args.rate,
+                    "pods": args.pods,
                     "rounds": rounds.collect::<Vec<_>>(),
                 });
                 println!("{plan:#}");
@@ -132,6 +136,7 @@ impl Live {
                 println!("  read and write ConfigMaps in it, up to {} requests a second", args.rate);
                 if let Some(image) = &args.pods {
                     println!("  start and delete one pod of {image} after the other in it");
+                    println!("  create objects in it that the controller manager, the scheduler and kubelets answer");
                 }
                 for ((fault, action), number) in rounds.iter().zip(1..) {
                     println!("  round {number}, {fault}: {action}");

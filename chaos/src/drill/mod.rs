@@ -102,7 +102,7 @@ pub struct Args {
     #[arg(requires = "kubeconfig", help_heading = OWN_CLUSTER)]
     rate: u32,
     /// Also start one pod with this image after the other, and report the slowest with the share of each component, and how
-    /// long a watcher like client-go's receives nothing. For example registry.k8s.io/pause:3.10
+    /// long each kind of client does not react to changes. For example registry.k8s.io/pause:3.10
     #[arg(long, value_name = "IMAGE", requires = "kubeconfig", help_heading = OWN_CLUSTER)]
     pods: Option<String>,
     /// Check that the drill is possible and print its plan, but change nothing

@@ -61,22 +61,43 @@ fn drill_names_the_component_for_which_a_pod_has_waited() {
     let cluster = Cluster::start(1, &[]);
     let kubeconfig = format!("--kubeconfig={}", cluster.kubeconfig.display());
     let flags = [&kubeconfig, "--secure-port=0", "--leader-elect=false"];
-    let (_manager, scheduler) = (start(MANAGER, &flags), start(SCHEDULER, &flags));
-    let mut command = Command::new(crate::support::program("kontiki-chaos"));
+    // The nodes send no heartbeats.
+    let _manager = start(MANAGER, &[&flags[..], &["--node-monitor-grace-period=1h"]].concat());
+    let scheduler = start(SCHEDULER, &flags);
+    let Some(python) = tool("KUBERNETES_PYTHON") else { return };
+    let nodes = repository().join("tests/clients/nodes.py");
+    let _nodes = start(&python, &[&nodes.display().to_string(), &cluster.kubeconfig.display().to_string()]);
+    wait_until("a node without taints", || {
+        cluster.kubectl(&["get", "nodes", "-o=jsonpath={range .items[*]}[{.spec.taints}]{end}"]) == "[][][]"
+    });
+    let chaos = || Command::new(crate::support::program("kontiki-chaos"));
+    let refused = run(chaos().args(["drill", "external", "--pods=", "--dry-run", &kubeconfig])).unwrap_err();
+    assert_has(&refused, &["--pods", "is not the name of an image"]);
+    let (mut command, page) = (chaos(), cluster.dir.path().join("drill.html"));
     command.args(["drill", "external", "--pods=pause", "--hold=600000", "--rate=20", "-o=json", &kubeconfig]);
+    command.arg("--report").arg(&page);
     let mut drill = Logged::start(&mut command, cluster.dir.path().join("drill.log"));
     drill.wait_for(&["Cause the fault now"]);
     drop(scheduler);
     // The fault is longer than the 5 s from which the drill gives advice, counted from a pod that waits.
-    let waiting = r"-o=jsonpath={range .items[*]}[{.status.conditions[*].type}]{end}";
-    wait_until("a pod that waits", || cluster.kubectl(&["get", "pods", "-A", waiting]).contains("[]"));
+    let waiting = ["get", "pods", "-A", "-l=probe", "--field-selector=spec.nodeName=", "-o=name"];
+    wait_until("a pod that waits", || !cluster.kubectl(&waiting).is_empty());
     std::thread::sleep(std::time::Duration::from_secs(6));
     let _scheduler = start(SCHEDULER, &flags);
     run(Command::new("kill").args(["-INT", &drill.id().to_string()])).unwrap();
     drill.wait_for(&["\"verdict\""]);
-    let expected =
-        ["was found to fit no node", "the scheduler took", "\"runningMilliseconds\": null", "\"failed\": false"];
-    assert_has(&drill.log(), &expected);
+    let log = eventually(|| Some(drill.log()).filter(|log| log.ends_with("\n}\n")).ok_or("the end of the report"));
+    let report: serde_json::Value = serde_json::from_str(&log[log.find("\n{").unwrap()..]).unwrap();
+    let pods = &report["rounds"][0]["pods"];
+    assert!(report["failed"] == false && pods["runningMilliseconds"].as_u64() > Some(5000), "{log}");
+    let clients = pods["clients"].as_array().unwrap();
+    let kinds: Vec<_> = clients.iter().map(|client| client["kind"].as_str().unwrap()).collect();
+    assert_eq!(kinds, ["watcher", "pod", "controllerManager", "scheduler", "kubelet", "kubelet", "kubelet"]);
+    assert!(clients.iter().all(|client| client["waitMilliseconds"].is_u64()), "{log}");
+    assert!(clients[3]["waitMilliseconds"].as_u64() > Some(5000), "{log}");
+    for text in [log, std::fs::read_to_string(page).unwrap()] {
+        assert_has(&text, &["The slowest new pod ran after", "s for the scheduler: run it", "the kubelet of node-3"]);
+    }
 }
 
 /// Calls the API like a container, with the token of its pod and the CA that the controller publishes for it.

@@ -106,6 +106,7 @@ pub fn render(report: &Report, run: &Run) -> Result<String, fmt::Error> {
         write_timeline(&mut page, report, &shown)?;
     }
     write_rounds(&mut page, report, &shown)?;
+    write_felt(&mut page, report)?;
     write_totals(&mut page, report)?;
     write_comparison(&mut page, report)?;
     let check = run.check.as_ref().map(|check| format!("\n{check}")).unwrap_or_default();
@@ -265,6 +266,28 @@ fn write_rounds(page: &mut String, report: &Report, shown: &[usize]) -> fmt::Res
         )?;
     }
     page.push_str("</tbody>\n</table></div>\n</section>\n");
+    Ok(())
+}
+
+fn write_felt(page: &mut String, report: &Report) -> fmt::Result {
+    for (round, number) in report.rounds.iter().zip(1..) {
+        let Some(felt) = &round.felt else { continue };
+        writeln!(page, "<section>\n<h2>What users felt in round {number}</h2>\n<p>{}.</p>", Text(felt.summary()))?;
+        page.push_str("<div class=\"scroll\"><table class=\"totals\">\n");
+        for (title, rows) in [("Share of the slowest pod", felt.shares()), ("Longest wait for a client", felt.waits())]
+        {
+            writeln!(page, "<thead><tr><th class=\"text\" colspan=\"2\">{title}</th></tr></thead>\n<tbody>")?;
+            for (who, took) in rows {
+                writeln!(page, "<tr><th>{}</th><td>{}</td></tr>", Text(who), Text(took))?;
+            }
+            page.push_str("</tbody>\n");
+        }
+        page.push_str("</table></div>\n");
+        for advice in felt.advice() {
+            writeln!(page, "<p>{}.</p>", Text(advice))?;
+        }
+        page.push_str("</section>\n");
+    }
     Ok(())
 }
 
