@@ -107,6 +107,17 @@ groups:
             Answers depend on the replica that a client reaches. "kontiki status" shows the values. Finish the change, or
             take it back. See docs/settings.md.
 
+      - alert: KontikiReleaseWaits
+        # Going back waits for the last machine.
+        expr: max by (job) (kontiki_release_waiting_members{job="kontiki"}) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster has not moved to the release of Kubernetes that a replica asks for
+          description: >-
+            The flag --emulated-version or the image of a replica has changed. "kontiki status" shows what would break. See
+            docs/releases.md.
+
       - alert: KontikiBackupTooOld
         # Twice the default of --snapshot-interval.
         expr: time() - max by (job) (kontiki_snapshot_last_success_timestamp_seconds{job="kontiki"}) > 2 * 3600

@@ -3,6 +3,8 @@
 //! The verb `impersonate` grants this for all requests. Constrained impersonation (KEP-5284) limits it:
 //! `impersonate:MODE` says which users may be impersonated, and `impersonate-on:MODE:VERB` for which requests.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kontiki_api::cache::Cache;
 use kontiki_api::error::{ApiError, Result};
@@ -53,19 +55,30 @@ const MODES: [Mode; 4] = [
 pub struct Remembered {
     ways: Cache<String, usize>,
     /// The first way that is tried at all.
-    first: usize,
+    first: AtomicUsize,
 }
 
 impl Default for Remembered {
     fn default() -> Remembered {
-        Remembered { ways: Cache::new("impersonation_modes", MAX_REMEMBERED), first: 0 }
+        Remembered { ways: Cache::new("impersonation_modes", MAX_REMEMBERED), first: 0.into() }
     }
 }
 
 impl Remembered {
     pub fn new(gates: Gates) -> Remembered {
+        let remembered = Remembered::default();
+        remembered.adopt(gates);
+        remembered
+    }
+
+    /// Continues with the gates of another release.
+    #[doc(hidden)]
+    pub fn adopt(&self, gates: Gates) {
         let first = if gates.is_on(Gate::ConstrainedImpersonation) { 0 } else { MODES.len() };
-        Remembered { first, ..Remembered::default() }
+        // Every request calls this, and a store would move the cache line between the cores.
+        if self.first.load(Relaxed) != first {
+            self.first.store(first, Relaxed);
+        }
     }
 }
 
@@ -79,9 +92,10 @@ pub async fn impersonated(
     calls: &Calls,
     remembered: &Remembered,
 ) -> Result<Option<(User, String)>> {
-    let Some(wanted) = wanted(headers, remembered.first < MODES.len())? else { return Ok(None) };
+    let first = remembered.first.load(Relaxed);
+    let Some(wanted) = wanted(headers, first < MODES.len())? else { return Ok(None) };
     let requestor = &asked.user.name;
-    let (first, last) = (remembered.first, remembered.ways.get(requestor));
+    let last = remembered.ways.get(requestor).filter(|last| *last >= first);
     let mut chosen = calls.decide(|| choose(asked, &wanted, first, last, authorizer, calls)).await?;
     // Another replica may have acknowledged the write that grants the permission. As for other requests, denials of
     // anonymous ones aren't confirmed.

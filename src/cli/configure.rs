@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -16,6 +16,8 @@ use super::ServeFlags;
 use crate::server::config::*;
 use crate::server::tls;
 
+/// The variable in which an image for kubeadm has its tag.
+const IMAGE_VERSION: &str = "KONTIKI_KUBERNETES_VERSION";
 /// Stands for no timeout. It can be doubled and added to any instant.
 const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -165,7 +167,7 @@ fn check_seats(flags: &ServeFlags) -> Result<(), ConfigError> {
 }
 
 fn settings(flags: &ServeFlags) -> Result<Settings, ConfigError> {
-    let release = release(flags.emulated_version.iter().map(String::as_str))?;
+    let release = release(flags.emulated_version.iter().map(String::as_str), Some(&flags.data_dir))?;
     Ok(Settings {
         service_ranges: flags.service_cluster_ip_range.iter().map(IpNet::trunc).collect(),
         node_ports: flags.service_node_port_range.clone(),
@@ -196,17 +198,27 @@ fn non_empty(path: Option<PathBuf>) -> Option<PathBuf> {
     path.filter(|path| !path.as_os_str().is_empty())
 }
 
-/// Reads the items of `--emulated-version`, such as `1.34` or `kube=1.34`.
-pub(super) fn release<'a>(items: impl Iterator<Item = &'a str>) -> Result<Release, ConfigError> {
+/// The release that the items of `--emulated-version` name, such as `1.34` or `kube=1.34`, or else that of the image.
+pub(super) fn asked_release<'a>(items: impl Iterator<Item = &'a str>) -> Result<Option<Release>, ConfigError> {
     const FLAG: &str = "--emulated-version";
+    let parse =
+        |flag, text: &str| text.trim().parse().map_err(|problem: String| error(flag, problem, "use one such as 1.36"));
     let versions = items.filter(|item| !item.is_empty()).map(|item| item.strip_prefix("kube=").unwrap_or(item));
-    let releases: BTreeSet<Release> = versions
-        .map(|version| version.trim().parse().map_err(|problem: String| error(FLAG, problem, "use one such as 1.36")))
-        .collect::<Result<_, _>>()?;
+    let releases: BTreeSet<Release> = versions.map(|version| parse(FLAG, version)).collect::<Result<_, _>>()?;
+    let image = || std::env::var(IMAGE_VERSION).ok().filter(|version| !version.is_empty());
     match releases.len() {
-        0 | 1 => Ok(releases.first().copied().unwrap_or(Release::DEFAULT)),
+        0 => image().map(|version| parse(IMAGE_VERSION, &version)).transpose(),
+        1 => Ok(releases.first().copied()),
         _ => Err(error(FLAG, "several releases are given", "name one")),
     }
+}
+
+/// The release in which gates and API versions are checked, before the replica has heard from its cluster.
+pub(super) fn release<'a>(
+    items: impl Iterator<Item = &'a str>,
+    data_dir: Option<&Path>,
+) -> Result<Release, ConfigError> {
+    Ok(asked_release(items)?.or_else(|| crate::replica::release::noted(data_dir?)).unwrap_or(Release::DEFAULT))
 }
 
 fn gates(release: Release, items: &[String]) -> Result<Gates, ConfigError> {

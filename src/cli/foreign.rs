@@ -241,7 +241,9 @@ fn check_gates(flags: &[Flag], warnings: &mut Vec<String>) -> Result<(), String>
         let values = flags.iter().filter(|flag| flag.name == name).map(|flag| flag.value.to_string_lossy());
         values.collect::<Vec<_>>().join(",")
     };
-    let release = super::configure::release(items("emulated-version").split(',')).map_err(|error| error.to_string())?;
+    let data_dir = flags.iter().find(|flag| flag.name == "data-dir").map(|flag| flag.value.as_ref());
+    let release = super::configure::release(items("emulated-version").split(','), data_dir);
+    let release = release.map_err(|error| error.to_string())?;
     let parsed = features::flag::parse_for(release, items("feature-gates").split(','))
         .map_err(|refusal| format!("--feature-gates: {refusal}"))?;
     warnings.extend(parsed.warnings.iter().map(|warning| format!("--feature-gates: {warning}")));

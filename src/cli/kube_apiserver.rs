@@ -8,10 +8,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kontiki_api::discovery::documents;
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
 use kontiki_api::version;
 use kontiki_outgoing::services::join;
 
@@ -85,11 +87,11 @@ pub fn is_called(arguments: &[OsString]) -> bool {
 pub fn read(mut arguments: Vec<OsString>) -> Result<Call, clap::Error> {
     let mut asked = None;
     arguments.retain(|argument| {
-        let text = match argument.to_str().and_then(|argument| argument.strip_prefix("--version")) {
-            Some("") => Some(short_version()),
-            Some("=raw") => Some(raw_version()),
+        let text: Option<fn(Release) -> String> = match argument.to_str().and_then(|it| it.strip_prefix("--version")) {
+            Some("") => Some(short_version),
+            Some("=raw") => Some(raw_version),
             value => match value.and_then(|value| pflag::boolean(value.strip_prefix('=')?)) {
-                Some(is_on) => is_on.then(short_version),
+                Some(is_on) => is_on.then_some(short_version),
                 None => return true,
             },
         };
@@ -97,7 +99,8 @@ pub fn read(mut arguments: Vec<OsString>) -> Result<Call, clap::Error> {
         false
     });
     if let Some(text) = asked {
-        return Ok(Call::Print(text));
+        let image = super::configure::release(std::iter::empty(), None);
+        return Ok(Call::Print(text(image.map_err(|error| command().error(ErrorKind::InvalidValue, error))?)));
     }
     arguments.insert(1, "serve".into());
     let line = pflag::read(command(), arguments)?;
@@ -116,13 +119,13 @@ fn command() -> Command {
     Command::new(NAME).subcommand(serve)
 }
 
-fn short_version() -> String {
-    format!("Kubernetes {}", version::GIT)
+fn short_version(release: Release) -> String {
+    format!("Kubernetes {}", release.git_version())
 }
 
 /// Go's syntax for the struct behind `/version`.
-fn raw_version() -> String {
-    let version = documents::version();
+fn raw_version(release: Release) -> String {
+    let version = documents::version_of(release);
     let names = "Major Minor EmulationMajor EmulationMinor MinCompatibilityMajor MinCompatibilityMinor GitVersion \
                  GitCommit GitTreeState BuildDate GoVersion Compiler Platform";
     let field = |name: &str| {

@@ -41,6 +41,7 @@ mod serve;
 mod snapshot;
 mod status;
 mod undo;
+mod upgrade;
 mod usage;
 mod verify;
 mod version;
@@ -97,6 +98,8 @@ enum Command {
     Kubeconfig(issue::KubeconfigCommand),
     /// Show the role, term, applied index, revision, lag and size of every replica
     Status(status::StatusFlags),
+    /// Move the cluster to the next release of Kubernetes, or back
+    Upgrade(upgrade::UpgradeFlags),
     /// List, remove and promote replicas
     Member(member::MemberCommand),
     /// Transfer the leadership to another replica
@@ -161,6 +164,7 @@ pub fn run() -> ExitCode {
         Command::Pki(command) => pki::run(command),
         Command::Kubeconfig(command) => issue::run(command),
         Command::Status(flags) => status::run(flags),
+        Command::Upgrade(flags) => upgrade::run(flags),
         Command::Member(command) => member::run_member(command),
         Command::Leader(command) => member::run_leader(command),
         Command::Token(command) => member::run_token(command),

@@ -75,6 +75,10 @@ pub struct ServeFlags {
     /// this time. Default: that member must be removed first
     #[arg(long, value_name = "duration", value_parser = duration, help_heading = REPLICA)]
     pub(super) replace_member_after: Option<Duration>,
+    /// Keep the cluster's feature level from rising above this, so that the previous release of Kontiki can still open the
+    /// data. Default: the level rises when all members support the next one
+    #[arg(long, value_name = "int", value_parser = clap::value_parser!(u32).range(1..), help_heading = REPLICA)]
+    max_feature_level: Option<u32>,
     /// Free address in the subnet of the replicas, which one of them has at a time. It moves when that replica fails. Needs
     /// CAP_NET_ADMIN and CAP_NET_RAW
     #[arg(long, value_name = "ip", help_heading = REPLICA)]
@@ -189,8 +193,8 @@ pub struct ServeFlags {
     #[arg(long, value_name = "float", default_value_t = 0.0, value_parser = goaway_chance, allow_negative_numbers = true,
           help_heading = GENERIC)]
     pub goaway_chance: f64,
-    /// Release of Kubernetes that a new cluster serves: 1.34 to 1.37, of which 1.37 is a preview. A cluster keeps its
-    /// release. Default: that of the cluster, and 1.36 for a new one
+    /// Release of Kubernetes: 1.34 to 1.37, of which 1.37 is a preview. A new cluster serves it, and a change of the value
+    /// moves an existing one like `kontiki upgrade`. Default: that of the cluster, and 1.36 for a new one
     #[arg(long, value_name = "strings", value_delimiter = ',', help_heading = GENERIC)]
     pub emulated_version: Vec<String>,
     /// Feature gates of Kubernetes to switch on or off, for example HPAScaleToZero=true,WatchList=false. AllBeta switches
@@ -453,11 +457,11 @@ pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow:
     for what in notes.warnings {
         tracing::warn!("{what}");
     }
-    let mut told: BTreeSet<String> = told(matches).into_iter().chain(notes.empty_lists).collect();
-    if flags.emulated_version.iter().all(String::is_empty) {
-        told.remove(crate::server::settings::RELEASE);
-    }
-    Ok(Config { flags: values(matches), told, ..configure(flags)? })
+    let told = told(matches).into_iter().chain(notes.empty_lists).collect();
+    let asked = configure::asked_release(flags.emulated_version.iter().map(String::as_str))?;
+    let mut values = values(matches);
+    values.insert(crate::resources::release::FLAG.into(), asked.map(|asked| asked.to_string()).unwrap_or_default());
+    Ok(Config { flags: values, told, ..configure(flags)? })
 }
 
 pub fn start(config: Config) -> anyhow::Result<()> {

@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::kubeconfig::KubeconfigFlag;
 use super::member::witness_mark;
 use super::{Output, live};
+use crate::server::release::report as release;
 use crate::server::settings::Difference;
 use search::Found;
 use tolerance::Tolerance;
@@ -50,7 +51,14 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
         None => {
             print!("{}{}", table(&answer), timing(&answer));
             let level = answer.int_at(&["featureLevel"]).unwrap_or(0);
-            println!("\nFeature level {level}: the newest format that all replicas support");
+            let release = answer.at(&["kubernetes"]).map(release::Report::deserialize).transpose()?;
+            let members = release.iter().flat_map(|release| &release.members);
+            let holds = |member: &&release::Member| member.max_feature_level.is_some_and(|max| i64::from(max) == level);
+            match members.filter(holds).map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ").as_str() {
+                "" => println!("\nFeature level {level}: the newest format that all replicas support"),
+                names => println!("\nFeature level {level}: held by --max-feature-level of {names}"),
+            }
+            release.inspect(|release| println!("{release}"));
             if let Some(report) = answer.at(&["memory"]).map(Report::deserialize).transpose()? {
                 println!("{}: {report}", if report.usage.pressure() == Pressure::Low { "Memory" } else { "\nWarning" });
             }

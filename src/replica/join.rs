@@ -16,7 +16,7 @@ use http::{Method, StatusCode};
 use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
 use kontiki_outgoing::credentials::pki::witness as credentials;
 use kontiki_outgoing::credentials::tls::trusting;
-use kontiki_raft::{Invitation, LEVEL, ManageError, Operation, Replica, Resident};
+use kontiki_raft::{Invitation, ManageError, Operation, Replica, Resident};
 use kontiki_store::encryption;
 use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
@@ -334,7 +334,7 @@ fn request(config: &Config, joining: &Joining) -> Request {
         peer_address: config.cluster.peer_address.clone().unwrap_or_default(),
         incarnation: joining.incarnation,
         memory_limit: config.witness.is_none().then_some(config.memory_limit.0),
-        level: Some(LEVEL),
+        level: Some(config.feature_level()),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Keeps what is written down about a running replica current: its settings and its memory limit in the store, its notes, and its record among
-//! the credentials.
+//! Keeps what is written down about a running replica current: its settings and its memory limit in the store, its
+//! notes, and its record among the credentials.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use kontiki_raft::Replica;
 use kontiki_storage::Outcome;
-use kontiki_store::Proposer;
-use kontiki_store::quota::Quota;
 use tokio::time::{Instant, sleep};
 
 use super::memory::Monitor;
 use super::records::{MemberRecord, Notes, Past, hex};
+use super::release::Follower;
 use super::settings::InForce;
 use crate::resources::Context;
+use crate::resources::release::stored;
 use crate::server::config::Config;
 use crate::server::settings::{Difference, Published, shown};
 
@@ -25,9 +25,8 @@ const REWRITE_INTERVAL: Duration = Duration::from_secs(60);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Keeper {
+    context: Arc<Context>,
     replica: Replica,
-    proposer: Proposer,
-    quota: Arc<Quota>,
     memory: Monitor,
     config: Config,
     in_force: InForce,
@@ -42,15 +41,14 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    pub fn new(context: &Context, config: Config, in_force: InForce, notes: Notes) -> Keeper {
+    pub fn new(context: &Arc<Context>, config: Config, in_force: InForce, notes: Notes) -> Keeper {
         let replica = context.replica.clone();
         let former_addresses = MemberRecord::former_addresses(&MemberRecord::all(&config), replica.cluster());
         let (failures, differences) = Default::default();
         let alone_in = MemberRecord::alone_in(&config);
         Keeper {
             replica,
-            proposer: context.proposer.clone(),
-            quota: context.quota.clone(),
+            context: context.clone(),
             memory: Monitor::default(),
             config,
             in_force,
@@ -68,10 +66,13 @@ impl Keeper {
         if self.replica.members().len() > 1 { Past::Shared } else { self.notes.past }
     }
 
-    /// Never returns.
-    pub async fn run(mut self) {
+    /// Only returns if this replica can't serve the release of its cluster.
+    pub async fn run(mut self, mut follower: Follower) -> anyhow::Error {
         loop {
             sleep(CHECK_INTERVAL).await;
+            if let Err(error) = follower.step().await {
+                return error;
+            }
             self.publish().await;
             self.write_files().await;
         }
@@ -79,13 +80,14 @@ impl Keeper {
 
     /// Writes the values of this replica to the store if they have changed, and logs differences.
     pub async fn publish(&mut self) {
+        self.in_force.adopt(&self.context.types.releases().current().chosen);
         if let Err(error) = self.try_publish().await
             && self.replica.has_quorum()
         {
             tracing::warn!(%error, "failed to publish the settings of this replica");
         }
         let (published, differences) = Published::of(&self.replica);
-        self.memory.check(&self.replica, self.config.memory_limit, &published, &self.quota);
+        self.memory.check(&self.replica, self.config.memory_limit, &published, &self.context.quota);
         for difference in differences.iter().filter(|difference| !self.differences.contains(difference)) {
             tracing::warn!("the members differ in a setting that must agree: {difference}");
         }
@@ -104,7 +106,7 @@ impl Keeper {
             // With an outdated list of members, the values of a new one would be dropped.
             let view = kontiki_store::fresh_view(replica, deadline).await?;
             let Some((before, after)) = change(&view) else { break };
-            if let Outcome::Committed { .. } = self.proposer.propose(after.replace(&view)?, deadline).await? {
+            if let Outcome::Committed { .. } = self.context.proposer.propose(after.replace(&view)?, deadline).await? {
                 for (setting, old) in &before.agreed {
                     if let Some(new) = after.agreed.get(setting).filter(|new| *new != old) {
                         tracing::warn!(
@@ -125,6 +127,9 @@ impl Keeper {
         let (cluster, members) = (self.replica.cluster(), self.replica.members());
         let published = Published::read(&self.replica.store().view());
         (self.notes.cluster, self.notes.past) = (Some(hex(cluster)), self.past());
+        if let Ok(Some(release)) = stored(&self.replica.store().view()) {
+            self.notes.release = Some(release.to_string());
+        }
         for (setting, value) in &mut self.notes.inherited {
             published.agreed.get(setting).inspect(|agreed| value.clone_from(agreed));
         }

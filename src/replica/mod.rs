@@ -14,7 +14,7 @@ mod memory;
 pub mod metrics;
 pub mod pki;
 mod records;
-mod release;
+pub(crate) mod release;
 mod settings;
 mod start;
 mod target;
@@ -27,7 +27,7 @@ pub mod witness;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -39,7 +39,7 @@ use kontiki_auth::Authorizer;
 use kontiki_auth::impersonate::Remembered;
 use kontiki_auth::jwt::issuers::Configuration;
 use kontiki_auth::nodes::NodeAuthorizer;
-use kontiki_auth::rbac::Rbac;
+use kontiki_auth::rbac::{Rbac, Rule};
 use kontiki_base::reload::{self, Failure};
 use kontiki_base::traces;
 use kontiki_limits::compute::Pool;
@@ -52,6 +52,7 @@ use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::egress::Egress;
 use kontiki_raft::{BarrierError, Replica, StartError, TransferError, lock};
+use kontiki_storage::Store;
 use kontiki_store::Proposer;
 use kontiki_store::quota::Quota;
 use rustls::ServerConfig;
@@ -67,6 +68,7 @@ use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
 use crate::resources::index::Indexes;
 use crate::resources::registry::Types;
+use crate::resources::release::{Choices, Releases};
 use crate::resources::{Context, versions};
 use crate::server::aggregator::Aggregator;
 use crate::server::browsers::BrowserHeaders;
@@ -117,7 +119,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         started = Box::pin(start::start(&config, &threads)) => started?,
         _ = signals.next() => return Ok(()),
     };
-    let Started { config, prepared, audit, data_keys, listener, replica, history, joining, notes } = started;
+    let Started { config, prepared, audit, data_keys, listener, replica, history, joining, notes, is_new } = started;
     let Prepared { pki, parts, authentication, secrets_to_label, tls, authorization_file, in_force } = prepared;
     replica.register_metrics(&kontiki_base::metrics::REGISTRY)?;
 
@@ -145,7 +147,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
 
     let keeper = Keeper::new(&server.context, config.clone(), in_force, notes);
     let stopped = tokio::select! {
-        Err(error) = get_ready(&server, &config, &pki, &identity, joining, keeper) => Err(error),
+        Err(error) = get_ready(&server, &config, &pki, &identity, (joining, is_new), keeper) => Err(error),
         reason = replica.failed() => Err(anyhow::anyhow!("the replicated store has failed: {reason}")),
         signal = signals.next() => Ok(signal),
     };
@@ -218,9 +220,9 @@ fn assemble(
     let Parts { egress, front_proxy, authenticator, certificate, authorization, admission } = parts;
     let rbac = Rbac::follow(replica.store(), stopping);
     let (store, until) = (replica.store().clone(), stopping.clone());
-    let gates = config.settings.gates;
-    let start_nodes =
-        move || NodeAuthorizer::follow_with(&store, &until, bootstrap::rules_with("system:node", gates), gates);
+    let releases = Arc::new(Releases::new(store.clone(), &config.settings, Choices::of(&config.flags)));
+    let types = Types::of(releases.clone(), &store, stopping);
+    let start_nodes = move || authorize_nodes(&store, &until, releases.clone());
     let serving = stopping.child_token();
     let memory = config.memory_limit;
     versions::limit_cache(memory.encoded_objects());
@@ -232,7 +234,7 @@ fn assemble(
         allow_privileged: config.allow_privileged,
         feeds: Feeds::new(replica.store().clone()),
         indexes: Indexes::new(replica.store().clone(), memory.index_entries()),
-        types: Types::follow_with(&config.settings, replica.store(), stopping),
+        types,
         watches: LongRunning::new(memory.watches_of_a_user()),
         settings: config.settings.clone(),
         authenticator,
@@ -274,6 +276,18 @@ fn assemble(
         certificate,
         stopping: stopping.clone(),
     }))
+}
+
+/// The permissions of all nodes are those of the current release.
+fn authorize_nodes(store: &Store, stopping: &CancellationToken, releases: Arc<Releases>) -> Arc<NodeAuthorizer> {
+    let rules: [OnceLock<Arc<[Rule]>>; Release::ALL.len()] = Default::default();
+    NodeAuthorizer::follow_policy(store, stopping, move || {
+        let gates = releases.gates();
+        (
+            gates,
+            rules[gates.release().index()].get_or_init(|| bootstrap::rules_with("system:node", gates).into()).clone(),
+        )
+    })
 }
 
 fn warn_without_kubelet_certificate(config: &Config, pki: &Pki) {
@@ -396,13 +410,14 @@ async fn stop_serving_on_divergence(server: Arc<Server>) {
 }
 
 /// Waits until the replica is up to date, creates bootstrap objects, prints the ready message, and starts the
-/// background tasks. Fails if the data belongs to another cluster than the target of `--join`.
+/// background tasks. Fails if the data belongs to another cluster than the target of `--join`, or if the replica
+/// can't serve the release of its cluster.
 async fn get_ready(
     server: &Arc<Server>,
     config: &Config,
     pki: &Pki,
     identity: &Arc<Identity>,
-    joining: Option<Joining>,
+    (joining, is_new): (Option<Joining>, bool),
     mut keeper: Keeper,
 ) -> anyhow::Result<Infallible> {
     let replica = &server.context.replica;
@@ -420,24 +435,16 @@ async fn get_ready(
     drop(progress);
     // No write is acknowledged before the credentials know their cluster.
     keeper.write_files().await;
-    release::check(config, &replica.store().view())?;
+    let mut follower = release::Follower::begin(server, config, is_new).await?;
     server.health.set_caught_up();
     if let Some(joining) = joining {
         tokio::spawn(joining.finish(server.clone(), config.clone()));
     }
     keeper.publish().await;
-    // With objects but without settings, the cluster would have the default release.
-    while config.settings.gates.release() != Release::DEFAULT && release::stored(&replica.store().view())?.is_none() {
+    while !follower.step().await? {
         tokio::time::sleep(START_RETRY_INTERVAL).await;
-        keeper.publish().await;
     }
-    // Another founder may have published first.
-    release::check(config, &replica.store().view())?;
-    let create = async || {
-        bootstrap::ensure(server, Scope::All).await?;
-        loops::ensure_service(server, identity).await
-    };
-    while let Err(error) = create().await {
+    while let Err(error) = loops::ensure_service(server, identity).await {
         tracing::warn!(%error, "failed to create bootstrap objects");
         tokio::time::sleep(START_RETRY_INTERVAL).await;
     }
@@ -445,11 +452,14 @@ async fn get_ready(
     server.health.set_bootstrapped();
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(faults::execute_orders(server.clone())));
     loops::start(server, identity.clone(), config.snapshots.clone());
-    tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(keeper.run()));
+    let keeping = tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(keeper.run(follower)));
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(isolation::watch(server.clone())));
-    announce(config, pki);
+    announce(config, pki, server.context.gates().release());
     service::notify(service::READY);
-    pending().await
+    match keeping.await? {
+        Some(error) => Err(error),
+        None => pending().await,
+    }
 }
 
 async fn first_quorum(replica: &Replica) {
@@ -464,7 +474,7 @@ async fn first_quorum(replica: &Replica) {
 }
 
 /// Prints the next steps for a new user.
-fn announce(config: &Config, pki: &Pki) {
+fn announce(config: &Config, pki: &Pki, release: Release) {
     let steps = match &pki.admin {
         Ok(path) => format!("\n  export KUBECONFIG={}\n  kubectl get namespaces", path.display()),
         Err(error) => {
@@ -472,10 +482,7 @@ fn announce(config: &Config, pki: &Pki) {
             String::new()
         }
     };
-    let (name, url, release) = (&config.name, config.local_url(), config.settings.gates.release());
-    if release.is_preview() {
-        tracing::warn!("Kubernetes {release} is a preview: Kontiki has not been compared with a server of it");
-    }
+    let (name, url) = (&config.name, config.local_url());
     announce!("Kontiki {} is ready: {name} serves Kubernetes {} at {url}{steps}", version::OWN, release.git_version());
 }
 

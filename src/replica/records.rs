@@ -116,6 +116,8 @@ pub struct Notes {
     /// The settings that this replica takes from the cluster, with their last known values. A setting leaves this list
     /// for good when the replica is told a value. So a flag that is removed means its default, as on the first replica.
     pub inherited: Values,
+    /// The last known release of Kubernetes, in which the next start reads gates and API versions.
+    pub release: Option<String>,
 }
 
 /// Whether the data has ever been that of a cluster with several members.

@@ -1,52 +1,251 @@
-//! The release of Kubernetes belongs to the cluster. The first replica publishes it among the settings, and no flag changes
-//! it afterwards.
+//! Keeps a replica in step with the release of Kubernetes of its cluster. The first replica chooses the release. After each
+//! switch, every replica checks the bootstrap objects, and confirms that in its statement.
+//!
+//! A replica whose `--emulated-version` or image has changed since its last start makes the switch itself, as soon as
+//! nothing speaks against it. That is how `kubeadm upgrade` works.
 
-use kontiki_api::discovery::RuntimeConfig;
-use kontiki_api::features;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::bail;
+use bytes::Bytes;
+use kontiki_api::error::{ApiError, Result};
 use kontiki_api::release::Release;
-use kontiki_storage::View;
+use kontiki_api::time::unix_now;
+use kontiki_api::version;
+use kontiki_storage::{Revision, Transaction, View, Write, level};
+use kontiki_store::{fresh_view, internal};
+use tokio::time::{Instant, sleep};
 
+use super::START_RETRY_INTERVAL;
+use super::bootstrap::{self, Scope};
+use super::records::Notes;
+use crate::resources::release::{CURRENT, Choices, Served, since, stored};
+use crate::server::Server;
 use crate::server::config::{Config, ConfigError};
-use crate::server::settings::{Published, release_in};
+use crate::server::release::statement::{PREFIX, Statement};
+use crate::server::release::{Options, STORE_TIMEOUT, preview_warning, put, switch, unchanged, wrong_step};
 
-const FLAG: &str = "--emulated-version";
+/// A check may read all objects, so the pause before the next one is this many times its duration, within these limits.
+const PAUSE_FACTOR: u32 = 20;
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// `None` for a cluster that is being founded.
-pub fn stored(view: &View) -> Result<Option<Release>, ConfigError> {
-    let fix = "use the release of Kontiki that has founded the cluster, or a later one".into();
-    let unknown = |problem| ConfigError { flag: "--data-dir", problem, fix };
-    let published = release_in(&Published::read(view).agreed).map_err(unknown)?;
-    // Imports and the first release of Kontiki have objects, but no settings.
-    Ok(published.or_else(|| view.prefix("namespaces/").next().map(|_| Release::DEFAULT)))
+/// The release that the replica in a data directory has last served.
+pub(crate) fn noted(data_dir: &Path) -> Option<Release> {
+    Notes::read(data_dir).ok()??.release?.parse().ok()
 }
 
-/// Refuses a replica that would serve another release than that of its cluster.
-pub fn check(config: &Config, view: &View) -> Result<(), ConfigError> {
-    let own = config.settings.gates.release();
-    let Some(theirs) = stored(view)?.filter(|theirs| *theirs != own) else { return Ok(()) };
-    let problem =
-        format!("the cluster serves Kubernetes {theirs} and can't change its release, but this replica has {own}");
-    Err(ConfigError { flag: FLAG, problem, fix: format!("start it with {FLAG}={theirs}") })
+/// The keys and values with which a new cluster has a release. The feature level keeps out the releases of Kontiki that
+/// would ignore it.
+pub(crate) fn founding_records(release: Release) -> Vec<(String, Bytes)> {
+    let level = (release != Release::DEFAULT).then(|| (level::KEY.to_owned(), level::RELEASES.to_string().into()));
+    level.into_iter().chain([(CURRENT.to_owned(), release.to_string().into())]).collect()
 }
 
 /// Reads the flags whose meaning depends on the release again, for another one.
-pub fn apply(config: &mut Config, release: Release) -> Result<(), ConfigError> {
-    if config.settings.gates.release() == release {
-        return Ok(());
-    }
-    let items = |name: &str| config.flags.get(name).into_iter().flat_map(|items| items.split(','));
-    let error = |flag, problem| ConfigError {
-        flag,
-        problem,
-        fix: format!("use values of Kubernetes {release}, which the cluster serves"),
-    };
-    let parsed = features::flag::parse_for(release, items("feature-gates"))
-        .map_err(|refusal| error("--feature-gates", refusal.problem))?;
-    let (runtime_config, _) = RuntimeConfig::parse_for(release, items("runtime-config"))
-        .map_err(|problem| error("--runtime-config", problem))?;
-    for warning in parsed.warnings {
-        tracing::warn!("--feature-gates: {warning}");
-    }
-    (config.settings.gates, config.settings.runtime_config) = (parsed.gates, runtime_config);
+pub(super) fn apply(config: &mut Config, release: Option<Release>) -> std::result::Result<(), ConfigError> {
+    let Some(release) = release.filter(|release| *release != config.settings.gates.release()) else { return Ok(()) };
+    let chosen = Choices::of(&config.flags).under(release)?;
+    chosen.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    (config.settings.gates, config.settings.runtime_config) = (chosen.gates, chosen.runtime_config);
     Ok(())
+}
+
+pub(super) struct Follower {
+    server: Arc<Server>,
+    statement: Statement,
+    /// The release that has been logged.
+    announced: Release,
+    /// The revision of the last switch after which the bootstrap objects were checked.
+    bootstrapped: Option<Revision>,
+    next_attempt: Instant,
+}
+
+impl Follower {
+    /// The replica has caught up. One that `is_new` to its cluster never moves it.
+    pub(super) async fn begin(server: &Arc<Server>, config: &Config, is_new: bool) -> anyhow::Result<Follower> {
+        let releases = server.context.types.releases();
+        let asked = releases.choices.asked;
+        found(server, asked.unwrap_or(Release::DEFAULT)).await?;
+        let view = server.context.replica.store().view();
+        let release = served(server, &view)?.release();
+        let mut statement = Statement::read(&view, &config.name).unwrap_or_default();
+        releases.uses.extend(std::mem::take(&mut statement.uses));
+        statement.max_feature_level = config.max_feature_level();
+        let asks = asked.map(Release::minor);
+        let before = std::mem::replace(&mut statement.asks, asks);
+        if asks != before {
+            // `None` is less than any release, so adding the flag of an earlier release takes no cluster back.
+            let wished = asked.filter(|asked| !is_new && asks.cmp(&before) == asked.cmp(&release));
+            if let Some(wrong) = wished.and_then(|wished| wrong_step(&view, release, wished)) {
+                let problem = format!("this flag or the image names 1.{}, but {wrong}", asks.unwrap_or_default());
+                let fix = format!("name {release}, which the cluster serves");
+                return Err(ConfigError { flag: "--emulated-version", problem, fix }.into());
+            }
+            (statement.wish, statement.waits_for) = (wished.map(|_| since(&view)), Vec::new());
+        }
+        if let Some(asked) = asked.filter(|asked| *asked != release && statement.wish != Some(since(&view))) {
+            tracing::warn!(
+                "--emulated-version or the image names Kubernetes {asked}, but the cluster serves {release}, and so does \
+                 this replica. `kontiki upgrade` changes the release"
+            );
+        }
+        if release.is_preview() {
+            tracing::warn!("{}", preview_warning(release));
+        }
+        let (announced, next_attempt) = (config.settings.gates.release(), Instant::now());
+        Ok(Follower { server: server.clone(), statement, announced, bootstrapped: None, next_attempt })
+    }
+
+    /// Returns whether the release has its bootstrap objects. Fails if this replica can't serve it.
+    pub(super) async fn step(&mut self) -> anyhow::Result<bool> {
+        let server = self.server.clone();
+        let (replica, releases) = (&server.context.replica, server.context.types.releases());
+        let view = replica.store().view();
+        let (current, switched) = (served(&server, &view)?, since(&view));
+        if self.announced != current.release() {
+            self.announced = current.release();
+            tracing::info!("this replica now serves Kubernetes {}", self.announced);
+            current.chosen.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        }
+        if self.bootstrapped != Some(switched) {
+            if let Err(error) = bootstrap::ensure(&server, Scope::All).await {
+                tracing::warn!(%error, "failed to create bootstrap objects");
+                return Ok(false);
+            }
+            self.bootstrapped = Some(switched);
+            self.describe(current.release());
+        }
+        if self.statement.wish != Some(switched) {
+            (self.statement.wish, self.statement.waits_for) = (None, Vec::new());
+        }
+        self.statement.uses = releases.uses.recent(unix_now());
+        let done = async {
+            // The check reads the statement of this replica too.
+            self.publish().await?;
+            if let Some(wished) = releases.choices.asked.filter(|_| self.statement.wish.is_some()) {
+                self.pursue(current.release(), wished).await?;
+                self.publish().await?;
+            }
+            Ok::<(), ApiError>(())
+        };
+        if let Err(error) = done.await
+            && replica.has_quorum()
+        {
+            tracing::warn!(%error, "failed to follow the release of Kubernetes");
+        }
+        Ok(since(&replica.store().view()) == switched)
+    }
+
+    fn describe(&mut self, release: Release) {
+        let (own, choices) = (release.minor(), &self.server.context.types.releases().choices);
+        let refusal = |minor: u8| match Release::with_minor(minor.into()) {
+            Some(_) if minor == own => None,
+            Some(other) => choices.strictly(other).err().map(|error| format!("{}: {}", error.flag, error.problem)),
+            None => Some(format!("Kontiki {} doesn't have this release", version::OWN)),
+        };
+        self.statement.serves = Some(own);
+        self.statement.refusals = (own - 1..=own + 1).map(|minor| (minor, refusal(minor))).collect();
+    }
+
+    /// Tries to move the cluster to the release that this replica asks for.
+    async fn pursue(&mut self, from: Release, to: Release) -> Result<()> {
+        let (began, context) = (Instant::now(), &self.server.context);
+        if began < self.next_attempt {
+            return Ok(());
+        }
+        // As with kube-apiserver, the controllers beside a replica may need its release.
+        let asks_for_more =
+            |said: &Option<Statement>| said.as_ref().is_some_and(|said| said.asks >= Some(from.minor()));
+        let others = Statement::all(&context.replica, &context.replica.store().view()).into_iter();
+        let others = others.filter(|(_, said)| to < from && asks_for_more(said));
+        let mut waits_for: Vec<_> = others.map(|(name, _)| format!("{name} still asks for {from} or later")).collect();
+        if waits_for.is_empty() {
+            let verdict = switch(context, to, Options::default()).await?;
+            waits_for = [verdict.obstacles, verdict.risks].concat();
+        }
+        self.next_attempt = Instant::now() + (PAUSE_FACTOR * began.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE);
+        for reason in waits_for.iter().filter(|reason| !self.statement.waits_for.contains(reason)) {
+            tracing::warn!("this replica asks for Kubernetes {to}, but the cluster stays at {from}: {reason}");
+        }
+        self.statement.waits_for = waits_for;
+        Ok(())
+    }
+
+    /// Writes the statement if it has changed, and deletes those of former members.
+    async fn publish(&self) -> Result<()> {
+        let (context, deadline) = (&self.server.context, Instant::now() + STORE_TIMEOUT);
+        let (replica, name) = (&context.replica, context.replica.name());
+        let former = |view: &View| -> Vec<Transaction> {
+            let members = replica.members();
+            let is_member = |name: &str| members.iter().any(|info| info.member.name == name);
+            let records = view.prefix(PREFIX).filter(|record| !is_member(&record.key.as_str()[PREFIX.len()..]));
+            records.map(|record| internal::delete(record)).collect()
+        };
+        let view = replica.store().view();
+        if !replica.has_quorum()
+            || Statement::read(&view, name).as_ref() == Some(&self.statement) && former(&view).is_empty()
+        {
+            return Ok(());
+        }
+        let value = serde_json::to_vec(&self.statement).map_err(ApiError::internal)?;
+        let own = Transaction { conditions: Vec::new(), writes: vec![put(&format!("{PREFIX}{name}"), value)] };
+        context.proposer.propose(own, deadline).await?;
+        // With an outdated list of members, the statement of a new one would be deleted.
+        for deletion in former(&fresh_view(replica, deadline).await?) {
+            context.proposer.propose(deletion, deadline).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Fails if this binary lacks the release of the cluster, or if its flags are not valid there.
+fn served<'s>(server: &'s Server, view: &View) -> anyhow::Result<&'s Served> {
+    let release = match stored(view) {
+        Ok(release) => release.unwrap_or(Release::DEFAULT),
+        Err(problem) => bail!("{problem}, which the cluster serves: start a later release of Kontiki"),
+    };
+    let served = server.context.types.releases().served(release);
+    served.map_err(|error| anyhow::anyhow!("the cluster serves Kubernetes {release}: {error}"))
+}
+
+/// Gives a new cluster its release, unless another founder is faster.
+async fn found(server: &Server, release: Release) -> anyhow::Result<()> {
+    let replica = &server.context.replica;
+    loop {
+        let view = replica.store().view();
+        if stored(&view) != Ok(None) {
+            return Ok(());
+        }
+        let mut records = founding_records(release);
+        if replica.store().level() >= level::RELEASES {
+            records.retain(|(key, _)| key != level::KEY);
+        } else if release != Release::DEFAULT
+            && let Some(old) =
+                replica.cluster_status().await.into_iter().flatten().find(|one| one.level < level::RELEASES)
+        {
+            bail!(
+                "a cluster of Kubernetes {release} needs feature level {}, and {} has level {}: upgrade Kontiki there, or \
+                 remove its --max-feature-level",
+                level::RELEASES,
+                old.name,
+                old.level
+            );
+        }
+        // An earlier release of Kontiki writes no release, and begins with the namespaces.
+        let keys = records.iter().map(|(key, _)| key.as_str()).chain(["namespaces/kube-system"]);
+        let conditions = keys.map(|key| unchanged(&view, key)).collect();
+        let writes: Vec<Write> = records.into_iter().map(|(key, value)| put(&key, value)).collect();
+        let written = async {
+            let deadline = Instant::now() + STORE_TIMEOUT;
+            server.context.proposer.propose(Transaction { conditions, writes }, deadline).await?;
+            fresh_view(replica, deadline).await
+        };
+        if let Err(error) = written.await {
+            tracing::warn!(%error, "failed to store the release of Kubernetes");
+            sleep(START_RETRY_INTERVAL).await;
+        }
+    }
 }

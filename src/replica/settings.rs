@@ -11,10 +11,10 @@ use kontiki_auth::authorization_config::{self, Member};
 use kontiki_outgoing::egress::Egress;
 use tokio::sync::watch;
 
-use super::release;
 use crate::admission::Plugins;
+use crate::resources::release::Chosen;
 use crate::server::config::{Authorization, AuthorizationMode, Config, ConfigError};
-use crate::server::settings::{RELEASE, Values, shown, value_of};
+use crate::server::settings::{Values, shown, value_of};
 
 /// The audiences, as long as they follow the issuers.
 const THE_ISSUERS: &str = "the issuers";
@@ -37,15 +37,6 @@ const NEEDS_FILE: Inherit = |_, _| None;
 
 /// Rows are inherited in this order.
 const SETTINGS: &[Setting] = &[
-    Setting {
-        flags: &[RELEASE],
-        what: "release of Kubernetes",
-        value: |own| vec![own.config.settings.gates.release().to_string()],
-        inherit: |config, value| {
-            let applied = release::apply(config, value.first()?.parse().ok()?);
-            applied.inspect_err(|error| tracing::warn!("can't inherit --{RELEASE}: {error}")).ok()
-        },
-    },
     Setting {
         flags: &["service-cluster-ip-range"],
         what: "ranges of cluster IPs",
@@ -239,6 +230,12 @@ impl InForce {
         };
         let (configured_plugins, encrypted) = (admission.configured.clone(), watch::channel(encrypted).1);
         InForce { config: config.clone(), keys, configured_plugins, authorizers, encrypted }
+    }
+
+    /// The cluster may have switched to another release.
+    pub fn adopt(&mut self, chosen: &Chosen) {
+        let settings = &mut self.config.settings;
+        (settings.gates, settings.runtime_config) = (chosen.gates, chosen.runtime_config.clone());
     }
 
     pub fn values(&self) -> Values {

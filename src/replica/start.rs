@@ -30,8 +30,9 @@ use super::settings::{self, InForce};
 use super::threads::Threads;
 use super::{addresses, front_proxy_certificate, history, kubeadm, release, serving_certificate, virtual_ip};
 use crate::admission::Plugins;
+use crate::resources::release::{FLAG, stored};
 use crate::server::config::{Config, ConfigError};
-use crate::server::settings::{Published, RELEASE};
+use crate::server::settings::Published;
 use crate::server::sni::Sni;
 use crate::server::{listen, tls};
 
@@ -46,6 +47,8 @@ pub struct Started {
     pub history: Arc<History>,
     pub joining: Option<Joining>,
     pub notes: Notes,
+    /// It founds or joins its cluster.
+    pub is_new: bool,
 }
 
 /// What is made of the flags and their files.
@@ -134,6 +137,8 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     let mut config = told.clone();
     let mut notes = Notes::read(&told.data_dir)?.unwrap_or_default();
     let offered = attempt.as_ref().and_then(join::Attempt::settings);
+    let known = offered.and_then(|offered| offered.get(FLAG)?.first()).or(notes.release.as_ref());
+    release::apply(&mut config, known.and_then(|release| release.parse().ok()))?;
     notes.inherited = settings::inherit(&mut config, offered.unwrap_or(&notes.inherited));
     let mut prepared = Prepared::new(&config, &egress).await?;
     offered.map(|cluster| prepared.in_force.check(cluster)).transpose()?;
@@ -164,27 +169,20 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     if notes.cluster != cluster && is_just_restored(&replica) {
         // The machine may have inherited settings before, so its flags are not the whole configuration.
         config = told.clone();
-        let inherited = settings::inherit(&mut config, &Published::read(&replica.store().view()).agreed);
+        let view = replica.store().view();
+        release::apply(&mut config, stored(&view).ok().flatten())?;
+        let inherited = settings::inherit(&mut config, &Published::read(&view).agreed);
         prepared = Prepared::new(&config, &egress).await?;
-        notes = Notes { cluster, past: Past::Alone, inherited };
+        notes =
+            Notes { cluster, past: Past::Alone, inherited, release: Some(config.settings.gates.release().to_string()) };
         notes.write(&config.data_dir)?;
     }
-    let view = replica.store().view();
-    let other = release::stored(&view)?.filter(|stored| *stored != config.settings.gates.release());
-    if let Some(stored) = other.filter(|_| !told.told.contains(RELEASE)) {
-        // The replica has had the flag before, or its peers have.
-        config = told.clone();
-        release::apply(&mut config, stored)?;
-        notes.inherited.insert(RELEASE.into(), vec![stored.to_string()]);
-        notes.inherited = settings::inherit(&mut config, &notes.inherited);
-        prepared = Prepared::new(&config, &egress).await?;
-    }
-    release::check(&config, &view)?;
     if let Some(keys) = &data_keys {
         prepared.in_force.encrypted = keys.encrypted();
     }
     addresses::check_service_ranges(&config);
-    Ok(Started { config, prepared, audit, data_keys, listener, replica, history, joining, notes })
+    let is_new = resident.is_none() || joining.is_some();
+    Ok(Started { config, prepared, audit, data_keys, listener, replica, history, joining, notes, is_new })
 }
 
 /// Whether the state comes from a snapshot file or from etcd, and has not been served. Such a state begins without its
@@ -199,6 +197,7 @@ fn raft_config(config: &Config, pki: &Pki, joining: Option<&Joining>, may: Permi
     let mut raft = kontiki_raft::Config::new(&config.name, &config.data_dir);
     raft.storage.memory_budget = config.storage_memory_budget;
     raft.limits.pending_bytes = config.memory_limit.proposals();
+    raft.level = config.feature_level();
     raft.version = version::OWN.into();
     raft.may_found = may.cluster;
     raft.invitation = joining.and_then(|joining| joining.invitation.clone());
@@ -261,6 +260,10 @@ fn no_peer_listener(config: &Config, address: SocketAddr, error: &io::Error) -> 
 pub(super) fn no_start(config: &Config, error: StartError) -> anyhow::Error {
     match error {
         StartError::Listen { address, source } => no_peer_listener(config, address, &source).into(),
+        StartError::TooOld { has, own } if has <= LEVEL => {
+            let problem = format!("the cluster is at feature level {has}, and can't return to {own}");
+            ConfigError { flag: "--max-feature-level", problem, fix: "remove the flag".into() }.into()
+        }
         error if config.witness.is_some() => anyhow::Error::new(error).context("failed to start the witness"),
         error => anyhow::Error::new(error).context("failed to start the replica"),
     }

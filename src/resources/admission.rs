@@ -49,7 +49,7 @@ pub(super) fn attributes(request: &Request) -> Attributes<'_> {
             rbac: &context.rbac,
             callouts: &context.callouts,
             store: context.replica.store(),
-            gates: context.settings.gates,
+            gates: context.gates(),
             not_ready_toleration_seconds: context.settings.not_ready_toleration_seconds,
             unreachable_toleration_seconds: context.settings.unreachable_toleration_seconds,
         },

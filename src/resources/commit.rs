@@ -91,6 +91,10 @@ pub async fn commit(
         if request.context.quota.can_make_room(&view) && !deletes(request) {
             view = Box::pin(request.context.quota.make_room(&request.context.proposer, request.deadline)).await?;
         }
+        if request.resource.custom().is_none() {
+            // The release must not be older than the view, on whose rules the transaction depends.
+            request.renew_resource()?;
+        }
         // A refusal, unlike a timeout, is only returned once the view is known to be up to date.
         let attempt = |request: &mut Request| match compute::decide(&resource.table, || decide(request, &view)) {
             Err(Undecided::Refused(error)) => Ok(Err(error)),

@@ -4,6 +4,7 @@
 //! encodes in the representation that the client accepts.
 
 pub mod admission;
+pub(crate) mod api_use;
 pub mod commit;
 pub mod connect;
 pub mod convert;
@@ -22,6 +23,7 @@ pub mod metrics;
 pub mod options;
 pub mod patch;
 pub mod registry;
+pub(crate) mod release;
 pub mod respond;
 pub(crate) mod restore;
 pub mod selection;
@@ -119,7 +121,12 @@ pub struct Context {
 impl Context {
     /// Starts the validation of an object under the settings of this server.
     pub fn validation(&self) -> Errors {
-        Errors::under(self.settings.gates).allowing_privileged(self.allow_privileged)
+        Errors::under(self.gates()).allowing_privileged(self.allow_privileged)
+    }
+
+    /// The gates under the current release of the cluster. Those of `settings` are of the release at the start.
+    pub(crate) fn gates(&self) -> Gates {
+        self.types.releases().gates()
     }
 
     pub fn registry(&self) -> Arc<Registry> {
@@ -185,7 +192,7 @@ impl Request {
     }
 
     pub fn gates(&self) -> Gates {
-        self.context.settings.gates
+        self.context.gates()
     }
 
     pub fn namespace(&self) -> &str {
@@ -265,7 +272,7 @@ impl Request {
         ApiError::not_found(&self.resource.group, named, &self.info.name)
     }
 
-    /// Replaces a custom type whose definition has changed by the current one. Returns whether it has changed.
+    /// Replaces a type whose definition or release has changed by the current one. Returns whether it has changed.
     ///
     /// # Errors
     /// The type is no longer served.
@@ -417,6 +424,7 @@ pub async fn run(request: &mut Request) -> Result<Answer> {
             request.trail.annotate("k8s.io/removed-release", || release.to_owned());
         }
     }
+    api_use::note(request);
     restore::check_header(request)?;
     // The futures of handlers take up to 8 KB. Without boxes, every request would copy the largest one several times.
     if connect::connects(&request.info) {

@@ -1,11 +1,12 @@
-//! Registry of the served types, built from the settings and the CustomResourceDefinitions in this replica's state.
+//! Registry of the served types, built from the settings, the release and the CustomResourceDefinitions in this replica's state.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use kontiki_api::custom::Definition;
-use kontiki_api::discovery::{ALL_VERSIONS, Registry, Resource, all_versions, custom_resources, table_of};
+use kontiki_api::discovery::{ALL_VERSIONS, Registry, Resource, custom_resources, table_of};
+use kontiki_api::features::Gates;
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::apiextensions::status::is_established;
 use kontiki_api::object::Fields;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
+use crate::resources::release::{Choices, Releases};
 use crate::resources::settings::Settings;
 
 /// The table of CustomResourceDefinitions.
@@ -23,15 +25,16 @@ pub const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 
 /// Keeps the registry up to date with the CustomResourceDefinitions.
 pub struct Types {
-    builtin: Arc<Registry>,
+    releases: Arc<Releases>,
     definitions: Arc<Informer<Definitions>>,
     current: ArcSwap<Snapshot>,
     rebuilding: Mutex<()>,
 }
 
-/// A registry and the generation of the index that it was built from.
+/// A registry, and the generation of the index and the gates that it was built from.
 struct Snapshot {
     generation: u64,
+    gates: Gates,
     registry: Arc<Registry>,
 }
 
@@ -117,24 +120,27 @@ impl Types {
 
     /// Serves the built-in resources that the settings switch on.
     pub fn follow_with(settings: &Settings, store: &Store, stopping: &CancellationToken) -> Types {
-        let all = all_versions(settings.gates.release());
-        for resource in all.resources().filter(|resource| settings.runtime_config.is_on(resource)) {
-            if let Some(gate) = resource.gate().filter(|gate| !settings.gates.is_on(*gate)) {
-                tracing::warn!("{resource:?} is not served, because the feature gate {gate} is off");
-            }
-        }
-        let builtin = Arc::new(settings.runtime_config.registry(settings.gates));
+        Types::of(Arc::new(Releases::new(store.clone(), settings, Choices::default())), store, stopping)
+    }
+
+    pub(crate) fn of(releases: Arc<Releases>, store: &Store, stopping: &CancellationToken) -> Types {
+        let served = releases.current();
+        let first = Snapshot { generation: 0, gates: served.chosen.gates, registry: served.builtin.clone() };
         Types {
-            current: ArcSwap::from_pointee(Snapshot { generation: 0, registry: builtin.clone() }),
-            builtin,
+            current: ArcSwap::from_pointee(first),
+            releases,
             definitions: Informer::start(store, stopping),
             rebuilding: Mutex::default(),
         }
     }
 
+    pub(crate) fn releases(&self) -> &Releases {
+        &self.releases
+    }
+
     /// The built-in resources that are switched on.
     pub fn builtin(&self) -> &Registry {
-        &self.builtin
+        &self.releases.current().builtin
     }
 
     /// Refuses a new definition that would take the table of a built-in resource that is switched on or has objects. Only
@@ -142,10 +148,10 @@ impl Types {
     pub fn check_new(&self, resource: &Resource, view: &View, name: &str, errors: &mut Errors) {
         let is_in = |registry: &Registry| registry.resources().any(|builtin| builtin.table == name);
         if &*resource.table == DEFINITIONS
-            && (is_in(&ALL_VERSIONS) || is_in(&self.builtin))
+            && (is_in(&ALL_VERSIONS) || is_in(self.builtin()))
             && table_of(name) == name
             && view.get(&format!("{DEFINITIONS}/{name}")).is_none()
-            && (is_in(&self.builtin) || view.prefix(&format!("{name}/")).next().is_some())
+            && (is_in(self.builtin()) || view.prefix(&format!("{name}/")).next().is_some())
         {
             let why = "is the name of a built-in resource that is switched on or has objects";
             errors.invalid(&Path::new("metadata.name"), name, why);
@@ -154,25 +160,30 @@ impl Types {
 
     /// Returns the registry for the definitions in the index, and rebuilds it if they have changed.
     pub fn registry(&self) -> Arc<Registry> {
-        let generation = self.definitions.read().generation;
+        self.gates_and_registry().1
+    }
+
+    /// Both are of the same release.
+    pub(crate) fn gates_and_registry(&self) -> (Gates, Arc<Registry>) {
+        let (generation, gates) = (self.definitions.read().generation, self.releases.gates());
         let current = self.current.load();
-        if current.generation == generation {
-            return current.registry.clone();
+        if (current.generation, current.gates.release()) == (generation, gates.release()) {
+            return (gates, current.registry.clone());
         }
         let _turn = self.rebuilding.lock();
         let definitions = self.definitions.read();
-        let generation = definitions.generation;
-        let current = self.current.load();
-        if current.generation == generation {
-            return current.registry.clone();
+        let (generation, served) = (definitions.generation, self.releases.current());
+        let (gates, current) = (served.chosen.gates, self.current.load());
+        if (current.generation, current.gates.release()) == (generation, gates.release()) {
+            return (gates, current.registry.clone());
         }
         // Also a definition that serves no version owns its table, and empties it when it is deleted.
         let names: HashSet<&str> =
             definitions.by_key.keys().filter_map(|key| key.as_str().rsplit('/').next()).collect();
         let is_taken = |table: &str| names.contains(table) && table_of(table) == table;
-        let builtin = self.builtin.only(|resource| !is_taken(&resource.table));
+        let builtin = served.builtin.only(|resource| !is_taken(&resource.table));
         let registry = Arc::new(builtin.and_custom(definitions.by_key.values().flat_map(|entry| &entry.resources)));
-        for resource in self.builtin.resources() {
+        for resource in served.builtin.resources() {
             let has = |registry: &Registry| {
                 let found = registry.find(&resource.group, &resource.version, &resource.plural);
                 found.is_some_and(|found| found.custom().is_none())
@@ -181,8 +192,8 @@ impl Types {
                 tracing::warn!("{resource:?} is not served, because a CustomResourceDefinition has its name");
             }
         }
-        self.current.store(Arc::new(Snapshot { generation, registry: registry.clone() }));
-        registry
+        self.current.store(Arc::new(Snapshot { generation, gates, registry: registry.clone() }));
+        (gates, registry)
     }
 
     /// Returns the registry for everything that this replica has applied.
@@ -203,9 +214,12 @@ impl Types {
         self.definitions.read().by_key.get(&definition_key(resource)).map(read)
     }
 
-    /// Whether a resource still matches its definition.
+    /// Whether a resource still matches its definition, or the release.
     pub fn is_current(&self, resource: &Arc<Resource>) -> bool {
-        resource.custom().is_none() || self.state(resource).is_some()
+        match resource.custom() {
+            Some(_) => self.state(resource).is_some(),
+            None => resource.node().release() == self.releases.current().release(),
+        }
     }
 
     /// Whether another definition has replaced that of a resource. A watch then sends no more events, because it would

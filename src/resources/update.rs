@@ -17,6 +17,7 @@ use super::admission::{self, Operation};
 use super::commit::{Plan, commit};
 use super::create::{self, again, expiry, parse_version};
 use super::options::WriteOptions;
+use super::release;
 use super::subresource::Strategy;
 use super::{Answer, Request, convert, delete, fields, input, target};
 use crate::resources::kinds::devices;
@@ -80,7 +81,14 @@ pub fn decide(
         input::forget_system_fields(&mut object);
         return create::decide(request, view, options, object);
     };
-    let old = convert::from_stored(request, decode_stored(record)?)?;
+    let mut old = convert::from_stored(request, decode_stored(record)?)?;
+    if resource.custom().is_none() && record.modified < release::since(view) {
+        // The fields and defaults of another release would look like changes by the client.
+        if resource.is_stored_version() {
+            rules.default_with(&mut old, request.gates());
+        }
+        resource.canonicalize(&mut old);
+    }
     let old_uid = old.text_at(&["metadata", "uid"]);
     if !uid.is_empty() && uid != old_uid {
         return Err(uid_conflict(request, uid, old_uid).into());

@@ -58,7 +58,7 @@ pub fn answer(
     if !is_allowed {
         return Err(ApiError::method_not_allowed());
     }
-    if !server.context.settings.gates.is_on(Gate::StorageVersionHash) {
+    if !server.context.gates().is_on(Gate::StorageVersionHash) {
         for resource in document.items_mut(&["resources"]) {
             resource.take_at(&["storageVersionHash"]);
         }

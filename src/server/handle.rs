@@ -31,6 +31,7 @@ use kontiki_outgoing::external::Calls;
 use tokio::time::Instant;
 
 use super::outgoing::panicked;
+use super::release::report::Report;
 use super::work;
 use super::{history, members, paths, request_body};
 use crate::proxy::ClientRequest;
@@ -235,6 +236,7 @@ impl Exchange {
         let asked = Attributes::of(&user, &self.info);
         let Context { authorizer, replica, .. } = &*self.server.context;
         let (calls, remembered) = (Calls::default(), &self.server.impersonation);
+        remembered.adopt(self.server.context.gates());
         let impersonated = impersonated(&asked, &mut self.head.headers, authorizer, replica, &calls, remembered);
         if let Some((other, constraint)) = in_time(end, impersonated).await? {
             user = Arc::new(other);
@@ -336,7 +338,7 @@ impl Exchange {
             let found = resources::resolve(&registry, &self.info, &self.head.method);
             found.map(|found| found.map(|resource| (registry, resource)))
         };
-        // Built-in versions stay as they are.
+        // Built-in versions only change with the release, whose switch waits for all replicas.
         if context.types.builtin().version(&self.info.group, &self.info.version).is_some() {
             return find(context.registry()).transpose();
         }
@@ -376,7 +378,7 @@ impl Exchange {
             return Ok(not_found());
         }
         // The gate doesn't concern OpenAPI documents, nor the responses of backends.
-        if !self.server.context.settings.gates.is_on(Gate::APIResponseCompression)
+        if !self.server.context.gates().is_on(Gate::APIResponseCompression)
             && !connects(&self.info)
             && !self.info.path.starts_with("/openapi/")
         {
@@ -396,6 +398,10 @@ impl Exchange {
             return Err(ApiError::unavailable(why));
         }
         let Some((registry, resource)) = self.resolve(deadline).await? else { return Ok(not_found()) };
+        // kubeadm would report a successful upgrade, but it prints warnings.
+        if self.head.headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"kubeadm/")) {
+            self.warnings.extend(Report::of(&self.server.context).waiting());
+        }
         // Metrics have no labels for types that clients invent.
         self.known = true;
         let offer = match self.info.verb {

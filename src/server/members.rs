@@ -31,6 +31,7 @@ use super::health::CLUSTER_HEADER;
 use super::paths::{pretty, with_type};
 use super::settings::{Published, Values};
 use super::witness;
+use crate::resources::release;
 use crate::resources::respond::Body;
 use crate::server::Server;
 use crate::server::config::{is_address, is_name, is_wildcard};
@@ -276,7 +277,10 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     }
     let files = pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
     if head.method == Method::GET {
-        return json(&Offer { cluster, voters: voters(server), settings: published.agreed, files });
+        let mut settings = published.agreed;
+        // Gates and API versions are relative to it.
+        settings.insert(release::FLAG.into(), vec![server.context.gates().release().to_string()]);
+        return json(&Offer { cluster, voters: voters(server), settings, files });
     }
     let request = parse(&body)?;
     check_request(server, &request)?;
@@ -307,7 +311,9 @@ pub(super) fn check_request(server: &Server, request: &Request) -> Result<()> {
     // It would become a learner that never catches up.
     let needed = server.context.replica.store().level();
     if request.level.unwrap_or(level::WITNESSES - 1) < needed {
-        let text = format!("the cluster is at feature level {needed}, which the release of {name} lacks: upgrade it");
+        let text = format!(
+            "the cluster is at feature level {needed}, which the release of {name} lacks: upgrade it, or remove its --max-feature-level"
+        );
         return Err(ApiError::new(409, "Conflict", text));
     }
     Ok(())

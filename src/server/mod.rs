@@ -20,6 +20,7 @@ pub mod monitor;
 pub mod openapi;
 pub mod outgoing;
 pub mod paths;
+pub(crate) mod release;
 pub(crate) mod replacement;
 pub mod request_body;
 pub mod service;

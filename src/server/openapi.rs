@@ -39,7 +39,8 @@ pub async fn answer(
     let hash = query.text("hash").to_owned();
     Ok(compute::for_all(async move {
         let _turn = server.making_openapi.lock().await;
-        let (openapi, registry) = (&server.openapi, server.context.registry());
+        let (openapi, (gates, registry)) = (&server.openapi, server.context.types.gates_and_registry());
+        openapi.adopt(gates);
         match path.as_str() {
             "v2" => Some(match first_of(headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()), SERVED) {
                 Some(JSON) => document(&openapi.v2(&registry, server.aggregator.openapi_parts()), JSON, &headers),

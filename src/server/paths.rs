@@ -19,13 +19,15 @@ use tokio::time::Instant;
 use super::handle::plain;
 use super::history::{self, HISTORY, HISTORY_SECRETS, USAGE};
 use super::members::{self, LEADER, MEMBERS, TOKENS};
+use super::release::{self, RELEASE, WAY_BACK, report};
 use super::settings::{self, Published};
 use super::{discovery, openapi};
 use crate::resources::respond::{Body, accepts_gzip, compressed};
+use crate::resources::settings::Settings;
 use crate::server::Server;
 use crate::server::members::{AUTHORITY, JOIN};
 use crate::server::metrics::state::{State, timing_metrics};
-use crate::server::zpages::{FLAGZ, STATUSZ};
+use crate::server::zpages::{FLAGZ, Pages, STATUSZ};
 
 /// OpenID Connect Discovery 1.0: the issuer of service account tokens and its public keys.
 const ISSUER: &str = "/.well-known/openid-configuration";
@@ -91,9 +93,9 @@ pub async fn answer(
                 false => with_type(METRICS_TYPE, text.into()),
             }));
         }
-        _ if server.pages.is_disabled(path) => return Ok(None),
-        STATUSZ => return server.pages.statusz(query, &head.headers).map(Some),
-        FLAGZ => return server.pages.flagz(query, &head.headers).map(Some),
+        _ if pages(server).is_disabled(path) => return Ok(None),
+        STATUSZ => return pages(server).statusz(query, &head.headers).map(Some),
+        FLAGZ => return pages(server).flagz(query, &head.headers).map(Some),
         SLIS => {
             only_get(head)?;
             let (live, ready) = (obstacle(server, "/livez").await, obstacle(server, "/readyz").await);
@@ -107,6 +109,7 @@ pub async fn answer(
             only_get(head)?;
             return snapshot(server, query).await.map(Some);
         }
+        RELEASE | WAY_BACK => return release::answer(&server.context, head, path, query).await.map(Some),
         _ if path == USAGE || path.starts_with(HISTORY) => return history::answer(server, head, path, query).await,
         _ if path.starts_with("/kontiki/") => return members::answer(server, head, path, query).await,
         _ if path.starts_with("/openapi/") => {
@@ -123,6 +126,10 @@ pub async fn answer(
     };
     only_get(head)?;
     Ok(Some(answer(server)))
+}
+
+fn pages(server: &Server) -> Pages {
+    server.pages.clone().with_gates(server.context.gates())
 }
 
 fn is_below(path: &str, parent: &str) -> bool {
@@ -185,18 +192,19 @@ fn index(server: &Server) -> Response<Body> {
         JOIN,
         LEADER,
         MEMBERS,
+        RELEASE,
         SNAPSHOT,
         STATUS,
         TOKENS,
         USAGE,
     ];
     let others =
-        others.into_iter().filter(|path| !server.pages.is_disabled(path)).chain(checks.iter().map(String::as_str));
+        others.into_iter().filter(|path| !pages(server).is_disabled(path)).chain(checks.iter().map(String::as_str));
     pretty(&documents::root_paths(&server.aggregator.catalog(), others))
 }
 
 fn version(server: &Server) -> Response<Body> {
-    pretty(&documents::version_of(server.context.settings.gates.release()))
+    pretty(&documents::version_of(server.context.gates().release()))
 }
 
 /// The OpenID Connect discovery document.
@@ -224,13 +232,15 @@ fn metrics(server: &Server) -> String {
     let store = server.context.replica.store();
     let (stats, log, view) = (store.stats(), server.context.replica.log_stats(), store.view());
     let mut text = kontiki_base::metrics::render();
-    let state = State { store: &stats, log: &log, view: &view, settings: &server.context.settings };
+    let settings = Settings { gates: server.context.gates(), ..server.context.settings.clone() };
+    let state = State { store: &stats, log: &log, view: &view, settings: &settings };
     // Writing to a string can't fail.
     let _ = state.write(&mut text);
     let _ = timing_metrics(&mut text, &server.context.replica);
     let _ = server.fairness.write_metrics(&mut text);
     let _ = settings::write_metrics(&server.context.replica, &mut text);
-    let _ = settings::write_gates(server.context.settings.gates, &mut text);
+    let _ = report::write_metrics(&server.context, &mut text);
+    let _ = settings::write_gates(server.context.gates(), &mut text);
     text
 }
 
@@ -291,6 +301,7 @@ async fn status(server: &Server) -> Response<Body> {
         "replicas": replicas,
         "stranded": server.context.replica.stranded(),
         "featureLevel": server.context.replica.status().feature_level,
+        "kubernetes": report::Report::of(&server.context),
         "memory": server.context.quota.report(&server.context.replica.store().view()),
         "settings": published.agreed,
         "settingDifferences": differences,

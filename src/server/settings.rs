@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
 use kontiki_api::features::{Gate, Gates, Stage};
-use kontiki_api::release::Release;
 use kontiki_base::metrics::family;
 use kontiki_limits::MemoryLimit;
 use kontiki_raft::{MemberInfo, NodeId, Replica};
@@ -13,10 +12,7 @@ use kontiki_storage::{Condition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
 
 /// An internal record. Snapshots contain it, exports to etcd don't.
-pub(crate) const KEY: &str = "_settings/cluster";
-
-/// The setting that keeps its first value, whatever the members publish.
-pub(crate) const RELEASE: &str = "emulated-version";
+const KEY: &str = "_settings/cluster";
 
 /// Values by the name of their flag.
 pub type Values = BTreeMap<String, Vec<String>>;
@@ -25,7 +21,6 @@ pub type Values = BTreeMap<String, Vec<String>>;
 const FIXED_IN_EARLIER_RELEASES: &[(&str, &[&str])] = &[
     ("default-not-ready-toleration-seconds", &["300"]),
     ("default-unreachable-toleration-seconds", &["300"]),
-    (RELEASE, &["1.36"]),
     ("endpoint-reconciler-type", &["lease"]),
     ("feature-gates", &[]),
     ("runtime-config", &[]),
@@ -37,11 +32,6 @@ pub fn value_of(values: &Values, setting: &str) -> Option<Vec<String>> {
         let (_, fixed) = FIXED_IN_EARLIER_RELEASES.iter().find(|(name, _)| *name == setting && !values.is_empty())?;
         Some(fixed.iter().map(|item| (*item).to_owned()).collect())
     })
-}
-
-/// The release of Kubernetes among published values. Fails if this binary can't serve it.
-pub(crate) fn release_in(values: &Values) -> Result<Option<Release>, String> {
-    value_of(values, RELEASE).map(|value| value.concat().parse()).transpose()
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -89,7 +79,7 @@ impl Published {
         for (setting, value) in values {
             let all_agree =
                 next.members.values().filter_map(|theirs| value_of(theirs, &setting)).all(|other| other == value);
-            let kept = value_of(&self.agreed, &setting).filter(|_| !all_agree || setting == RELEASE);
+            let kept = value_of(&self.agreed, &setting).filter(|_| !all_agree);
             next.agreed.insert(setting, kept.unwrap_or(value));
         }
         next

@@ -2,6 +2,7 @@
 //! objects of the group `config.k8s.io`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use http::Response;
 use http::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -26,17 +27,18 @@ const DEPRECATED: &str = "v1alpha1";
 const OBJECTS: [(Media, &str); 4] =
     [(Media::Json, "v1beta1"), (Media::Json, DEPRECATED), (Media::Yaml, "v1beta1"), (Media::Yaml, DEPRECATED)];
 
+#[derive(Clone)]
 pub struct Pages {
     started: Timestamp,
     /// The values of the flags, without secrets.
-    flags: BTreeMap<String, String>,
+    flags: Arc<BTreeMap<String, String>>,
     gates: Gates,
 }
 
 impl Pages {
     /// The replica starts now.
     pub fn new(flags: BTreeMap<String, String>) -> Pages {
-        Pages { started: Timestamp::now(), flags, gates: Gates::default() }
+        Pages { started: Timestamp::now(), flags: flags.into(), gates: Gates::default() }
     }
 
     pub fn with_gates(self, gates: Gates) -> Pages {

@@ -1,5 +1,5 @@
-//! Makes writes depend on the rules that decided on them: policies, webhook configurations, classes, limits and service
-//! ranges.
+//! Makes writes depend on the rules that decided on them: policies, webhook configurations, classes, limits, service
+//! ranges and the release of Kubernetes.
 //!
 //! A replica that lags decides by old rules, so its transactions must fail if the rules have changed. A rule that is
 //! new has no revision to depend on. Therefore each write to a rule also rewrites one internal record, and all other
@@ -53,6 +53,8 @@ pub(super) fn mark(transaction: &mut Transaction) {
         match (write.key().table(), write) {
             ("limitranges", _) => namespace().map(put),
             ("namespaces", Write::Delete { .. }) => namespace().map(|key| Write::Delete { key }),
+            // The release of Kubernetes.
+            _ if write.key().as_str() == "_release/current" => Some(put(MARK.into())),
             (table, _) => TABLES.contains(&table).then(|| put(MARK.into())),
         }
     };
@@ -83,9 +85,12 @@ mod tests {
             matches!(outcomes[..], [Outcome::Committed { .. }])
         };
         let pod = |view: &View, namespace: &str| unchanged(view, "pods", namespace).collect::<Vec<_>>();
-        for (rule, is_local) in
-            [("limitranges/a/1", true), ("limitranges/a/2", true), ("runtimeclasses.node.k8s.io/1", false)]
-        {
+        for (rule, is_local) in [
+            ("limitranges/a/1", true),
+            ("limitranges/a/2", true),
+            ("runtimeclasses.node.k8s.io/1", false),
+            ("_release/current", false),
+        ] {
             let lagging = store.view();
             assert!(write("pods/a/p", pod(&lagging, "a")), "no rule has changed");
             assert!(write(rule, Vec::new()));

@@ -15,6 +15,9 @@ pub const WITNESSES: u32 = 3;
 pub const ORIGINS: u32 = 3;
 /// A witness gets a tag with each entry that is not encrypted, and replicas demand it back.
 pub const TAGGED_ENTRIES: u32 = 4;
+/// Replicas serve the release of Kubernetes that the cluster has stored.
+#[doc(hidden)]
+pub const RELEASES: u32 = 5;
 
 /// The level in the record with [`KEY`].
 pub(crate) fn of(record: Option<&Record>) -> u32 {

@@ -92,11 +92,12 @@ fn decompress(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The OpenAPI documents of all types. All registries that it gets must have the same built-in resources.
+/// The OpenAPI documents of all types. All registries that it gets must have the built-in resources of its gates.
 #[derive(Debug)]
 pub struct OpenApi {
-    gates: Gates,
-    builtin: OnceLock<BTreeMap<String, Arc<Document>>>,
+    gates: Mutex<Gates>,
+    /// By release.
+    builtin: [OnceLock<BTreeMap<String, Arc<Document>>>; Release::ALL.len()],
     /// The documents of custom resources, by path.
     custom: ByPath<Document>,
     /// The compressed parts of version 2, by path. The path of the built-in types is empty.
@@ -177,17 +178,28 @@ impl OpenApi {
     /// `bytes` limits the cache of each version of OpenAPI.
     pub fn with_caches(gates: Gates, bytes: usize) -> OpenApi {
         OpenApi {
-            gates,
-            builtin: OnceLock::new(),
+            gates: Mutex::new(gates),
+            builtin: Default::default(),
             custom: Cache::new("openapi_v3", bytes),
             parts: Cache::new("openapi_v2", bytes),
             whole: Mutex::default(),
         }
     }
 
+    /// Continues with the gates of another release. No document may be requested meanwhile.
+    #[doc(hidden)]
+    pub fn adopt(&self, gates: Gates) {
+        *self.gates.lock() = gates;
+    }
+
+    fn release(&self) -> Release {
+        self.gates.lock().release()
+    }
+
     fn each_builtin(&self, registry: &Registry, mut take: impl FnMut(String, Value)) {
-        each_document(self.gates.release(), registry, |path, mut document| {
-            if !self.gates.is_on(Gate::OpenAPIEnums) {
+        let gates = *self.gates.lock();
+        each_document(gates.release(), registry, |path, mut document| {
+            if !gates.is_on(Gate::OpenAPIEnums) {
                 remove_enums(&mut document);
             }
             take(path, document);
@@ -246,13 +258,13 @@ impl OpenApi {
         }
         let mut all = self.collected(registry);
         whole.others.iter().for_each(|part| all.merge(unpack(&part.0)));
-        let document = Arc::new(Document::new(&write(all, self.gates.release())));
+        let document = Arc::new(Document::new(&write(all, self.release())));
         *form(whole) = Some(document.clone());
         document
     }
 
     fn collected(&self, registry: &Registry) -> v2::Collector {
-        let builtin = cached(&self.parts, "", "", Vec::len, || {
+        let builtin = cached(&self.parts, "", &self.release().to_string(), Vec::len, || {
             let mut all = v2::Collector::default();
             self.each_builtin(registry, |_, document| all.add(document));
             pack(&all)
@@ -277,7 +289,7 @@ impl OpenApi {
     }
 
     fn builtin(&self, registry: &Registry) -> &BTreeMap<String, Arc<Document>> {
-        self.builtin.get_or_init(|| {
+        self.builtin[self.release().index()].get_or_init(|| {
             let mut documents = BTreeMap::new();
             self.each_builtin(registry, |path, document| {
                 documents.insert(path, Arc::new(Document::new(document.to_string().as_bytes())));

@@ -30,10 +30,11 @@ pub fn node_of(user: &User) -> Option<&str> {
 
 pub struct NodeAuthorizer {
     graph: Arc<Informer<Graph>>,
-    /// The permissions of the cluster role `system:node`, which all nodes have.
-    rules: Vec<Rule>,
-    gates: Gates,
+    policy: Box<dyn Fn() -> Policy + Send + Sync>,
 }
+
+/// The feature gates, and the permissions of the cluster role `system:node`, which all nodes have.
+type Policy = (Gates, Arc<[Rule]>);
 
 /// A request of a node for a resource.
 struct Request<'a> {
@@ -68,7 +69,23 @@ impl NodeAuthorizer {
         rules: Vec<Rule>,
         gates: Gates,
     ) -> Arc<NodeAuthorizer> {
-        Arc::new(NodeAuthorizer { graph: Informer::start(store, stopping), rules, gates })
+        let rules: Arc<[Rule]> = rules.into();
+        NodeAuthorizer::follow_policy(store, stopping, move || (gates, rules.clone()))
+    }
+
+    /// Like [`NodeAuthorizer::follow_with`], for gates and rules that change with the release.
+    #[doc(hidden)]
+    pub fn follow_policy(
+        store: &Store,
+        stopping: &CancellationToken,
+        policy: impl Fn() -> Policy + Send + Sync + 'static,
+    ) -> Arc<NodeAuthorizer> {
+        Arc::new(NodeAuthorizer { graph: Informer::start(store, stopping), policy: Box::new(policy) })
+    }
+
+    fn is_on(&self, gate: Gate) -> bool {
+        let (gates, _) = (self.policy)();
+        gates.is_on(gate)
     }
 
     /// Applies all events that the store has published before the call.
@@ -97,7 +114,7 @@ impl NodeAuthorizer {
                 ("coordination.k8s.io", "leases") => request.lease(),
                 ("storage.k8s.io", "csinodes") => request.csi_node(),
                 ("resource.k8s.io", "resourceslices") => self.slice(&request),
-                ("certificates.k8s.io", "podcertificaterequests") if self.gates.is_on(Gate::PodCertificateRequest) => {
+                ("certificates.k8s.io", "podcertificaterequests") if self.is_on(Gate::PodCertificateRequest) => {
                     self.certificate_request(&request)
                 }
                 _ => self.like_all_nodes(attributes),
@@ -108,7 +125,8 @@ impl NodeAuthorizer {
     }
 
     fn like_all_nodes(&self, attributes: &Attributes<'_>) -> Verdict {
-        if self.rules.iter().any(|rule| rule.allows(attributes)) { Ok(()) } else { refuse("") }
+        let (_, rules) = (self.policy)();
+        if rules.iter().any(|rule| rule.allows(attributes)) { Ok(()) } else { refuse("") }
     }
 
     /// Whether a pod of the node refers to the object.
@@ -162,7 +180,7 @@ impl NodeAuthorizer {
     fn use_account(&self, request: &Request<'_>) -> Verdict {
         if request.verb == "get" && request.subresource.is_empty() {
             let readers = [Gate::KubeletServiceAccountTokenForCredentialProviders, Gate::PodCertificateRequest];
-            if !readers.iter().any(|gate| self.gates.is_on(*gate)) {
+            if !readers.iter().any(|gate| self.is_on(*gate)) {
                 return refuse("not allowed to get service accounts");
             }
             return self.read_object(request);

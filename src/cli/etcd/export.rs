@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::import::is_server_lease;
 use crate::resources::registry::DEFINITIONS;
-use crate::server::settings::{self, Published};
+use crate::resources::release;
 
 /// An object for etcd.
 #[derive(Debug)]
@@ -28,10 +28,8 @@ pub struct Exported {
 
 /// The release of the cluster. Its kube-apiserver must be able to read the versions that are written.
 fn release(records: &[Record]) -> anyhow::Result<Release> {
-    let record = records.iter().find(|record| record.key.as_str() == settings::KEY);
-    let published: Option<Published> = record.map(|record| serde_json::from_slice(&record.value)).transpose()?;
-    let release = settings::release_in(&published.unwrap_or_default().agreed).map_err(anyhow::Error::msg)?;
-    Ok(release.unwrap_or(Release::DEFAULT))
+    let record = records.iter().find(|record| record.key.as_str() == release::CURRENT);
+    record.map_or(Ok(Release::DEFAULT), release::read).map_err(anyhow::Error::msg)
 }
 
 /// Internal records have no counterpart: kube-apiserver derives allocated addresses and ports from the services.

@@ -112,7 +112,7 @@ fn wanted(server: &Server) -> Vec<Value> {
     let now = time::now();
     let mut wanted: Vec<Value> =
         ["kube-system", "kube-public", "kube-node-lease", "default"].into_iter().map(namespace).collect();
-    wanted.extend(gated::read(server.context.settings.gates));
+    wanted.extend(gated::read(server.context.gates()));
     // The API in which these objects are needs none of them.
     let groups = server.context.types.builtin().groups().iter().filter(|group| group.name != "apiregistration.k8s.io");
     wanted.extend(groups.flat_map(|group| {

@@ -54,7 +54,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     keep_running(server, flow_schemas::keep);
     keep_running(server, api_services::keep);
     keep_running(server, aggregator::follow);
-    if server.context.settings.gates.is_on(Gate::CoordinatedLeaderElection) {
+    if server.context.gates().is_on(Gate::CoordinatedLeaderElection) {
         keep_running(server, elections::keep);
     }
     keep_running(server, controller_manager::warn_if_absent);

@@ -40,13 +40,15 @@ fn port_key(port: u16) -> Key {
 struct Taken<'v> {
     view: &'v View,
     settings: &'v Settings,
+    gates: Gates,
     pools: Vec<IpNet>,
     dry_run: bool,
 }
 
 impl<'v> Taken<'v> {
-    fn new(view: &'v View, settings: &'v Settings, dry_run: bool) -> Result<Taken<'v>> {
-        Ok(Taken { view, settings, pools: pools(view, settings)?, dry_run })
+    fn new(view: &'v View, request: &'v Request, dry_run: bool) -> Result<Taken<'v>> {
+        let (settings, gates) = (&request.context.settings, request.gates());
+        Ok(Taken { view, settings, gates, pools: pools(view, settings)?, dry_run })
     }
 }
 
@@ -82,7 +84,7 @@ impl Claims for Taken<'_> {
     }
 
     fn gates(&self) -> Gates {
-        self.settings.gates
+        self.gates
     }
 }
 
@@ -166,7 +168,7 @@ pub fn create(request: &Request, view: &View, service: &mut Value, dry_run: bool
     if !is_service(request) {
         return Ok(Effects::default());
     }
-    let claims = Taken::new(view, &request.context.settings, dry_run)?;
+    let claims = Taken::new(view, request, dry_run)?;
     let chosen = Chosen::by(service);
     let plan = service_alloc::create(service, &claims, &mut request.seed.random(Purpose::ServiceAddresses))?;
     Ok(Effects { plan, counted: (!dry_run).then_some((chosen, claims.pools)), endpoints: None })
@@ -176,7 +178,7 @@ pub fn update(request: &Request, view: &View, service: &mut Value, old: &Value, 
     if !is_service(request) {
         return Ok(Effects::default());
     }
-    let claims = Taken::new(view, &request.context.settings, dry_run)?;
+    let claims = Taken::new(view, request, dry_run)?;
     let chosen = Chosen::by(service);
     let plan = service_alloc::update(service, old, &claims, &mut request.seed.random(Purpose::ServiceAddresses))?;
     Ok(Effects { plan, counted: (!dry_run).then_some((chosen, claims.pools)), endpoints: None })

@@ -75,6 +75,18 @@ impl Representation {
         self.resource.node().release()
     }
 
+    /// Whether the cluster has switched to another release, whose schema may have other fields.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.resource.custom().is_none() && !self.context.types.is_current(&self.resource)
+    }
+
+    /// The same in the current release, unless that lacks the resource.
+    pub(super) fn renewed(&self) -> Option<Representation> {
+        let Resource { group, version, plural, .. } = &*self.resource;
+        let resource = self.context.types.builtin().find(group, version, plural)?.clone();
+        Some(Representation { resource, context: self.context.clone(), table: self.table.clone(), ..*self })
+    }
+
     pub fn new(request: &Request) -> Result<Representation> {
         let include = match (request.accept.shape, request.query.text("includeObject")) {
             (Shape::Table, "None") => Include::None,

@@ -122,7 +122,7 @@ impl Frames {
         let mut next = Some(next);
         while let Some(notice) = next {
             self.append(notice);
-            let is_full = !self.chunks.is_empty() || self.chunk.len() >= CHUNK;
+            let is_full = self.is_over || !self.chunks.is_empty() || self.chunk.len() >= CHUNK;
             next = if is_full { None } else { self.more(compute::LARGE) };
         }
         self.end_chunk();
@@ -183,6 +183,15 @@ impl Frames {
     }
 
     fn append(&mut self, notice: Notice) {
+        if self.representation.is_outdated() {
+            match self.representation.renewed() {
+                Some(renewed) => (self.representation, self.listed) = (Arc::new(renewed), None),
+                None => self.is_over = true,
+            }
+        }
+        if self.is_over {
+            return;
+        }
         let before = self.length();
         self.chunk.reserve(Some(size(&notice)).filter(|size| *size < SHARED_FROM).unwrap_or(0) + FRAMING_BYTES);
         self.encode(notice);

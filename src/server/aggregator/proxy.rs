@@ -74,7 +74,7 @@ impl Aggregator {
         let remote = service.remote.as_ref().filter(|remote| remote.is_available).ok_or_else(unavailable)?;
         let endpoint = endpoint(&self.context.replica.store().view(), remote).map_err(|_| unavailable())?;
         let mut headers = identify(user)?;
-        if !self.context.settings.gates.is_on(Gate::RemoteRequestHeaderUID) {
+        if !self.context.gates().is_on(Gate::RemoteRequestHeaderUID) {
             headers.remove(REMOTE_UID);
         }
         let server = ApiServer { client: self.client(remote, &mut headers)?, host: remote.host(), endpoint };

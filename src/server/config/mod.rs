@@ -171,6 +171,16 @@ impl Config {
         Duration::from_nanos(nanos.unwrap_or_default())
     }
 
+    /// `--max-feature-level`
+    pub(crate) fn max_feature_level(&self) -> Option<u32> {
+        self.flags.get("max-feature-level")?.parse().ok()
+    }
+
+    /// The feature level that the replica announces.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.max_feature_level().unwrap_or(u32::MAX).min(kontiki_raft::LEVEL)
+    }
+
     /// `--replace-member-after`
     pub(crate) fn replace_member_after(&self) -> Option<Duration> {
         let nanos = kontiki_api::time::parse_duration(self.flags.get("replace-member-after")?).ok()?;

@@ -1,0 +1,171 @@
+//! `kontiki upgrade`: moves a running cluster to the next release of Kubernetes, or back.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use clap::{ArgGroup, Args};
+use http::{Method, StatusCode};
+use kontiki_api::release::minor_of;
+use kontiki_outgoing::credentials::client::Failed;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
+
+use super::Output;
+use super::kubeconfig::{KubeconfigFlag, ask};
+use super::terminal::inline;
+use crate::server::release::report::Report;
+use crate::server::release::{RELEASE, Verdict, WAY_BACK};
+
+/// The check reads all objects.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Args)]
+#[command(
+    group(ArgGroup::new("action").required(true).args(["release", "rollback", "finalize"])),
+    after_help = "Examples:\n  \
+    # List what would break\n  \
+    kontiki upgrade 1.35 --dry-run\n  \
+    kontiki upgrade 1.35\n\n  \
+    # Go back, or give up the way back\n  \
+    kontiki upgrade --rollback\n  \
+    kontiki upgrade --finalize"
+)]
+pub struct UpgradeFlags {
+    /// The next release of Kubernetes, such as 1.35
+    #[arg(value_parser = release)]
+    release: Option<String>,
+    /// Go back to the release before the last upgrade
+    #[arg(long)]
+    rollback: bool,
+    /// Give up the way back
+    #[arg(long, conflicts_with_all = ["dry_run", "force"])]
+    finalize: bool,
+    /// Only list what would break. The exit status is 1 if the switch would be refused
+    #[arg(long)]
+    dry_run: bool,
+    /// Switch although something would break
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlag,
+    /// Output format
+    #[arg(short, long, value_enum)]
+    output: Option<Output>,
+}
+
+/// The cluster may know releases that this binary doesn't.
+fn release(text: &str) -> Result<String, &'static str> {
+    minor_of(text).map(|minor| format!("1.{minor}")).ok_or("expected a release of Kubernetes, such as 1.35")
+}
+
+pub fn run(flags: UpgradeFlags) -> anyhow::Result<()> {
+    let access = flags.kubeconfig.read()?;
+    super::block_on(async {
+        let before: Report = request(&access, Method::GET, RELEASE).await?;
+        if flags.finalize {
+            return finalize(&access, &before, &flags).await;
+        }
+        let Some(to) = flags.release.clone().or(before.previous) else {
+            bail!(
+                "the cluster serves Kubernetes {}, and has no way back: it only exists after an upgrade, until that is \
+                 finalized or rolled back",
+                before.release
+            );
+        };
+        switch(&access, &to, &flags).await
+    })
+}
+
+async fn finalize(access: &Kubeconfig, before: &Report, flags: &UpgradeFlags) -> anyhow::Result<()> {
+    let after: Report = request(access, Method::DELETE, WAY_BACK).await?;
+    match (flags.output, &before.previous) {
+        (Some(Output::Json), _) => println!("{}", serde_json::to_string_pretty(&after)?),
+        (None, Some(previous)) => {
+            println!("Kubernetes {} is final: there is no way back to {previous}.", after.release)
+        }
+        (None, None) => println!("Kubernetes {} is already final.", after.release),
+    }
+    Ok(())
+}
+
+async fn switch(access: &Kubeconfig, to: &str, flags: &UpgradeFlags) -> anyhow::Result<()> {
+    let path = format!("{RELEASE}?to={to}&dryRun={}&force={}", flags.dry_run, flags.force);
+    let verdict: Verdict = request(access, Method::POST, &path).await.map_err(|error| {
+        let is_refused = error.downcast_ref::<Failed>().is_some_and(|failed| failed.code.is_client_error());
+        match flags.dry_run || is_refused {
+            true => error,
+            false => error.context("the switch may or may not have been made, which `kontiki status` shows"),
+        }
+    })?;
+    let say = |text: String| {
+        if flags.output.is_none() {
+            println!("{text}");
+        }
+    };
+    if flags.output.is_some() {
+        println!("{}", serde_json::to_string_pretty(&verdict)?);
+    }
+    let Verdict { from, obstacles, risks, warnings, silent, revision, .. } = &verdict;
+    for (heading, findings) in [("Obstacles", obstacles), ("What would break", risks), ("Warnings", warnings)] {
+        if !findings.is_empty() {
+            say(findings
+                .iter()
+                .fold(format!("{heading}:"), |text, finding| format!("{text}\n  - {}", inline(finding))));
+        }
+    }
+    ensure!(obstacles.is_empty(), "the cluster stays at Kubernetes {from}, because it can't move to {to}");
+    ensure!(
+        risks.is_empty() || flags.force,
+        "the cluster stays at Kubernetes {from}; --force accepts what would break"
+    );
+    match revision {
+        Some(revision) => say(format!("Switched from Kubernetes {from} to {to} at revision {revision}.")),
+        None if from == to => say(format!("The cluster already serves Kubernetes {to}.")),
+        None => say(format!("The cluster can move from Kubernetes {from} to {to}. Nothing was changed.")),
+    }
+    if flags.dry_run {
+        return Ok(());
+    }
+    let report = confirmation(access, to, silent).await;
+    let report = report.with_context(|| format!("the cluster has switched to {to}, but that is not confirmed"))?;
+    for member in &report.members {
+        say(match member.serves.as_deref() == Some(to) {
+            true => format!("{} serves {to}.", member.name),
+            false => format!("{} doesn't answer. It switches when it has caught up.", member.name),
+        });
+    }
+    if let Some(previous) = report.previous {
+        say(format!("`kontiki upgrade --rollback` returns to {previous}, until you run `kontiki upgrade --finalize`."));
+    }
+    Ok(())
+}
+
+/// Waits until all members serve the release, except for those that were `silent` before.
+async fn confirmation(access: &Kubeconfig, to: &str, silent: &[String]) -> anyhow::Result<Report> {
+    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
+    loop {
+        let report: Report = request(access, Method::GET, RELEASE).await?;
+        ensure!(report.release == to, "it has switched again, to {}", report.release);
+        let behind = report.members.iter().filter(|member| member.serves.as_deref() != Some(to));
+        let behind: Vec<&str> = behind.filter(|one| !silent.contains(&one.name)).map(|one| one.name.as_str()).collect();
+        if behind.is_empty() {
+            return Ok(report);
+        }
+        ensure!(Instant::now() < deadline, "see the log of {}", behind.join(", "));
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn request<T: DeserializeOwned>(access: &Kubeconfig, method: Method, path: &str) -> anyhow::Result<T> {
+    match ask(access, method, path, Bytes::new(), REQUEST_TIMEOUT).await {
+        Ok(answer) => Ok(serde_json::from_value(answer)?),
+        Err(error) if error.downcast_ref::<Failed>().is_some_and(|failed| failed.code == StatusCode::NOT_FOUND) => {
+            bail!("{} can't change its release: upgrade Kontiki on all members first", access.server)
+        }
+        Err(error) => Err(error),
+    }
+}

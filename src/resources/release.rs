@@ -1,0 +1,216 @@
+//! The release of Kubernetes that requests are served with. It is a record, so all replicas switch at one revision, and a
+//! snapshot contains it. `server::release` changes it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use kontiki_api::discovery::{Registry, RuntimeConfig, all_versions};
+use kontiki_api::features::{self, Gate, Gates};
+use kontiki_api::release::Release;
+use kontiki_base::config::ConfigError;
+use kontiki_storage::{Record, Revision, Store, View};
+
+use super::api_use::Uses;
+use super::settings::Settings;
+
+/// Has a release such as `1.35`. Clusters that have never left [`Release::DEFAULT`] may lack it.
+pub(crate) const CURRENT: &str = "_release/current";
+/// Has the release before the last upgrade, as long as the cluster may return to it.
+pub(crate) const PREVIOUS: &str = "_release/previous";
+/// The name of the flag.
+pub(crate) const FLAG: &str = "emulated-version";
+
+/// Fails if this binary doesn't have the release.
+pub(crate) fn read(record: &Record) -> Result<Release, String> {
+    String::from_utf8_lossy(&record.value).parse()
+}
+
+/// `None` for a cluster that is being founded.
+pub(crate) fn stored(view: &View) -> Result<Option<Release>, String> {
+    match view.get(CURRENT) {
+        Some(record) => read(record).map(Some),
+        None => Ok(view.prefix("namespaces/").next().map(|_| Release::DEFAULT)),
+    }
+}
+
+pub(crate) fn previous(view: &View) -> Option<Release> {
+    read(view.get(PREVIOUS)?).ok()
+}
+
+/// The revision from which the current release has been served.
+pub(crate) fn since(view: &View) -> Revision {
+    view.get(CURRENT).map_or(0, |record| record.modified)
+}
+
+/// The flags whose meaning depends on the release.
+#[derive(Clone, Default)]
+pub(crate) struct Choices {
+    gates: String,
+    apis: String,
+    /// The release that the flag or the image of this replica names.
+    pub(crate) asked: Option<Release>,
+}
+
+impl Choices {
+    pub(crate) fn of(flags: &BTreeMap<String, String>) -> Choices {
+        let value = |name: &str| flags.get(name).cloned().unwrap_or_default();
+        Choices { gates: value("feature-gates"), apis: value("runtime-config"), asked: value(FLAG).parse().ok() }
+    }
+
+    /// Fails if an item is not valid in the release.
+    pub(crate) fn strictly(&self, release: Release) -> Result<Chosen, ConfigError> {
+        let error = |flag, problem| ConfigError {
+            flag,
+            problem,
+            fix: format!("use values of Kubernetes {release}, or name the release of these values with --{FLAG}"),
+        };
+        let features::flag::Parsed { gates, warnings } = features::flag::parse_for(release, self.gates.split(','))
+            .map_err(|refusal| error("--feature-gates", refusal.problem))?;
+        let runtime_config = match self.apis.is_empty() {
+            // Saves reading the schema of a release that is not served.
+            true => RuntimeConfig::default(),
+            false => {
+                RuntimeConfig::parse_for(release, self.apis.split(','))
+                    .map_err(|problem| error("--runtime-config", problem))?
+                    .0
+            }
+        };
+        let warnings = warnings.iter().map(|warning| format!("--feature-gates: {warning}")).collect();
+        Ok(Chosen { gates, runtime_config, warnings })
+    }
+
+    /// During a rolling upgrade, a replica has the flags of the release that it asks for, and serves another one. It then
+    /// leaves out the gates and API versions that only the first has.
+    pub(crate) fn under(&self, release: Release) -> Result<Chosen, ConfigError> {
+        let Some(asked) = self.asked.filter(|asked| *asked != release) else { return self.strictly(release) };
+        let has_gate = |release, item: &str| {
+            let name = item.trim().trim_start_matches("kube:").split('=').next().unwrap_or_default();
+            Gate::named_in(release, name.trim()).is_some()
+        };
+        let has_api = |release, item: &str| RuntimeConfig::parse_for(release, [item]).is_ok();
+        let mut warnings = Vec::new();
+        let mut known = |flag: &str, items: &str, has: &dyn Fn(Release, &str) -> bool| {
+            let items = items.split(',').filter(|item| !item.is_empty());
+            let (left, kept): (Vec<_>, Vec<_>) = items.partition(|item| has(asked, item) && !has(release, item));
+            warnings.extend(left.iter().map(|item| format!("{flag}: {item} has no effect in Kubernetes {release}")));
+            kept.join(",")
+        };
+        let gates = known("--feature-gates", &self.gates, &has_gate);
+        let apis = known("--runtime-config", &self.apis, &has_api);
+        let mut chosen = Choices { gates, apis, asked: None }.strictly(release)?;
+        chosen.warnings.extend(warnings);
+        Ok(chosen)
+    }
+}
+
+/// The meaning of the [`Choices`] in one release.
+pub(crate) struct Chosen {
+    pub(crate) gates: Gates,
+    pub(crate) runtime_config: RuntimeConfig,
+    /// Items without an effect.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// What this replica serves in one release.
+pub(crate) struct Served {
+    pub(crate) chosen: Chosen,
+    pub(crate) builtin: Arc<Registry>,
+}
+
+impl Served {
+    fn new(mut chosen: Chosen) -> Served {
+        let Chosen { gates, runtime_config, warnings } = &mut chosen;
+        for resource in all_versions(gates.release()).resources().filter(|resource| runtime_config.is_on(resource)) {
+            if let Some(gate) = resource.gate().filter(|gate| !gates.is_on(*gate)) {
+                warnings.push(format!("{resource:?} is not served, because the feature gate {gate} is off"));
+            }
+        }
+        Served { builtin: Arc::new(runtime_config.registry(*gates)), chosen }
+    }
+
+    pub(crate) fn release(&self) -> Release {
+        self.chosen.gates.release()
+    }
+}
+
+/// Follows the release in the state of this replica.
+pub(crate) struct Releases {
+    store: Store,
+    pub(crate) choices: Choices,
+    /// By the settings of the start. It is also served until the cluster has a release.
+    first: Served,
+    others: [OnceLock<Result<Served, ConfigError>>; Release::ALL.len()],
+    /// A revision, and in the last two bytes the minors of the previous and the current release at that revision.
+    looked_up: AtomicU64,
+    pub(crate) uses: Uses,
+}
+
+impl Releases {
+    pub(crate) fn new(store: Store, settings: &Settings, choices: Choices) -> Releases {
+        let (gates, runtime_config) = (settings.gates, settings.runtime_config.clone());
+        let first = Served::new(Chosen { gates, runtime_config, warnings: Vec::new() });
+        first.chosen.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        Releases {
+            store,
+            choices,
+            first,
+            others: Default::default(),
+            looked_up: u64::MAX.into(),
+            uses: Uses::default(),
+        }
+    }
+
+    /// The previous and the current release. Each request and each event asks, so they are read once for a revision.
+    fn look_up(&self) -> [Option<Release>; 2] {
+        let mut known = self.looked_up.load(Relaxed);
+        if known & !0xffff != self.store.applied_revision() << 16 {
+            let view = self.store.view();
+            let minor = |release: Option<Release>| u64::from(release.map_or(0, Release::minor));
+            known = view.revision() << 16 | minor(previous(&view)) << 8 | minor(stored(&view).ok().flatten());
+            self.looked_up.store(known, Relaxed);
+        }
+        [known >> 8, known].map(|minor| Release::with_minor((minor & 0xff) as u32))
+    }
+
+    /// Fails if the flags are not valid in the release.
+    pub(crate) fn served(&self, release: Release) -> Result<&Served, &ConfigError> {
+        if release == self.first.release() {
+            return Ok(&self.first);
+        }
+        self.others[release.index()].get_or_init(|| self.choices.under(release).map(Served::new)).as_ref()
+    }
+
+    /// A replica that can't serve the release of its cluster stops within a second (`replica::release`).
+    pub(crate) fn current(&self) -> &Served {
+        let [_, current] = self.look_up();
+        current.and_then(|release| self.served(release).ok()).unwrap_or(&self.first)
+    }
+
+    pub(crate) fn previous(&self) -> Option<&Served> {
+        let [previous, _] = self.look_up();
+        self.served(previous?).ok()
+    }
+
+    pub(crate) fn gates(&self) -> Gates {
+        self.current().chosen.gates
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_of_the_asked_release_wait_for_it() {
+        let gates = "ConstrainedImpersonation=true,WatchList=false".to_owned();
+        let choices = Choices { gates, apis: String::new(), asked: Some(Release::V1_35) };
+        assert!(choices.strictly(Release::V1_34).is_err());
+        let before = choices.under(Release::V1_34).unwrap();
+        assert!(!before.gates.is_on(Gate::ConstrainedImpersonation) && !before.gates.is_on(Gate::WatchList));
+        assert!(before.warnings.iter().any(|warning| warning.contains("ConstrainedImpersonation=true has no effect")));
+        assert!(choices.under(Release::V1_35).unwrap().gates.is_on(Gate::ConstrainedImpersonation));
+        assert!(Choices { asked: None, ..choices.clone() }.under(Release::V1_34).is_err());
+        assert!(Choices { gates: "Misspelt=true".into(), ..choices }.under(Release::V1_34).is_err());
+    }
+}

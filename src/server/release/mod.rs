@@ -1,0 +1,171 @@
+//! Switches the cluster to another release of Kubernetes, for `kontiki upgrade` and for a replica whose flag or image has
+//! changed. `docs/releases.md` describes it for operators.
+
+mod preflight;
+pub(crate) mod report;
+pub(crate) mod statement;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use http::request::Parts;
+use http::{Method, Response};
+use kontiki_api::error::{ApiError, Result};
+use kontiki_api::release::Release;
+use kontiki_api::time::unix_now;
+use kontiki_base::request::Query;
+use kontiki_storage::{Condition, Outcome, Revision, Transaction, View, Write};
+use kontiki_store::{fresh_view, internal};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::paths::pretty;
+use crate::resources::Context;
+use crate::resources::api_use::Uses;
+use crate::resources::release::{CURRENT, PREVIOUS, stored};
+use crate::resources::respond::Body;
+pub(crate) use preflight::wrong_step;
+use report::Report;
+use statement::Statement;
+
+/// GET returns a [`Report`]. POST switches to the release `to`, also with `dryRun` and `force`, and returns a [`Verdict`].
+pub(crate) const RELEASE: &str = "/kontiki/release";
+/// DELETE finalizes the last upgrade, and returns a [`Report`].
+pub(crate) const WAY_BACK: &str = "/kontiki/release/previous";
+
+/// For a read barrier or a write, which may have to wait for an election.
+pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The result of an attempt to switch.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Verdict {
+    pub(crate) from: String,
+    pub(crate) to: String,
+    /// These prevent the switch.
+    pub(crate) obstacles: Vec<String>,
+    /// What would break. The operator may accept it.
+    pub(crate) risks: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+    /// The members that don't answer.
+    pub(crate) silent: Vec<String>,
+    /// The revision of the switch, if it was made.
+    pub(crate) revision: Option<Revision>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Options {
+    pub(crate) dry_run: bool,
+    pub(crate) force: bool,
+}
+
+pub(super) async fn answer(context: &Context, head: &Parts, path: &str, query: &Query) -> Result<Response<Body>> {
+    let answer = match (path, &head.method) {
+        (RELEASE, &Method::POST) => {
+            let to = query.text("to").parse().map_err(ApiError::bad_request)?;
+            let options = Options { dry_run: query.flag("dryRun"), force: query.flag("force") };
+            serde_json::to_value(switch(context, to, options).await?)
+        }
+        (RELEASE, &Method::GET) | (WAY_BACK, &Method::DELETE) => {
+            if path == WAY_BACK {
+                finalize(context).await?;
+            }
+            fresh_view(&context.replica, Instant::now() + STORE_TIMEOUT).await?;
+            serde_json::to_value(Report::of(context))
+        }
+        _ => return Err(ApiError::method_not_allowed()),
+    };
+    Ok(pretty(&answer.map_err(ApiError::internal)?))
+}
+
+/// Checks the switch, and makes it if nothing speaks against it.
+pub(crate) async fn switch(context: &Context, to: Release, options: Options) -> Result<Verdict> {
+    loop {
+        let view = fresh_view(&context.replica, Instant::now() + STORE_TIMEOUT).await?;
+        let from = stored(&view).map_err(ApiError::internal)?;
+        let from = from.ok_or_else(|| ApiError::unavailable("the cluster is being founded"))?;
+        let mut verdict = check(context, &view, from, to).await?;
+        if from == to || options.dry_run || !verdict.obstacles.is_empty() || !verdict.risks.is_empty() && !options.force
+        {
+            return Ok(verdict);
+        }
+        let way_back = if to > from { put(PREVIOUS, from.to_string()) } else { Write::Delete { key: PREVIOUS.into() } };
+        let transaction = Transaction {
+            conditions: vec![unchanged(&view, CURRENT), unchanged(&view, PREVIOUS)],
+            writes: vec![way_back, put(CURRENT, to.to_string())],
+        };
+        // After a conflict, somebody else has switched or finalized.
+        if let Outcome::Committed { revision } =
+            context.proposer.propose(transaction, Instant::now() + STORE_TIMEOUT).await?
+        {
+            tracing::warn!(revision, "switched the cluster from Kubernetes {from} to {to}");
+            verdict.risks.iter().for_each(|risk| tracing::warn!("the switch was forced, although {risk}"));
+            verdict.revision = Some(revision);
+            return Ok(verdict);
+        }
+    }
+}
+
+async fn check(context: &Context, view: &View, from: Release, to: Release) -> Result<Verdict> {
+    let mut verdict = Verdict { from: from.to_string(), to: to.to_string(), ..Verdict::default() };
+    if let Some(wrong) = wrong_step(view, from, to) {
+        return Ok(Verdict { obstacles: vec![wrong], ..verdict });
+    }
+    let mut levels = BTreeMap::new();
+    for status in context.replica.cluster_status().await {
+        match status {
+            Ok(status) => drop(levels.insert(status.name, status.level)),
+            Err(missing) => verdict.silent.push(missing.name),
+        }
+    }
+    if from == to {
+        return Ok(verdict);
+    }
+    let (statements, releases) = (Statement::all(&context.replica, view), context.types.releases());
+    verdict.obstacles = preflight::members(context.replica.store().level(), &levels, &statements, to);
+    verdict.risks =
+        verdict.silent.iter().map(|name| format!("{name} doesn't answer, so it would follow later")).collect();
+    let (now, then) = match (releases.served(from), releases.served(to)) {
+        (Ok(now), Ok(then)) => (now, then),
+        // The statement of this replica says the same, unless it is about to be written.
+        (Err(error), _) | (_, Err(error)) => {
+            verdict.obstacles.extend(verdict.obstacles.is_empty().then(|| error.to_string()));
+            return Ok(verdict);
+        }
+    };
+    let uses = Uses::default();
+    uses.extend(releases.uses.recent(unix_now()));
+    statements.into_values().flatten().for_each(|statement| uses.extend(statement.uses));
+    verdict.risks.extend(preflight::used_apis(&now.builtin, &then.builtin, to, &uses.recent(unix_now())));
+    let (view, registries) = (view.clone(), [now, then].map(|served| served.builtin.clone()));
+    let scan = move || [preflight::lost_data(&view, &registries[0], &registries[1], to), preflight::skew(&view, to)];
+    verdict.risks.extend(tokio::task::spawn_blocking(scan).await.map_err(ApiError::internal)?.concat());
+    verdict.warnings.extend(to.is_preview().then(|| preview_warning(to)));
+    verdict.warnings.extend(then.chosen.warnings.iter().cloned());
+    Ok(verdict)
+}
+
+pub(crate) fn preview_warning(release: Release) -> String {
+    format!("Kubernetes {release} is a preview: Kontiki has not been compared with a server of it")
+}
+
+async fn finalize(context: &Context) -> Result<()> {
+    let deadline = Instant::now() + STORE_TIMEOUT;
+    let view = fresh_view(&context.replica, deadline).await?;
+    let Some(record) = view.get(PREVIOUS) else { return Ok(()) };
+    match context.proposer.propose(internal::delete(record), deadline).await? {
+        Outcome::Committed { .. } => {
+            tracing::warn!("finalized the upgrade to Kubernetes {}", context.gates().release());
+            Ok(())
+        }
+        _ => Err(ApiError::new(409, "Conflict", "the release has just changed: see `kontiki status`")),
+    }
+}
+
+pub(crate) fn put(key: &str, value: impl Into<bytes::Bytes>) -> Write {
+    Write::Put { key: key.into(), value: value.into(), revision_at: None, expires_at: None }
+}
+
+pub(crate) fn unchanged(view: &View, key: &str) -> Condition {
+    view.get(key).map_or_else(|| Condition::Absent(key.into()), |record| Condition::At(key.into(), record.modified))
+}

@@ -1,0 +1,92 @@
+//! The state of the release for operators: in the status, in metrics, and in warnings to kubeadm.
+
+use std::fmt::{self, Write as _};
+
+use kontiki_api::time::unix_now;
+use kontiki_base::metrics::family;
+use serde::{Deserialize, Serialize};
+
+use super::statement::Statement;
+use crate::resources::Context;
+use crate::resources::release::{previous, since};
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Report {
+    pub(crate) release: String,
+    /// The release to which the cluster can go back.
+    pub(crate) previous: Option<String>,
+    pub(crate) members: Vec<Member>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Member {
+    pub(crate) name: String,
+    /// The last release that it has confirmed.
+    pub(crate) serves: Option<String>,
+    /// The release of its flag or its image.
+    pub(crate) asks_for: Option<String>,
+    /// What keeps the cluster from moving there.
+    pub(crate) waits_for: Vec<String>,
+    pub(crate) max_feature_level: Option<u32>,
+}
+
+impl Report {
+    /// By the state of this replica.
+    pub(crate) fn of(context: &Context) -> Report {
+        let view = context.replica.store().view();
+        let member = |(name, statement): (String, Option<Statement>)| {
+            let Statement { serves, asks, wish, waits_for, max_feature_level, .. } = statement.unwrap_or_default();
+            let [serves, asks_for] = [serves, asks].map(|minor| minor.map(|minor| format!("1.{minor}")));
+            let waits_for = if wish == Some(since(&view)) { waits_for } else { Vec::new() };
+            Member { name, serves, asks_for, waits_for, max_feature_level }
+        };
+        Report {
+            release: context.gates().release().to_string(),
+            previous: previous(&view).map(|release| release.to_string()),
+            members: Statement::all(&context.replica, &view).into_iter().map(member).collect(),
+        }
+    }
+
+    /// A sentence for each member that waits for another release.
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = String> {
+        self.members.iter().filter(|member| !member.waits_for.is_empty()).map(|member| {
+            let (name, asked, why) = (&member.name, member.asks_for.as_deref().unwrap_or_default(), &member.waits_for);
+            format!("{name} asks for Kubernetes {asked}, but the cluster stays at {}: {}", self.release, why.join("; "))
+        })
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Kubernetes {}", self.release)?;
+        if let Some(previous) = &self.previous {
+            write!(f, ": the upgrade from {previous} is not finalized, and can be rolled back")?;
+        }
+        for Member { name, serves, asks_for, waits_for, .. } in &self.members {
+            let other = |release: &Option<String>| release.clone().filter(|release| *release != self.release);
+            if let Some(served) = other(serves) {
+                write!(f, "\n  {name} has not confirmed it, and has last served {served}")?;
+            }
+            if let Some(asked) = other(asks_for).filter(|_| waits_for.is_empty()) {
+                write!(f, "\n  {name} has --emulated-version or an image of {asked}, which has no effect")?;
+            }
+        }
+        self.waiting().try_for_each(|sentence| write!(f, "\nWarning: {sentence}"))
+    }
+}
+
+pub(crate) fn write_metrics(context: &Context, text: &mut String) -> fmt::Result {
+    let name = "kontiki_release_waiting_members";
+    family(
+        text,
+        name,
+        "gauge",
+        "Number of members that ask for a release of Kubernetes to which the cluster can't move.",
+    )?;
+    writeln!(text, "{name} {}", Report::of(context).waiting().count())?;
+    let name = "kontiki_release_api_uses";
+    family(text, name, "gauge", "Number of remembered pairs of a user and a resource that another release may lack.")?;
+    writeln!(text, "{name} {}", context.types.releases().uses.recent(unix_now()).values().flatten().count())
+}
