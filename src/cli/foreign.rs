@@ -5,6 +5,7 @@
 
 use Syntax::{Switch, Value};
 use kontiki_api::features;
+use kontiki_api::release::Release;
 
 use super::pflag::Flag;
 use crate::admission::Plugins;
@@ -49,6 +50,8 @@ const IGNORED: &[(&str, Syntax, &str)] = &[
     ("log-json-split-stream", Switch, "logs go to stderr"),
     ("log-text-info-buffer-size", Value, "logs are not buffered"),
     ("log-text-split-stream", Switch, "logs go to stderr"),
+    // `check_compatibility` refuses other releases.
+    ("min-compatibility-version", Value, "a cluster is always compatible with the release before its own"),
     ("peer-advertise-ip", Value, "replicas don't pass requests on to each other"),
     ("peer-advertise-port", Value, "replicas don't pass requests on to each other"),
     ("peer-ca-file", Value, "replicas don't pass requests on to each other"),
@@ -83,7 +86,6 @@ const IGNORED_VALUES: &[IgnoredValues] = &[
     ("kubernetes-service-node-port", Value, &["0"], "it has no node port", "node port for the kubernetes service"),
     ("logtostderr", Switch, ON, "logs go to stderr", "log output other than stderr"),
     ("max-connection-bytes-per-sec", Value, &["0"], "bandwidth is not limited", "bandwidth limit"),
-    ("min-compatibility-version", Value, COMPATIBLE, "it is that of this release", "mode for older releases"),
     (
         "runtime-config-emulation-forward-compatible",
         Switch,
@@ -103,8 +105,6 @@ const IGNORED_VALUES: &[IgnoredValues] = &[
 
 const ON: &[&str] = &["true", "True", "TRUE", "t", "T", "1"];
 const OFF: &[&str] = &["false", "False", "FALSE", "f", "F", "0"];
-/// kube-apiserver's default is the release before its own.
-const COMPATIBLE: &[&str] = &["1.36", "kube=1.36", "1.35", "kube=1.35"];
 const PLUGIN_LIST: &str = "complete list of plugins, but --enable-admission-plugins and --disable-admission-plugins";
 const EMULATION: &str = "option to serve API versions of later releases";
 const NO_COLLECTOR: &str = "option to disable garbage collection";
@@ -241,13 +241,30 @@ fn check_gates(flags: &[Flag], warnings: &mut Vec<String>) -> Result<(), String>
         let values = flags.iter().filter(|flag| flag.name == name).map(|flag| flag.value.to_string_lossy());
         values.collect::<Vec<_>>().join(",")
     };
-    let data_dir = flags.iter().find(|flag| flag.name == "data-dir").map(|flag| flag.value.as_ref());
-    let release = super::configure::release(items("emulated-version").split(','), data_dir);
-    let release = release.map_err(|error| error.to_string())?;
+    let release_in = |data_dir| {
+        super::configure::release(items("emulated-version").split(','), data_dir).map_err(|error| error.to_string())
+    };
+    // Without the data directory, so that an upgrade doesn't make a command line invalid.
+    check_compatibility(release_in(None)?, &items("min-compatibility-version"))?;
+    let release = release_in(flags.iter().find(|flag| flag.name == "data-dir").map(|flag| flag.value.as_ref()))?;
     let parsed = features::flag::parse_for(release, items("feature-gates").split(','))
         .map_err(|refusal| format!("--feature-gates: {refusal}"))?;
     warnings.extend(parsed.warnings.iter().map(|warning| format!("--feature-gates: {warning}")));
     Ok(())
+}
+
+/// Accepts the release itself, and kube-apiserver's default, which is the one before.
+fn check_compatibility(release: Release, items: &str) -> Result<(), String> {
+    let accepted = [format!("1.{}", release.minor() - 1), release.to_string()];
+    let mut versions = items.split(',').map(|item| item.trim().strip_prefix("kube=").unwrap_or(item.trim()));
+    match versions.find(|version| !version.is_empty() && !accepted.iter().any(|one| one == version)) {
+        Some(version) => Err(format!(
+            "Kubernetes {release} in Kontiki is compatible with {}, and not with {version}: remove \
+             --min-compatibility-version, or name the release of the cluster with --emulated-version",
+            enumeration(&accepted)
+        )),
+        None => Ok(()),
+    }
 }
 
 /// `a`, `a and b`, `a, b and c`.

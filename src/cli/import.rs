@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use clap::{ArgGroup, Args};
 use kontiki_api::etcd::ENCRYPTED;
+use kontiki_api::release::Release;
 use kontiki_api::time::unix_now;
 use kontiki_raft::{create_from, reserve};
 use kontiki_store::encryption::Providers;
@@ -16,7 +17,8 @@ use super::progress::{ProgressFlag, Step, Unit};
 use super::snapshot::NewCluster;
 use super::table;
 use crate::cli::etcd::client::{Access, Etcd};
-use crate::cli::etcd::import::{Import, convert_with_progress};
+use crate::cli::etcd::import::{Import, convert_for};
+use crate::cli::etcd::release::Evidence;
 use crate::cli::etcd::{Contents, PREFIX, snapshot};
 
 const KEYS: Unit = Unit::Items("keys");
@@ -87,6 +89,10 @@ pub struct ImportFlags {
     cluster: NewCluster,
     #[command(flatten)]
     encryption: EncryptionFlags,
+    /// Release of Kubernetes that the new cluster serves: 1.34 to 1.37. Default: the one that kubeadm's configuration and
+    /// the pods of kube-apiserver name, and 1.36 if etcd has neither
+    #[arg(long, value_name = "release")]
+    emulated_version: Option<Release>,
     /// Print the number of objects by type and those that are not supported, without writing anything
     #[arg(long)]
     dry_run: bool,
@@ -122,8 +128,14 @@ pub fn run(flags: ImportFlags) -> anyhow::Result<()> {
     if let Some(providers) = flags.encryption.providers()? {
         runtime.block_on(decrypt(&mut contents, &providers, flags.progress.step("decrypting", KEYS, None)))?;
     }
+    let (release, why) = match Evidence::find(&contents, &prefix).choose(flags.emulated_version) {
+        Ok((release, why)) => (Some(release), why),
+        // A dry run reports what is in the way, and succeeds.
+        Err(problem) if flags.dry_run => (None, problem),
+        Err(problem) => bail!("nothing was imported: {problem}"),
+    };
     let step = flags.progress.step("converting", KEYS, keys);
-    let import = convert_with_progress(contents, &prefix, unix_now(), step.counter());
+    let import = convert_for(release.unwrap_or(Release::DEFAULT), contents, &prefix, unix_now(), step.counter());
     drop(step);
     if !import.running_servers.is_empty() && flags.etcd_snapshot.is_none() {
         let servers = import.running_servers.join(", ");
@@ -137,9 +149,11 @@ pub fn run(flags: ImportFlags) -> anyhow::Result<()> {
     }
     let objects: usize = import.objects.values().sum();
     let mut shown = shown(&import, objects, flags.dry_run);
+    (shown["release"], shown["releaseReason"]) = (json!(release), json!(why));
     let Some(data_dir) = data_dir else {
-        let result = format!("{objects} objects at revision {} can be imported; nothing was changed", import.revision);
-        flags.output.print(&format!("{}{result}\n", accepted(&import)), &shown);
+        let verdict = if release.is_some() { "can" } else { "can't" };
+        let result = format!("{objects} objects at revision {} {verdict} be imported", import.revision);
+        flags.output.print(&format!("{}{why}\n{result}; nothing was changed\n", accepted(&import)), &shown);
         return Ok(());
     };
     if !import.refused.is_empty() && !flags.skip_unsupported {
@@ -155,7 +169,7 @@ pub fn run(flags: ImportFlags) -> anyhow::Result<()> {
     for (field, value) in cluster.as_object().into_iter().flatten() {
         shown[field] = value.clone();
     }
-    flags.output.print(&text, &shown);
+    flags.output.print(&format!("{why}\n{text}"), &shown);
     Ok(())
 }
 

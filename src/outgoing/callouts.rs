@@ -20,12 +20,12 @@ use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
-use kontiki_base::metrics::{Counted, counter, gauge};
+use kontiki_base::metrics::{Counted, counter, counters, gauge};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::compute;
 use kontiki_storage::Store;
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntGauge};
+use prometheus::{IntCounter, IntCounterVec, IntGauge};
 use rand::Rng;
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -68,6 +68,12 @@ const MAX_QUOTED_BYTES: usize = 2048;
 /// Maximum number of retries that the server requests by `Retry-After`.
 const MAX_RETRIES: usize = 10;
 const MAX_REDIRECTS: usize = 10;
+
+static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    let help = "Calls of webhooks, by the status code of their last response. The code is <error> if there was none.";
+    counters("rest_client_requests_total", help, &["code", "method", "host"])
+});
+kontiki_base::catalog_metrics!(REQUESTS);
 
 static REJECTED_REVIEWS: LazyLock<IntCounter> = LazyLock::new(|| {
     counter(
@@ -405,13 +411,26 @@ impl Webhook {
         traces::pass_on(trace, &mut webhook.headers);
         let call = async move {
             let answer = timeout_at(deadline, webhook.exchange(&url, body)).await;
-            answer.unwrap_or_else(|_| Err(CallError::sending(&Method::POST, &url, "context deadline exceeded")))
+            let answer =
+                answer.unwrap_or_else(|_| Err(CallError::sending(&Method::POST, &url, "context deadline exceeded")));
+            webhook.count(answer.as_ref().ok());
+            answer
         };
         // Requests with large bodies run on threads without I/O (`compute`). Dropping the set cancels the call.
         let mut calls = JoinSet::new();
         calls.spawn_on(call, &self.runtime);
         let answer = calls.join_next().await.and_then(Result::ok);
         answer.unwrap_or_else(|| Err(CallError::unavailable("error calling webhook")))
+    }
+
+    /// Counts a call under the configured host, so that redirects add no values of the label.
+    fn count(&self, answer: Option<&Answer>) {
+        let code = answer.map_or_else(|| "<error>".to_owned(), |answer| answer.status.to_string());
+        let uri = self.url.parse::<Uri>().ok();
+        let authority = uri.as_ref().and_then(Uri::authority).map_or("none", |authority| authority.as_str());
+        // A kubeconfig's URL may have a password.
+        let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
+        REQUESTS.with_label_values(&[code.as_str(), "POST", host]).inc();
     }
 
     /// Sends the review. Retries on `Retry-After`, like client-go.

@@ -39,6 +39,8 @@ class Server:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         self.port, self.context, self.requests = port, context, 0
         self.connection = self.connect()
+        # The URL of the etcd of a kube-apiserver.
+        self.etcd = ""
 
     def connect(self) -> http.client.HTTPSConnection:
         return http.client.HTTPSConnection("127.0.0.1", self.port, context=self.context, timeout=WAIT_SECONDS)
@@ -141,6 +143,7 @@ def kube_apiserver(directory: Path, *flags: str) -> Iterator[Server]:
             *flags,
         ]
         server = Server(port)
+        server.etcd = client
         with (
             running(etcd, directory / "etcd.log", lambda: True),
             running(apiserver, directory / "kube-apiserver.log", server.is_ready),

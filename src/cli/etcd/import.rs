@@ -4,10 +4,12 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kontiki_api::discovery::BUILTIN;
+use kontiki_api::discovery::{Registry, RuntimeConfig};
 use kontiki_api::etcd::Layout;
+use kontiki_api::features::Gates;
 use kontiki_api::kinds::core::service_alloc;
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
 use kontiki_storage::{Key, Record};
 use serde_json::Value;
 
@@ -44,7 +46,18 @@ pub fn convert(contents: Contents, prefix: &str, now: u64) -> Import {
 
 /// The same, and adds each entry to `progress` as it is converted.
 pub fn convert_with_progress(contents: Contents, prefix: &str, now: u64, progress: &AtomicU64) -> Import {
-    let mut layout = Layout::builtin();
+    convert_for(Release::DEFAULT, contents, prefix, now, progress)
+}
+
+/// The same for a cluster of any release.
+pub(crate) fn convert_for(
+    release: Release,
+    contents: Contents,
+    prefix: &str,
+    now: u64,
+    progress: &AtomicU64,
+) -> Import {
+    let (mut layout, served) = (Layout::of(release), RuntimeConfig::default().registry(Gates::of(release)));
     let paths = contents.entries.iter().filter_map(|entry| Some((path_of(entry, prefix)?, entry)));
     for (_, entry) in paths.filter(|(path, _)| path.starts_with(DEFINITIONS)) {
         let definitions = layout.locate(&format!("{DEFINITIONS}name")).map(|(stored, _)| stored.clone());
@@ -72,7 +85,7 @@ pub fn convert_with_progress(contents: Contents, prefix: &str, now: u64, progres
                 continue;
             }
         };
-        if is_unserved(&object) || is_server_lease(path, &object) {
+        if is_unserved(&served, &object) || is_server_lease(path, &object) {
             continue;
         }
         if stored.table == SERVICES {
@@ -101,6 +114,10 @@ pub fn convert_with_progress(contents: Contents, prefix: &str, now: u64, progres
     let missing = claims.into_iter().filter(|(key, _)| !known.contains(key));
     let revision = import.revision;
     import.records.extend(missing.map(|(key, (value, at))| Record::write(key, &value, at, None, revision, revision)));
+    let founding = crate::replica::release::founding_records(release).into_iter();
+    import
+        .records
+        .extend(founding.map(|(key, value)| Record::write(key.into(), &value, None, None, revision, revision)));
     import.records.sort_by(|a, b| a.key.cmp(&b.key));
     import
 }
@@ -112,7 +129,7 @@ impl Import {
 }
 
 /// The key without the prefix.
-fn path_of<'e>(entry: &'e Entry, prefix: &str) -> Option<&'e str> {
+pub(super) fn path_of<'e>(entry: &'e Entry, prefix: &str) -> Option<&'e str> {
     std::str::from_utf8(&entry.key).ok()?.strip_prefix(prefix)
 }
 
@@ -126,9 +143,9 @@ fn type_of(path: &str) -> &str {
 
 /// Whether the object is the APIService of a built-in group version that this server doesn't have. kube-apiserver
 /// creates and deletes these at its start.
-fn is_unserved(object: &Value) -> bool {
+fn is_unserved(served: &Registry, object: &Value) -> bool {
     object.text_at(&["metadata", "labels", AUTOMANAGED]) == "onstart"
-        && BUILTIN.version(object.text_at(&["spec", "group"]), object.text_at(&["spec", "version"])).is_none()
+        && served.version(object.text_at(&["spec", "group"]), object.text_at(&["spec", "version"])).is_none()
 }
 
 /// Whether the object is the lease by which an API server announces itself. Users' leases may have similar names.
@@ -198,7 +215,10 @@ mod tests {
         });
         let import = import(&[("ranges/serviceips", json!({})), ("services/specs/a/s", service)]);
         let keys: Vec<_> = import.records.iter().map(|record| record.key.as_str()).collect();
-        assert_eq!(keys, ["_nodeports/30001", "ipaddresses.networking.k8s.io/10.0.0.9", "services/a/s"]);
+        assert_eq!(
+            keys,
+            ["_nodeports/30001", "_release/current", "ipaddresses.networking.k8s.io/10.0.0.9", "services/a/s"]
+        );
         assert_eq!(import.objects.len(), 1);
     }
 

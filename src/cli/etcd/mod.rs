@@ -2,6 +2,7 @@
 //!
 //! - `client` reads and writes a running etcd, and `snapshot` reads the file of `etcdctl snapshot save`.
 //! - `import` converts the entries of etcd to records, and `export` does the opposite.
+//! - `release` finds the release of Kubernetes that has written them.
 //! - `probe` asks whether an etcd has a cluster.
 //!
 //! `kontiki_api::etcd` knows the keys and the encoding of the objects.
@@ -10,6 +11,7 @@ pub mod client;
 pub mod export;
 pub mod import;
 pub mod probe;
+pub(crate) mod release;
 pub mod snapshot;
 
 use bytes::Bytes;

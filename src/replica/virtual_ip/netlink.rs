@@ -27,8 +27,8 @@ const ANSWER_BYTES: usize = 32 << 10;
 
 /// Adds the address to an interface, or renews it. The kernel removes it after `lifetime`.
 ///
-/// The machine must not use it as the source of its own connections. In IPv4, it has the prefix of the subnet, which makes it
-/// a secondary address. In IPv6, it is deprecated.
+/// The machine must not use it as the source of its own connections. In IPv4, it is in no subnet. In IPv6, it is
+/// deprecated.
 pub fn add(interface: u32, address: IpNet, lifetime: Duration) -> io::Result<()> {
     let valid = lifetime.as_secs() as u32;
     let preferred = if address.addr().is_ipv4() { valid } else { 0 };
@@ -53,10 +53,11 @@ pub fn has_carrier(interface: u32) -> io::Result<bool> {
     Ok(u32::from_ne_bytes(*flags) & IFF_LOWER_UP != 0)
 }
 
-/// `struct ifaddrmsg` and the address. In IPv6, it has no prefix, for which the kernel would add a route that expires.
+/// `struct ifaddrmsg` and the address, without a prefix. In IPv6, the kernel would add a route for one that expires. In IPv4,
+/// the address could become the primary one of the subnet, whose removal takes the machine's own address with it.
 fn describe(interface: u32, address: IpNet) -> io::Result<Vec<u8>> {
     let (family, prefix, flags) = match address {
-        IpNet::V4(address) => (Domain::IPV4, address.prefix_len(), 0),
+        IpNet::V4(address) => (Domain::IPV4, address.max_prefix_len(), 0),
         IpNet::V6(address) => (Domain::IPV6, address.max_prefix_len(), IFA_F_NODAD),
     };
     let mut body = [[i32::from(family) as u8, prefix, flags, 0], interface.to_ne_bytes()].concat();

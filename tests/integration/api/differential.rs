@@ -39,6 +39,13 @@ fn release_has_the_resources_fields_gates_and_roles_of_kube_apiserver() {
 }
 
 #[test]
+fn import_finds_the_release_of_kube_apiserver() {
+    if has_reference() {
+        run("imports.py", &[KONTIKI]);
+    }
+}
+
+#[test]
 fn random_requests_have_the_same_outcome_as_on_kube_apiserver() {
     if has_reference() {
         run("run", &[KONTIKI, "--seeds", "10"]);

@@ -85,6 +85,22 @@ fn each_release_has_its_fields_defaults_rules_and_warnings() {
 }
 
 #[test]
+fn policy_versions_and_compatibility_are_relative_to_the_release() {
+    let cluster = Cluster::start(1, &["--emulated-version=1.34", "--min-compatibility-version=kube=1.33"]);
+    let label = "pod-security.kubernetes.io/enforce";
+    cluster.kubectl(&["label", "ns", "default", &format!("{label}=baseline"), &format!("{label}-version=v1.35")]);
+    cluster.kubectl(&["create", "serviceaccount", "default"]);
+    cluster.kubectl(&["run", "a", "--image=i"]);
+    assert!(cluster.kubectl(&["get", "--raw", "/metrics"]).contains("policy_version=\"future\""));
+    for (release, version) in [("1.34", "1.35"), ("1.37", "1.35"), ("1.36", "wardle=1.36")] {
+        let flags = [format!("--emulated-version={release}"), format!("--min-compatibility-version={version}")];
+        let output = std::process::Command::new(crate::support::KONTIKI).arg("serve").args(flags).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(&format!("and not with {version}")), "{error}");
+    }
+}
+
+#[test]
 fn gates_and_versions_that_a_release_lacks_are_refused() {
     let refusal =
         |release, item| flag::parse_for(release, [item]).err().map(|refusal| refusal.problem).unwrap_or_default();

@@ -120,6 +120,11 @@ async fn webhook_is_in_force_on_every_replica() {
         let (connections, reviews) = (webhook.connections.load(Ordering::Relaxed), webhook.requests());
         assert!(reviews >= 4 * REPLICAS && connections <= REPLICAS, "{connections} connections, {reviews} reviews");
 
+        let metrics = cluster.kubectl(&["get", "--raw", "/metrics"]);
+        let host = webhook.url().split('/').nth(2).unwrap().to_owned();
+        let counted = format!("rest_client_requests_total{{code=\"200\",host=\"{host}\",method=\"POST\"}}");
+        assert!(metrics.contains(&counted), "no {counted}");
+
         // No replica refuses a write because of a configuration that is gone.
         for number in 0..REPLICAS {
             cluster.kubectl(&["delete", "mutatingwebhookconfiguration", "marks"]);

@@ -2,7 +2,6 @@
 
 use std::sync::LazyLock;
 
-use kontiki_api::version::MINOR;
 use kontiki_base::metrics::counters;
 use prometheus::IntCounterVec;
 
@@ -37,7 +36,7 @@ pub fn evaluated(admission: &Admission<'_>, mode: &str, policy: Policy, denied: 
     let version = match version {
         _ if policy.level == Level::Privileged => "latest",
         "latest" => version,
-        _ if MINOR.parse::<u32>().is_ok_and(|newest| policy.version > newest) => "future",
+        _ if policy.version > u32::from(admission.release().minor()) => "future",
         _ => version,
     };
     let (operation, resource, subresource) = about(admission);
