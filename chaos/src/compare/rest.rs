@@ -39,6 +39,10 @@ pub struct Args {
     /// The scheduler to run beside each control plane
     #[arg(long, value_name = "BINARY", requires = "kube_controller_manager")]
     kube_scheduler: Option<PathBuf>,
+    /// Additional flag for the controller manager and the scheduler, such as the times of their leases. Can be repeated
+    #[arg(long = "component-flag", value_name = "FLAG", allow_hyphen_values = true)]
+    #[arg(requires = "kube_controller_manager")]
+    component_flags: Vec<String>,
     /// Time before the measurement in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 180, requires = "kube_controller_manager")]
     #[arg(value_parser = value_parser!(u64).range(..=86_400))]
@@ -138,7 +142,8 @@ impl Site {
         for ((binary, name), endpoint) in binaries.zip(COMPONENTS).zip(endpoints) {
             let kubeconfig = format!("--kubeconfig={}", dir.join("pki/admin.kubeconfig").display());
             let flags = [kubeconfig, format!("--master={}", endpoint.server), "--secure-port=0".into()];
-            let mut process = Process::new(binary, &flags, &dir, &format!("{name}.log"));
+            let mut process =
+                Process::new(binary, &[&flags[..], &args.component_flags].concat(), &dir, &format!("{name}.log"));
             process.start()?;
             let (client, began) = (endpoint.client(), Instant::now());
             while client.get(&format!("{LEASES}/{name}")).await?.status == 404 {
