@@ -124,17 +124,6 @@ fn objects_are_unchanged_after_import_and_export() {
 }
 
 #[test]
-fn imported_cluster_refuses_another_release() {
-    let dir = tempfile::tempdir().unwrap();
-    let (source, data) = (repository().join("tests/etcd/kube-apiserver.db"), dir.path().display());
-    run(&format!("import --etcd-snapshot {} --data-dir {data}/d", source.display()));
-    let flags = format!("--data-dir {data}/d --bind-address 127.0.0.1 --secure-port {}", free_port());
-    let output = kontiki(&format!("serve {flags} --emulated-version 1.34")).output().unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(1) && error.contains("the cluster serves Kubernetes 1.36"), "{error}");
-}
-
-#[test]
 fn export_has_the_versions_of_the_release_of_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (data, version) = (dir.path().join("data"), "admissionregistration.k8s.io/v1beta1");

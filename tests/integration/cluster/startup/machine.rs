@@ -181,6 +181,16 @@ impl Machine {
         run(&self.root, &format!("{line} --kubeconfig kubeconfig"))
     }
 
+    /// Like [`Machine::admin`], for a command that must exit with 1. Returns all of its output.
+    #[track_caller]
+    pub fn admin_fails(&self, line: &str) -> String {
+        fs::write(self.root.join("kubeconfig"), self.kubeconfig().to_yaml("admin")).unwrap();
+        let output = command(&self.root, &format!("{line} --kubeconfig kubeconfig")).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{line}: {text}");
+        text
+    }
+
     /// The flags with which others join through this replica.
     pub fn invitation(&self) -> String {
         format!("--join https://127.0.0.1:{} --token {}", self.port, self.admin("token create").lines().next().unwrap())

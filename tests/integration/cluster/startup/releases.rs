@@ -1,22 +1,41 @@
 //! The cluster owns its release of Kubernetes, as in `docs/releases.md`.
 
+use http::Method;
+use http_body_util::BodyExt;
+use kontiki::credentials::client;
 use serde_json::{Value, json};
 
 use super::joining::{back_up, restore};
 use super::machine::{Machine, command, initial_cluster, machines, run};
-use crate::support::assert_has;
+use crate::support::{assert_has, wait_until};
+
+const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicybindings";
 
 #[track_caller]
 fn assert_serves(machine: &Machine, minor: &str) {
     let version: Value = serde_json::from_str(&machine.get("/version").unwrap()).unwrap();
     assert_eq!([&version["minor"], &version["emulationMinor"]], [minor, minor]);
     assert_has(&machine.get("/metrics").unwrap(), &[&format!("git_version=\"v1.{minor}.")]);
-    assert_has(&machine.log(), &[&format!("serves Kubernetes v1.{minor}.")]);
-    let policies = machine.get("/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicies");
+    let policies = machine.get(POLICIES);
     assert_eq!(policies.is_ok(), minor >= "36", "{policies:?}");
-    let status = machine.status();
-    assert_eq!(status["settings"]["emulated-version"], json!([format!("1.{minor}")]));
-    assert_eq!(status["settingDifferences"], json!([]));
+    assert_eq!(machine.status()["kubernetes"]["release"], format!("1.{minor}"));
+}
+
+/// Reads a watch until it contains `text`, or ends. `meanwhile` runs once the watch has begun.
+#[tokio::main(flavor = "current_thread")]
+async fn watch(machine: &Machine, path: &str, text: &str, meanwhile: impl FnOnce() + Send) -> bool {
+    let access = machine.kubeconfig();
+    let path = format!("{path}?watch=1&timeoutSeconds=120");
+    let mut body = client::send(&access, Method::GET, &path, Default::default()).await.unwrap().into_body();
+    std::thread::scope(|scope| scope.spawn(meanwhile).join().unwrap());
+    let mut seen = Vec::new();
+    while let Some(frame) = body.frame().await {
+        seen.extend(frame.unwrap().into_data().unwrap_or_default());
+        if String::from_utf8_lossy(&seen).contains(text) {
+            return true;
+        }
+    }
+    false
 }
 
 #[test]
@@ -26,42 +45,108 @@ fn release_stays_through_restarts_joins_and_a_restore() {
     n1.start("--emulated-version 1.34");
     assert_serves(&n1, "34");
     n1.kill();
-    assert_has(&n1.refused("--emulated-version 1.35"), &["serves Kubernetes 1.34", "--emulated-version=1.34"]);
-    // 1.36 has this gate, and 1.34 doesn't.
-    assert_has(&n1.refused("--feature-gates ConstrainedImpersonation=true"), &["unrecognized", "Kubernetes 1.34"]);
+    assert_has(&n1.refused("--emulated-version 1.36"), &["can't skip a release", "name 1.34"]);
     n1.start("");
     assert_serves(&n1, "34");
 
-    let invitation = n1.invitation();
-    let error = n2.refused(&format!("{invitation} --emulated-version kube=1.36"));
-    assert_has(&error, &["--emulated-version", "the cluster has 1.34, this replica has 1.36"]);
-    assert_eq!(n1.members().len(), 1);
-    n2.join(&invitation);
+    n2.join(&format!("{} --emulated-version kube=1.35", n1.invitation()));
+    assert_has(&n2.log(), &["names Kubernetes 1.35, but the cluster serves 1.34", "serves Kubernetes v1.34."]);
+    assert_has(&n1.admin("status"), &["n2 has --emulated-version or an image of 1.35, which has no effect"]);
     assert_serves(&n2, "34");
 
     back_up(dir.path(), &n2);
     n1.kill();
     n2.lose_disk();
     restore(dir.path(), &n2);
-    assert_has(&n2.refused("--emulated-version 1.36"), &["serves Kubernetes 1.34"]);
     n2.start("");
     assert_serves(&n2, "34");
 }
 
 #[test]
-fn cluster_without_the_flag_has_the_default_release_for_good() {
+fn upgrade_and_rollback_list_what_would_break_and_keep_watches() {
     let dir = tempfile::tempdir().unwrap();
-    let [mut n1] = machines(dir.path());
-    n1.start("");
-    assert_serves(&n1, "36");
+    let [mut n1, mut n2] = machines(dir.path());
+    n1.start("--emulated-version 1.35");
+    n2.join(&n1.invitation());
+    assert_has(&n1.admin_fails("upgrade --rollback"), &["no way back"]);
+    assert_has(&n1.admin_fails("upgrade 1.37 --force"), &["can't skip a release"]);
+    let node = json!({"metadata": {"name": "old"}, "status": {"nodeInfo": {"kubeletVersion": "v1.32.4+k3s1"}}});
+    n1.post("/api/v1/nodes", &node);
+    assert_has(&n1.admin_fails("upgrade 1.36"), &["too old for 1.36", "old (v1.32.4+k3s1)", "--force"]);
+    n1.request(Method::DELETE, "/api/v1/nodes/old", "").unwrap();
+    assert_has(&n1.admin("upgrade 1.36 --dry-run"), &["Nothing was changed"]);
+    assert_serves(&n1, "35");
+    let document = || n2.get("/openapi/v3/apis/admissionregistration.k8s.io/v1").unwrap();
+    assert!(!document().contains("mutatingadmissionpolicies"));
+
+    let maps = "/api/v1/namespaces/default/configmaps";
+    assert!(watch(&n2, maps, "afterwards", || {
+        assert_has(&n1.admin("upgrade 1.36"), &["from Kubernetes 1.35 to 1.36", "n1 serves 1.36", "n2 serves 1.36"]);
+        n1.post(maps, &json!({"metadata": {"name": "afterwards"}}));
+    }));
+    assert_serves(&n2, "36");
+    assert!(document().contains("mutatingadmissionpolicies"));
+    assert_has(&n2.admin("upgrade 1.36"), &["already serves"]);
+
+    n2.post(POLICIES, &json!({"metadata": {"name": "bound"}, "spec": {"policyName": "b"}}));
+    // The other replica learns of the use, too.
+    wait_until("the use", || n1.admin_fails("upgrade --rollback --dry-run").contains("which was used by"));
+    assert_has(&n1.admin_fails("upgrade --rollback"), &["would have no effect: bound"]);
+    assert_has(&n1.admin("upgrade --rollback --force"), &["from Kubernetes 1.36 to 1.35", "n2 serves 1.35"]);
+    assert_serves(&n2, "35");
+
+    n1.admin("upgrade 1.36");
+    assert_has(&n2.get(POLICIES).unwrap(), &["bound"]);
+    assert_has(&n2.admin("upgrade --finalize"), &["no way back to 1.35"]);
+    assert_has(&n1.admin_fails("upgrade 1.35 --force"), &["no way back"]);
+    // The flag with which the cluster was founded neither stops the replica nor takes the cluster back.
     n1.kill();
-    assert_has(&n1.refused("--emulated-version 1.37"), &["serves Kubernetes 1.36"]);
-    n1.start("--emulated-version=kube=1.36");
+    n1.start("--emulated-version 1.35");
     assert_serves(&n1, "36");
 }
 
 #[test]
-fn founder_with_another_release_does_not_serve() {
+fn changed_flags_move_the_cluster_up_with_the_first_replica_and_back_with_the_last() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2] = machines(dir.path());
+    let restart = |machine: &mut Machine, release: &str| {
+        machine.kill();
+        machine.start(&format!("--emulated-version {release}"));
+    };
+    n1.start("--emulated-version 1.34");
+    n2.join(&format!("{} --emulated-version 1.34", n1.invitation()));
+    restart(&mut n1, "1.35");
+    wait_until("the upgrade", || n2.get("/version").is_ok_and(|version| version.contains("v1.35.")));
+    restart(&mut n2, "1.35");
+    restart(&mut n1, "1.34");
+    wait_until("the warning", || n1.admin("status").contains("stays at 1.35: n2 still asks for 1.35"));
+    assert_has(&n1.get("/metrics").unwrap(), &["kontiki_release_waiting_members 1"]);
+    restart(&mut n2, "1.34");
+    wait_until("the way back", || n1.get("/version").is_ok_and(|version| version.contains("v1.34.")));
+    assert_has(&n1.get("/metrics").unwrap(), &["kontiki_release_waiting_members 0"]);
+}
+
+#[test]
+fn held_feature_level_stays_and_prevents_an_upgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1] = machines(dir.path());
+    n1.start("--max-feature-level 4");
+    assert_serves(&n1, "36");
+    wait_until("the level", || n1.admin("status").contains("Feature level 4: held by --max-feature-level of n1"));
+    assert_has(&n1.admin_fails("upgrade 1.37 --force"), &["start n1 without --max-feature-level"]);
+    n1.kill();
+    n1.start("");
+    wait_until("the level", || n1.status()["featureLevel"] == 5);
+    assert_has(&n1.admin("upgrade 1.37"), &["1.37 is a preview", "n1 serves 1.37"]);
+    // The default of a new switch is no loss.
+    n1.post("/apis/storage.k8s.io/v1/csidrivers", &json!({"metadata": {"name": "a"}, "spec": {}}));
+    n1.admin("upgrade --rollback");
+    assert!(n1.stop().success());
+    assert_has(&n1.refused("--max-feature-level 4"), &["--max-feature-level", "is at feature level 5"]);
+}
+
+#[test]
+fn late_founder_with_another_release_serves_that_of_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let [mut n1, mut n2, mut n3] = machines(dir.path());
     run(dir.path(), "pki init --pki-dir pki");
@@ -69,8 +154,9 @@ fn founder_with_another_release_does_not_serve() {
     n1.spawn(&format!("{members} --emulated-version 1.37"));
     n2.start(&format!("{members} --emulated-version 1.37"));
     assert_has(&n2.log(), &["Kubernetes 1.37 is a preview"]);
-    assert_has(&n3.refused(&format!("{members} --emulated-version 1.35")), &["serves Kubernetes 1.37"]);
-    n3.start(&format!("{members} --emulated-version 1.37"));
+    assert_eq!(n2.status()["featureLevel"], 5, "an earlier Kontiki must not start as n3");
+    n3.start(&format!("{members} --emulated-version 1.35"));
+    assert_has(&n3.log(), &["the cluster serves 1.37"]);
     assert_serves(&n3, "37");
 }
 
