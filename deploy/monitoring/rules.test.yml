@@ -117,6 +117,16 @@ tests:
         eval_time: 40m
         exp_samples: [{ labels: '{alertname="KontikiSettingsDiffer",setting="authorization-mode"}', value: 1 }]
 
+  - name: a release that waits for longer than a rolling change is reported
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_release_waiting_members{job="kontiki",instance="n1"}', values: 1x50 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{ labels: '{alertname="KontikiReleaseWaits"}', value: 1 }]
+
   - name: a disk that fills up is reported before it is full
     interval: 1m
     input_series:

@@ -71,8 +71,7 @@ class Cluster:
         self.words: dict[str, str] = {}
         kubeadm = call("kubeadm", "version", "--output", "short").strip()
         minor = kubeadm.rsplit(".", 1)[0]
-        # The server reports 1.36 whatever its tag is. kubeadm 1.34 takes an upgrade for a step back by two releases, which
-        # it allows only to a pre-release and with --force.
+        # The server reports a later patch release than its tag. kubeadm allows such a step back only with --force.
         self.words[INSTALLED], self.words[UPGRADED] = f"{minor}.0", f"{minor}.1-rc.0"
         self.words["--yes"] = "--yes --force"
         images = call("kubeadm", "config", "images", "list", "--kubernetes-version", kubeadm)
