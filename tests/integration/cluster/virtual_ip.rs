@@ -414,3 +414,21 @@ fn balancer_closes_idle_connections_to_a_silent_machine() {
     lan.shell(0, &format!("ip link set n{serving} down"));
     client.wait_for(&["ended"]);
 }
+
+#[test]
+fn own_address_survives_a_stop_after_it_was_renewed() {
+    let Some(lan) = Lan::new("own", "192.168.10.") else { return };
+    let replicas = lan.start_all();
+    let holder = lan.holder(&[1, 2, 3]);
+    let own = format!("{}/24", lan.ip(holder));
+    // As a DHCP client does. An address with the prefix of the subnet would now be the primary one.
+    let promote = "/proc/sys/net/ipv4/conf/eth0/promote_secondaries";
+    lan.shell(
+        holder,
+        &format!("echo 1 >{promote}; ip address del {own} dev eth0; ip address add {own} dev eth0; echo 0 >{promote}"),
+    );
+    assert_has(&lan.shell(holder, &format!("ip route get {}", lan.ip(WORKER))), &[&format!("src {} ", lan.ip(holder))]);
+    signal(&replicas, holder, "-TERM");
+    lan.holder(&others(holder));
+    assert_has(&lan.shell(holder, "ip -brief address"), &[&own]);
+}
