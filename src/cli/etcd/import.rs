@@ -114,7 +114,10 @@ pub(crate) fn convert_for(
     let missing = claims.into_iter().filter(|(key, _)| !known.contains(key));
     let revision = import.revision;
     import.records.extend(missing.map(|(key, (value, at))| Record::write(key, &value, at, None, revision, revision)));
-    let founding = crate::replica::release::founding_records(release).into_iter();
+    // A cluster with objects and without these records has the default release.
+    let founding =
+        if release == Release::DEFAULT { Vec::new() } else { crate::replica::release::founding_records(release) };
+    let founding = founding.into_iter();
     import
         .records
         .extend(founding.map(|(key, value)| Record::write(key.into(), &value, None, None, revision, revision)));
@@ -215,10 +218,7 @@ mod tests {
         });
         let import = import(&[("ranges/serviceips", json!({})), ("services/specs/a/s", service)]);
         let keys: Vec<_> = import.records.iter().map(|record| record.key.as_str()).collect();
-        assert_eq!(
-            keys,
-            ["_nodeports/30001", "_release/current", "ipaddresses.networking.k8s.io/10.0.0.9", "services/a/s"]
-        );
+        assert_eq!(keys, ["_nodeports/30001", "ipaddresses.networking.k8s.io/10.0.0.9", "services/a/s"]);
         assert_eq!(import.objects.len(), 1);
     }
 
