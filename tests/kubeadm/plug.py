@@ -2,20 +2,24 @@
 users feel. `run` starts this file: `plug` for Kontiki, `plug-etcd` for stacked etcd with keepalived and HAProxy.
 
 $ROUNDS is the number of rounds (20). Times are reported, and not judged. A round fails if a node that runs becomes NotReady,
-a pod of the worker is replaced, or a lease changes hands while its old holder could still act.
+a pod of the worker is replaced, or a lease changes hands while its old holder could still act. Afterwards, `kontiki-chaos drill`
+watches one more loss. Kontiki's scenario then pulls a cable, stops a replica, and reinstalls a machine.
 """
 
 import http.client
 import json
 import os
+import re
+import shutil
 import ssl
 import statistics
+import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -40,28 +44,55 @@ class Api:
         self.context = ssl.create_default_context(cadata=cluster.machines["n1"].run("cat /etc/kubernetes/pki/ca.crt"))
         self.context.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
-    def send(self, method: str, path: str, body: object = None, patience: float = 0.1) -> dict[str, Any]:
-        """`patience` is the time to connect. Attempts must not wait for the repetition of a lost packet."""
-        connection = http.client.HTTPSConnection(ENDPOINT, self.port, context=self.context)
+    @contextmanager
+    def open(self, method: str, path: str, body: object, patience: float) -> Iterator[http.client.HTTPResponse]:
+        """`patience` is the time for each answer, and five times that to connect."""
+        connection = http.client.HTTPSConnection(ENDPOINT, self.port, context=self.context, timeout=patience / 5)
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         try:
-            connection.timeout = patience
             http.client.HTTPConnection.connect(connection)
-            connection.sock.settimeout(10)
+            connection.sock.settimeout(patience)
             connection.sock = self.context.wrap_socket(connection.sock, server_hostname=ENDPOINT)
             connection.request(method, path, None if body is None else json.dumps(body), headers)
-            response = connection.getresponse()
-            answer: dict[str, Any] = json.loads(response.read())
+            yield connection.getresponse()
         except (OSError, http.client.HTTPException) as error:
             raise Failed(f"{method} {path}: {error!r}") from error
         finally:
             connection.close()
+
+    def send(self, method: str, path: str, body: object = None, patience: float = 60) -> dict[str, Any]:
+        with self.open(method, path, body, patience) as response:
+            answer: dict[str, Any] = json.loads(response.read())
         # An attempt without a response may have created the object.
         check(response.status < 300 or answer.get("reason") == "AlreadyExists", answer)
         return answer
 
+    def insist(self, method: str, path: str, body: object) -> float:
+        """The time of the first success. An attempt waits neither for a lost packet nor for a lost leader."""
+        return when(f"{method} {path}", lambda: self.send(method, path, body, patience=0.25), 0.01)
+
     def get(self, path: str) -> dict[str, Any]:
-        return self.send("GET", path, patience=10)
+        return self.send("GET", path)
+
+    def follow(self, app: str, stages: dict[str, Callable[[dict[str, Any]], object]]) -> dict[str, float]:
+        """The time at which a pod first meets each condition."""
+        times: dict[str, float] = {}
+
+        def watch() -> bool:
+            with self.open("GET", f"{PODS}?watch=1&labelSelector=app={app}", None, 5) as response:
+                check(response.status == 200, response.status)
+                for line in response:
+                    pod = json.loads(line)["object"]
+                    check(pod["kind"] == "Pod", pod)
+                    for stage, is_reached in stages.items():
+                        if is_reached(pod):
+                            times.setdefault(stage, time.monotonic())
+                    if len(times) == len(stages):
+                        return True
+            return False
+
+        when(f"the pod of {app}", watch)
+        return times
 
     def lease(self, name: str) -> dict[str, Any]:
         spec: dict[str, Any] = self.get(f"{LEASES}/{name}")["spec"]
@@ -108,6 +139,18 @@ def on_worker(name: str, command: list[str] | None = None) -> dict[str, Any]:
     return made
 
 
+def is_in(phase: str) -> Callable[[dict[str, Any]], object]:
+    return lambda pod: pod["status"]["phase"] == phase
+
+
+def misfit(name: str) -> dict[str, Any]:
+    """A pod that the worker's kubelet rejects as soon as it sees it."""
+    pod: dict[str, Any] = on_worker(name)["spec"]["template"]
+    pod["metadata"]["name"] = name
+    pod["spec"].update(nodeName="n4", nodeSelector={"fits": "nowhere"})
+    return pod
+
+
 class Plug:
     def __init__(self, cluster: Cluster, has_etcd: bool) -> None:
         self.cluster, self.has_etcd = cluster, has_etcd
@@ -118,7 +161,7 @@ class Plug:
         wait = "kubectl wait configmap/marker --for jsonpath={.data.round}=$i --timeout 24h"
         watch = f"i=0; while :; do {wait} && i=$((i + 1)); done"
         self.cluster.kubectl("create configmap marker --from-literal round=0")
-        self.api.send("POST", DEPLOYMENTS, on_worker("watcher", ["busybox", "sh", "-c", watch]), patience=10)
+        self.api.send("POST", DEPLOYMENTS, on_worker("watcher", ["busybox", "sh", "-c", watch]))
         wait_for("the pod that watches", lambda: self.pod("watcher")["status"]["phase"] == "Running")
         (self.log,) = Path(f"/proc/{self.worker.init}/root/var/log/pods").glob("default_watcher-*/*/0.log")
         wait_for("its first event", lambda: self.has_seen(0))
@@ -132,7 +175,8 @@ class Plug:
         return pods[0]
 
     def holder(self) -> Machine:
-        holders = [machine for machine in self.masters if f"{ENDPOINT}/" in machine.run("ip -brief address")]
+        running = [machine for machine in self.masters if machine.process.poll() is None]
+        holders = [machine for machine in running if f"{ENDPOINT}/" in machine.run("ip -brief address")]
         check(len(holders) == 1, f"{len(holders)} machines have the virtual IP")
         return holders[0]
 
@@ -141,28 +185,38 @@ class Plug:
             self.cluster.wait_until_ready(machine.name)
             for port in (10257, 10259):
                 listens = f"ss --no-header --listening --tcp sport = :{port}"
-                when(f"the controllers of {machine.name}", lambda: machine.run(listens), 1)  # noqa: B023
+                when(f"the controllers of {machine.name}", lambda: machine.run(listens), 0.5)  # noqa: B023
         wait_for("one holder", self.holder)
 
     def concentrate(self) -> Machine:
-        """Moves all roles to the machine with the virtual IP."""
-        self.wait_until_whole()
-        victim = self.holder()
+        """Switches all machines on, and moves all roles to the one with the virtual IP."""
+        wait_for("one holder", self.holder)
+        victim, manifests = self.holder(), "/etc/kubernetes/manifests"
+
+        def holders() -> dict[str, str]:
+            return {name: self.api.lease(name)["holderIdentity"].split("_")[0] for name in CONTROLLERS}
 
         def has_leases() -> bool:
-            holders = {name: self.api.lease(name)["holderIdentity"].split("_")[0] for name in CONTROLLERS}
-            return set(holders.values()) == {victim.name}
+            return set(holders().values()) == {victim.name}
 
-        if not has_leases():
-            # The kubelet starts these pods again when their manifests return.
-            files = " ".join(f"{name}.yaml" for name in CONTROLLERS)
-            others = [machine for machine in self.masters if machine is not victim]
-            for machine in others:
-                machine.run(f"cd /etc/kubernetes/manifests; mv {files} ..")
-            wait_for(f"the leases to reach {victim.name}", has_leases)
-            for machine in others:
-                machine.run(f"cd /etc/kubernetes; mv {files} manifests")
-            self.wait_until_whole()
+        def gather_leases() -> None:
+            # The kubelet stops a pod whose manifest is gone, and starts it again when that returns.
+            while not has_leases():
+                name, holder = next(entry for entry in holders().items() if entry[1] != victim.name)
+                if holder:
+                    self.cluster.machines[holder].run(f"mv {manifests}/{name}.yaml .")
+                when(f"the lease {name} to move", lambda: holders()[name] != holder, 0.3)  # noqa: B023
+                if holder:
+                    self.cluster.machines[holder].run(f"mv {name}.yaml {manifests}")
+
+        with ThreadPoolExecutor(1) as pool:
+            boots = [pool.submit(machine.switch_on) for machine in self.masters if machine.process.poll() is not None]
+            gather_leases()
+            for boot in boots:
+                boot.result()
+        self.wait_until_whole()
+        gather_leases()
+        self.wait_until_whole()
         if self.has_etcd:
             statuses = {machine: ask_etcd(machine, "status", {}) for machine in self.masters}
             ids = {machine: status["header"]["member_id"] for machine, status in statuses.items()}
@@ -171,14 +225,9 @@ class Plug:
         else:
             victim.run(f"kontiki leader transfer {victim.name} {ADMIN}")
         # Controllers that have just started, or have just got their lease, fill their caches.
-        time.sleep(5)
+        time.sleep(3)
         check(has_leases() and self.holder() is victim, f"{victim.name} has kept its roles")
         return victim
-
-    def sockets(self, process: str) -> set[str]:
-        """The local addresses of the worker's connections to the virtual IP that belong to a process."""
-        lines = self.worker.run(f"ss --no-header --tcp --processes state established dst {ENDPOINT}").splitlines()
-        return {line.split()[2] for line in lines if f'"{process}"' in line}
 
     def steady(self) -> object:
         """What must not change: the readiness of the nodes that keep running, and the pod on the worker."""
@@ -191,39 +240,89 @@ class Plug:
         return ready, self.pod("watcher")["status"]["containerStatuses"][0]["containerID"]
 
     def round(self, number: int) -> dict[str, float]:
+        """Leaves the victim off."""
         self.victim = self.concentrate()
-        name, steady, kubelet = f"round-{number}", self.steady(), self.sockets("kubelet")
+        name, steady = f"round-{number}", self.steady()
         marker = {"metadata": {"name": "marker"}, "data": {"round": str(number)}}
         leases = {controller: self.api.lease(controller) for controller in CONTROLLERS}
         call("ip", "link", "set", self.victim.name, "down")
-        lost = time.monotonic()
-        with ThreadPoolExecutor(8) as pool:
-            pool.submit(self.victim.switch_off)
-
-            def written() -> float:
-                at = when("a write", lambda: self.api.send("POST", DEPLOYMENTS, on_worker(name)), 0.01)
-                when("the marker", lambda: self.api.send("PUT", "/api/v1/namespaces/default/configmaps/marker", marker))
-                return at
-
-            waits = {
-                "write": pool.submit(written),
-                "kubelet": pool.submit(when, "the kubelet", lambda: self.sockets("kubelet") - kubelet, 0.1),
-                "pod watch": pool.submit(when, "the pod", lambda: self.has_seen(number)),
-                "scheduled": pool.submit(when, "the scheduler", lambda: self.pod(name)["spec"].get("nodeName"), 0.2),
-                "running": pool.submit(when, name, lambda: self.pod(name)["status"]["phase"] == "Running", 0.2),
-            }
-            times = {what: wait.result() - lost for what, wait in waits.items()}
+        lost, lost_by_clock = time.monotonic(), time.time()
+        with ThreadPoolExecutor(4) as pool:
+            off = pool.submit(self.victim.switch_off)
+            times = {"write": self.api.insist("POST", DEPLOYMENTS, on_worker(name))}
+            self.api.insist("PUT", "/api/v1/namespaces/default/configmaps/marker", marker)
+            self.api.insist("POST", PODS, misfit(f"{name}-misfit"))
+            in_pod = pool.submit(when, "the pod", lambda: self.has_seen(number))
+            kubelet = pool.submit(self.api.follow, f"{name}-misfit", {"kubelet watch": is_in("Failed")})
+            stages = {"created": bool, "scheduled": lambda pod: pod["spec"].get("nodeName"), "running": is_in("Running")}
+            times |= self.api.follow(name, stages) | kubelet.result() | {"pod watch": in_pod.result()}
+            off.result()
+        times = {what: at - lost for what, at in times.items()}
         for controller, old in leases.items():
             new = self.api.lease(controller)
-            unheld = datetime.fromisoformat(new["acquireTime"]) - datetime.fromisoformat(old["renewTime"])
+            acquired = datetime.fromisoformat(new["acquireTime"])
+            unheld = acquired - datetime.fromisoformat(old["renewTime"])
             # client-go overlooks a renewal within the same second as the one before.
             check(unheld.total_seconds() > old["leaseDurationSeconds"] - 1, f"{controller} has waited: {old} {new}")
             check(new["leaseTransitions"] == old["leaseTransitions"] + 1, f"{controller} has one successor: {new}")
-        self.api.send("DELETE", f"{DEPLOYMENTS}/{name}", patience=10)
-        self.victim.switch_on()
-        self.wait_until_whole()
+            times[f"lease of {controller}"] = acquired.timestamp() - lost_by_clock
+        self.api.send("DELETE", f"{DEPLOYMENTS}/{name}")
+        self.api.send("DELETE", f"{PODS}/{name}-misfit")
         check(self.steady() == steady, f"{self.steady()} was {steady}")
         return times
+
+    def drill(self) -> None:
+        """`kontiki-chaos drill` watches the loss of the machine with all roles, which stays off."""
+        victim, kubeconfig = self.concentrate(), self.cluster.network.work / "admin.conf"
+        kubeconfig.write_text(victim.run("cat /etc/kubernetes/admin.conf"))
+        flags = ["--pods", "busybox:1", "--hold", "5000", "--rate", "20", "--output", "json", "--kubeconfig", str(kubeconfig)]
+        command = [str(self.cluster.kontiki.with_name("kontiki-chaos")), "drill", "external", *flags]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as drill:
+            output = ""
+            for line in drill.stdout or []:
+                output += line
+                if "Cause the fault now" in line:
+                    victim.switch_off()
+        check(drill.returncode == 0, output)
+        self.cluster.say(output[: output.index("\n{")])
+        pods = json.loads(output[output.index("\n{") :])["rounds"][0]["pods"]
+        gone = [client["name"] for client in pods["clients"] if client["waitMilliseconds"] is None]
+        kinds = {client["kind"] for client in pods["clients"]}
+        check(pods["runningMilliseconds"] and gone == [victim.name] and len(kinds) == 5, pods)
+
+    def pull_cable(self) -> None:
+        """A controller manager that is cut off, and still runs, must have ended before its successor begins."""
+        victim, name = self.concentrate(), CONTROLLERS[0]
+        old = self.api.lease(name)["holderIdentity"]
+        logs = Path(f"/proc/{victim.init}/root/var/log/pods").glob(f"*/{name}/*.log")
+        with max(logs, key=lambda log: log.stat().st_mtime).open() as log:
+            call("ip", "link", "set", victim.name, "down")
+            when("a successor", lambda: self.api.lease(name)["holderIdentity"] != old, 0.3)
+            lost = re.search(r"^(\S+) .*leaderelection lost", log.read(), re.MULTILINE)
+        if lost is None:
+            raise Failed("the controller manager that is cut off still runs beside its successor")
+        margin = datetime.fromisoformat(self.api.lease(name)["acquireTime"]) - datetime.fromisoformat(lost[1])
+        check(margin.total_seconds() > 0, f"two controller managers have acted for {-margin}")
+        self.cluster.say(f"the controller manager has ended {margin.total_seconds():.2f} s before its successor began")
+        call("ip", "link", "set", victim.name, "up")
+
+    def reinstall(self) -> None:
+        """n3 gets an empty disk, and joins with the commands of its first installation. Nobody removes its member."""
+        cluster, old = self.cluster, self.cluster.machines["n3"]
+        cluster.wait_for_voters("n1", "n2", "n3")
+        old.switch_off()
+        shutil.rmtree(cluster.network.work / "n3")
+        new = cluster.machines["n3"] = Machine(cluster.network, 3)
+        # kubeadm refuses the name of a node that is ready.
+        cluster.kubectl("wait node/n3 --for condition=Ready=Unknown --timeout 200s --request-timeout 0")
+        machines, cluster.machines = cluster.machines, {"n3": new}
+        try:
+            cluster.follow("Use a virtual IP")
+        finally:
+            cluster.machines = machines
+        cluster.wait_for_voters("n1", "n2", "n3")
+        check("takes its place" in new.run("cat /var/log/pods/*/kube-apiserver/*"), "n3 has replaced its member")
+        cluster.say("a reinstalled machine has replaced its member")
 
     def planned_stop(self) -> None:
         """The replica with all roles gets SIGTERM, while clients write without repeating a request."""
@@ -233,7 +332,7 @@ class Plug:
             count = 0
             while not stop.wait(0.02):
                 body = {"metadata": {"generateName": "planned-"}}
-                self.api.send("POST", "/api/v1/namespaces/default/configmaps", body, patience=10)
+                self.api.send("POST", "/api/v1/namespaces/default/configmaps", body)
                 count += 1
             return count
 
@@ -246,6 +345,7 @@ class Plug:
             finally:
                 stop.set()
             self.cluster.say(f"a planned stop has failed none of {sum(writer.result() for writer in writers)} writes")
+        victim.run("mv /etc/kubernetes/kube-apiserver.yaml /etc/kubernetes/manifests")
 
 
 def measure(cluster: Cluster, has_etcd: bool) -> None:
@@ -257,13 +357,18 @@ def measure(cluster: Cluster, has_etcd: bool) -> None:
     for what in rounds[0]:
         times = [times[what] for times in rounds]
         cluster.say(f"{what}: median {statistics.median(times):.2f} s, maximum {max(times):.2f} s")
+    plug.drill()
     if not has_etcd:
+        plug.pull_cable()
         plug.planned_stop()
+        plug.reinstall()
 
 
 def with_kontiki(cluster: Cluster) -> None:
     cluster.add_kubectl_image()
     cluster.configure("virtual-ip.yaml")
+    example, flag = cluster.network.home / "virtual-ip.yaml", "  - {name: replace-member-after, value: 10s}\n"
+    example.write_text(example.read_text().replace("  extraVolumes:", f"{flag}  extraVolumes:"))
     cluster.start(4, [INSTALLED])
     cluster.follow("Use a virtual IP")
     cluster.wait_for_voters("n1", "n2", "n3")
