@@ -8,7 +8,7 @@ use super::set::{self, Set};
 use crate::object::Fields;
 
 /// The identity of an entry. `api_version` is empty for applies: a manager has one apply entry for all versions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Id<'e> {
     pub manager: &'e str,
     pub operation: Operation,

@@ -108,12 +108,20 @@ pub fn update(write: Write<'_>, live: Option<&Value>, object: &mut Value) {
 /// are canonical.
 pub fn keep_times(old: &Value, object: &mut Value) {
     let (before, after) = (entries::of(old), entries::of(object));
-    let pairs = || before.iter().zip(after);
+    // Entries are in the order of their times, so a new time can move one.
+    let same_entries = || {
+        let [before, after] = [before, after].map(|all| {
+            let mut all: Vec<&Value> = all.iter().collect();
+            all.sort_by_key(|entry| entries::id(entry));
+            all
+        });
+        before.into_iter().zip(after).all(|(a, b)| same_without(&["time"], Some(a), Some(b)))
+    };
     if before.len() == after.len()
-        && pairs().any(|(a, b)| a.get("time") != b.get("time"))
-        && pairs().all(|(a, b)| same_without(&["time"], Some(a), Some(b)))
+        && before.iter().zip(after).any(|(a, b)| a.get("time") != b.get("time"))
         && same_without(&["metadata"], Some(old), Some(object))
         && same_without(&["managedFields", "resourceVersion"], old.get("metadata"), object.get("metadata"))
+        && same_entries()
     {
         object.set(&["metadata", "managedFields"], before.to_vec());
     }

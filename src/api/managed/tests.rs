@@ -224,6 +224,17 @@ fn repeated_write_keeps_times() {
 }
 
 #[test]
+fn repeated_write_keeps_times_that_would_change_the_order() {
+    let object = |entries: [(&str, u8); 2]| {
+        let entry = |(manager, second)| json!({"manager": manager, "operation": "Apply", "time": format!("2020-01-01T00:00:0{second}Z")});
+        json!({"metadata": {"managedFields": entries.map(entry)}})
+    };
+    let (old, mut repeated) = (object([("a", 1), ("b", 1)]), object([("b", 1), ("a", 2)]));
+    super::keep_times(&old, &mut repeated);
+    assert_eq!(repeated, old);
+}
+
+#[test]
 fn update_does_not_start_tracking_unmanaged_object() {
     let live = config_map(json!({"k": "v"}));
     let mut object = config_map(json!({"k": "w"}));
