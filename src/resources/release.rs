@@ -15,7 +15,7 @@ use super::api_use::Uses;
 use super::settings::Settings;
 
 /// Has a release such as `1.35`. Clusters that have never left [`Release::DEFAULT`] may lack it.
-pub(crate) const CURRENT: &str = "_release/current";
+pub(crate) const CURRENT: &str = kontiki_store::rules::RELEASE;
 /// Has the release before the last upgrade, as long as the cluster may return to it.
 pub(crate) const PREVIOUS: &str = "_release/previous";
 /// The name of the flag.

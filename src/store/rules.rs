@@ -27,6 +27,10 @@ const TABLES: &[&str] = &[
     "validatingwebhookconfigurations.admissionregistration.k8s.io",
 ];
 
+/// The record with the release of Kubernetes.
+#[doc(hidden)]
+pub const RELEASE: &str = "_release/current";
+
 /// The record that changes with every rule. No resource has a table of this name.
 const MARK: &str = "_rules/changed";
 
@@ -53,8 +57,7 @@ pub(super) fn mark(transaction: &mut Transaction) {
         match (write.key().table(), write) {
             ("limitranges", _) => namespace().map(put),
             ("namespaces", Write::Delete { .. }) => namespace().map(|key| Write::Delete { key }),
-            // The release of Kubernetes.
-            _ if write.key().as_str() == "_release/current" => Some(put(MARK.into())),
+            _ if write.key().as_str() == RELEASE => Some(put(MARK.into())),
             (table, _) => TABLES.contains(&table).then(|| put(MARK.into())),
         }
     };
@@ -89,7 +92,7 @@ mod tests {
             ("limitranges/a/1", true),
             ("limitranges/a/2", true),
             ("runtimeclasses.node.k8s.io/1", false),
-            ("_release/current", false),
+            (RELEASE, false),
         ] {
             let lagging = store.view();
             assert!(write("pods/a/p", pod(&lagging, "a")), "no rule has changed");
