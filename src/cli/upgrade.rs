@@ -106,10 +106,24 @@ async fn switch(access: &Kubeconfig, to: &str, flags: &UpgradeFlags) -> anyhow::
             println!("{text}");
         }
     };
+    let outcome = conclude(access, &verdict, flags, say).await;
     if flags.output.is_some() {
-        println!("{}", serde_json::to_string_pretty(&verdict)?);
+        let mut shown = serde_json::to_value(&verdict)?;
+        shown["confirmed"] = outcome.as_deref().unwrap_or_default().into();
+        shown["error"] = outcome.as_ref().err().map(|error| format!("{error:#}")).into();
+        println!("{shown:#}");
     }
-    let Verdict { from, obstacles, risks, warnings, silent, revision, .. } = &verdict;
+    outcome.map(drop)
+}
+
+/// Tells the verdict, and returns the members that have confirmed the switch.
+async fn conclude(
+    access: &Kubeconfig,
+    verdict: &Verdict,
+    flags: &UpgradeFlags,
+    say: impl Fn(String),
+) -> anyhow::Result<Vec<String>> {
+    let Verdict { from, to, obstacles, risks, warnings, silent, revision } = verdict;
     for (heading, findings) in [("Obstacles", obstacles), ("What would break", risks), ("Warnings", warnings)] {
         if !findings.is_empty() {
             say(findings
@@ -128,12 +142,12 @@ async fn switch(access: &Kubeconfig, to: &str, flags: &UpgradeFlags) -> anyhow::
         None => say(format!("The cluster can move from Kubernetes {from} to {to}. Nothing was changed.")),
     }
     if flags.dry_run {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let report = confirmation(access, to, silent).await;
     let report = report.with_context(|| format!("the cluster has switched to {to}, but that is not confirmed"))?;
     for member in &report.members {
-        say(match member.serves.as_deref() == Some(to) {
+        say(match member.has_confirmed {
             true => format!("{} serves {to}.", member.name),
             false => format!("{} doesn't answer. It switches when it has caught up.", member.name),
         });
@@ -141,7 +155,7 @@ async fn switch(access: &Kubeconfig, to: &str, flags: &UpgradeFlags) -> anyhow::
     if let Some(previous) = report.previous {
         say(format!("`kontiki upgrade --rollback` returns to {previous}, until you run `kontiki upgrade --finalize`."));
     }
-    Ok(())
+    Ok(report.members.into_iter().filter(|member| member.has_confirmed).map(|member| member.name).collect())
 }
 
 /// Waits until all members serve the release, except for those that were `silent` before.
@@ -150,7 +164,7 @@ async fn confirmation(access: &Kubeconfig, to: &str, silent: &[String]) -> anyho
     loop {
         let report: Report = request(access, Method::GET, RELEASE).await?;
         ensure!(report.release == to, "it has switched again, to {}", report.release);
-        let behind = report.members.iter().filter(|member| member.serves.as_deref() != Some(to));
+        let behind = report.members.iter().filter(|member| !member.has_confirmed);
         let behind: Vec<&str> = behind.filter(|one| !silent.contains(&one.name)).map(|one| one.name.as_str()).collect();
         if behind.is_empty() {
             return Ok(report);

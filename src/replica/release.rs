@@ -115,7 +115,7 @@ impl Follower {
                 tracing::warn!(%error, "failed to create bootstrap objects");
                 return Ok(false);
             }
-            self.bootstrapped = Some(switched);
+            (self.bootstrapped, self.statement.since) = (Some(switched), switched);
             self.describe(current.release());
         }
         if self.statement.wish != Some(switched) {

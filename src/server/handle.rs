@@ -398,9 +398,8 @@ impl Exchange {
             return Err(ApiError::unavailable(why));
         }
         let Some((registry, resource)) = self.resolve(deadline).await? else { return Ok(not_found()) };
-        // kubeadm would report a successful upgrade, but it prints warnings.
         if self.head.headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"kubeadm/")) {
-            self.warnings.extend(Report::of(&self.server.context).waiting());
+            Report::of(&self.server.context).tell_kubeadm(&self.info, &mut self.warnings)?;
         }
         // Metrics have no labels for types that clients invent.
         self.known = true;

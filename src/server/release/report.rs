@@ -1,9 +1,12 @@
-//! The state of the release for operators: in the status, in metrics, and in warnings to kubeadm.
+//! The state of the release for operators: in the status, in metrics, and in answers to kubeadm.
 
 use std::fmt::{self, Write as _};
 
+use kontiki_api::error::{ApiError, Result};
+use kontiki_api::release::minor_of;
 use kontiki_api::time::unix_now;
 use kontiki_base::metrics::family;
+use kontiki_base::request::RequestInfo;
 use serde::{Deserialize, Serialize};
 
 use super::statement::Statement;
@@ -25,6 +28,8 @@ pub(crate) struct Member {
     pub(crate) name: String,
     /// The last release that it has confirmed.
     pub(crate) serves: Option<String>,
+    /// Whether it has done so since the last switch.
+    pub(crate) has_confirmed: bool,
     /// The release of its flag or its image.
     pub(crate) asks_for: Option<String>,
     /// What keeps the cluster from moving there.
@@ -37,10 +42,11 @@ impl Report {
     pub(crate) fn of(context: &Context) -> Report {
         let view = context.replica.store().view();
         let member = |(name, statement): (String, Option<Statement>)| {
+            let has_confirmed = statement.as_ref().is_some_and(|said| said.since == since(&view));
             let Statement { serves, asks, wish, waits_for, max_feature_level, .. } = statement.unwrap_or_default();
             let [serves, asks_for] = [serves, asks].map(|minor| minor.map(|minor| format!("1.{minor}")));
             let waits_for = if wish == Some(since(&view)) { waits_for } else { Vec::new() };
-            Member { name, serves, asks_for, waits_for, max_feature_level }
+            Member { name, serves, has_confirmed, asks_for, waits_for, max_feature_level }
         };
         Report {
             release: context.gates().release().to_string(),
@@ -50,11 +56,24 @@ impl Report {
     }
 
     /// A sentence for each member that waits for another release.
-    pub(crate) fn waiting(&self) -> impl Iterator<Item = String> {
-        self.members.iter().filter(|member| !member.waits_for.is_empty()).map(|member| {
-            let (name, asked, why) = (&member.name, member.asks_for.as_deref().unwrap_or_default(), &member.waits_for);
-            format!("{name} asks for Kubernetes {asked}, but the cluster stays at {}: {}", self.release, why.join("; "))
-        })
+    fn waiting(&self) -> impl Iterator<Item = String> {
+        self.members.iter().filter_map(|member| self.wait_of(member))
+    }
+
+    fn wait_of(&self, Member { name, asks_for, waits_for, .. }: &Member) -> Option<String> {
+        let (asked, why) = (asks_for.as_ref().filter(|_| !waits_for.is_empty())?, waits_for.join("; "));
+        Some(format!("{name} asks for Kubernetes {asked}, but the cluster stays at {}: {why}", self.release))
+    }
+
+    /// `kubeadm upgrade` takes running pods for success. While it can't read them, it waits, and in the end it restores the old
+    /// manifests and fails. On the way back, all machines but the last have to succeed without a switch.
+    pub(crate) fn tell_kubeadm(&self, request: &RequestInfo, warnings: &mut Vec<String>) -> Result<()> {
+        warnings.extend(self.waiting());
+        let asks_for_more = |member: &&Member| member.asks_for.as_deref().and_then(minor_of) > minor_of(&self.release);
+        match self.members.iter().filter(asks_for_more).find_map(|member| self.wait_of(member)) {
+            Some(why) if request.resource == "pods" => Err(ApiError::new(409, "Conflict", why)),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -17,6 +17,8 @@ pub(crate) const PREFIX: &str = "_release/members/";
 pub(crate) struct Statement {
     /// The last release whose bootstrap objects it has checked.
     pub(crate) serves: Option<u8>,
+    /// The revision of the switch to that release. After a rollback, the release alone would look like a confirmation.
+    pub(crate) since: Revision,
     /// That release and its neighbours, each with the reason why the replica couldn't serve it.
     pub(crate) refusals: BTreeMap<u8, Option<String>>,
     /// The release that its flag or its image names.

@@ -45,6 +45,8 @@ pub struct Machine {
     pub peer: String,
     /// A witness has its health checks and metrics at `port`.
     pub is_witness: bool,
+    /// The tag of its image for kubeadm.
+    pub image: &'static str,
     process: Option<Child>,
 }
 
@@ -58,6 +60,7 @@ pub fn machines<const N: usize>(root: &Path) -> [Machine; N] {
             port: free_port(),
             peer,
             is_witness: false,
+            image: "",
             process: None,
         }
     })
@@ -82,7 +85,7 @@ impl Machine {
         let log = File::create(self.data.with_extension("log")).unwrap();
         let mut command = command(&self.root, &format!("{line} {flags}"));
         command.arg("--data-dir").arg(&self.data).stdout(log.try_clone().unwrap()).stderr(log);
-        self.process = Some(command.spawn().unwrap());
+        self.process = Some(command.env("KONTIKI_KUBERNETES_VERSION", self.image).spawn().unwrap());
     }
 
     /// The output of the last start.

@@ -1,8 +1,10 @@
 //! The cluster owns its release of Kubernetes, as in `docs/releases.md`.
 
-use http::Method;
+use http::header::{ACCEPT, USER_AGENT, WARNING};
+use http::{HeaderMap, HeaderName, Method, Response};
 use http_body_util::BodyExt;
-use kontiki::credentials::client;
+use hyper::body::Incoming;
+use kontiki::credentials::client::Connection;
 use serde_json::{Value, json};
 
 use super::joining::{back_up, restore};
@@ -21,12 +23,26 @@ fn assert_serves(machine: &Machine, minor: &str) {
     assert_eq!(machine.status()["kubernetes"]["release"], format!("1.{minor}"));
 }
 
+async fn get_with(machine: &Machine, path: &str, name: HeaderName, value: &str) -> anyhow::Result<Response<Incoming>> {
+    let (access, headers) = (machine.kubeconfig(), HeaderMap::from_iter([(name, value.parse().unwrap())]));
+    Connection::open(&access).await.unwrap().send(Method::GET, path, headers, Default::default()).await
+}
+
+/// The warnings for a list, or its error.
+#[tokio::main(flavor = "current_thread")]
+async fn list_as(machine: &Machine, agent: &str, resource: &str) -> Result<String, String> {
+    let response = get_with(machine, &format!("/api/v1/{resource}"), USER_AGENT, agent).await;
+    let response = response.map_err(|error| format!("{error:#}"))?;
+    Ok(response.headers().get_all(WARNING).iter().map(|warning| warning.to_str().unwrap()).collect())
+}
+
 /// Reads a watch until it contains `text`, or ends. `meanwhile` runs once the watch has begun.
 #[tokio::main(flavor = "current_thread")]
-async fn watch(machine: &Machine, path: &str, text: &str, meanwhile: impl FnOnce() + Send) -> bool {
-    let access = machine.kubeconfig();
+async fn watch(machine: &Machine, path: &str, media: &str, text: &str, meanwhile: impl FnOnce() + Send) -> bool {
     let path = format!("{path}?watch=1&timeoutSeconds=120");
-    let mut body = client::send(&access, Method::GET, &path, Default::default()).await.unwrap().into_body();
+    let response = get_with(machine, &path, ACCEPT, media).await.unwrap();
+    assert_has(response.headers()["content-type"].to_str().unwrap(), &[media]);
+    let mut body = response.into_body();
     std::thread::scope(|scope| scope.spawn(meanwhile).join().unwrap());
     let mut seen = Vec::new();
     while let Some(frame) = body.frame().await {
@@ -80,7 +96,7 @@ fn upgrade_and_rollback_list_what_would_break_and_keep_watches() {
     assert!(!document().contains("mutatingadmissionpolicies"));
 
     let maps = "/api/v1/namespaces/default/configmaps";
-    assert!(watch(&n2, maps, "afterwards", || {
+    assert!(watch(&n2, maps, "application/json", "afterwards", || {
         assert_has(&n1.admin("upgrade 1.36"), &["from Kubernetes 1.35 to 1.36", "n1 serves 1.36", "n2 serves 1.36"]);
         n1.post(maps, &json!({"metadata": {"name": "afterwards"}}));
     }));
@@ -106,6 +122,75 @@ fn upgrade_and_rollback_list_what_would_break_and_keep_watches() {
 }
 
 #[test]
+fn rollback_names_lost_fields_and_controllers_and_leaves_objects_usable() {
+    const DRIVERS: &str = "/apis/storage.k8s.io/v1/csidrivers";
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1] = machines(dir.path());
+    n1.start("--emulated-version 1.34");
+    let verdict: Value = serde_json::from_str(&n1.admin("upgrade 1.35 -o json")).unwrap();
+    assert_eq!((&verdict["confirmed"], &verdict["error"]), (&json!(["n1"]), &Value::Null));
+    let spec = json!({"tokenRequests": [{"audience": "a"}], "serviceAccountTokenInSecrets": true});
+    n1.post(DRIVERS, &json!({"metadata": {"name": "vault"}, "spec": spec}));
+    let metadata = json!({"name": "scheduler", "labels": {"component": "kube-scheduler"},
+        "annotations": {"kubernetes.io/config.mirror": "a"}});
+    let spec = json!({"nodeName": "a", "containers": [{"name": "a", "image": "mirror:5000/kube-scheduler:v1.35.2"}]});
+    n1.post("/api/v1/namespaces/kube-system/pods", &json!({"metadata": metadata, "spec": spec}));
+
+    let findings = ["no field spec.serviceAccountTokenInSecrets", "would lose it: vault", "scheduler (v1.35.2)"];
+    assert_has(&n1.admin_fails("upgrade --rollback"), &findings);
+    assert_has(&n1.admin_fails("upgrade --rollback -o json"), &["\"confirmed\": []", "\"error\": \"the cluster stays"]);
+    let vault = format!("{DRIVERS}/vault");
+    assert!(watch(&n1, DRIVERS, "application/vnd.kubernetes.protobuf", "afterwards", || {
+        n1.admin("upgrade --rollback --force");
+        let mut driver: Value = serde_json::from_str(&n1.get(&vault).unwrap()).unwrap();
+        driver["metadata"]["labels"] = json!({"written": "afterwards"});
+        n1.request(Method::PUT, &vault, &driver.to_string()).unwrap();
+    }));
+    let driver: Value = serde_json::from_str(&n1.get(&vault).unwrap()).unwrap();
+    assert_eq!(driver["spec"].get("serviceAccountTokenInSecrets"), None);
+    assert_eq!(driver["spec"]["tokenRequests"][0]["audience"], "a");
+}
+
+#[test]
+fn member_that_missed_the_upgrade_has_not_confirmed_the_rollback() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2, mut n3] = machines(dir.path());
+    let members = initial_cluster(&[&n1, &n2, &n3]);
+    let flags = format!("{members} --emulated-version 1.34");
+    n1.spawn(&flags);
+    n2.spawn(&flags);
+    n3.start(&flags);
+    n1.wait_for("is ready");
+    n2.wait_for("is ready");
+    n1.admin("upgrade 1.34");
+    assert!(n3.stop().success());
+    assert_has(&n1.admin_fails("upgrade 1.35"), &["n3 doesn't answer"]);
+    assert_has(&n1.admin("upgrade 1.35 --force"), &["n2 serves 1.35", "n3 doesn't answer. It switches"]);
+    assert_has(&n1.admin("upgrade --rollback --force"), &["n2 serves 1.34", "n3 doesn't answer. It switches"]);
+}
+
+#[test]
+fn new_image_moves_the_cluster_when_nothing_would_break() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1] = machines(dir.path());
+    n1.image = "v1.34.3";
+    n1.start("");
+    assert_serves(&n1, "34");
+    n1.post(
+        "/api/v1/nodes",
+        &json!({"metadata": {"name": "old"}, "status": {"nodeInfo": {"kubeletVersion": "v1.31.0"}}}),
+    );
+    n1.kill();
+    n1.image = "v1.35.0";
+    n1.start("");
+    assert_has(&list_as(&n1, "kubeadm/v1.35.0", "nodes").unwrap(), &["stays at 1.34: the kubelets"]);
+    assert_has(&list_as(&n1, "kubeadm/v1.35.0", "pods").unwrap_err(), &["stays at 1.34: the kubelets"]);
+    assert_eq!(list_as(&n1, "kubectl/v1.35.0", "pods").unwrap(), "");
+    n1.request(Method::DELETE, "/api/v1/nodes/old", "").unwrap();
+    wait_until("the upgrade", || n1.get("/version").is_ok_and(|version| version.contains("v1.35.")));
+}
+
+#[test]
 fn changed_flags_move_the_cluster_up_with_the_first_replica_and_back_with_the_last() {
     let dir = tempfile::tempdir().unwrap();
     let [mut n1, mut n2] = machines(dir.path());
@@ -121,6 +206,7 @@ fn changed_flags_move_the_cluster_up_with_the_first_replica_and_back_with_the_la
     restart(&mut n1, "1.34");
     wait_until("the warning", || n1.admin("status").contains("stays at 1.35: n2 still asks for 1.35"));
     assert_has(&n1.get("/metrics").unwrap(), &["kontiki_release_waiting_members 1"]);
+    assert_has(&list_as(&n1, "kubeadm/v1.35.0", "pods").unwrap(), &["n2 still asks"]);
     restart(&mut n2, "1.34");
     wait_until("the way back", || n1.get("/version").is_ok_and(|version| version.contains("v1.34.")));
     assert_has(&n1.get("/metrics").unwrap(), &["kontiki_release_waiting_members 0"]);
