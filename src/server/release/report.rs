@@ -6,7 +6,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::release::minor_of;
 use kontiki_api::time::unix_now;
 use kontiki_base::metrics::family;
-use kontiki_base::request::RequestInfo;
+use kontiki_base::request::{RequestInfo, Verb};
 use serde::{Deserialize, Serialize};
 
 use super::statement::Statement;
@@ -71,7 +71,9 @@ impl Report {
         warnings.extend(self.waiting());
         let asks_for_more = |member: &&Member| member.asks_for.as_deref().and_then(minor_of) > minor_of(&self.release);
         match self.members.iter().filter(asks_for_more).find_map(|member| self.wait_of(member)) {
-            Some(why) if request.resource == "pods" => Err(ApiError::new(409, "Conflict", why)),
+            Some(why) if request.resource == "pods" && request.verb == Verb::Get => {
+                Err(ApiError::new(409, "Conflict", why))
+            }
             _ => Ok(()),
         }
     }

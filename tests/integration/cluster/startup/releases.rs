@@ -11,6 +11,7 @@ use super::joining::{back_up, restore};
 use super::machine::{Machine, command, initial_cluster, machines, run};
 use crate::support::{assert_has, wait_until};
 
+const POD: &str = "namespaces/kube-system/pods/kube-apiserver-n1";
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/mutatingadmissionpolicybindings";
 
 #[track_caller]
@@ -28,9 +29,9 @@ async fn get_with(machine: &Machine, path: &str, name: HeaderName, value: &str) 
     Connection::open(&access).await.unwrap().send(Method::GET, path, headers, Default::default()).await
 }
 
-/// The warnings for a list, or its error.
+/// The warnings for a read, or its error.
 #[tokio::main(flavor = "current_thread")]
-async fn list_as(machine: &Machine, agent: &str, resource: &str) -> Result<String, String> {
+async fn read_as(machine: &Machine, agent: &str, resource: &str) -> Result<String, String> {
     let response = get_with(machine, &format!("/api/v1/{resource}"), USER_AGENT, agent).await;
     let response = response.map_err(|error| format!("{error:#}"))?;
     Ok(response.headers().get_all(WARNING).iter().map(|warning| warning.to_str().unwrap()).collect())
@@ -183,9 +184,9 @@ fn new_image_moves_the_cluster_when_nothing_would_break() {
     n1.kill();
     n1.image = "v1.35.0";
     n1.start("");
-    assert_has(&list_as(&n1, "kubeadm/v1.35.0", "nodes").unwrap(), &["stays at 1.34: the kubelets"]);
-    assert_has(&list_as(&n1, "kubeadm/v1.35.0", "pods").unwrap_err(), &["stays at 1.34: the kubelets"]);
-    assert_eq!(list_as(&n1, "kubectl/v1.35.0", "pods").unwrap(), "");
+    assert_has(&read_as(&n1, "kubeadm/v1.35.0", "nodes").unwrap(), &["stays at 1.34: the kubelets"]);
+    assert_has(&read_as(&n1, "kubeadm/v1.35.0", POD).unwrap_err(), &["stays at 1.34: the kubelets"]);
+    assert_has(&read_as(&n1, "kubectl/v1.35.0", POD).unwrap_err(), &["not found"]);
     n1.request(Method::DELETE, "/api/v1/nodes/old", "").unwrap();
     wait_until("the upgrade", || n1.get("/version").is_ok_and(|version| version.contains("v1.35.")));
 }
@@ -206,7 +207,7 @@ fn changed_flags_move_the_cluster_up_with_the_first_replica_and_back_with_the_la
     restart(&mut n1, "1.34");
     wait_until("the warning", || n1.admin("status").contains("stays at 1.35: n2 still asks for 1.35"));
     assert_has(&n1.get("/metrics").unwrap(), &["kontiki_release_waiting_members 1"]);
-    assert_has(&list_as(&n1, "kubeadm/v1.35.0", "pods").unwrap(), &["n2 still asks"]);
+    assert_has(&read_as(&n1, "kubeadm/v1.35.0", POD).unwrap_err(), &["not found"]);
     restart(&mut n2, "1.34");
     wait_until("the way back", || n1.get("/version").is_ok_and(|version| version.contains("v1.34.")));
     assert_has(&n1.get("/metrics").unwrap(), &["kontiki_release_waiting_members 0"]);
