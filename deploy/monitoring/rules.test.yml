@@ -48,6 +48,21 @@ tests:
           - { labels: '{alertname="KontikiNoQuorum",severity="warning"}', value: 1 }
           - { labels: '{alertname="KontikiReplicaDown",severity="warning"}', value: 2 }
 
+  - name: a dead virtual IP is critical, and one without a successor is a warning
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_virtual_ip_problem{job="kontiki",instance="n1",cause="unreachable"}', values: 0x4 1x4 0x20 }
+      - { series: 'kontiki_virtual_ip_problem{job="kontiki",instance="n2",cause="unreachable"}', values: 0x4 1x4 0x20 }
+      - { series: 'kontiki_virtual_ip_problem{job="kontiki",instance="n1",cause="differs"}', values: 0x4 1x25 }
+    promql_expr_test:
+      - { expr: 'ALERTS', eval_time: 4m, exp_samples: [] }
+      - expr: count by (alertname, severity, cause) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="KontikiVirtualIPDown",severity="critical",cause="unreachable"}', value: 1 }]
+      - expr: count by (alertname, severity, cause) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{ labels: '{alertname="KontikiVirtualIPAtRisk",severity="warning",cause="differs"}', value: 1 }]
+
   - name: a member whose disk hangs is named once, with the cause
     interval: 1m
     input_series:

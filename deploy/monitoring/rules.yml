@@ -44,6 +44,27 @@ groups:
             The member can't do its work, although it may answer. The cluster may not survive the loss of another one.
             "kontiki status" has the details. See docs/health.md.
 
+      - alert: KontikiVirtualIPDown
+        expr: >-
+          max by (job, cause) (kontiki_virtual_ip_problem{job="kontiki",cause=~"no_holder|unreachable|several_holders|conflict"}) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Clients can't rely on the virtual IP: {{ $labels.cause }}"
+          description: >-
+            "kontiki status" at the own address of a replica names the machines. See "Problems" in docs/virtual-ip.md.
+
+      - alert: KontikiVirtualIPAtRisk
+        # A rolling change of the flags takes less time.
+        expr: >-
+          max by (job, cause) (kontiki_virtual_ip_problem{job="kontiki",cause!~"no_holder|unreachable|several_holders|conflict"}) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The virtual IP may not survive the loss of its holder: {{ $labels.cause }}"
+          description: >-
+            "kontiki status" names the replica. See "Problems" in docs/virtual-ip.md.
+
       - alert: KontikiLeaderChanges
         expr: increase(kontiki_raft_leader_changes_total{job="kontiki"}[15m]) >= 4
         for: 5m

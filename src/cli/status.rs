@@ -14,6 +14,7 @@ use super::member::witness_mark;
 use super::{Output, live};
 use crate::server::release::report as release;
 use crate::server::settings::Difference;
+use crate::server::virtual_ip;
 use search::Found;
 use tolerance::Tolerance;
 pub use tolerance::no_redundancy;
@@ -33,7 +34,7 @@ pub struct StatusFlags {
     /// Update the state and load of every replica until interrupted
     #[arg(short, long)]
     watch: bool,
-    /// Exit with status 1 unless the cluster tolerates the failure of another replica
+    /// Exit with status 1 unless the cluster tolerates the failure of another replica, and its virtual IP has no problem
     #[arg(long, conflicts_with = "watch")]
     check: bool,
 }
@@ -46,6 +47,7 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
     add_lag(&mut answer);
     let tolerance = Tolerance::of(&answer);
     answer.set(&["tolerance"], serde_json::to_value(&tolerance)?);
+    let virtual_ip = Option::<virtual_ip::State>::deserialize(&answer["virtualIP"])?;
     match flags.output {
         Some(Output::Json) => println!("{}", serde_json::to_string_pretty(&answer)?),
         None => {
@@ -69,10 +71,14 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
             for difference in differences {
                 println!("  {}", Difference::deserialize(difference)?);
             }
+            virtual_ip.iter().for_each(|state| println!("\n{state}"));
             println!("\n{}", tolerance.summary);
         }
     }
     anyhow::ensure!(!flags.check || tolerance.failures > 0, "the cluster tolerates no further failure");
+    if let Some(problem) = virtual_ip.iter().flat_map(|state| &state.problems).next().filter(|_| flags.check) {
+        anyhow::bail!("the virtual IP has a problem. {}", problem.message);
+    }
     Ok(())
 }
 

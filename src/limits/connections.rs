@@ -108,7 +108,6 @@ pub struct Connection {
     owner: AtomicU64,
     is_known: AtomicBool,
     has_left_listener: AtomicBool,
-    has_stream: AtomicBool,
     requests: AtomicUsize,
     /// The time of the last start or end of a request, in milliseconds since the start of the server.
     used: AtomicU64,
@@ -186,7 +185,6 @@ impl Connections {
             owner: AtomicU64::new(address.0),
             is_known: AtomicBool::new(false),
             has_left_listener: AtomicBool::new(false),
-            has_stream: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             used: AtomicU64::new(shared.now()),
             account: Arc::new(Account::new(shared.memory.clone())),
@@ -300,17 +298,6 @@ fn to_end(mut all: Vec<Candidate>, excess: usize) -> Vec<u64> {
 }
 
 impl Connection {
-    /// Notes a request that only its client or its backend ends, such as `exec` or `logs --follow`.
-    #[doc(hidden)]
-    pub fn note_stream(&self) {
-        self.has_stream.store(true, Relaxed);
-    }
-
-    #[doc(hidden)]
-    pub fn has_had_stream(&self) -> bool {
-        self.has_stream.load(Relaxed)
-    }
-
     /// Assigns the connection to a user, unless it already has one. `None`: the client has shown no valid credentials.
     pub fn belongs_to(&self, user: Option<&User>) {
         let Some(user) = user.filter(|user| user.name != ANONYMOUS) else {

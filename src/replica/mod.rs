@@ -141,7 +141,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     }
     let connections =
         Connections::within(config.memory_limit, descriptors.clients, threads.listener.clone(), threads.serving);
-    let virtual_ip = VirtualIp::start(&config, &pki.cluster.service_account_key, &server, &listener)?;
+    let virtual_ip = VirtualIp::start(&config, &pki.cluster.service_account_key, &server, &identity, &listener)?;
     let listener = (listener, virtual_ip.as_ref().map(VirtualIp::clients));
     let accepting = accept(&server, &egress, &config, listener, tls, &threads.listener, &connections)?;
 
@@ -198,7 +198,7 @@ fn divide_descriptors() -> Descriptors {
 /// Starts metrics and traces, and returns the identity that they name.
 fn start_telemetry(config: &Config) -> anyhow::Result<Arc<Identity>> {
     let tracing = config.tracing_file.as_deref().map(traces::Configuration::read).transpose()?;
-    let identity = Arc::new(Identity::new(&config.name, config.advertise).with_virtual_ip(config));
+    let identity = Arc::new(Identity::new(&config.name, config.advertise));
     metrics::register();
     kontiki_base::metrics::identify(&identity.name);
     if let Some(tracing) = tracing {

@@ -5,15 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use kontiki_limits::connections::Connection;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use socket2::{SockRef, Socket};
 use tokio::net::TcpStream;
 
 pub struct Clients {
     address: IpAddr,
     state: Mutex<State>,
+    has_new: Condvar,
 }
 
 /// A client, and a number that tells its connection from an earlier one with the same port.
@@ -33,57 +35,71 @@ struct State {
 
 struct Open {
     connection: Weak<Connection>,
+    is_listed: bool,
     /// Present if the client has the virtual IP too. No packet reaches it once the address has moved.
     socket: Option<Socket>,
 }
 
-/// Keeps a connection in the list.
-pub struct Entry(Arc<Clients>, Key);
+/// A connection to a replica with a virtual IP. It has a key if it leads to that address.
+pub struct Entry(Arc<Clients>, Option<Key>);
+
+impl Entry {
+    /// For a client that has sent something. The connections with which replicas check the address are not listed.
+    pub fn list(&self) {
+        let Some(key) = self.1 else { return };
+        let mut state = self.0.state.lock();
+        state.open.entry(key).and_modify(|open| open.is_listed = true);
+        state.new.insert(key);
+        self.0.has_new.notify_one();
+    }
+}
 
 impl Drop for Entry {
     fn drop(&mut self) {
+        let Some(key) = self.1 else { return };
         let mut state = self.0.state.lock();
-        state.open.remove(&self.1);
-        state.new.remove(&self.1);
+        state.open.remove(&key);
+        state.new.remove(&key);
     }
 }
 
 impl Clients {
     pub fn new(address: IpAddr) -> Clients {
-        Clients { address, state: Mutex::default() }
+        Clients { address, state: Mutex::default(), has_new: Condvar::new() }
     }
 
-    /// `None` if the connection is to another address.
-    pub fn enter(self: &Arc<Self>, stream: &TcpStream, client: SocketAddr, own: &Arc<Connection>) -> Option<Entry> {
-        stream.local_addr().ok().filter(|local| local.ip().to_canonical() == self.address)?;
+    pub fn enter(self: &Arc<Self>, stream: &TcpStream, client: SocketAddr, own: &Arc<Connection>) -> Entry {
+        if !stream.local_addr().is_ok_and(|local| local.ip().to_canonical() == self.address) {
+            return Entry(self.clone(), None);
+        }
         let socket = (client.ip() == self.address).then(|| SockRef::from(stream).try_clone().ok()).flatten();
         let mut state = self.state.lock();
         state.accepted += 1;
         let key = (client, state.accepted);
-        state.open.insert(key, Open { connection: Arc::downgrade(own), socket });
-        state.new.insert(key);
-        Some(Entry(self.clone(), key))
+        state.open.insert(key, Open { connection: Arc::downgrade(own), is_listed: false, socket });
+        Entry(self.clone(), Some(key))
     }
 
     pub fn is_empty(&self) -> bool {
         self.state.lock().open.is_empty()
     }
 
-    /// Whether no connection can be expected to end by itself.
-    pub fn has_only_streams(&self) -> bool {
-        self.connections().iter().all(|connection| connection.has_had_stream())
-    }
-
     fn connections(&self) -> Vec<Arc<Connection>> {
         self.state.lock().open.values().filter_map(|open| open.connection.upgrade()).collect()
     }
 
-    /// The next part of an endless listing, and the number of its round. New connections come first.
+    /// The connections that have not been listed yet. Empty after the timeout.
+    pub fn wait_for_new(&self, limit: usize, timeout: Duration) -> Vec<SocketAddr> {
+        let mut state = self.state.lock();
+        self.has_new.wait_while_for(&mut state, |state| state.new.is_empty(), timeout);
+        std::iter::from_fn(|| state.new.pop_first()).take(limit).map(|(client, _)| client).collect()
+    }
+
+    /// The next part of an endless listing, and the number of its round.
     pub fn next(&self, limit: usize) -> (u64, Vec<SocketAddr>) {
         let state = &mut *self.state.lock();
-        let mut part: Vec<Key> = std::iter::from_fn(|| state.new.pop_first()).take(limit * 3 / 4).collect();
         let rest = state.open.range((state.cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
-        part.extend(rest.map(|(key, _)| *key).take(limit - part.len()));
+        let part: Vec<Key> = rest.filter(|(_, open)| open.is_listed).map(|(key, _)| *key).take(limit).collect();
         state.cursor = part.last().copied().filter(|_| part.len() == limit);
         state.round += u64::from(state.cursor.is_none());
         (state.round, part.into_iter().map(|(client, _)| client).collect())
@@ -107,7 +123,7 @@ mod tests {
     fn each_round_lists_all_connections() {
         let clients = Clients::new(IpAddr::from([192, 0, 2, 100]));
         for port in 0..100 {
-            let open = Open { connection: Weak::new(), socket: None };
+            let open = Open { connection: Weak::new(), is_listed: true, socket: None };
             clients.state.lock().open.insert((SocketAddr::from(([192, 0, 2, 1], port)), 0), open);
         }
         let sizes = |(round, part): (u64, Vec<SocketAddr>)| (round, part[0].port(), part.len());

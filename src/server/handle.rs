@@ -250,9 +250,6 @@ impl Exchange {
         }
         in_time(end, self.authorize(&user, &calls, &trail)).await?;
         let queue_timeout = ((end - self.started) / 4).min(MAX_QUEUE_WAIT);
-        if long_running && self.info.verb != Verb::Watch {
-            self.connection.note_stream();
-        }
         let connects = connects(&self.info);
         // Boxed, because this future is large and would be copied several times.
         let served = Box::pin(self.serve(user, peer, body, deadline, queue_timeout));

@@ -121,7 +121,7 @@ pub(crate) async fn serve_listing(
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let slot = connections.enter(socket, address.ip(), is_local);
         let (server, tls) = (server.clone(), TlsAcceptor::from(server.certificate.config_at(local, tls.load_full())));
-        let entry = clients.as_ref().and_then(|clients| clients.enter(&stream, address, &slot.connection));
+        let entry = clients.as_ref().map(|clients| clients.enter(&stream, address, &slot.connection));
         slot.connection.clone().spawn(connection(server, tls, stream, entry, address, streams, slot));
     };
     loop {
@@ -179,7 +179,8 @@ async fn connection(
         () = slot.connection.leave.cancelled() => return,
     };
     let error = match accepted {
-        Ok(Ok(stream)) => {
+        Ok(Ok(None)) => return,
+        Ok(Ok(Some(stream))) => {
             let session = stream.get_ref().1;
             let peer = Arc::new(server.context.authenticator.peer(address, session.peer_certificates()));
             let served = match session.alpn_protocol() {
@@ -200,10 +201,20 @@ async fn connection(
 
 type Tls = Box<TlsStream<Socket>>;
 
-/// Waits for the first bytes before allocating TLS buffers.
-async fn accept(tls: TlsAcceptor, stream: TcpStream, entry: Option<Entry>, own: &Arc<Connection>) -> io::Result<Tls> {
-    stream.readable().await?;
-    tls.accept(Socket::listed(stream, own.clone(), entry)).await.map(Box::new)
+/// Waits for the first bytes before allocating TLS buffers. `None` for a connection that ends without any, if there is a
+/// virtual IP: replicas check each other so.
+async fn accept(
+    tls: TlsAcceptor,
+    stream: TcpStream,
+    entry: Option<Entry>,
+    own: &Arc<Connection>,
+) -> io::Result<Option<Tls>> {
+    match &entry {
+        None => stream.readable().await?,
+        Some(_) if stream.peek(&mut [0]).await? == 0 => return Ok(None),
+        Some(entry) => entry.list(),
+    }
+    Ok(Some(Box::new(tls.accept(Socket::listed(stream, own.clone(), entry)).await?)))
 }
 
 /// Runs the requests of an HTTP/2 connection as its tasks.

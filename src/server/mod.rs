@@ -29,6 +29,7 @@ pub mod sni;
 pub mod socket;
 pub mod target;
 pub mod tls;
+pub(crate) mod virtual_ip;
 pub mod witness;
 pub mod work;
 pub mod zpages;

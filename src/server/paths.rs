@@ -21,7 +21,7 @@ use super::history::{self, HISTORY, HISTORY_SECRETS, USAGE};
 use super::members::{self, LEADER, MEMBERS, TOKENS};
 use super::release::{self, RELEASE, WAY_BACK, report};
 use super::settings::{self, Published};
-use super::{discovery, openapi};
+use super::{discovery, openapi, virtual_ip};
 use crate::resources::respond::{Body, accepts_gzip, compressed};
 use crate::resources::settings::Settings;
 use crate::server::Server;
@@ -295,6 +295,8 @@ async fn status(server: &Server) -> Response<Body> {
         }
     }
     replicas.sort_by(|a, b| a.text_at(&["name"]).cmp(b.text_at(&["name"])));
+    let silent = replicas.iter().filter(|replica| replica.at(&["error"]).is_some());
+    let silent: Vec<&str> = silent.map(|replica| replica.text_at(&["name"])).collect();
     pretty(&json!({
         "cluster": format!("{:016x}", server.context.replica.cluster()),
         "reportedBy": server.context.replica.name(),
@@ -305,6 +307,7 @@ async fn status(server: &Server) -> Response<Body> {
         "memory": server.context.quota.report(&server.context.replica.store().view()),
         "settings": published.agreed,
         "settingDifferences": differences,
+        "virtualIP": virtual_ip::State::of(&server.context.replica, &silent),
     }))
 }
 

@@ -22,7 +22,7 @@ pub struct Socket {
     stream: Option<TcpStream>,
     /// `None` once the serving threads poll the socket.
     new: Option<New>,
-    /// Present for a connection to the virtual IP.
+    /// Present if the replica has a virtual IP.
     _entry: Option<Entry>,
 }
 

@@ -166,7 +166,9 @@ impl Tolerance {
                 down.join(", ")
             )
         };
-        for warning in problems(status).chain(no_redundancy(status)).chain(disagreement(status)) {
+        let has_bad_address = !status.list_at(&["virtualIP", "problems"]).is_empty();
+        let address = has_bad_address.then(|| "The virtual IP has a problem: see docs/virtual-ip.md.".to_owned());
+        for warning in problems(status).chain(no_redundancy(status)).chain(disagreement(status)).chain(address) {
             summary += &format!(" {warning}");
         }
         Tolerance { has_quorum, voters: count, healthy_voters: healthy, failures, summary }

@@ -1,7 +1,8 @@
 //! Maintains the `kubernetes` Service and its endpoints, which are the replicas that serve.
 //!
 //! With a virtual IP, that address is the only ready endpoint: the connections of pods then follow it at once when a machine
-//! fails. The replicas are listed as not ready, for those who look for them.
+//! fails. The replicas are listed as not ready, for those who look for them. They are ready again while the address doesn't
+//! work, or would not survive its holder.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -17,11 +18,11 @@ use serde_json::{Value, json};
 use tokio::time::{Duration, Instant};
 
 use super::WRITE_TIMEOUT;
-use super::identity::{ADDRESS, Identity, LABEL, VIRTUAL_ADDRESS};
+use super::identity::{ADDRESS, Identity, LABEL};
 use crate::server::Server;
 use crate::server::config::EndpointReconciler;
+use crate::server::virtual_ip::{LEASES, Report, is_unreachable};
 
-const LEASES: &str = "leases.coordination.k8s.io/kube-system/apiserver-";
 const ENDPOINTS: &str = "endpoints/default/kubernetes";
 const SLICES: &str = "endpointslices.discovery.k8s.io/default/kubernetes";
 /// A replica without a lease renewal for this time has stopped serving. The time starts when the leader sees a renewal,
@@ -78,6 +79,7 @@ impl Reconciler {
         let now = Instant::now();
         let mut live = Live::default();
         let mut seen = HashMap::new();
+        let mut reports: BTreeMap<SocketAddr, Vec<Report>> = BTreeMap::new();
         for record in view.prefix(LEASES) {
             let key = record.key.as_str();
             let at = match self.leases.get(key) {
@@ -90,14 +92,21 @@ impl Reconciler {
                 continue;
             }
             if now - at < LEASE_TIMEOUT {
-                let address = |name| lease.text_at(&["metadata", "annotations", name]).parse::<SocketAddr>();
-                live.replicas.extend(address(ADDRESS));
-                live.virtual_ips.extend(address(VIRTUAL_ADDRESS));
+                let Ok(own) = lease.text_at(&["metadata", "annotations", ADDRESS]).parse::<SocketAddr>() else {
+                    continue;
+                };
+                live.replicas.insert(own);
+                if let Some(report) = Report::of(&lease).filter(|report| report.address.is_ipv4() == own.is_ipv4()) {
+                    reports.entry(report.address).or_default().push(report);
+                }
             } else if now - at > LEASE_RETENTION {
                 transactions.push(internal::delete(record));
             }
         }
         self.leases = seen;
+        // An address that one of several replicas has alone is checked by nobody, and would be lost with that replica.
+        reports.retain(|_, reports| reports.len() >= live.replicas.len().min(2) && !is_unreachable(&*reports));
+        live.virtual_ips = reports.into_keys().collect();
         Ok(live)
     }
 }

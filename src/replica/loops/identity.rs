@@ -12,19 +12,19 @@ use kontiki_storage::Outcome;
 use kontiki_store::internal;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use tokio::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::time::{Duration, Instant, timeout};
 
 use super::{TICK, WRITE_TIMEOUT, endpoints};
 use crate::server::Server;
-use crate::server::config::{Config, hostname};
+use crate::server::config::hostname;
+use crate::server::virtual_ip::{ANNOTATION, Report};
 
 /// The interval between renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a renewal waits for another write. With it, the renewals of a controller manager take these along.
 const RENEWAL_DELAY: Duration = Duration::from_secs(3);
 pub const ADDRESS: &str = "kubernetes.io/peer-advertise-address";
-/// The address of the API at the virtual IP, if the replica has one.
-pub const VIRTUAL_ADDRESS: &str = "kontiki.io/virtual-address";
 pub const LABEL: &str = "apiserver.kubernetes.io/identity";
 
 /// The identity of this replica among the API servers of the cluster.
@@ -35,7 +35,8 @@ pub struct Identity {
     holder: String,
     /// The address for clients in the cluster.
     pub address: SocketAddr,
-    virtual_address: Option<SocketAddr>,
+    /// What this replica observes of its virtual IP, if it has one.
+    pub(crate) virtual_ip: watch::Sender<Option<Report>>,
     has_resigned: AtomicBool,
 }
 
@@ -43,19 +44,13 @@ impl Identity {
     pub fn new(replica: &str, address: SocketAddr) -> Identity {
         let name = format!("apiserver-{}", base32(&Sha256::digest(replica)[..16]));
         let holder = format!("{name}_{}", uuid::Uuid::new_v4());
-        Identity { name, holder, address, virtual_address: None, has_resigned: AtomicBool::new(false) }
-    }
-
-    /// Offers the virtual IP as the endpoint of the `kubernetes` service, if it has the IP family of this replica's endpoint.
-    pub(crate) fn with_virtual_ip(self, config: &Config) -> Identity {
-        let ip = config.virtual_ip().filter(|ip| ip.is_ipv4() == self.address.is_ipv4());
-        Identity { virtual_address: ip.map(|ip| SocketAddr::new(ip, config.listen.port())), ..self }
+        Identity { name, holder, address, virtual_ip: watch::Sender::new(None), has_resigned: AtomicBool::new(false) }
     }
 
     fn lease(&self) -> Value {
         let mut annotations = json!({ADDRESS: self.address.to_string()});
-        if let Some(address) = self.virtual_address {
-            annotations[VIRTUAL_ADDRESS] = address.to_string().into();
+        if let Some(report) = &*self.virtual_ip.borrow() {
+            annotations[ANNOTATION] = json!(report).to_string().into();
         }
         json!({
             "kind": "Lease",
@@ -129,7 +124,9 @@ impl Identity {
 pub async fn keep(server: Arc<Server>, identity: Arc<Identity>) {
     // The first renewal, and one after a failure, make this replica an endpoint.
     let mut delay = Duration::ZERO;
+    let mut report = identity.virtual_ip.subscribe();
     loop {
+        report.mark_unchanged();
         let renewed = identity.renew(&server, delay).await;
         delay = if renewed.is_ok() { RENEWAL_DELAY } else { Duration::ZERO };
         // The lease would expire during a second interval.
@@ -140,7 +137,9 @@ pub async fn keep(server: Arc<Server>, identity: Arc<Identity>) {
         {
             tracing::warn!(%error, "failed to renew the lease of this replica");
         }
-        tokio::time::sleep(pause).await;
+        if timeout(pause, report.changed()).await.is_ok() {
+            delay = Duration::ZERO;
+        }
     }
 }
 

@@ -24,6 +24,8 @@ pub enum Rank {
     Starting,
     /// It also serves watches and stale reads.
     Stale,
+    /// It is ready, but no other ready replica can connect to it.
+    Blocked,
     Ready,
 }
 

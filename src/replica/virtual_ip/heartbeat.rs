@@ -12,10 +12,11 @@ use super::election::{Claim, Rank};
 
 /// The clients in one heartbeat. With IPv6 addresses, it then has about 1,200 bytes.
 pub const MAX_CLIENTS: usize = 52;
+pub const MAX_MISSES: usize = 8;
 /// Tells heartbeats from other uses of the EtherType.
 const MAGIC: &[u8] = b"kontiki";
 const TAG_BYTES: usize = 32;
-const RANKS: [Rank; 4] = [Rank::Out, Rank::Starting, Rank::Stale, Rank::Ready];
+const RANKS: [Rank; 5] = [Rank::Out, Rank::Starting, Rank::Stale, Rank::Blocked, Rank::Ready];
 
 pub struct Key(hmac::Key);
 
@@ -34,6 +35,10 @@ pub struct Heartbeat {
     /// The virtual IP, and the port of the sender's API.
     pub address: SocketAddr,
     pub claim: Claim,
+    /// The address of the sender's machine on the segment.
+    pub own: IpAddr,
+    /// The replicas to which the sender can't connect.
+    pub misses: Vec<u64>,
     /// Counts the times that the sender has listed all of its clients.
     pub round: u64,
     pub clients: Vec<SocketAddr>,
@@ -63,6 +68,10 @@ struct Wire {
     round: u64,
     #[prost(bytes = "vec", repeated, tag = "7")]
     clients: Vec<Vec<u8>>,
+    #[prost(bytes = "vec", tag = "8")]
+    own: Vec<u8>,
+    #[prost(fixed64, repeated, tag = "9")]
+    misses: Vec<u64>,
 }
 
 fn pack(address: &SocketAddr) -> Vec<u8> {
@@ -71,8 +80,11 @@ fn pack(address: &SocketAddr) -> Vec<u8> {
 
 fn unpack(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, port) = bytes.split_last_chunk::<2>()?;
-    let ip = <[u8; 4]>::try_from(ip).map(IpAddr::from).or(<[u8; 16]>::try_from(ip).map(IpAddr::from)).ok()?;
-    Some(SocketAddr::new(ip, u16::from_be_bytes(*port)))
+    Some(SocketAddr::new(unpack_ip(ip)?, u16::from_be_bytes(*port)))
+}
+
+fn unpack_ip(bytes: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 fn seal(message: &[u8], key: &Key) -> Vec<u8> {
@@ -83,7 +95,9 @@ impl Heartbeat {
     pub fn encode(&self, key: &Key) -> Vec<u8> {
         let Claim { rank, epoch, id } = self.claim;
         let (address, clients) = (pack(&self.address), self.clients.iter().map(pack).collect());
-        let wire = Wire { cluster: self.cluster, address, id, rank: rank as u32, epoch, round: self.round, clients };
+        let (cluster, round, own, misses) =
+            (self.cluster, self.round, super::packets::octets(self.own), self.misses.clone());
+        let wire = Wire { cluster, address, id, rank: rank as u32, epoch, round, clients, own, misses };
         seal(&wire.encode_to_vec(), key)
     }
 
@@ -99,10 +113,18 @@ impl Heartbeat {
             return Heard::Foreign;
         }
         let read = || {
-            let Wire { cluster, address, id, rank, epoch, round, clients } = Wire::decode(message).ok()?;
+            let Wire { cluster, address, id, rank, epoch, round, clients, own, misses } = Wire::decode(message).ok()?;
             let claim = Claim { rank: *RANKS.get(rank as usize)?, epoch, id };
             let clients = clients.iter().filter_map(|client| unpack(client)).collect();
-            Some(Heartbeat { cluster, address: unpack(&address)?, claim, round, clients })
+            Some(Heartbeat {
+                cluster,
+                address: unpack(&address)?,
+                claim,
+                own: unpack_ip(&own)?,
+                misses,
+                round,
+                clients,
+            })
         };
         read().map_or(Heard::Other, Heard::Authentic)
     }
@@ -130,8 +152,11 @@ mod tests {
     fn heartbeats() -> impl Strategy<Value = Heartbeat> {
         let address = || any::<(IpAddr, u16)>().prop_map(SocketAddr::from);
         let clients = prop::collection::vec(address(), 0..=MAX_CLIENTS);
-        (any::<(u64, u64, u64, Option<u64>)>(), 0..4usize, address(), clients).prop_map(
-            |((cluster, id, round, epoch), rank, address, clients)| Heartbeat {
+        let misses = prop::collection::vec(any::<u64>(), 0..=MAX_MISSES);
+        (any::<(u64, u64, u64, Option<u64>, IpAddr)>(), 0..RANKS.len(), address(), misses, clients).prop_map(
+            |((cluster, id, round, epoch, own), rank, address, misses, clients)| Heartbeat {
+                own,
+                misses,
                 cluster,
                 address,
                 claim: Claim { rank: RANKS[rank], epoch, id },

@@ -23,7 +23,7 @@ const REPETITIONS: u32 = 6;
 /// Later announcements reach neighbours that were cut off during the first ones.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// The tickles are sent in bursts, between which the queues of the kernel empty.
-const BURST: usize = 128;
+const BURST: usize = 64;
 const BURST_PAUSE: Duration = Duration::from_micros(500);
 /// Whoever sends with this protocol writes the IP header, and receives nothing.
 const IPPROTO_RAW: i32 = 255;
@@ -42,8 +42,15 @@ pub enum Order {
 
 /// Returns when there are no more orders, or on a failure. The address is gone then.
 pub fn run(shared: &Arc<Shared>, segment: &Segment, orders: &Receiver<Order>) -> Result<(), ConfigError> {
-    while let Ok(order) = orders.recv() {
-        let Order::Hold { has_predecessor, orphans } = order else { continue };
+    loop {
+        let (has_predecessor, orphans) = match orders.recv_timeout(RENEWAL_INTERVAL) {
+            Ok(Order::Hold { has_predecessor, orphans }) => (has_predecessor, orphans),
+            Ok(Order::Release) | Err(RecvTimeoutError::Timeout) => {
+                segment.refresh()?;
+                continue;
+            }
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        };
         if !has_predecessor && let Some(user) = segment.find_user()? {
             return Err(segment.in_use(user));
         }
@@ -62,7 +69,6 @@ pub fn run(shared: &Arc<Shared>, segment: &Segment, orders: &Receiver<Order>) ->
         tracing::info!(%address, "gave up the virtual IP");
         held.and(removed.map_err(|cause| failure("remove the address", "CAP_NET_ADMIN", &cause)))?;
     }
-    Ok(())
 }
 
 fn renew(segment: &Segment) -> Result<(), ConfigError> {
@@ -84,7 +90,7 @@ fn hold(
         if repetitions > 0 || announced.elapsed() >= REMINDER_INTERVAL {
             (repetitions, announced) = (repetitions.saturating_sub(1), Instant::now());
             // First, because the answers to the tickles must arrive here.
-            segment.send(&packets::announcement(segment.mac, shared.address))?;
+            segment.send(&packets::announcement(segment.mac(), shared.address))?;
             tickle(shared, &orphans)?;
             if repetitions == 0 {
                 orphans.clear();
@@ -100,6 +106,9 @@ fn hold(
         }
         if renewed.elapsed() >= RENEWAL_INTERVAL {
             renewed = Instant::now();
+            if segment.refresh()? {
+                repetitions = REPETITIONS;
+            }
             renew(segment)?;
         }
     }
@@ -116,9 +125,11 @@ fn tickle(shared: &Shared, orphans: &BTreeSet<Connection>) -> Result<(), ConfigE
     let _ = socket.set_send_buffer_size(4 << 20);
     for (index, (server, client)) in orphans.iter().enumerate() {
         // Such a client ran on the predecessor, which has closed its connection or has failed with it.
-        let Some(packet) = packets::tickle(*server, *client).filter(|_| client.ip() != server.ip()) else { continue };
-        if let Err(error) = socket.send_to(&packet, &SocketAddr::new(client.ip(), 0).into()) {
-            tracing::debug!(%client, %error, "failed to reach a client of the last holder");
+        let Some(packets) = packets::tickle(*server, *client).filter(|_| client.ip() != server.ip()) else { continue };
+        for packet in packets {
+            if let Err(error) = socket.send_to(&packet, &SocketAddr::new(client.ip(), 0).into()) {
+                tracing::debug!(%client, %error, "failed to reach a client of the last holder");
+            }
         }
         if index % BURST == BURST - 1 {
             std::thread::sleep(BURST_PAUSE);

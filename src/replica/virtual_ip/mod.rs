@@ -3,10 +3,11 @@
 //! The replicas choose its holder by [`heartbeat`]s on their Ethernet segment, and not through Raft: the address must also
 //! exist without a quorum. Nothing but availability depends on that choice, because any replica may answer any request.
 //!
-//! Two threads do the work, so that no load of the server delays it. [`watch`] exchanges heartbeats and applies the rules of
+//! Threads of its own do the work, so that no load of the server delays it. [`watch`] exchanges heartbeats and applies the rules of
 //! [`election`]. [`holder`] makes the calls that may wait for the kernel: it adds the address, announces it, and has the
-//! clients of its predecessor reset their connections.
+//! clients of its predecessor reset their connections. [`checks`] finds out whether all that works.
 
+mod checks;
 mod election;
 mod heartbeat;
 mod holder;
@@ -15,17 +16,19 @@ mod packets;
 mod segment;
 mod watch;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use kontiki_base::metrics::{counter, gauge};
+use kontiki_base::metrics::{counter, gauge, gauges};
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntGauge};
+use prometheus::{IntCounter, IntGauge, IntGaugeVec};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
+use super::loops::Identity;
 use crate::server::clients::Clients;
 use crate::server::config::{Config, ConfigError};
 use crate::server::{Server, paths};
@@ -37,11 +40,8 @@ use segment::Segment;
 /// The interval between the checks of readiness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a replica that stops keeps the address for running requests. Clients that connect meanwhile repeat their first
-/// packet after 1 s and 3 s.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);
-/// The same for connections with a stream such as `kubectl exec`, which doesn't end by itself. The address then moves before the
-/// first repetition, and a controller that renews its lease meanwhile keeps it.
-const STREAM_DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
+/// packet after 1 s. The address has moved by then, so a controller renews even a short lease in time.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
 /// The time for connections that the kernel has established to reach the listener, and between two looks at a state.
 const SETTLING_TIME: Duration = Duration::from_millis(20);
 
@@ -51,6 +51,8 @@ struct Metrics {
     failures: IntCounter,
     peers: IntGauge,
     clients: IntGauge,
+    conflicts: IntCounter,
+    problems: IntGaugeVec,
 }
 
 static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
@@ -68,6 +70,15 @@ static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
         "kontiki_virtual_ip_known_connections",
         "Number of connections to another holder of the virtual IP that this replica would reset as its successor.",
     ),
+    conflicts: counter(
+        "kontiki_virtual_ip_conflicts_total",
+        "Number of times that another machine has begun to answer for the virtual IP while this replica had it.",
+    ),
+    problems: gauges(
+        "kontiki_virtual_ip_problem",
+        "Whether the virtual IP has a problem with this cause, by the reports of all healthy replicas.",
+        &["cause"],
+    ),
 });
 kontiki_base::catalog_metrics!(METRICS);
 
@@ -82,6 +93,27 @@ struct Shared {
     has_successor: AtomicBool,
     /// Whether the address is on the interface.
     is_held: AtomicBool,
+    seen: Mutex<Seen>,
+}
+
+/// The observations for the report of this replica.
+#[derive(Default)]
+struct Seen {
+    peers: BTreeMap<u64, Peer>,
+    /// The peers to which this replica can't connect.
+    misses: BTreeSet<u64>,
+    failure: Option<(String, Instant)>,
+    rival: Option<String>,
+}
+
+/// The last heartbeat of another replica.
+#[derive(Clone)]
+struct Peer {
+    heard: Instant,
+    own: IpAddr,
+    holds: bool,
+    /// It can't connect to this replica.
+    misses_us: bool,
 }
 
 impl Shared {
@@ -123,6 +155,7 @@ impl VirtualIp {
         config: &Config,
         secret: &str,
         server: &Arc<Server>,
+        identity: &Identity,
         listener: &TcpListener,
     ) -> anyhow::Result<Option<VirtualIp>> {
         let Some(address) = config.virtual_ip() else { return Ok(None) };
@@ -135,12 +168,16 @@ impl VirtualIp {
             rank: Mutex::new((Rank::Starting, Instant::now())),
             has_successor: AtomicBool::new(false),
             is_held: AtomicBool::new(false),
+            seen: Mutex::default(),
         });
         let listener = socket2::SockRef::from(listener).try_clone()?;
         watch::start(shared.clone(), server.context.replica.cluster(), server.context.replica.id())?;
-        tokio::spawn(
-            server.stopping.clone().run_until_cancelled_owned(follow_readiness(shared.clone(), server.clone())),
+        let tasks = futures_util::future::join3(
+            follow_readiness(shared.clone(), server.clone()),
+            checks::connect(shared.clone(), server.clone(), identity.virtual_ip.clone()),
+            checks::find_rivals(shared.clone()),
         );
+        tokio::spawn(server.stopping.clone().run_until_cancelled_owned(tasks));
         Ok(Some(VirtualIp { shared, listener }))
     }
 
@@ -168,8 +205,7 @@ impl VirtualIp {
                 }
             };
             let drained = async {
-                let (clients, began) = (&shared.clients, Instant::now());
-                while !(clients.is_empty() || began.elapsed() >= STREAM_DRAIN_TIMEOUT && clients.has_only_streams()) {
+                while !shared.clients.is_empty() {
                     sleep(SETTLING_TIME).await;
                 }
             };

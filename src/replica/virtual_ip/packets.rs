@@ -16,6 +16,12 @@ pub const HEARTBEATS: EtherType = EtherType(0x88b5);
 const BROADCAST: Mac = [0xff; 6];
 /// Neighbour discovery accepts no other hop limit.
 const HOPS: u8 = 255;
+// Instructions of classic BPF.
+const LOAD_WORD: u16 = 0x20;
+const LOAD_BYTE: u16 = 0x30;
+const AND: u16 = 0x54;
+const JUMP_IF_EQUAL: u16 = 0x15;
+const RETURN: u16 = 0x06;
 
 pub fn octets(address: IpAddr) -> Vec<u8> {
     match address {
@@ -97,30 +103,45 @@ fn icmpv6(mac: Mac, from: Ipv6Addr, group: Ipv6Addr, kind: Icmpv6Type, body: &[u
     frame
 }
 
-/// An IP packet that makes a client acknowledge its connection to `server`. The kernel of a new holder doesn't know that
+/// Two IP packets that make a client acknowledge its connection to `server`. The kernel of a new holder doesn't know that
 /// connection, and answers with a reset that has the right sequence number.
 ///
-/// It is a SYN-ACK, which a client answers whatever its numbers are (RFC 5961, 4.2). Linux's connection tracking lets that
+/// The first is a SYN, after which a stateful firewall on this machine expects the client's answer. Its checksum is wrong,
+/// so that it has no other effect.
+///
+/// The second is a SYN-ACK, which a client answers whatever its numbers are (RFC 5961, 4.2). Linux's connection tracking lets that
 /// pass, too. It may find a plain ACK with wrong numbers invalid, and would then not translate it for a pod.
-pub fn tickle(server: SocketAddr, client: SocketAddr) -> Option<Vec<u8>> {
-    let headers = match (server.ip(), client.ip()) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => PacketBuilder::ipv4(from.octets(), to.octets(), HOPS),
-        (IpAddr::V6(from), IpAddr::V6(to)) => PacketBuilder::ipv6(from.octets(), to.octets(), HOPS),
-        _ => return None,
+pub fn tickle(server: SocketAddr, client: SocketAddr) -> Option<[Vec<u8>; 2]> {
+    let syn = || {
+        let headers = match (server.ip(), client.ip()) {
+            (IpAddr::V4(from), IpAddr::V4(to)) => PacketBuilder::ipv4(from.octets(), to.octets(), HOPS),
+            (IpAddr::V6(from), IpAddr::V6(to)) => PacketBuilder::ipv6(from.octets(), to.octets(), HOPS),
+            _ => return None,
+        };
+        Some(headers.tcp(server.port(), client.port(), 0, 1024).syn())
     };
-    let mut packet = Vec::new();
-    headers.tcp(server.port(), client.port(), 0, 1024).syn().ack(0).write_to_vec(&mut packet, &[]).ok()?;
-    Some(packet)
+    let (mut first, mut second) = (Vec::new(), Vec::new());
+    syn()?.write_to_vec(&mut first, &[]).ok()?;
+    // The checksum is followed only by the urgent pointer.
+    *first.iter_mut().nth_back(2)? ^= 1;
+    syn()?.ack(0).write_to_vec(&mut second, &[]).ok()?;
+    Some([first, second])
+}
+
+/// A filter for a socket of IPv6 frames, which keeps the traffic of the API out of it.
+pub fn only_icmpv6() -> [SockFilter; 4] {
+    const NEXT_HEADER: u32 = 20;
+    const ICMPV6: u32 = 58;
+    [
+        SockFilter::new(LOAD_BYTE, 0, 0, NEXT_HEADER),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, ICMPV6),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+        SockFilter::new(RETURN, 0, 0, 0),
+    ]
 }
 
 /// A filter for a listening socket that drops attempts to connect to `address`. It sees a packet from its TCP header on.
 pub fn without_connection_attempts(address: IpAddr) -> Vec<SockFilter> {
-    // Instructions of classic BPF.
-    const LOAD_WORD: u16 = 0x20;
-    const LOAD_BYTE: u16 = 0x30;
-    const AND: u16 = 0x54;
-    const JUMP_IF_EQUAL: u16 = 0x15;
-    const RETURN: u16 = 0x06;
     /// `SKF_NET_OFF`
     const IP_HEADER: u32 = -0x10_0000_i32 as u32;
     let (version, destination) = if address.is_ipv4() { (0x40, 16) } else { (0x60, 24) };

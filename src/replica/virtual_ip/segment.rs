@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use etherparse::EtherType;
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use pnet_datalink::{ChannelType, MacAddr, NetworkInterface};
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
@@ -27,11 +28,10 @@ const MAX_SENDERS: usize = 256;
 
 pub struct Segment {
     pub interface: NetworkInterface,
-    pub mac: Mac,
     /// The virtual IP, with the prefix of its subnet.
     pub address: IpNet,
-    /// The address of this machine in that subnet.
-    own: IpAddr,
+    /// The MAC address of the interface, and the address of this machine in that subnet.
+    own: Mutex<(Mac, IpAddr)>,
     /// Receives heartbeats, and sends any frame.
     socket: Socket,
 }
@@ -75,21 +75,31 @@ fn receive<'b>(mut socket: &Socket, buffer: &'b mut [u8], deadline: Instant) -> 
     }
 }
 
+/// An Ethernet interface, and one of its addresses.
+type Subnet<'a> = (&'a NetworkInterface, MacAddr, IpNet);
+
+fn subnets(interfaces: &[NetworkInterface]) -> Vec<Subnet<'_>> {
+    let ethernets = interfaces.iter().filter(|interface| !interface.is_loopback() && !interface.is_point_to_point());
+    ethernets
+        .filter_map(|interface| Some((interface, interface.mac.filter(|mac| !mac.is_zero())?)))
+        .flat_map(|(interface, mac)| interface.ips.iter().map(move |own| (interface, mac, own)))
+        .filter_map(|(interface, mac, own)| Some((interface, mac, IpNet::new(own.ip(), own.prefix()).ok()?)))
+        .collect()
+}
+
+fn fitting<'a>(subnets: &[Subnet<'a>], address: IpAddr) -> Option<Subnet<'a>> {
+    let fitting = subnets.iter().filter(|(.., own)| own.contains(&address) && own.addr() != address);
+    fitting.max_by_key(|(.., own)| own.prefix_len()).copied()
+}
+
 impl Segment {
     pub fn open(address: IpAddr) -> Result<Segment, ConfigError> {
         // Without permissions, the list of interfaces would just be empty.
         Socket::new(Domain::PACKET, Type::RAW, None).map_err(no_packets)?;
         netlink::has_carrier(1).map_err(|cause| failure("list the network interfaces", "AF_NETLINK", &cause))?;
         let interfaces = pnet_datalink::interfaces();
-        let ethernets =
-            interfaces.iter().filter(|interface| !interface.is_loopback() && !interface.is_point_to_point());
-        let subnets: Vec<(&NetworkInterface, MacAddr, IpNet)> = ethernets
-            .filter_map(|interface| Some((interface, interface.mac.filter(|mac| !mac.is_zero())?)))
-            .flat_map(|(interface, mac)| interface.ips.iter().map(move |own| (interface, mac, own)))
-            .filter_map(|(interface, mac, own)| Some((interface, mac, IpNet::new(own.ip(), own.prefix()).ok()?)))
-            .collect();
-        let fitting = subnets.iter().filter(|(.., own)| own.contains(&address) && own.addr() != address);
-        let Some((interface, mac, own)) = fitting.max_by_key(|(.., own)| own.prefix_len()).copied() else {
+        let subnets = subnets(&interfaces);
+        let Some((interface, mac, own)) = fitting(&subnets, address) else {
             if subnets.iter().any(|(.., own)| own.addr() == address) {
                 return Err(error(
                     format!("{address} is in use by this machine"),
@@ -113,10 +123,30 @@ impl Segment {
         Ok(Segment {
             socket: packet_socket(interface, HEARTBEATS).map_err(no_packets)?,
             interface: interface.clone(),
-            mac: mac.octets(),
             address: IpNet::new_assert(address, own.prefix_len()),
-            own: own.addr(),
+            own: Mutex::new((mac.octets(), own.addr())),
         })
+    }
+
+    pub fn mac(&self) -> Mac {
+        self.own.lock().0
+    }
+
+    pub fn own(&self) -> IpAddr {
+        self.own.lock().1
+    }
+
+    /// Returns whether the addresses of the interface have changed. Fails if the subnet has moved, for example to a bridge.
+    pub fn refresh(&self) -> Result<bool, ConfigError> {
+        let interfaces = pnet_datalink::interfaces();
+        // A DHCP client may remove the machine's address for a moment.
+        let Some((interface, mac, own)) = fitting(&subnets(&interfaces), self.address.addr()) else { return Ok(false) };
+        if interface.index != self.interface.index {
+            let problem = format!("its subnet has moved from {} to {}", self.interface.name, interface.name);
+            return Err(error(problem, "nothing is needed, the replica follows it"));
+        }
+        let own = (mac.octets(), own.addr());
+        Ok(std::mem::replace(&mut *self.own.lock(), own) != own)
     }
 
     /// A frame may be lost, as it may on the wire.
@@ -141,13 +171,18 @@ impl Segment {
         let (address, mut buffer) = (self.address.addr(), [0; FRAME_BYTES]);
         let protocol = if address.is_ipv4() { EtherType::ARP } else { EtherType::IPV6 };
         let answers = packet_socket(&self.interface, protocol).map_err(no_packets)?;
+        if address.is_ipv6() {
+            answers.attach_filter(&packets::only_icmpv6()).map_err(no_packets)?;
+        }
+        // Linux answers on each interface for the addresses of all.
+        let own: Vec<Mac> = pnet_datalink::interfaces().iter().filter_map(|one| Some(one.mac?.octets())).collect();
         for _ in 0..3 {
-            self.send(&packets::probe(self.mac, self.own, address))?;
+            self.send(&packets::probe(self.mac(), self.own(), address))?;
             let end = Instant::now() + INTERVAL;
             while Instant::now() < end {
                 let frame = receive(&answers, &mut buffer, end).map_err(no_packets)?;
                 if let Some(user) =
-                    frame.and_then(|frame| packets::owner(frame, address)).filter(|user| *user != self.mac)
+                    frame.and_then(|frame| packets::owner(frame, address)).filter(|user| !own.contains(user))
                 {
                     return Ok(Some(user));
                 }

@@ -5,15 +5,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, TryRecvError, sync_channel};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::election::{Election, INTERVAL, Rank, SILENCE, Step};
 use super::heartbeat::{self, Heard, Heartbeat};
 use super::holder::{self, Connection, Order};
 use super::segment::Segment;
-use super::{METRICS, Shared, packets};
+use super::{METRICS, Peer, Shared, packets};
 use crate::server::config::ConfigError;
 
 /// The connections of other holders that a replica remembers.
@@ -24,12 +26,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Orders that wait for the other thread. If it hangs, heartbeats cease, and the address expires.
 const MAX_ORDERS: usize = 8;
+/// The pause after an extra heartbeat, so that a flood of connections is no flood of broadcasts.
+const EXTRA_PAUSE: Duration = Duration::from_millis(2);
 
 pub fn start(shared: Arc<Shared>, cluster: u64, id: u64) -> io::Result<()> {
     let run = move || {
         let mut logged: Option<(String, Instant)> = None;
         while let Err(error) = take_part(&shared, cluster, id) {
             METRICS.failures.inc();
+            shared.seen.lock().failure = Some((error.problem.clone(), Instant::now()));
             let text = error.to_string();
             if logged.as_ref().is_none_or(|(last, at)| *last != text || at.elapsed() >= LOG_INTERVAL) {
                 tracing::error!("{text}");
@@ -45,12 +50,36 @@ pub fn start(shared: Arc<Shared>, cluster: u64, id: u64) -> io::Result<()> {
 fn take_part(shared: &Arc<Shared>, cluster: u64, id: u64) -> Result<(), ConfigError> {
     let segment = &Segment::open(shared.address)?;
     let (orders, received) = sync_channel(MAX_ORDERS);
+    let last = &Mutex::new(None);
     thread::scope(|scope| {
         let holder = scope.spawn(move || holder::run(shared, segment, &received));
         let (election, known) = (Election::new(id, Instant::now()), Known::default());
-        let watched = Watch { shared, segment, cluster, election, known, orders }.run(&holder);
+        let (is_running, runs) = sync_channel::<()>(0);
+        scope.spawn(move || {
+            while runs.try_recv() == Err(TryRecvError::Empty) {
+                tell_new_clients(shared, segment, last);
+            }
+        });
+        let watched = Watch { shared, segment, cluster, election, known, orders, last }.run(&holder);
+        drop(is_running);
         holder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(watched)
     })
+}
+
+/// Repeats the last heartbeat with the next new connections. If they waited for a regular one, a client that connects just
+/// before the loss of this machine would get no reset.
+fn tell_new_clients(shared: &Shared, segment: &Segment, last: &Mutex<Option<Heartbeat>>) {
+    let clients = shared.clients.wait_for_new(heartbeat::MAX_CLIENTS, SILENCE);
+    if clients.is_empty() {
+        return;
+    }
+    // It is sent under the lock, so that it doesn't follow a newer claim.
+    if let Some(heartbeat) = &mut *last.lock() {
+        heartbeat.clients = clients;
+        // The next regular heartbeat reports a failure.
+        let _ = segment.send(&packets::broadcast(segment.mac(), &heartbeat.encode(&shared.key)));
+    }
+    thread::sleep(EXTRA_PAUSE);
 }
 
 struct Watch<'a> {
@@ -60,6 +89,7 @@ struct Watch<'a> {
     election: Election,
     known: Known,
     orders: SyncSender<Order>,
+    last: &'a Mutex<Option<Heartbeat>>,
 }
 
 impl Watch<'_> {
@@ -85,9 +115,13 @@ impl Watch<'_> {
                 if heard.address.ip() == own.ip() {
                     self.election.hear(heard.claim, now);
                     self.known.learn(&heard);
+                    let (holds, misses_us) =
+                        (heard.claim.epoch.is_some(), heard.misses.contains(&self.election.own.id));
+                    let peer = Peer { heard: now, own: heard.own, holds, misses_us };
+                    self.shared.seen.lock().peers.insert(heard.claim.id, peer);
                 }
             }
-            let step = self.election.step(self.shared.rank(now), now);
+            let step = self.election.step(self.rank(now), now);
             let order = match step {
                 Some(Step::Take { has_predecessor }) => {
                     Some(Order::Hold { has_predecessor, orphans: self.known.take() })
@@ -112,6 +146,14 @@ impl Watch<'_> {
         Ok(())
     }
 
+    fn rank(&self, now: Instant) -> Rank {
+        let (rank, seen) = (self.shared.rank(now), self.shared.seen.lock());
+        let mut ready = self.election.peers().filter(|peer| peer.rank >= Rank::Blocked).peekable();
+        let is_blocked =
+            ready.peek().is_some() && ready.all(|peer| seen.peers.get(&peer.id).is_some_and(|peer| peer.misses_us));
+        if is_blocked { rank.min(Rank::Blocked) } else { rank }
+    }
+
     fn beat(&self) -> Result<(), ConfigError> {
         let (shared, claim) = (self.shared, self.election.own);
         shared.has_successor.store(self.election.peers().any(|peer| peer.rank >= Rank::Stale), Ordering::Relaxed);
@@ -119,8 +161,10 @@ impl Watch<'_> {
         METRICS.clients.set(self.known.connections.len() as i64);
         let (round, clients) = shared.clients.next(heartbeat::MAX_CLIENTS);
         let address = SocketAddr::new(shared.address, shared.port);
-        let heartbeat = Heartbeat { cluster: self.cluster, address, claim, round, clients };
-        self.segment.send(&packets::broadcast(self.segment.mac, &heartbeat.encode(&shared.key)))
+        let misses = shared.seen.lock().misses.iter().copied().take(heartbeat::MAX_MISSES).collect();
+        let (cluster, own, mut last) = (self.cluster, self.segment.own(), self.last.lock());
+        let heartbeat = last.insert(Heartbeat { cluster, address, claim, own, misses, round, clients });
+        self.segment.send(&packets::broadcast(self.segment.mac(), &heartbeat.encode(&shared.key)))
     }
 }
 

@@ -48,6 +48,22 @@ client.recv(65536)
 client.sendall(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
 time.sleep(3600)
 "#;
+/// Opens many connections, and has a shell pull the holder's cable right after the last one. Then waits for their ends.
+const CROWD: &str = r#"
+import socket, ssl, subprocess, sys
+host, switch, port = sys.argv[1:]
+ip = subprocess.Popen(["ip", "-netns", switch, "-batch", "-"], stdin=subprocess.PIPE)
+context = ssl._create_unverified_context()
+clients = [context.wrap_socket(socket.create_connection((host, 6443))) for _ in range(60)]
+ip.communicate(f"link set {port} down\n".encode())
+for number, client in enumerate(clients):
+    print("waiting for", number, flush=True)
+    try:
+        client.recv(1)
+    except OSError:
+        pass
+print("all have ended", flush=True)
+"#;
 const WATCH: &str = "/api/v1/namespaces/default/secrets?watch=1";
 const WORKER: u8 = 9;
 const POD: u8 = 10;
@@ -157,6 +173,48 @@ impl Lan {
     /// Writes until the file `enough` exists.
     fn write(&self) -> Logged {
         Logged::start(&mut self.client(WORKER, ["write", &self.ip(VIRTUAL), "6443", "enough"]), self.file("writer.log"))
+    }
+
+    /// Waits until `kontiki status --check` passes, or fails with all these texts.
+    #[track_caller]
+    fn expect_status(&self, host: u8, problems: &[&str]) -> String {
+        eventually(|| {
+            let mut command = self.on(host);
+            command.env("XDG_CACHE_HOME", self.dir.path());
+            let output =
+                command.args([KONTIKI, "status", "--check", "--kubeconfig=pki/admin.kubeconfig"]).output().unwrap();
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            let is_expected = output.status.success() == problems.is_empty() && text.contains("Virtual IP");
+            if is_expected && problems.iter().all(|problem| text.contains(problem)) { Ok(text) } else { Err(text) }
+        })
+    }
+
+    /// Reads a path on the machine of a replica.
+    fn get_at(&self, host: u8, path: &str) -> String {
+        eventually(|| run(&mut self.client(host, ["get", "127.0.0.1", "6443", path])))
+    }
+
+    #[track_caller]
+    fn expect_ready_endpoints(&self, hosts: &[u8]) {
+        eventually(|| {
+            let endpoints = self.get_at(1, "/api/v1/namespaces/default/endpoints/kubernetes");
+            let endpoints: Value = serde_json::from_str(&endpoints).unwrap();
+            let subsets = endpoints["subsets"].as_array().into_iter().flatten();
+            let ready = subsets.flat_map(|subset| subset["addresses"].as_array().into_iter().flatten());
+            let ready: Vec<&str> = ready.filter_map(|address| address["ip"].as_str()).collect();
+            if ready == Vec::from_iter(hosts.iter().map(|host| self.ip(*host))) {
+                Ok(())
+            } else {
+                Err(endpoints.to_string())
+            }
+        });
+    }
+
+    fn firewall(&self, host: u8, rules: &str) {
+        self.shell(
+            host,
+            &format!("nft 'table inet wall {{ chain in {{ type filter hook input priority 0; {rules}; }}; }}'"),
+        );
     }
 
     fn has_address(&self, host: u8) -> bool {
@@ -288,7 +346,7 @@ fn address_follows_a_ready_replica_and_idle_clients_notice() {
 }
 
 #[test]
-fn planned_stop_does_not_wait_for_a_stream() {
+fn planned_stop_cuts_off_what_does_not_end() {
     let Some(lan) = Lan::new("g", "192.168.10.") else { return };
     let mut replicas = lan.start_all();
     lan.get("/readyz");
@@ -303,8 +361,8 @@ fn planned_stop_does_not_wait_for_a_stream() {
     stream.wait_for(&["watching"]);
     let stopped = &mut replicas[usize::from(lan.holder(&[1, 2, 3])) - 1];
     run(Command::new("kill").args(["-TERM", &stopped.id().to_string()])).unwrap();
+    stopped.wait_for(&["although requests still run"]);
     stopped.wait_for(&["gave up the virtual IP"]);
-    assert!(!stopped.log().contains("although requests still run"));
     stream.wait_for(&["ended"]);
 }
 
@@ -359,6 +417,92 @@ fn replica_with_another_port_is_reported() {
     for replica in &mut replicas {
         replica.wait_for(&["192.168.10.100:6443", "192.168.10.100:7443", "the same --virtual-ip and --secure-port"]);
     }
+    lan.expect_status(1, &["192.168.10.100:6443 on n1; 192.168.10.100:7443 on n2"]);
+    lan.expect_ready_endpoints(&[1, 2]);
+}
+
+#[test]
+fn address_leaves_a_closed_port_and_the_service_falls_back() {
+    let Some(lan) = Lan::new("h", "192.168.10.") else { return };
+    let _replicas = lan.start_all();
+    let first = lan.holder(&[1, 2, 3]);
+    assert_has(&lan.expect_status(1, &[]), &[&format!("Virtual IP 192.168.10.100:6443 (holder: n{first};")]);
+    let closed = "iifname eth0 tcp dport 6443 drop";
+    lan.firewall(first, closed);
+    lan.holder(&others(first));
+    lan.expect_status(1, &[&format!("can't connect to port 6443 of n{first}")]);
+    lan.expect_ready_endpoints(&[VIRTUAL]);
+
+    others(first).into_iter().for_each(|host| lan.firewall(host, closed));
+    lan.expect_status(1, &["can't connect to 192.168.10.100:6443"]);
+    lan.expect_ready_endpoints(&[1, 2, 3]);
+    wait_until("the metric", || lan.get_at(1, "/metrics").contains(r#"virtual_ip_problem{cause="unreachable"} 1"#));
+
+    (1..=3).for_each(|host| drop(lan.shell(host, "nft delete table inet wall")));
+    lan.expect_status(1, &[]);
+    lan.expect_ready_endpoints(&[VIRTUAL]);
+    assert_has(&lan.get_at(1, "/metrics"), &["tls_handshake_errors_total 0"]);
+
+    // A switch that drops the heartbeats.
+    lan.shell(
+        0,
+        "nft 'table bridge lossy { chain through { type filter hook forward priority 0; ether type 0x88b5 drop; }; }'",
+    );
+    lan.expect_status(1, &["The heartbeats of n1 don't reach n2, n3"]);
+}
+
+#[test]
+fn holder_follows_its_interface_and_notices_a_rival() {
+    for (name, prefix) in [("i", "192.168.10."), ("j", "fd00:10::")] {
+        let Some(lan) = Lan::new(name, prefix) else { return };
+        let mut replica = lan.start_among(1, &[1], &[]);
+        lan.get("/readyz");
+        // Without traffic, only an announcement changes this entry.
+        lan.shell(1, "ip link set eth0 address 02:00:00:00:00:01");
+        let neighbour = format!("ip neighbour show {}", lan.ip(VIRTUAL));
+        wait_until("an announcement", || lan.shell(WORKER, &neighbour).contains("02:00:00:00:00:01"));
+
+        let own = format!("{}/{}", lan.ip(1), if prefix.contains(':') { "64 nodad" } else { "24" });
+        let bridge =
+            "ip link add br0 up type bridge; ip link set eth0 master br0; ip address flush dev eth0 scope global";
+        lan.shell(1, &format!("{bridge} permanent; ip address add dev br0 {own}"));
+        let has_it = |name| lan.shell(1, &format!("ip -brief address show {name}")).contains(&lan.ip(VIRTUAL));
+        wait_until("the address to move to the bridge", || has_it("br0") && !has_it("eth0"));
+        lan.get("/readyz");
+
+        lan.shell(2, "ip link set eth0 address 02:00:00:00:00:02");
+        lan.add_address(2, VIRTUAL);
+        replica.wait_for(&["another machine answers for the virtual IP", "02:00:00:00:00:02"]);
+        lan.expect_status(1, &["the machine 02:00:00:00:00:02 answers for it too"]);
+        assert_has(&lan.get_at(1, "/metrics"), &["kontiki_virtual_ip_conflicts_total 1"]);
+    }
+}
+
+/// Only a reset ends a connection within the time limit: the holder's own end of it doesn't pass the pulled cable.
+fn lose_holder_of_a_crowd(lan: &Lan) {
+    lan.get("/readyz");
+    let holder = lan.holder(&[1, 2, 3]);
+    let mut command = lan.on(WORKER);
+    command.args(["python3", "-c", CROWD, &lan.ip(VIRTUAL), &lan.namespace(0), &format!("n{holder}")]);
+    Logged::start(&mut command, lan.file("crowd.log")).wait_for(&["all have ended"]);
+}
+
+#[test]
+fn connections_made_just_before_the_loss_are_reset() {
+    let Some(lan) = Lan::new("k", "192.168.10.") else { return };
+    let _replicas = lan.start_all();
+    lose_holder_of_a_crowd(&lan);
+}
+
+#[test]
+fn resets_pass_a_strict_firewall() {
+    let Some(lan) = Lan::new("l", "192.168.10.") else { return };
+    for host in [1, 2, 3] {
+        lan.firewall(host, "ct state invalid drop; ct state established accept; tcp flags != syn drop");
+        lan.shell(host, "echo 0 >/proc/sys/net/netfilter/nf_conntrack_tcp_loose");
+    }
+    let _replicas = lan.start_all();
+    lose_holder_of_a_crowd(&lan);
 }
 
 #[test]
