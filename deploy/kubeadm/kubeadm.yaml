@@ -4,6 +4,9 @@ kind: InitConfiguration
 nodeRegistration:
   # There is no etcd to ask.
   ignorePreflightErrors: [ExternalEtcdVersion]
+patches:
+  # Has the patch from deploy/image, with which the pod never runs a pulled image.
+  directory: /etc/kubernetes/patches
 ---
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
@@ -27,6 +30,8 @@ controllerManager:
   - {name: leader-elect-lease-duration, value: 4s}
   - {name: leader-elect-renew-deadline, value: 2500ms}
   - {name: leader-elect-retry-period, value: 500ms}
+  # Before any controller runs, each fetches its service account and a token. The default of 30 makes that take seconds.
+  - {name: kube-api-burst, value: "200"}
 scheduler:
   extraArgs:
   - {name: leader-elect-lease-duration, value: 4s}

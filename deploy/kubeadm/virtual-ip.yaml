@@ -4,7 +4,7 @@ kind: InitConfiguration
 nodeRegistration:
   ignorePreflightErrors: [ExternalEtcdVersion]
 patches:
-  # Has kube-apiserver.yaml, which allows the replica to add the address.
+  # Also has kube-apiserver.yaml, which allows the replica to add the address.
   directory: /etc/kubernetes/patches
 ---
 apiVersion: kubeadm.k8s.io/v1beta4
@@ -27,6 +27,8 @@ controllerManager:
   - {name: leader-elect-lease-duration, value: 4s}
   - {name: leader-elect-renew-deadline, value: 2500ms}
   - {name: leader-elect-retry-period, value: 500ms}
+  # Before any controller runs, each fetches its service account and a token. The default of 30 makes that take seconds.
+  - {name: kube-api-burst, value: "200"}
 scheduler:
   extraArgs:
   - {name: leader-elect-lease-duration, value: 4s}

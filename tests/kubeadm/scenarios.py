@@ -1,6 +1,6 @@
 """Runs the commands of docs/kubeadm.md as they are written, and checks their effects. `run` starts this file.
 
-The page names versions of Kubernetes 1.36. They are replaced by versions that the installed kubeadm accepts.
+The page names versions of Kubernetes 1.36 and 1.37. They are replaced by versions that the installed kubeadm accepts.
 """
 
 import json
@@ -19,7 +19,7 @@ from typing import Any
 from machines import ENDPOINT, HERE, Failed, Machine, Network, call, program, wait_for, write_image
 
 REPOSITORY = HERE.parent.parent
-INSTALLED, UPGRADED = "v1.36.2", "v1.36.3"
+INSTALLED, UPGRADED, NEXT = "v1.36.2", "v1.36.3", "v1.37.0"
 ADMIN = "--kubeconfig /var/lib/kontiki/admin.kubeconfig"
 KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf --request-timeout 20s"
 # The limits of connection tracking are those of the host, whose control groups may have version 1.
@@ -73,13 +73,16 @@ class Cluster:
         minor = kubeadm.rsplit(".", 1)[0]
         # The server reports a later patch release than its tag. kubeadm allows such a step back only with --force.
         self.words[INSTALLED], self.words[UPGRADED] = f"{minor}.0", f"{minor}.1-rc.0"
+        # It accepts the next minor release only as a prerelease.
+        following = f"1.{int(minor.split('.')[1]) + 1}"
+        self.words |= {NEXT: f"v{following}.0-rc.0", " 1.36": f" {minor[1:]}", " 1.37": f" {following}"}
         self.words["--yes"] = "--yes --force"
         images = call("kubeadm", "config", "images", "list", "--kubernetes-version", kubeadm)
         pause, dns = (next(image for image in images.split() if name in image) for name in ("/pause:", "/coredns:"))
         self.network = Network(work, pause, dns, has_balancer)
         nft = Path(os.environ["NODE_ROOT"], "usr/sbin/nft")
         for name, helpers in (("kube-controller-manager", []), ("kube-scheduler", []), ("kube-proxy", [nft])):
-            names = [f"registry.k8s.io/{name}:{self.words[version]}" for version in (INSTALLED, UPGRADED)]
+            names = [f"registry.k8s.io/{name}:{self.words[version]}" for version in (INSTALLED, UPGRADED, NEXT)]
             write_image(self.network.images / f"{name}.tar", names, [program(name), *helpers])
         self.configure("kubeadm.yaml")
         self.machines: dict[str, Machine] = {}
@@ -214,7 +217,7 @@ def one(cluster: Cluster) -> None:
     cluster.follow("Create the cluster")
     cluster.deploy(2)
     check("kontiki" in cluster.kubectl("get --raw /version"), "Kontiki serves")
-    check("pinned=pinned" in n1.run("ctr --namespace k8s.io image list | grep kube-apiserver:"), "the image is pinned")
+    check("pinned=pinned" in n1.run("ctr --namespace k8s.io image list | grep kontiki.invalid/"), "the image is pinned")
     cluster.kubectl("expose deployment web --port 80")
     address = cluster.kubectl("get service web --output jsonpath={.spec.clusterIP}")
     ask = f"exec deployment/web -- busybox timeout 3 busybox wget -qO- {address}"
@@ -258,7 +261,7 @@ def three(cluster: Cluster) -> None:
     images = cluster.kubectl(
         "get pods -n kube-system -l component=kube-apiserver -o jsonpath={..spec.containers[0].image}"
     )
-    check(images.split() == [f"registry.k8s.io/kube-apiserver:{cluster.words[UPGRADED]}"] * 3, images)
+    check(images.split() == [f"kontiki.invalid/kube-apiserver:{cluster.words[UPGRADED]}"] * 3, images)
     check(cluster.pods() == pods, "the pods have continued")
 
     lose_data(cluster, machines[0])
@@ -275,13 +278,18 @@ def three(cluster: Cluster) -> None:
     cluster.deploy(5)
 
 
-def create_with_etcd(cluster: Cluster, count: int, prepare: Callable[[Machine], None] = lambda _: None) -> None:
+def create_with_etcd(
+    cluster: Cluster,
+    count: int,
+    prepare: Callable[[Machine], None] = lambda _: None,
+    versions: tuple[str, ...] = (INSTALLED,),
+) -> None:
     """Starts the machines. The first three become a control plane with kube-apiserver and etcd."""
     version, images = cluster.words[INSTALLED], cluster.network.images
     write_image(images / "api.tar", [f"registry.k8s.io/kube-apiserver:{version}"], [program("kube-apiserver")])
     etcd = call(os.environ["ETCD"], "--version").split()[2]
     write_image(images / "etcd.tar", [f"registry.k8s.io/etcd:{etcd}"], [Path(os.environ["ETCD"])])
-    n1, n2, n3, *_ = cluster.start(count, [INSTALLED])
+    n1, n2, n3, *_ = cluster.start(count, list(versions))
     header = "apiVersion: kubeadm.k8s.io/v1beta4\nkind:"
     with_etcd = f"{header} InitConfiguration\npatches: {{directory: /patches}}\n---\n{header} ClusterConfiguration\n"
     with_etcd += (
