@@ -237,6 +237,9 @@ def emptied_by_apply(exchange: Exchange, difference: Difference) -> bool:
         if steps == ("spec", "behavior"):
             # An autoscaler then gets the defaults of its kind.
             return bool(theirs == ABSENT and at(exchange.step.body, steps) == {})
+        if ours == ABSENT and at(exchange.step.body, steps) == {} and isinstance(theirs, dict):
+            # The null of its only list keeps the map in 1.34. Without that, the map goes too.
+            return is_empty(exchange, steps, theirs)
         was_null = theirs in (None, ABSENT) or "default" in schema_at(exchange, steps)
         return was_null and (is_empty(exchange, steps, ours) or (theirs, ours) == (None, ABSENT))
 
