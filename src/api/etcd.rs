@@ -13,7 +13,7 @@ use crate::codec::bounds::TooDeep;
 use crate::codec::protobuf::{self, Envelope};
 use crate::codec::request::Meta;
 use crate::codec::{Target, Texts, canonicalize, decode, decode_untyped, encode_for_store};
-use crate::discovery::{Resource, all_versions, split, table_of};
+use crate::discovery::{Resource, all_versions, forget_false, split, table_of};
 use crate::features::Gates;
 use crate::kinds::apiextensions::v1beta1;
 use crate::object::Fields;
@@ -165,6 +165,20 @@ impl StoredType {
             "" => Err(Unreadable::Damaged("it is not an object with a name".into())),
             _ => Ok(object),
         }
+    }
+
+    /// The fields of a value in etcd that another release reads, and that [`StoredType::decode`] would drop.
+    #[doc(hidden)]
+    pub fn fields_only_in(&self, other: Release, bytes: &[u8]) -> Vec<String> {
+        let found = || {
+            let (resource, envelope) = (self.builtin.as_ref()?, protobuf::unwrap(bytes).ok()?);
+            let (group, version) = split(&envelope.api_version);
+            let node = |release| crate::schema::of(release).kind(group, version, &envelope.kind);
+            let mut object = protobuf::decode(node(other)?, &envelope.raw).ok()?;
+            forget_false(&mut object);
+            Some(node(resource.node().release()).unwrap_or(resource.stored_node()).unknown_fields(&object))
+        };
+        found().unwrap_or_default()
     }
 
     /// Encodes an object for the store of this server, like [`encode_for_store`]. `bytes` are its value in etcd.

@@ -128,15 +128,23 @@ pub fn run(flags: ImportFlags) -> anyhow::Result<()> {
     if let Some(providers) = flags.encryption.providers()? {
         runtime.block_on(decrypt(&mut contents, &providers, flags.progress.step("decrypting", KEYS, None)))?;
     }
-    let (release, why) = match Evidence::find(&contents, &prefix).choose(flags.emulated_version) {
+    let evidence = Evidence::find(&contents, &prefix);
+    let (release, why) = match evidence.choose(flags.emulated_version) {
         Ok((release, why)) => (Some(release), why),
         // A dry run reports what is in the way, and succeeds.
         Err(problem) if flags.dry_run => (None, problem),
         Err(problem) => bail!("nothing was imported: {problem}"),
     };
     let step = flags.progress.step("converting", KEYS, keys);
-    let import = convert_for(release.unwrap_or(Release::DEFAULT), contents, &prefix, unix_now(), step.counter());
+    let target = release.unwrap_or(Release::DEFAULT);
+    let import = convert_for((target, evidence.source()), contents, &prefix, unix_now(), step.counter());
     drop(step);
+    for table in import.dormant(target) {
+        eprintln!(
+            "warning: {target} doesn't serve {table} by default, so these objects have no effect unless the replicas get \
+             the --feature-gates and --runtime-config of kube-apiserver"
+        );
+    }
     if !import.running_servers.is_empty() && flags.etcd_snapshot.is_none() {
         let servers = import.running_servers.join(", ");
         eprintln!(

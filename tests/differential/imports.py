@@ -87,11 +87,32 @@ def fault_of(program: str, reference: Server, case: Case) -> str | None:
     return None
 
 
+def lost_field_faults(program: str, reference: Server) -> list[str]:
+    """1.35 has removed the class from the selector of a taint. Without it, the rule would evict from all devices."""
+    arrange(reference, Case("", [], None, None, ""))
+    selector = {"driver": "example.com", "deviceClassName": "one"}
+    spec = {"deviceSelector": selector, "taint": {"key": "a", "effect": "NoExecute"}}
+    create(reference, "/apis/resource.k8s.io/v1alpha3/devicetaintrules", {"metadata": {"name": "a"}, "spec": spec})
+    faults = []
+    for release, status, words in [
+        ("1.36", 1, "1.36 has no field spec.deviceSelector.deviceClassName"),
+        ("1.34", 0, "1.34 doesn't serve devicetaintrules.resource.k8s.io by default"),
+    ]:
+        with tempfile.TemporaryDirectory() as name:
+            flags = [f"--etcd-endpoints={reference.etcd}", f"--data-dir={name}/kontiki", f"{FLAG}={release}"]
+            done = subprocess.run([program, "import", *flags], capture_output=True, text=True, check=False)
+        if done.returncode != status or words not in done.stderr:
+            faults.append(f"a taint rule in {release}: exit status {done.returncode}: {done.stderr}")
+    return faults
+
+
 def main(program: str) -> int:
-    with tempfile.TemporaryDirectory() as name, servers.kube_apiserver(Path(name)) as reference:
+    taints = ["--feature-gates=DRADeviceTaints=true", "--runtime-config=resource.k8s.io/v1alpha3=true"]
+    with tempfile.TemporaryDirectory() as name, servers.kube_apiserver(Path(name), *taints) as reference:
         node = {"metadata": {"name": "n"}, "status": {"nodeInfo": {"kubeletVersion": "v1.33.1+k3s1"}}}
         create(reference, "/api/v1/nodes", node)
         faults = [f"{case}: {fault}" for case in CASES if (fault := fault_of(program, reference, case))]
+        faults += lost_field_faults(program, reference)
     print(*faults, f"{len(CASES)} cases, {len(faults)} faults", sep="\n")
     return int(bool(faults))
 

@@ -437,6 +437,17 @@ pub fn lost_fields(release: Release, table: &str, object: &Value) -> Option<Vec<
     Some(resource.stored_node().unknown_fields(object))
 }
 
+/// A release gives its new switches the default `false`, which says nothing to a release without them.
+#[doc(hidden)]
+pub fn forget_false(value: &mut Value) {
+    match value {
+        Value::Bool(false) => *value = Value::Null,
+        Value::Array(items) => items.iter_mut().for_each(forget_false),
+        Value::Object(fields) => fields.values_mut().for_each(forget_false),
+        _ => {}
+    }
+}
+
 /// Objects can be converted to every served version.
 impl Versions for Registry {
     fn node(&self, api_version: &str, kind: &str) -> Option<Node<'_>> {

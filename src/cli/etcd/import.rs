@@ -1,7 +1,7 @@
 //! Converts the entries of a kube-apiserver's etcd to the records of a new cluster. Objects keep their uids and their
 //! `resourceVersion`.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki_api::discovery::{Registry, RuntimeConfig};
@@ -46,12 +46,12 @@ pub fn convert(contents: Contents, prefix: &str, now: u64) -> Import {
 
 /// The same, and adds each entry to `progress` as it is converted.
 pub fn convert_with_progress(contents: Contents, prefix: &str, now: u64, progress: &AtomicU64) -> Import {
-    convert_for(Release::DEFAULT, contents, prefix, now, progress)
+    convert_for((Release::DEFAULT, None), contents, prefix, now, progress)
 }
 
-/// The same for a cluster of any release.
+/// The same for a cluster of any release. `source` is the release that has written the entries, if that is known.
 pub(crate) fn convert_for(
-    release: Release,
+    (release, source): (Release, Option<Release>),
     contents: Contents,
     prefix: &str,
     now: u64,
@@ -67,6 +67,9 @@ pub(crate) fn convert_for(
     }
     let mut import = Import { revision: contents.revision, ..Import::default() };
     let mut claims = Vec::new();
+    // Between them, these two have the fields of all releases.
+    let mut others = source.map_or(vec![Release::OLDEST, Release::NEWEST], |source| vec![source]);
+    others.retain(|other| *other != release);
     for entry in &contents.entries {
         progress.fetch_add(1, Ordering::Relaxed);
         let Some(path) = path_of(entry, prefix) else { continue };
@@ -86,6 +89,13 @@ pub(crate) fn convert_for(
             }
         };
         if is_unserved(&served, &object) || is_server_lease(path, &object) {
+            continue;
+        }
+        // Without a field, an object may mean something else: a selector then selects more.
+        if let Some((other, field)) =
+            others.iter().find_map(|other| Some((other, stored.fields_only_in(*other, &entry.value).pop()?)))
+        {
+            import.refuse(&stored.path, format!("{release} has no field {field}; --emulated-version={other} keeps it"));
             continue;
         }
         if stored.table == SERVICES {
@@ -126,6 +136,14 @@ pub(crate) fn convert_for(
 }
 
 impl Import {
+    /// The tables with objects that a release serves only with a flag, or not at all.
+    pub(crate) fn dormant(&self, release: Release) -> BTreeSet<&str> {
+        let (layout, served) = (Layout::of(release), RuntimeConfig::default().registry(Gates::of(release)));
+        let mut tables: BTreeSet<&str> = self.records.iter().map(|record| record.key.table()).collect();
+        tables.retain(|table| layout.of_table(table).is_some() && !served.resources().any(|one| &*one.table == *table));
+        tables
+    }
+
     fn refuse(&mut self, what: &str, why: impl ToString) {
         *self.refused.entry((what.to_owned(), why.to_string())).or_default() += 1;
     }

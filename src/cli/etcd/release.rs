@@ -54,6 +54,11 @@ impl Evidence {
         }
     }
 
+    /// The release of the API servers, if they agree and this binary has it.
+    pub fn source(&self) -> Option<Release> {
+        Release::with_minor(*self.servers.keys().next()?).filter(|_| self.servers.len() == 1)
+    }
+
     /// Returns the release of the new cluster, and a line that tells the operator why. `asked` is the value of the flag.
     pub fn choose(&self, asked: Option<Release>) -> Result<(Release, String), String> {
         let Some(&earliest) = self.servers.keys().next() else { return Ok(self.without_servers(asked)) };
