@@ -41,7 +41,7 @@ pub struct UpgradeFlags {
     /// Go back to the release before the last upgrade
     #[arg(long)]
     rollback: bool,
-    /// Give up the way back
+    /// Give up the way back. This has no checks, and takes neither --dry-run nor --force
     #[arg(long, conflicts_with_all = ["dry_run", "force"])]
     finalize: bool,
     /// Only list what would break. The exit status is 1 if the switch would be refused
@@ -148,8 +148,8 @@ async fn conclude(
     let report = report.with_context(|| format!("the cluster has switched to {to}, but that is not confirmed"))?;
     for member in &report.members {
         say(match member.has_confirmed {
-            true => format!("{} serves {to}.", member.name),
-            false => format!("{} doesn't answer. It switches when it has caught up.", member.name),
+            true => format!("Replica {} serves {to}.", member.name),
+            false => format!("Replica {} doesn't answer. It switches when it has caught up.", member.name),
         });
     }
     if let Some(previous) = report.previous {

@@ -87,9 +87,13 @@ impl Follower {
             (statement.wish, statement.waits_for) = (wished.map(|_| since(&view)), Vec::new());
         }
         if let Some(asked) = asked.filter(|asked| *asked != release && statement.wish != Some(since(&view))) {
+            let advice = match wrong_step(&view, release, asked) {
+                Some(_) if asked < release => "After an import, only a new one with --emulated-version can change that",
+                _ => "`kontiki upgrade` changes the release",
+            };
             tracing::warn!(
                 "--emulated-version or the image names Kubernetes {asked}, but the cluster serves {release}, and so does \
-                 this replica. `kontiki upgrade` changes the release"
+                 this replica. {advice}"
             );
         }
         if release.is_preview() {

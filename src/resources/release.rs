@@ -76,7 +76,8 @@ impl Choices {
                     .0
             }
         };
-        let warnings = warnings.iter().map(|warning| format!("--feature-gates: {warning}")).collect();
+        let source = if self.gates.is_empty() { "" } else { "--feature-gates: " };
+        let warnings = warnings.iter().map(|warning| format!("{source}{warning}")).collect();
         Ok(Chosen { gates, runtime_config, warnings })
     }
 

@@ -219,6 +219,16 @@ pub fn drop_disabled(gates: Gates, group: &str, kind: &str, object: &mut Value, 
     }
 }
 
+/// The gates that go off between two sets, and whose fields an object uses outside of its status.
+#[doc(hidden)]
+pub fn lost_features(now: Gates, then: Gates, group: &str, kind: &str, object: &Value) -> Vec<Gate> {
+    let is_used = |(gate, root, paths): &&Row| {
+        let root = root.path(group, kind).and_then(|root| object.at(root)).filter(|_| now.is_on(*gate));
+        root.is_some_and(|root| paths.iter().any(|path| !path.starts_with("status.") && has(root, path)))
+    };
+    rows_off(then).filter(is_used).map(|(gate, ..)| *gate).collect()
+}
+
 /// The rows of the gates that are off. A release that lacks a gate also lacks its fields.
 fn rows_off(gates: Gates) -> impl Iterator<Item = &'static Row> {
     ROWS.iter().filter(move |(gate, ..)| !gates.is_on(*gate) && gate.spec_in(gates.release()).is_some())

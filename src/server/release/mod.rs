@@ -137,9 +137,13 @@ async fn check(context: &Context, view: &View, from: Release, to: Release) -> Re
     uses.extend(releases.uses.recent(unix_now()));
     statements.into_values().flatten().for_each(|statement| uses.extend(statement.uses));
     verdict.risks.extend(preflight::used_apis(&now.builtin, &then.builtin, to, &uses.recent(unix_now())));
-    let (view, registries) = (view.clone(), [now, then].map(|served| served.builtin.clone()));
-    let scan = move || [preflight::lost_data(&view, &registries[0], &registries[1], to), preflight::skew(&view, to)];
-    verdict.risks.extend(tokio::task::spawn_blocking(scan).await.map_err(ApiError::internal)?.concat());
+    let (view, both) = (view.clone(), [now, then].map(|served| (served.builtin.clone(), served.chosen.gates)));
+    let scan = move || {
+        preflight::stored_objects(&view, &both, &mut verdict);
+        preflight::skew(&view, to, &mut verdict);
+        verdict
+    };
+    let mut verdict = tokio::task::spawn_blocking(scan).await.map_err(ApiError::internal)?;
     verdict.warnings.extend(to.is_preview().then(|| preview_warning(to)));
     verdict.warnings.extend(then.chosen.warnings.iter().cloned());
     Ok(verdict)

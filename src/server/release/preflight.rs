@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kontiki_api::discovery::{Registry, Resource, lost_fields};
+use kontiki_api::discovery::{Registry, Resource, forget_false, lost_fields, split};
+use kontiki_api::features::Gates;
+use kontiki_api::features::fields::lost_features;
 use kontiki_api::object::Fields;
 use kontiki_api::release::{Release, minor_of};
 use kontiki_api::time::unix_now;
@@ -11,6 +13,7 @@ use kontiki_storage::{Record, View, level};
 use kontiki_store::decode_stored;
 use serde_json::Value;
 
+use super::Verdict;
 use super::statement::Statement;
 use crate::resources::api_use::{self, ByResource, PRECISION_SECONDS, Use};
 use crate::resources::release::previous;
@@ -21,9 +24,12 @@ const KUBELET_SKEW: u32 = 3;
 const CONTROLLER_SKEW: u32 = 1;
 /// Their label `component` in the mirror pods of kubeadm and most distributions.
 const CONTROLLERS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
+const LEASES: &str = "leases.coordination.k8s.io/kube-system/";
 /// A finding names this many examples.
 const MAX_EXAMPLES: usize = 5;
 
+/// The names of the objects that each concerns.
+type Findings = BTreeMap<String, BTreeSet<String>>;
 pub(crate) type Statements = BTreeMap<String, Option<Statement>>;
 
 /// Why `to` is not a step that the cluster can take from `from`.
@@ -84,43 +90,47 @@ pub(super) fn used_apis(now: &Registry, then: &Registry, to: Release, uses: &ByR
     removed.filter_map(finding).collect()
 }
 
-/// The objects that `then` would not serve, and the fields that it would drop. Reads all built-in objects.
-pub(super) fn lost_data(view: &View, now: &Registry, then: &Registry, to: Release) -> Vec<String> {
-    let tables: BTreeSet<&str> = now.resources().filter(|one| one.stored.is_some()).map(|one| &*one.table).collect();
-    let mut found = Vec::new();
+/// Adds the objects that `then` would not serve, and the fields and features that they would lose. Reads all built-in objects.
+pub(super) fn stored_objects(view: &View, [now, then]: &[(Arc<Registry>, Gates); 2], verdict: &mut Verdict) {
+    let to = then.1.release();
+    let tables: BTreeSet<&str> = now.0.resources().filter(|one| one.stored.is_some()).map(|one| &*one.table).collect();
+    let (mut risks, mut warnings) = (Findings::new(), Findings::new());
     for table in tables {
         let records = view.prefix(&format!("{table}/"));
-        if !then.resources().any(|other| &*other.table == table) {
-            let names: Vec<String> = records.map(|record| name_of(record)).collect();
-            if !names.is_empty() {
-                found.push(format!("{to} doesn't serve {table}, so these would have no effect: {}", examples(&names)));
+        let Some(resource) = then.0.resources().find(|other| &*other.table == table) else {
+            for record in records {
+                note(&mut risks, format!("{to} doesn't serve {table}, so these would have no effect"), record);
             }
             continue;
-        }
-        let mut by_field: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        };
+        let (group, kind) = (&*resource.group, &*resource.kind);
         for (record, mut object) in records.filter_map(|record| Some((record, decode_stored(record).ok()?))) {
             forget_false(&mut object);
-            let fields = lost_fields(to, table, &object).unwrap_or_default();
-            for field in fields.iter().map(|path| without_indexes(path)).collect::<BTreeSet<_>>() {
-                by_field.entry(field).or_default().push(name_of(record));
+            let fields = lost_fields(to, table, &object).unwrap_or_default().into_iter();
+            let fields = fields.map(|path| without_indexes(&path));
+            let fields = fields.map(|field| format!("{to} has no field {field}, so these {table} would lose it"));
+            let gates = lost_features(now.1, then.1, group, kind, &object).into_iter().map(|gate| {
+                format!("the feature gate {gate} is off in {to}, so new objects lose the fields for it that these {table} use")
+            });
+            fields.chain(gates).for_each(|finding| note(&mut risks, finding, record));
+            // Helm and other deployers keep manifests that they need again, however long ago they were applied.
+            for entry in object.list_at(&["metadata", "managedFields"]) {
+                let (manager, version) = (entry.text_at(&["manager"]), entry.text_at(&["apiVersion"]));
+                let is_served = |registry: &Registry| registry.find_kind(group, split(version).1, kind).is_some();
+                if is_served(&now.0) && !is_served(&then.0) {
+                    let finding = format!("{to} doesn't serve {version}, in which {manager} has written these {table}");
+                    note(&mut warnings, finding, record);
+                }
             }
         }
-        let finding = |(field, names): (String, Vec<String>)| {
-            format!("{to} has no field {field}, so these {table} would lose it: {}", examples(&names))
-        };
-        found.extend(by_field.into_iter().map(finding));
     }
-    found
+    let sentence = |(finding, names)| format!("{finding}: {}", examples(&Vec::from_iter(names)));
+    verdict.risks.extend(risks.into_iter().map(sentence));
+    verdict.warnings.extend(warnings.into_iter().map(sentence));
 }
 
-/// A release gives its new switches the default `false`, which says nothing to a release without them.
-fn forget_false(value: &mut Value) {
-    match value {
-        Value::Bool(false) => *value = Value::Null,
-        Value::Array(items) => items.iter_mut().for_each(forget_false),
-        Value::Object(fields) => fields.values_mut().for_each(forget_false),
-        _ => {}
-    }
+fn note(findings: &mut Findings, finding: String, record: &Record) {
+    findings.entry(finding).or_default().insert(name_of(record));
 }
 
 fn without_indexes(path: &str) -> String {
@@ -131,8 +141,8 @@ fn name_of(record: &Record) -> String {
     record.key.as_str().split_once('/').map_or("", |(_, name)| name).to_owned()
 }
 
-/// The kubelets and controllers whose versions Kubernetes doesn't support beside an API of this release.
-pub(super) fn skew(view: &View, to: Release) -> Vec<String> {
+/// Adds the kubelets and controllers whose versions Kubernetes doesn't support beside an API of this release.
+pub(super) fn skew(view: &View, to: Release, verdict: &mut Verdict) {
     let objects = |prefix| view.prefix(prefix).filter_map(|record| decode_stored(record).ok());
     let name = |object: &Value| object.text_at(&["metadata", "name"]).to_owned();
     let kubelets =
@@ -142,9 +152,15 @@ pub(super) fn skew(view: &View, to: Release) -> Vec<String> {
         let image = pod.list_at(&["spec", "containers"]).first()?.text_at(&["image"]).split('@').next()?;
         Some((name(&pod), image.rsplit_once(':')?.1.to_owned()))
     });
-    let mut found = outside("the kubelets of these nodes", kubelets, KUBELET_SKEW, to);
-    found.extend(outside("these controllers", controllers, CONTROLLER_SKEW, to));
-    found
+    let controllers: Vec<_> = controllers.filter(|(_, version)| minor_of(version).is_some()).collect();
+    if controllers.is_empty() && CONTROLLERS.iter().any(|name| view.get(&format!("{LEASES}{name}")).is_some()) {
+        verdict.warnings.push(format!(
+            "no pod shows the versions of the controller manager and the scheduler: they must be 1.{} or {to}",
+            u32::from(to.minor()) - CONTROLLER_SKEW
+        ));
+    }
+    verdict.risks.extend(outside("the kubelets of these nodes", kubelets, KUBELET_SKEW, to));
+    verdict.risks.extend(outside("these controllers", controllers.into_iter(), CONTROLLER_SKEW, to));
 }
 
 fn outside(what: &str, versions: impl Iterator<Item = (String, String)>, skew: u32, to: Release) -> Vec<String> {

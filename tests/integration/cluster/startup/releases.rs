@@ -137,8 +137,13 @@ fn rollback_names_lost_fields_and_controllers_and_leaves_objects_usable() {
     let spec = json!({"nodeName": "a", "containers": [{"name": "a", "image": "mirror:5000/kube-scheduler:v1.35.2"}]});
     n1.post("/api/v1/namespaces/kube-system/pods", &json!({"metadata": metadata, "spec": spec}));
 
-    let findings = ["no field spec.serviceAccountTokenInSecrets", "would lose it: vault", "scheduler (v1.35.2)"];
-    assert_has(&n1.admin_fails("upgrade --rollback"), &findings);
+    let volumes = json!([{"name": "model", "image": {"reference": "model"}}]);
+    let template = json!({"spec": {"containers": [{"name": "a", "image": "a"}], "volumes": volumes}});
+    n1.post("/api/v1/namespaces/default/podtemplates", &json!({"metadata": {"name": "mounts"}, "template": template}));
+
+    let found = n1.admin_fails("upgrade --rollback");
+    assert_has(&found, &["no field spec.serviceAccountTokenInSecrets", "would lose it: vault", "scheduler (v1.35.2)"]);
+    assert_has(&found, &["ImageVolume is off in 1.34", "podtemplates use: default/mounts"]);
     assert_has(&n1.admin_fails("upgrade --rollback -o json"), &["\"confirmed\": []", "\"error\": \"the cluster stays"]);
     let vault = format!("{DRIVERS}/vault");
     assert!(watch(&n1, DRIVERS, "application/vnd.kubernetes.protobuf", "afterwards", || {
@@ -150,6 +155,22 @@ fn rollback_names_lost_fields_and_controllers_and_leaves_objects_usable() {
     let driver: Value = serde_json::from_str(&n1.get(&vault).unwrap()).unwrap();
     assert_eq!(driver["spec"].get("serviceAccountTokenInSecrets"), None);
     assert_eq!(driver["spec"]["tokenRequests"][0]["audience"], "a");
+}
+
+#[test]
+fn upgrade_warns_of_manifests_in_removed_versions_and_of_unknown_controllers() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1] = machines(dir.path());
+    n1.start("--runtime-config api/beta=true");
+    let class = json!({"metadata": {"name": "fast"}, "driverName": "a", "parameters": {"a": "b"}});
+    n1.post("/apis/storage.k8s.io/v1beta1/volumeattributesclasses?fieldManager=helm", &class);
+    n1.post(
+        "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases",
+        &json!({"metadata": {"name": "kube-scheduler"}}),
+    );
+    wait_until("the level", || n1.status()["featureLevel"] == 5);
+    let found = n1.admin("upgrade 1.37 --dry-run --force");
+    assert_has(&found, &["storage.k8s.io/v1beta1, in which helm has written", "they must be 1.36 or 1.37"]);
 }
 
 #[test]
