@@ -122,7 +122,7 @@ def blocked(cluster: Cluster) -> None:
     # kubeadm would wait for five minutes.
     settings = {"apply": {"forceUpgrade": True, "patches": {"directory": PATCHES}}, "timeouts": {"upgradeManifests": "90s"}}
     n1.write("upgrade.json", json.dumps({"apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "UpgradeConfiguration", **settings}))
-    output = refusal(lambda: cluster.run(n1, f"kubeadm upgrade apply {NEXT} --yes --config upgrade.json"))
+    output = refusal(lambda: n1.run(f"kubeadm upgrade apply {cluster.words[NEXT]} --yes --config upgrade.json"))
     error = output.partition("error execution phase control-plane")[2]
     check(f"the cluster stays at {release(cluster, INSTALLED)}" in error and "old (v1.31.0)" in error, output)
     expect(cluster, INSTALLED)
