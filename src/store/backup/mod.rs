@@ -107,6 +107,22 @@ impl Location {
         }
     }
 
+    /// The names that are greater than `after`, in a directory without directories. It need not exist.
+    #[doc(hidden)]
+    pub fn list_after(&self, after: &str) -> anyhow::Result<Vec<String>> {
+        match self {
+            Location::Local(path) if !path.try_exists()? => Ok(Vec::new()),
+            Location::Local(_) => Ok(self.list()?.into_iter().filter(|name| name.as_str() > after).collect()),
+            Location::S3(bucket) => bucket.list_after(after),
+        }
+    }
+
+    /// The URL of the server, unless it is AWS or the environment names it.
+    #[doc(hidden)]
+    pub fn endpoint(&self) -> Option<&str> {
+        if let Location::S3(bucket) = self { bucket.endpoint() } else { None }
+    }
+
     pub fn remove(&self) -> anyhow::Result<()> {
         match self {
             Location::Local(path) => Ok(fs::remove_file(path)?),
