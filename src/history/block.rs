@@ -5,11 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek};
+use std::io;
 use std::os::unix::fs::FileExt;
 
 use kontiki_storage::codec::{self, Blob};
 use kontiki_storage::{Content, Encryption, KeyId, Revision};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::change::{Change, Place, Selector};
@@ -55,7 +56,7 @@ pub(crate) fn data_key(encryption: &Encryption) -> Option<KeyId> {
 
 pub(crate) fn encode(span: Span, changes: &[Change], encryption: &Encryption) -> io::Result<Vec<u8>> {
     let (data_key, position) = (data_key(encryption), span.upto.to_be_bytes());
-    let compressed = lz4_flex::compress_prepend_size(&codec::encode(changes).map_err(invalid)?);
+    let compressed = compress(changes)?;
     let body =
         codec::seal(&position, &Blob(&compressed)).and_then(|row| encryption.seal(Content::Changes, &position, row));
     let body = body.map_err(invalid)?;
@@ -67,28 +68,27 @@ pub(crate) fn encode(span: Span, changes: &[Change], encryption: &Encryption) ->
 }
 
 /// The blocks in the first `length` bytes of a file. Ends after an error.
-pub(crate) fn blocks(mut file: &File, length: u64) -> impl Iterator<Item = io::Result<Block>> {
-    let mut failed = file.rewind().err();
-    let (mut reader, mut at, mut after) = (BufReader::new(file), 0, 0);
+pub(crate) fn blocks(file: &File, length: u64) -> impl Iterator<Item = io::Result<Block>> {
+    let (mut at, mut after) = (0, 0);
     std::iter::from_fn(move || {
-        let block = (at < length).then(|| failed.take().map_or_else(|| next(&mut reader, at, length, after), Err))?;
+        let block = (at < length).then(|| next(file, at, length, after))?;
         (at, after) = block.as_ref().map_or((length, 0), |block| (block.end(), block.header.span.upto));
         Some(block)
     })
 }
 
-fn next(reader: &mut BufReader<&File>, at: u64, length: u64, after: Revision) -> io::Result<Block> {
+/// Doesn't move the position of the file, which readers may share.
+fn next(file: &File, at: u64, length: u64, after: Revision) -> io::Result<Block> {
     let mut prefix = [0; 4];
-    reader.read_exact(&mut prefix)?;
+    file.read_exact_at(&mut prefix, at)?;
     let header_bytes = u32::from_be_bytes(prefix);
     let body_at = at + 4 + u64::from(header_bytes);
     if body_at > length {
         return Err(invalid("a header is truncated"));
     }
     let mut header = vec![0; header_bytes as usize];
-    reader.read_exact(&mut header)?;
+    file.read_exact_at(&mut header, at + 4)?;
     let block = Block { header: codec::unseal(HEADER, &header).map_err(invalid)?, body_at, after };
-    reader.seek_relative(block.header.body_bytes.into())?;
     if block.end() <= length { Ok(block) } else { Err(invalid("a block is truncated")) }
 }
 
@@ -115,11 +115,15 @@ impl Block {
         file.read_exact_at(&mut body, self.body_at)?;
         let opened = encryption.open(Content::Changes, &position, &body).map_err(invalid)?;
         let Blob(compressed) = codec::unseal(&position, opened.as_deref().unwrap_or(&body)).map_err(invalid)?;
-        decode(compressed)
+        decompress(compressed)
     }
 }
 
-fn decode(compressed: &[u8]) -> io::Result<Vec<Change>> {
+pub(crate) fn compress<T: Serialize + ?Sized>(value: &T) -> io::Result<Vec<u8>> {
+    Ok(lz4_flex::compress_prepend_size(&codec::encode(value).map_err(invalid)?))
+}
+
+pub(crate) fn decompress<T: DeserializeOwned>(compressed: &[u8]) -> io::Result<T> {
     let (length, compressed) = lz4_flex::block::uncompressed_size(compressed).map_err(invalid)?;
     if length / MAX_COMPRESSION_RATIO > compressed.len() {
         return Err(invalid("the length of a block doesn't match its compressed data"));
@@ -131,14 +135,16 @@ pub(crate) fn hash(name: &str) -> u32 {
     crc32c::crc32c(name.as_bytes())
 }
 
-fn invalid(error: impl ToString) -> io::Error {
+pub(crate) fn invalid(error: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
 }
 
-/// For fuzzers: decodes the input as a header, as a body and as the changes in one, without their checksums.
+/// For fuzzers: decodes the input as a header, as a body, as the changes in one and as a piece, without their checksums.
 pub fn fuzz(input: &[u8]) {
     kontiki_storage::fuzz::settles::<Header>(input);
-    drop(decode(input));
+    drop(decompress::<Vec<Change>>(input));
+    kontiki_storage::fuzz::settles::<crate::Piece>(input);
+    drop(crate::Piece::read(input, &Encryption::default()));
     for change in kontiki_storage::fuzz::settles::<Vec<Change>>(input).into_iter().flatten() {
         change.before.record(change.key);
     }

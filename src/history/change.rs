@@ -4,11 +4,11 @@ use bytes::Bytes;
 use kontiki_storage::{Event, Key, Record, Revision};
 use serde::{Deserialize, Serialize};
 
-const LEASES: &str = "leases.coordination.k8s.io";
-const EVENTS: &str = "events";
+pub(crate) const LEASES: &str = "leases.coordination.k8s.io";
+pub(crate) const EVENTS: &str = "events";
 /// Tables of the server's own begin with `_`. This one must match the services of a snapshot.
 const NODE_PORTS: &str = "_nodeports";
-const NODES: &str = "nodes";
+pub(crate) const NODES: &str = "nodes";
 pub(crate) const NAMESPACES: &str = "namespaces";
 
 // These two marks keep the format of a change, so that every release reads every archive.

@@ -6,13 +6,15 @@
 //!
 //! `recorder` turns events into changes (`change`), and `segments` keeps them in files of `block`s. A `reader` answers
 //! questions: `listing` those for changes, and `earlier` those for a state. `purge` removes versions from all replicas. `usage`
-//! counts the same events. All functions block, and times are Unix microseconds.
+//! counts the same events. A backup takes `piece`s of the archive, and an `annex` brings them back. All functions block, and times are Unix microseconds.
 
+mod annex;
 mod block;
 mod change;
 mod earlier;
 mod listing;
 mod metrics;
+mod piece;
 mod purge;
 mod reader;
 mod recorder;
@@ -26,9 +28,11 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kontiki_storage::{Encryption, Tap, Transaction, View};
+use kontiki_storage::{Encryption, Revision, Tap, Transaction, View};
 use parking_lot::Mutex;
 
+#[doc(hidden)]
+pub use self::annex::Annex;
 #[doc(hidden)]
 pub use self::block::fuzz;
 pub use self::change::{Change, Included, Kind, Place, Selector, Version};
@@ -36,6 +40,8 @@ pub use self::change::{Change, Included, Kind, Place, Selector, Version};
 pub use self::earlier::{Moment, Scan};
 #[doc(hidden)]
 pub use self::listing::{Entry, Listing, Position};
+#[doc(hidden)]
+pub use self::piece::{Closing, Piece, is_own, is_volatile};
 pub use self::purge::purge;
 #[doc(hidden)]
 pub use self::purge::purged_versions;
@@ -144,6 +150,12 @@ impl History {
         let mut state = self.state.lock();
         state.drain(&self.tap, now);
         state.recorder.as_mut().ok_or(Error::Off)?.read(view, now)
+    }
+
+    /// The last revision with a change that a backup needs, as of a second ago. `None` while there is no archive.
+    #[doc(hidden)]
+    pub fn last_change(&self) -> Option<Revision> {
+        self.state.lock().recorder.as_ref()?.last_change()
     }
 
     /// The transaction with which a replica reports its latest purges, unless the view has it.

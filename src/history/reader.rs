@@ -1,14 +1,15 @@
 //! The files of the archive and a view, from which questions are answered. Later changes of either don't affect it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
 
 use kontiki_storage::{Encryption, Revision, View};
 
 use crate::Error;
 use crate::block::{self, Block};
-use crate::change::{Change, Included, NAMESPACES, Place};
+use crate::change::{Change, Included, NAMESPACES, Place, Version};
 
 pub struct Reader {
     pub view: View,
@@ -19,8 +20,12 @@ pub struct Reader {
     pub ends: u64,
     #[doc(hidden)]
     pub included: Included,
-    /// Each with its length and the time at which it begins, the newest last.
-    pub(crate) files: Vec<(File, u64, u64)>,
+    /// The newest last.
+    pub(crate) files: Vec<Part>,
+    /// The files have all changes after this revision.
+    pub(crate) after: Revision,
+    /// Set if the first file is an annex: the revision up to which it counts, and the last purge of each key.
+    pub(crate) annexed: Option<(Revision, HashMap<String, Revision>)>,
     /// Set if the last changes have no known time.
     pub(crate) undated_since: Option<u64>,
     pub(crate) max_bytes: usize,
@@ -28,6 +33,15 @@ pub struct Reader {
     /// Earlier changes and states are hidden, and so are other tables.
     pub(crate) floor: Revision,
     pub(crate) tables: Option<BTreeSet<String>>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Part {
+    pub(crate) file: Arc<File>,
+    pub(crate) bytes: u64,
+    /// It has all changes after this time and this revision, up to those of the next file.
+    pub(crate) begins: u64,
+    pub(crate) after: Revision,
 }
 
 impl Reader {
@@ -93,7 +107,7 @@ impl Reader {
         let hides = |block: &Block| {
             block.header.span.is_undated && (block.header.span.begins..block.header.span.ends).contains(&at)
         };
-        for file in self.files_from(at).take_while(|file| self.files[*file].2 <= at) {
+        for file in self.files_from(at).take_while(|file| self.files[*file].begins <= at) {
             is_undated |= !self.blocks(file, hides)?.is_empty();
         }
         if is_undated { Err(Error::Undated) } else { Ok(()) }
@@ -101,18 +115,25 @@ impl Reader {
 
     /// The indexes of the files that may have changes from this time on.
     pub(crate) fn files_from(&self, time: u64) -> std::ops::Range<usize> {
-        self.files.partition_point(|(_, _, begins)| *begins < time).saturating_sub(1)..self.files.len()
+        self.files.partition_point(|file| file.begins < time).saturating_sub(1)..self.files.len()
     }
 
     pub(crate) fn blocks(&self, file: usize, is_needed: impl Fn(&Block) -> bool) -> io::Result<Vec<Block>> {
-        let (file, length, _) = &self.files[file];
-        block::blocks(file, *length).filter(|block| block.as_ref().ok().is_none_or(&is_needed)).collect()
+        let Part { file, bytes, .. } = &self.files[file];
+        block::blocks(file, *bytes).filter(|block| block.as_ref().ok().is_none_or(&is_needed)).collect()
     }
 
     /// Without the changes that are newer than the view.
     pub(crate) fn changes_in(&self, file: usize, block: &Block) -> io::Result<Vec<Change>> {
-        let mut changes = block.changes(&self.files[file].0, &self.encryption)?;
+        let mut changes = block.changes(&self.files[file].file, &self.encryption)?;
         changes.retain(|change| change.revision <= self.view.revision());
+        if let Some((upto, purges)) = &self.annexed {
+            changes.retain(|change| (change.revision <= *upto) == (file == 0));
+            let is_purged = |change: &&mut Change| purges.get(change.key.as_str()) > Some(&change.revision);
+            for change in changes.iter_mut().filter(is_purged).filter(|change| change.before != Version::Absent) {
+                change.before = Version::Purged;
+            }
+        }
         Ok(changes)
     }
 }

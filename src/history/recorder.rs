@@ -8,8 +8,9 @@ use kontiki_storage::{Applied, Event, Origin, Revision, View};
 use crate::block::Span;
 use crate::change::{Change, Kind, ONLY_STATUS, PURGED, Version};
 use crate::metrics::METRICS;
+use crate::piece::is_volatile;
 use crate::purge::{Purges, purged_by};
-use crate::reader::Reader;
+use crate::reader::{Part, Reader};
 use crate::segments::{Segment, Segments};
 use crate::{Error, Options};
 
@@ -37,6 +38,8 @@ pub(crate) struct Recorder {
     span: Option<Span>,
     /// The revision and the time at which the last block was written.
     written: (Revision, u64),
+    /// No later revision has a change that a backup needs.
+    last_change: Revision,
     pending: Vec<Change>,
     pending_bytes: usize,
     /// Of the last event that had one.
@@ -55,6 +58,7 @@ impl Recorder {
             cluster: 0,
             span: last.map(|last| Span { begins: last.ends, ..last }),
             written: last.map_or((0, 0), |last| (last.upto, last.ends)),
+            last_change: last.map_or(0, |last| last.upto),
             pending: Vec::new(),
             pending_bytes: 0,
             origin: None,
@@ -125,6 +129,9 @@ impl Recorder {
             self.set_undated(dated.is_none(), now)?;
             let (user, mut verb) = origin.map(|origin| (origin.user.clone(), origin.verb.clone())).unwrap_or_default();
             verb.extend(is_status.then_some(ONLY_STATUS));
+            if !is_volatile(key.table()) {
+                self.last_change = revision;
+            }
             self.pending_bytes += CHANGE_BYTES + before.bytes();
             self.pending.push(Change { key, revision, time, user, verb, kind, before });
         }
@@ -141,6 +148,7 @@ impl Recorder {
         }
         if self.span.is_none() && self.has_space {
             let begins = origin.time.saturating_sub(1);
+            (self.written.0, self.last_change) = (revision - 1, revision - 1);
             self.span =
                 Some(Span { cluster: self.cluster, upto: revision - 1, begins, ends: begins, is_undated: false });
         }
@@ -162,7 +170,7 @@ impl Recorder {
         let (max_bytes, max_age) = (self.options.max_bytes / SEGMENTS, self.retention() / SEGMENTS);
         let is_full =
             |segment: &Segment| segment.bytes >= max_bytes || span.ends.saturating_sub(segment.begins) >= max_age;
-        self.segments.append(span, &self.pending, is_full)?;
+        self.segments.append((self.written.0, span), &self.pending, is_full)?;
         METRICS.changes.inc_by(self.pending.len() as u64);
         (self.pending, self.pending_bytes) = (Vec::new(), 0);
         (self.span, self.written) = (Some(Span { begins: span.ends, ..span }), (span.upto, now));
@@ -200,6 +208,11 @@ impl Recorder {
         METRICS.begins.set(self.begins(now).map_or(0, |begins| begins / SECOND) as i64);
     }
 
+    /// The last revision that may have a change. Without an archive, any may.
+    pub(crate) fn last_change(&self) -> Option<Revision> {
+        self.span.map(|_| self.last_change)
+    }
+
     pub(crate) fn close(&mut self) {
         self.attempt(|this| this.write(this.written.1).and_then(|()| this.segments.sync()));
     }
@@ -212,13 +225,17 @@ impl Recorder {
         if span.upto < view.revision() {
             return Err(Error::Behind);
         }
-        let open = |segment: &Segment| Ok((self.segments.open_file(segment)?, segment.bytes, segment.begins));
+        let open = |segment @ &Segment { bytes, begins, after, .. }| {
+            Ok(Part { file: Arc::new(self.segments.open_file(segment)?), bytes, begins, after })
+        };
         let files = self.segments.all().iter().map(open).collect::<io::Result<_>>()?;
         Ok(Reader {
             view,
             begins,
             ends: span.ends,
             files,
+            after: self.segments.all().front().map_or(self.written.0, |oldest| oldest.after),
+            annexed: None,
             included: self.options.included,
             floor: 0,
             tables: None,

@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use kontiki_storage::{Encryption, KeyId, create_private_dir, sync_dir};
+use kontiki_storage::{Encryption, KeyId, Revision, create_private_dir, sync_dir};
 
 use crate::block::{self, Block, Span};
 use crate::change::{Change, Version};
@@ -28,6 +28,8 @@ pub(crate) struct Segment {
     number: u64,
     pub(crate) bytes: u64,
     pub(crate) begins: u64,
+    /// It has all changes after this revision. The file doesn't say it, so after a start it is the end of the first block.
+    pub(crate) after: Revision,
     data_key: Option<KeyId>,
 }
 
@@ -68,8 +70,10 @@ impl Segments {
             match block.and_then(|block| block.changes(&file, &self.encryption).map(|_| block)) {
                 Ok(block) => {
                     let (span, data_key) = (block.header.span, block.header.data_key);
-                    let first =
-                        found.map_or(Segment { number, bytes, begins: span.begins, data_key }, |(first, _)| first);
+                    let first = found.map_or(
+                        Segment { number, bytes, begins: span.begins, after: span.upto, data_key },
+                        |(first, _)| first,
+                    );
                     found = Some((Segment { bytes: if is_newest { block.end() } else { bytes }, ..first }, span));
                 }
                 Err(error) => {
@@ -111,7 +115,7 @@ impl Segments {
     /// Begins a new file if `is_full` says so of the newest one.
     pub(crate) fn append(
         &mut self,
-        span: Span,
+        (after, span): (Revision, Span),
         changes: &[Change],
         is_full: impl Fn(&Segment) -> bool,
     ) -> io::Result<()> {
@@ -123,7 +127,7 @@ impl Segments {
                 self.sync()?;
                 self.appending = None;
                 let number = self.all.back().map_or(1, |newest| newest.number + 1);
-                Segment { number, bytes: 0, begins: span.begins, data_key }
+                Segment { number, bytes: 0, begins: span.begins, after, data_key }
             }
         };
         // Somebody may have deleted the file to free space.

@@ -127,6 +127,12 @@ impl Archive {
         Archive { header: Some(header), export: Export::records(state, encryption) }
     }
 
+    /// 0 after the first piece.
+    #[doc(hidden)]
+    pub fn revision(&self) -> Revision {
+        self.header.as_ref().map_or(0, |header| header.revision)
+    }
+
     /// None after the last piece.
     pub fn next_piece(&mut self) -> Result<Option<Vec<u8>>, CodecError> {
         match self.header.take() {
@@ -182,15 +188,7 @@ pub(crate) fn read(
     encryption: Option<&Encryption>,
     mut each: impl FnMut(Record, &[u8]) -> Result<(), Fatal>,
 ) -> Result<SnapshotHeader, ArchiveError> {
-    let mut magic = [0; MAGIC.len()];
-    match file.read_exact(&mut magic) {
-        Ok(()) if magic == MAGIC => {}
-        Ok(()) => return Err(ArchiveError::Magic),
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(ArchiveError::Magic),
-        Err(error) => return Err(error.into()),
-    }
-    let header = next_frame(&mut file)?.ok_or(ArchiveError::Short)?;
-    let header: SnapshotHeader = codec::unseal(HEADER, &header).map_err(ArchiveError::Header)?;
+    let header = read_header(&mut file)?;
     let (mut hash, mut records, mut unread) = (0_u64, 0, 0);
     for ordinal in 0_u64.. {
         let bytes = next_frame(&mut file)?.ok_or(ArchiveError::Short)?;
@@ -234,6 +232,19 @@ pub(crate) fn read(
         return Err(ArchiveError::Hash);
     }
     Ok(header)
+}
+
+#[doc(hidden)]
+pub fn read_header(file: &mut impl Read) -> Result<SnapshotHeader, ArchiveError> {
+    let mut magic = [0; MAGIC.len()];
+    match file.read_exact(&mut magic) {
+        Ok(()) if magic == MAGIC => {}
+        Ok(()) => return Err(ArchiveError::Magic),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(ArchiveError::Magic),
+        Err(error) => return Err(error.into()),
+    }
+    let header = next_frame(file)?.ok_or(ArchiveError::Short)?;
+    codec::unseal(HEADER, &header).map_err(ArchiveError::Header)
 }
 
 /// None at the end of the file.

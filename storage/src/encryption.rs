@@ -182,7 +182,8 @@ impl Encryption {
     }
 
     /// Adds the data key of a snapshot file.
-    pub(crate) fn learn(&self, id: KeyId, wrapped: Bytes) -> Result<(), String> {
+    #[doc(hidden)]
+    pub fn learn(&self, id: KeyId, wrapped: Bytes) -> Result<(), String> {
         let mut keyring = Keyring::clone(&self.0.keyring.load());
         if keyring.keys.contains_key(&id) {
             return Ok(());

@@ -42,11 +42,11 @@ mod survey;
 mod tap;
 mod view;
 
-#[doc(hidden)]
-pub use archive::ArchiveWriter;
 pub use archive::{
     Archive, ArchiveError, Beginning, SnapshotHeader, check_archive, create_state, read_archive, restore_archive,
 };
+#[doc(hidden)]
+pub use archive::{ArchiveWriter, read_header};
 pub use command::{Command, Condition, LogPosition, Origin, Outcome, Proposal, Transaction, Update, Write};
 pub use disk::Options;
 pub use encryption::{Content, DATA_KEY_BYTES, DataKey, Encryption, KeyId, Keyring, Unwrap};

@@ -87,7 +87,8 @@ impl Record {
     }
 
     /// The record's part of the state hash.
-    pub(crate) fn hash(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn hash(&self) -> u64 {
         self.hash
     }
 

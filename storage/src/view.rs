@@ -168,6 +168,12 @@ impl View {
         Size { records: self.state.records, bytes: self.state.bytes, history_bytes: self.state.history_bytes }
     }
 
+    /// The sum of the hashes of all records. For a view of an earlier revision, it may be that of a later one.
+    #[doc(hidden)]
+    pub fn hash(&self) -> u64 {
+        self.state.hash
+    }
+
     /// The number and the size of the records of a table, as [`View::size`] counts them.
     #[doc(hidden)]
     pub fn size_of(&self, table: &str) -> (u64, u64) {

@@ -1,0 +1,92 @@
+//! Changes that are older than the archive, from the pieces of a backup. They precede the files of a [`Reader`].
+
+use std::collections::HashMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use kontiki_storage::{Encryption, Revision};
+
+use crate::block::{self, Span};
+use crate::change::{Change, PURGED};
+use crate::piece::Piece;
+use crate::reader::{Part, Reader};
+
+/// A file of blocks without a name, so that nothing is left of it.
+pub struct Annex {
+    part: Part,
+    upto: Revision,
+    ends: u64,
+    /// The revision of the last purge of each key.
+    purges: HashMap<String, Revision>,
+    encryption: Encryption,
+}
+
+impl Annex {
+    /// For pieces that follow a revision and its time.
+    pub fn new(directory: &Path, after: Revision, begins: u64, encryption: Encryption) -> io::Result<Annex> {
+        let path = directory.join("annex");
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+        fs::remove_file(path)?;
+        let part = Part { file: Arc::new(file), bytes: 0, begins, after };
+        Ok(Annex { part, upto: after, ends: begins, purges: HashMap::new(), encryption })
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.part.bytes
+    }
+
+    /// Pieces may overlap.
+    pub fn append(&mut self, piece: Piece) -> io::Result<()> {
+        let changes = piece.changes.into_iter().map(|(change, _)| change);
+        let changes: Vec<Change> = changes.filter(|change| change.revision > self.upto).collect();
+        note_purges(&mut self.purges, &changes);
+        let (upto, ends) = (piece.upto.max(self.upto), changes.last().map_or(0, |last| last.time).max(piece.ends));
+        let span =
+            Span { cluster: piece.cluster, upto, begins: self.ends, ends: ends.max(self.ends), is_undated: false };
+        let mut blocks = block::encode(span, &changes, &self.encryption)?;
+        for (begins, ends) in piece.undated {
+            blocks.extend(block::encode(Span { begins, ends, is_undated: true, ..span }, &[], &self.encryption)?);
+        }
+        File::write_all(&mut self.part.file.try_clone()?, &blocks)?;
+        (self.part.bytes, self.upto, self.ends) = (self.part.bytes + blocks.len() as u64, upto, span.ends);
+        Ok(())
+    }
+}
+
+fn note_purges(purges: &mut HashMap<String, Revision>, changes: &[Change]) {
+    let purged = |change: &Change| Some((change.key.as_str().strip_prefix(PURGED)?.to_owned(), change.revision));
+    purges.extend(changes.iter().filter_map(purged));
+}
+
+#[doc(hidden)]
+impl Reader {
+    /// The archive is complete after this revision.
+    pub fn after(&self) -> Revision {
+        self.after
+    }
+
+    /// Returns false if changes are missing between the annex and the archive.
+    pub fn extend(&mut self, annex: &Annex) -> io::Result<bool> {
+        if annex.upto < self.after {
+            return Ok(false);
+        }
+        if annex.part.after < self.after {
+            // The backup keeps what a purge has removed here.
+            let mut purges = annex.purges.clone();
+            for file in 0..self.files.len() {
+                for block in self.blocks(file, |block| !block.header.hashes.is_empty())? {
+                    note_purges(&mut purges, &self.changes_in(file, &block)?);
+                }
+            }
+            self.files.insert(0, annex.part.clone());
+            self.annexed = Some((self.after, purges));
+            self.after = annex.part.after;
+        }
+        // The files may have more than the retention shows.
+        self.begins = self.files.first().map_or(self.begins, |first| first.begins.max(annex.part.begins));
+        Ok(true)
+    }
+}
