@@ -1,6 +1,6 @@
 //! Kontiki: a Kubernetes API server whose replicas store and replicate the state of the cluster themselves.
 //!
-//! A module imports only from those below it: `cli`, `replica`, `server`, `resources`, `admission`, `proxy`. The other folders
+//! A module imports only from those below it: `cli`, `replica`, `server`, `offsite`, `resources`, `admission`, `proxy`. The other folders
 //! of `src` are crates, which are below all of these. ARCHITECTURE.md has the map.
 #![forbid(unsafe_code)]
 
@@ -9,6 +9,7 @@
 pub mod cli;
 
 pub mod admission;
+mod offsite;
 pub mod proxy;
 mod released;
 pub mod replica;

@@ -16,6 +16,16 @@ pub struct EncryptionFlags {
 }
 
 impl EncryptionFlags {
+    /// These flags, or else this file.
+    pub(super) fn or(&self, file: impl FnOnce() -> anyhow::Result<Option<PathBuf>>) -> anyhow::Result<EncryptionFlags> {
+        let given = self.encryption_provider_config.clone();
+        Ok(EncryptionFlags { encryption_provider_config: given.map_or_else(file, |given| Ok(Some(given)))? })
+    }
+
+    pub(super) fn serve_flag(&self) -> Option<String> {
+        self.encryption_provider_config.as_ref().map(|file| format!("--encryption-provider-config={}", file.display()))
+    }
+
     /// The encryption of an existing data directory. Needs a runtime.
     pub fn existing(&self, data_dir: &Path) -> anyhow::Result<Encryption> {
         Handle::current().block_on(of(self.encryption_provider_config.as_deref(), data_dir))

@@ -8,6 +8,7 @@ mod audit;
 mod audit_flags;
 mod auth;
 mod authentication_flags;
+mod backup;
 pub mod balancer;
 mod config_file;
 mod configure;
@@ -108,6 +109,8 @@ enum Command {
     Token(member::TokenCommand),
     /// Back up a cluster, and start a new cluster from a backup
     Snapshot(snapshot::SnapshotCommand),
+    /// Show, verify and restore the continuous backup in --snapshot-dir
+    Backup(backup::BackupCommand),
     /// Show what has changed and who has changed it, and earlier versions of an object
     History(history::HistoryFlags),
     /// Take back an incident, or bring back objects as they were, and check the result
@@ -169,6 +172,7 @@ pub fn run() -> ExitCode {
         Command::Leader(command) => member::run_leader(command),
         Command::Token(command) => member::run_token(command),
         Command::Snapshot(command) => snapshot::run(command),
+        Command::Backup(command) => backup::run(command),
         Command::History(flags) => history::run(flags),
         Command::Undo(flags) => undo::run(flags),
         Command::Usage(flags) => usage::run(flags),

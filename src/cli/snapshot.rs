@@ -14,7 +14,7 @@ use http_body_util::BodyExt;
 use kontiki_api::time::{Time, unix_micros};
 use kontiki_outgoing::credentials::client;
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_raft::{Created, FirstReplica, RestoreError, reserve, restore};
+use kontiki_raft::{Created, FirstReplica, create_from, reserve};
 use kontiki_storage::{ArchiveError, Encryption, SnapshotHeader, check_archive};
 use kontiki_store::backup::cipher::Key;
 use kontiki_store::backup::{Location, create_file};
@@ -26,6 +26,7 @@ use super::kubeconfig::KubeconfigFlag;
 use super::output::OutputFlag;
 use super::progress::{ProgressFlag, Unit};
 use super::{moment, peer_address, replica_name};
+use crate::offsite::replay::State;
 use crate::server::paths::SNAPSHOT;
 
 /// The longest time without data from the server.
@@ -140,6 +141,37 @@ impl NewCluster {
         }
     }
 
+    /// Creates it from the state of a lost cluster, and returns the report.
+    pub(super) fn restore(
+        &self,
+        state: State,
+        data_dir: &Path,
+        encryption: &Encryption,
+        progress: &ProgressFlag,
+    ) -> anyhow::Result<(String, Value)> {
+        let (replica, last, release) = (self.replica(data_dir, encryption), state.revision, state.release());
+        let (step, mut objects) = (progress.step("writing the state", Unit::Items("records"), Some(state.len())), 0);
+        let records = state.renewed(replica.first_revision(last)).inspect(|_| {
+            step.add(1);
+            objects += 1;
+        });
+        let created = create_from(&replica, last, records).context("--data-dir")?;
+        let (text, mut json) = self.report(data_dir, &created, objects);
+        json["release"] = release.as_str().into();
+        Ok((
+            format!(
+                "{text}It serves Kubernetes {release}, unless --emulated-version or its image names the next release\n"
+            ),
+            json,
+        ))
+    }
+
+    /// The flags that its first start must repeat.
+    pub(super) fn serve_flags(&self) -> impl Iterator<Item = String> {
+        let address = self.peer_address.iter().map(|address| format!("--peer-address={address}"));
+        [format!("--name={}", self.name)].into_iter().chain(address)
+    }
+
     /// The report about the new cluster, as text and as JSON.
     pub fn report(&self, data_dir: &Path, created: &Created, objects: u64) -> (String, Value) {
         let (dir, name) = (data_dir.to_string_lossy(), &self.name);
@@ -180,19 +212,14 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
         }
         Command::Restore(flags) => {
             reserve(&flags.data_dir).context("--data-dir")?;
-            let (snapshot, created) = flags.source.read(|open| {
+            let (text, json) = flags.source.read(|open| {
                 let encryption = flags.source.encryption.create(&flags.data_dir)?;
-                let (is_checked, size) = (Cell::new(false), flags.source.size());
-                let open = || {
-                    let what = if is_checked.replace(true) { "writing the state" } else { "checking the snapshot" };
-                    open().map(|file| flags.progress.step(what, Unit::Bytes, size).reading(file))
-                };
-                restore(&flags.cluster.replica(&flags.data_dir, &encryption), open).map_err(|error| match error {
-                    RestoreError::Archive(error) => anyhow::Error::new(error).context(flags.source.file.clone()),
-                    error => anyhow::Error::new(error).context("--data-dir"),
-                })
+                let step = flags.progress.step("checking the snapshot", Unit::Bytes, flags.source.size());
+                let file = open().map_err(ArchiveError::from);
+                let state = file.and_then(|file| State::of_snapshot(step.reading(file), &encryption));
+                let state = state.with_context(|| flags.source.file.clone())?;
+                flags.cluster.restore(state, &flags.data_dir, &encryption, &flags.progress)
             })?;
-            let (text, json) = flags.cluster.report(&flags.data_dir, &created, snapshot.records);
             flags.output.print(&text, &json);
         }
     }

@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::kubeconfig::KubeconfigFlag;
 use super::member::witness_mark;
 use super::{Output, live};
+use crate::offsite::position;
 use crate::server::release::report as release;
 use crate::server::settings::Difference;
 use crate::server::virtual_ip;
@@ -61,6 +62,9 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
                 names => println!("\nFeature level {level}: held by --max-feature-level of {names}"),
             }
             release.inspect(|release| println!("{release}"));
+            if let Some(report) = answer.at(&["backup"]).map(position::Report::deserialize).transpose()? {
+                println!("{report}");
+            }
             if let Some(report) = answer.at(&["memory"]).map(Report::deserialize).transpose()? {
                 println!("{}: {report}", if report.usage.pressure() == Pressure::Low { "Memory" } else { "\nWarning" });
             }

@@ -12,6 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 use crate::server::config::Config;
+use crate::server::history::Backup;
 
 const MAX_BYTES: u64 = 1 << 30;
 /// The archive takes this share of its file system at most.
@@ -35,6 +36,12 @@ pub(super) async fn open(config: &Config, encryption: Encryption) -> anyhow::Res
     let opened = spawn_blocking(move || History::open(options, unix_micros())).await?;
     let advice = || format!("can't open the archive of changes; to start without it, delete {}", directory.display());
     opened.map(Arc::new).with_context(advice)
+}
+
+/// Where the archive continues off the site.
+pub(super) fn backup(config: &Config, replica: &Replica) -> Option<Backup> {
+    let place = config.snapshots.as_ref().filter(|_| !config.history_retention.is_zero())?.place(replica.cluster());
+    Some(Backup::new(place, config.data_dir.join(DIRECTORY), replica.store().encryption().clone()))
 }
 
 /// Runs until the process ends.

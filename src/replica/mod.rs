@@ -129,8 +129,8 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
         tokio::spawn(stopping.clone().run_until_cancelled_owned(keys.follow()));
     }
     let egress = parts.egress.clone();
-    let server =
-        assemble(&config, &pki, &replica, parts, (audit, Archive::new(history.clone())), &descriptors, &stopping)?;
+    let archive = Archive::new(history.clone()).with(history::backup(&config, &replica));
+    let server = assemble(&config, &pki, &replica, parts, (audit, archive), &descriptors, &stopping)?;
     tokio::spawn(stop_serving_on_divergence(server.clone()));
     let labels = legacy_tokens::label(server.clone(), secrets_to_label);
     tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(labels));
@@ -451,7 +451,8 @@ async fn get_ready(
     keeper.write_files().await;
     server.health.set_bootstrapped();
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(faults::execute_orders(server.clone())));
-    loops::start(server, identity.clone(), config.snapshots.clone());
+    loops::start(server, identity.clone(), None);
+    loops::start_backup(server, config);
     let keeping = tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(keeper.run(follower)));
     tokio::spawn(server.stopping.clone().run_until_cancelled_owned(isolation::watch(server.clone())));
     announce(config, pki, server.context.gates().release());

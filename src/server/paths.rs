@@ -22,6 +22,7 @@ use super::members::{self, LEADER, MEMBERS, TOKENS};
 use super::release::{self, RELEASE, WAY_BACK, report};
 use super::settings::{self, Published};
 use super::{discovery, openapi, virtual_ip};
+use crate::offsite::position::{self, Position};
 use crate::resources::respond::{Body, accepts_gzip, compressed};
 use crate::resources::settings::Settings;
 use crate::server::Server;
@@ -304,6 +305,10 @@ async fn status(server: &Server) -> Response<Body> {
         "stranded": server.context.replica.stranded(),
         "featureLevel": server.context.replica.status().feature_level,
         "kubernetes": report::Report::of(&server.context),
+        "backup": server.archive.backup.as_ref().map(|backup| {
+            let (position, _) = Position::read(&server.context.replica.store().view(), backup.place.cluster);
+            position::Report::of(backup.place.root.to_string(), position)
+        }),
         "memory": server.context.quota.report(&server.context.replica.store().view()),
         "settings": published.agreed,
         "settingDifferences": differences,

@@ -40,6 +40,14 @@ pub struct FirstReplica<'a> {
     pub encryption: &'a Encryption,
 }
 
+impl FirstReplica<'_> {
+    /// The revision at which it continues a state of this one.
+    #[doc(hidden)]
+    pub fn first_revision(&self, last: Revision) -> Revision {
+        self.bump_revision.map_or_else(|| unseen_revision(last, self.micros), |skipped| last.saturating_add(skipped))
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct Created {
     pub cluster: u64,
@@ -135,10 +143,7 @@ fn create(
     let membership = Membership::from(BTreeMap::from([(node, member)]));
     let stored = StoredMembership::new(Some(log_id(position)), membership);
     let membership = encode_membership(&stored).map_err(|error| io(io::Error::other(error)))?;
-    let revision = match replica.bump_revision {
-        Some(skipped) => revision.saturating_add(skipped),
-        None => unseen_revision(revision, replica.micros),
-    };
+    let revision = replica.first_revision(revision);
     fill(&data_dir.join("state"), Beginning { position, revision, membership }).map_err(RestoreError::Archive)?;
     let log = data_dir.join("log");
     // It will contain secrets, and others may be able to enter an existing data directory.

@@ -34,6 +34,12 @@ pub async fn run(archive: &Archive, types: &Types<'_>, id: &Id, yes: bool, outpu
     if answer["exists"] == true {
         eprintln!("warning: {id} still exists. Its current value enters the history with its next change");
     }
+    if let Some(location) = answer["backup"].as_str() {
+        eprintln!(
+            "warning: the backup in {location} keeps the earlier versions until all snapshots from before now have passed \
+             --snapshot-keep. A restore can bring them back"
+        );
+    }
     let replicas = answer.list_at(&["replicas"]);
     ensure!(
         !replicas.is_empty(),

@@ -1,9 +1,10 @@
-//! Background tasks. Every replica renews its lease. One takes snapshots. The leader maintains the endpoints of the API and
+//! Background tasks. Every replica renews its lease. One takes snapshots, and one sends changes to the backup. The leader maintains the endpoints of the API and
 //! the status of flow schemas, restores deleted objects that the cluster needs, deletes expired ones and compacts the
 //! history.
 
 mod addresses;
 mod api_services;
+mod changes;
 mod controller_manager;
 mod definitions;
 mod elections;
@@ -17,6 +18,7 @@ mod snapshots;
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select_all};
@@ -32,7 +34,7 @@ pub use identity::Identity;
 
 use crate::replica::bootstrap::{self, Scope};
 use crate::resources::versions;
-use crate::server::config::Snapshots;
+use crate::server::config::{Config, Snapshots};
 use crate::server::{Server, aggregator};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -60,9 +62,41 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     keep_running(server, controller_manager::warn_if_absent);
     keep_running(server, |_| versions::evict_idle());
     if let Some(config) = snapshots {
-        keep_running(server, move |server| snapshots::keep(server.context.replica.clone(), config.clone()));
+        keep_snapshots(server, config, Arc::default());
     }
     keep_running(server, move |server| lead(server, identity.clone()));
+}
+
+fn keep_snapshots(server: &Arc<Server>, config: Snapshots, is_wanted: Arc<AtomicBool>) {
+    keep_running(server, move |server| {
+        snapshots::keep(server.context.replica.clone(), config.clone(), is_wanted.clone())
+    });
+}
+
+/// Starts the snapshots, and the changes that follow them.
+pub(super) fn start_backup(server: &Arc<Server>, config: &Config) {
+    let Some(snapshots) = &config.snapshots else { return };
+    let (is_wanted, place) = (Arc::<AtomicBool>::default(), snapshots.place(server.context.replica.cluster()));
+    keep_snapshots(server, snapshots.clone(), is_wanted.clone());
+    if snapshots.key.is_none() {
+        tracing::warn!(
+            "without --snapshot-encryption-key-file, {} gets all objects unencrypted, and no CAs and keys",
+            snapshots.location
+        );
+    }
+    if config.history_retention.is_zero() {
+        tracing::warn!("with --history-retention 0, this replica sends only snapshots to {}", snapshots.location);
+        return;
+    }
+    let source = changes::Source {
+        history: server.archive.history().clone(),
+        retention: config.history_retention,
+        shared_pki: server.shared_pki.clone(),
+        encryption_file: config.encryption_file.clone(),
+    };
+    keep_running(server, move |server| {
+        changes::keep(server.context.replica.clone(), place.clone(), source.clone(), is_wanted.clone())
+    });
 }
 
 /// Resolves when one of the tables changes after this call. A task that waited for any revision would wake the serving threads

@@ -4,10 +4,11 @@
 //! to take the next one, so that only one replica does. It is preferably a follower, because the leader has more work.
 //! If the replica fails, another one continues.
 
-use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, bail};
-use kontiki_api::time::{Time, unix_now};
+use kontiki_api::time::unix_now;
 use kontiki_api::version;
 use kontiki_base::metrics::{counter, gauge};
 use kontiki_raft::Replica;
@@ -22,12 +23,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::snapshot_directory::Directory;
 use super::{TICK, WRITE_TIMEOUT};
+use crate::offsite::SECOND;
+use crate::offsite::catalog::{Place, SNAPSHOT};
+use crate::offsite::position::{BASE, Base};
 use crate::server::config::Snapshots;
 
 /// The key of the record, in an internal table.
 const SCHEDULE: &str = "_snapshots/schedule";
 /// The interval at which the replica that takes a snapshot renews its claim.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// A replica that hasn't renewed its claim for half of this time stops. After this time, another one takes over.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long less suitable replicas wait for others.
@@ -36,7 +40,6 @@ const YIELD_DELAY: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The interval at which every replica checks its directory, unless snapshots are more frequent.
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const EXTENSION: &str = ".snapshot";
 
 /// Registered when it is first used, so that alerts can tell whether snapshots are scheduled.
 static LAST_SUCCESS: LazyLock<IntGauge> = LazyLock::new(|| {
@@ -67,15 +70,33 @@ fn read(view: &View) -> (Schedule, Revision) {
     (serde_json::from_slice(&record.value).unwrap_or_default(), record.modified)
 }
 
+/// Tells clusters, locations, and directories at one path apart.
+pub(super) fn place_id(place: &Place, directory_id: Option<&str>) -> String {
+    format!("{:016x} {} {}", place.cluster, place.root, directory_id.or(place.root.endpoint()).unwrap_or_default())
+}
+
 /// Returns the new revision, or `None` if another replica has changed the record.
-async fn write(replica: &Replica, schedule: &Schedule, previous: Revision) -> anyhow::Result<Option<Revision>> {
-    let key = Key::from(SCHEDULE);
+pub(super) async fn write(
+    replica: &Replica,
+    key: &str,
+    content: &impl Serialize,
+    previous: Revision,
+    base: Option<Base>,
+) -> anyhow::Result<Option<Revision>> {
+    let put = |key: &str, value: Vec<u8>| Write::Put {
+        key: key.into(),
+        value: value.into(),
+        revision_at: None,
+        expires_at: None,
+    };
+    let base = base.map(|base| serde_json::to_vec(&base)).transpose()?.map(|base| put(BASE, base));
+    // The last write has the revision of the outcome.
+    let writes = base.into_iter().chain([put(key, serde_json::to_vec(content)?)]).collect();
+    let key = Key::from(key);
     let condition = match previous {
         0 => Condition::Absent(key.clone()),
         revision => Condition::At(key.clone(), revision),
     };
-    let value = serde_json::to_vec(schedule)?.into();
-    let writes = vec![Write::Put { key, value, revision_at: None, expires_at: None }];
     let transaction = Transaction { conditions: vec![condition], writes };
     match replica.propose(transaction, Instant::now() + WRITE_TIMEOUT).await? {
         Outcome::Committed { revision } => Ok(Some(revision)),
@@ -83,7 +104,8 @@ async fn write(replica: &Replica, schedule: &Schedule, previous: Revision) -> an
     }
 }
 
-pub async fn keep(replica: Replica, config: Snapshots) {
+/// `is_wanted`: the changes need a snapshot to follow, in the directory of this replica.
+pub async fn keep(replica: Replica, config: Snapshots, is_wanted: Arc<AtomicBool>) {
     FAILURES.reset();
     let mut last_change = (0, Instant::now());
     let mut due_since = None;
@@ -112,16 +134,20 @@ pub async fn keep(replica: Replica, config: Snapshots) {
         let (schedule, revision) = read(&replica.store().view());
         LAST_SUCCESS.set(i64::try_from(schedule.last_success).unwrap_or_default());
         if last_change.0 != revision {
+            // The snapshot that has ended may do. If not, it is wanted again.
+            is_wanted.store(false, Relaxed);
             last_change = (revision, Instant::now());
         }
         let is_claimed = schedule.is_running && last_change.1.elapsed() < CLAIM_TIMEOUT;
         // A time far in the future is that of a wrong clock.
         let is_due = unix_now().abs_diff(schedule.last_success) >= config.interval.as_secs();
-        if !is_due || is_claimed || Instant::now() < not_before || !replica.has_quorum() {
+        // Names differ by their second.
+        let is_extra = !is_due && is_wanted.load(Relaxed) && unix_now() > schedule.last_success;
+        if !is_due && !is_extra || is_claimed || Instant::now() < not_before || !replica.has_quorum() {
             due_since = None;
             continue;
         }
-        if due_since.get_or_insert_with(Instant::now).elapsed() < yield_delay(&replica, &schedule) {
+        if !is_extra && due_since.get_or_insert_with(Instant::now).elapsed() < yield_delay(&replica, &schedule) {
             continue;
         }
         due_since = None;
@@ -156,14 +182,15 @@ async fn take(
         None => None,
     };
     let claim = Schedule { is_running: true, replica: replica.name().to_owned(), ..before };
-    let Some(mut revision) = write(replica, &claim, revision).await? else { return Ok(()) };
+    let Some(mut revision) = write(replica, SCHEDULE, &claim, revision, None).await? else { return Ok(()) };
     // With the claim applied, this replica is up to date.
     kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
     let taken_at = unix_now();
     let archive = replica.archive(taken_at, version::OWN);
-    let prefix = format!("kontiki-{:016x}-", replica.cluster());
-    let time = Time::from_unix(i64::try_from(taken_at)?).to_string().replace(':', "");
-    let name = format!("{prefix}{time}{EXTENSION}");
+    let place = config.place(replica.cluster());
+    let name = place.snapshot_name(taken_at.try_into()?);
+    let (id, time) = (place_id(&place, directory_id.as_deref()), (taken_at + 1) * SECOND);
+    let base = Base { place: id, name: name.clone(), revision: archive.revision(), time };
     let cancelled = CancellationToken::new();
     // If this replica stops, the snapshot does, too.
     let _guard = cancelled.clone().drop_guard();
@@ -172,7 +199,8 @@ async fn take(
         let encryption = replica.store().encryption().clone();
         move || {
             save(&config, directory_id, &name, archive, &encryption, &cancelled)?;
-            if let Err(error) = prune(&config.location, &prefix, &name, config.keep) {
+            let pruned = prune(&config.location, &place.snapshot_prefix(), &name, config.keep);
+            if let Err(error) = pruned.and_then(|()| place.prune_pieces()) {
                 tracing::warn!(error = format!("{error:#}"), "failed to delete old snapshots");
             }
             anyhow::Ok(())
@@ -182,7 +210,7 @@ async fn take(
     let saved = loop {
         tokio::select! {
             saved = &mut saving => break saved.context("the task failed").and_then(|saved| saved),
-            () = sleep(RENEWAL_INTERVAL) => match write(replica, &claim, revision).await {
+            () = sleep(RENEWAL_INTERVAL) => match write(replica, SCHEDULE, &claim, revision, None).await {
                 Ok(Some(next)) => (revision, renewed) = (next, Instant::now()),
                 Ok(None) => cancelled.cancel(),
                 Err(_) if renewed.elapsed() > CLAIM_TIMEOUT / 2 => cancelled.cancel(),
@@ -191,7 +219,8 @@ async fn take(
         }
     };
     let last_success = if saved.is_ok() { taken_at } else { claim.last_success };
-    let recorded = write(replica, &Schedule { is_running: false, last_success, ..claim }, revision).await;
+    let schedule = Schedule { is_running: false, last_success, ..claim };
+    let recorded = write(replica, SCHEDULE, &schedule, revision, saved.is_ok().then_some(base)).await;
     saved?;
     recorded.context("recording the snapshot")?;
     tracing::info!(file = %config.location.join(&name), "took a scheduled snapshot");
@@ -237,7 +266,7 @@ fn prune(location: &Location, prefix: &str, last: &str, keep: usize) -> anyhow::
     let mut names = location.list()?;
     names.retain(|name| name.starts_with(prefix));
     // Nobody else is writing, so other files are left from a crash.
-    let (mut complete, mut old): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(EXTENSION));
+    let (mut complete, mut old): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(SNAPSHOT));
     complete.sort_by_cached_key(|name| (name.as_str() <= last, name.clone()));
     old.extend(complete.drain(..complete.len().saturating_sub(keep)));
     old.iter().try_for_each(|name| location.join(name).remove())

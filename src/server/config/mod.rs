@@ -116,6 +116,12 @@ pub struct Snapshots {
     pub key: Option<Key>,
 }
 
+impl Snapshots {
+    pub(crate) fn place(&self, cluster: u64) -> crate::offsite::catalog::Place {
+        crate::offsite::catalog::Place { root: self.location.clone(), cluster, key: self.key.clone() }
+    }
+}
+
 /// The members of a new cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {

@@ -2,8 +2,10 @@
 //! their own, so that they need their own permission, and audit logs tell them apart.
 //!
 //! `changes` lists changes, `earlier` streams earlier states, and `purge` removes versions. `access` decides what a team sees.
+//! `backup` fetches what is older than the archive.
 
 mod access;
+mod backup;
 mod changes;
 mod earlier;
 mod purge;
@@ -27,6 +29,8 @@ use tokio::time::Instant;
 
 use self::access::Team;
 pub(super) use self::access::scoped;
+pub(crate) use self::backup::Backup;
+use self::backup::Since;
 use super::Server;
 use crate::resources::respond::Body;
 
@@ -47,12 +51,21 @@ pub struct Archive {
     history: Arc<History>,
     questions: Arc<Semaphore>,
     questions_of_teams: Arc<Semaphore>,
+    pub(crate) backup: Option<Arc<Backup>>,
 }
 
 impl Archive {
     pub fn new(history: Arc<History>) -> Archive {
         let [questions, questions_of_teams] = [MAX_QUESTIONS, MAX_QUESTIONS_OF_TEAMS].map(Semaphore::new).map(Arc::new);
-        Archive { history, questions, questions_of_teams }
+        Archive { history, questions, questions_of_teams, backup: None }
+    }
+
+    pub(crate) fn with(self, backup: Option<Backup>) -> Archive {
+        Archive { backup: backup.map(Arc::new), ..self }
+    }
+
+    pub(crate) fn history(&self) -> &Arc<History> {
+        &self.history
     }
 }
 
@@ -132,14 +145,27 @@ impl Question<'_> {
     ) -> Result<T> {
         let (team, archive) = (self.team.clone(), &self.server.archive);
         let permits = if team.is_some() { &archive.questions_of_teams } else { &archive.questions };
+        // A team could keep the link of the site busy.
+        let backup = archive.backup.clone().filter(|_| team.is_none()).zip(self.since()?);
         ask(self.server, permits, |history, view, permit| {
             let mut reader = history.read(view, unix_micros()).map_err(gone)?;
+            if let Some((backup, since)) = backup {
+                let failed = |error| ApiError::new(410, "Gone", format!("the backup can't be read: {error:#}"));
+                backup.extend(&mut reader, since).map_err(failed)?;
+            }
             if let Some(Team { namespace, tables }) = team {
                 reader.restrict(&namespace, tables).map_err(gone)?;
             }
             question(reader, permit)
         })
         .await
+    }
+
+    /// The earliest moment that the question names.
+    fn since(&self) -> Result<Option<Since>> {
+        let times = [self.time("at")?, self.time("since")?, self.time("until")?];
+        let revision = self.query.get("revision").and_then(|revision| revision.parse().ok());
+        Ok(times.into_iter().flatten().min().map(Since::Time).or(revision.map(Since::Revision)))
     }
 
     fn time(&self, name: &str) -> Result<Option<u64>> {

@@ -48,6 +48,9 @@ pub async fn answer(question: Question<'_>) -> Result<Response<Body>> {
     let mut shown = show_place(&key.as_str().into());
     // Its current value will be archived with its next change.
     shown["exists"] = exists.into();
+    if let Some(backup) = &question.server.archive.backup {
+        shown["backup"] = backup.place.root.to_string().into();
+    }
     let report = |(name, versions): &(&String, Option<u64>)| json!({ "name": name, "confirmed": versions.is_some(), "versions": versions });
     shown["replicas"] = reports.iter().map(report).collect::<Value>();
     Ok(pretty(&shown))
@@ -59,6 +62,9 @@ async fn nothing_to_purge(question: &Question<'_>, exists: bool) -> ApiError {
     let mut message = format!("nothing was purged: no replica has an earlier version of {resource}/{name}{place}");
     if exists {
         message += ". Its current value stays readable: change or delete it first";
+    }
+    if let Some(backup) = &question.server.archive.backup {
+        message += &format!(". The backup in {} may have older versions", backup.place.root);
     }
     // The error stands without the hint.
     if question.team.is_none()

@@ -214,7 +214,8 @@ impl Writer<'_> {
     }
 }
 
-fn file(path: &Path) -> File {
+#[doc(hidden)]
+pub fn file(path: &Path) -> File {
     File { flag: FLAG, path: path.to_owned(), fix: FIX }
 }
 

@@ -1,56 +1,16 @@
 //! Snapshots that a cluster takes by itself, and clusters that are restored from them.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
 
+use crate::support::s3::{CREDENTIALS, S3};
 use crate::support::single::{get, serve};
-use crate::support::{Cluster, KONTIKI, Running, eventually, free_port, wait_until};
+use crate::support::{Cluster, KONTIKI, eventually, wait_until};
 
-const CREDENTIALS: [(&str, &str); 3] =
-    [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test"), ("AWS_REGION", "us-east-1")];
 const LAST_SUCCESS: &str = "kontiki_snapshot_last_success_timestamp_seconds ";
-
-/// A server with the API of S3, and a bucket.
-struct S3 {
-    _server: Running,
-    address: String,
-}
-
-impl S3 {
-    fn start() -> S3 {
-        let port = free_port();
-        let program = std::env::var_os("MOTO_SERVER").map_or_else(|| PathBuf::from("moto_server"), PathBuf::from);
-        let server = Command::new(program)
-            .args(["-H", "127.0.0.1", "-p", &port.to_string()])
-            .stderr(Stdio::null())
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("moto_server; tests/tools.sh installs it and sets MOTO_SERVER");
-        let s3 = S3 { _server: Running(server), address: format!("127.0.0.1:{port}") };
-        wait_until("the S3 server", || s3.ask("PUT /backups").is_some_and(|answer| answer.contains(" 200 ")));
-        s3
-    }
-
-    fn ask(&self, request: &str) -> Option<String> {
-        let mut stream = TcpStream::connect(&self.address).ok()?;
-        let head = format!("{request} HTTP/1.0\r\nHost: {}\r\nContent-Length: 0\r\n\r\n", self.address);
-        stream.write_all(head.as_bytes()).ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        Some(answer)
-    }
-
-    fn objects(&self) -> Vec<String> {
-        let answer = self.ask("GET /backups?list-type=2").unwrap();
-        answer.split("<Key>").skip(1).map(|rest| rest.split('<').next().unwrap().to_owned()).collect()
-    }
-}
 
 fn last_success(replica: &Kubeconfig) -> u64 {
     let metrics = get(replica, "/metrics");
@@ -108,9 +68,10 @@ fn another_replica_continues_with_encrypted_snapshots_in_s3() {
     wait_until("the next snapshot", || last_success(other) > before + 1);
 
     // One more can exist for a moment, until the oldest is deleted.
-    let objects = eventually(|| Some(s3.objects()).filter(|objects| objects.len() == 2).ok_or("two snapshots"));
+    let snapshots = || s3.objects().into_iter().filter(|name| name.ends_with(".snapshot")).collect::<Vec<_>>();
+    let objects = eventually(|| Some(snapshots()).filter(|objects| objects.len() == 2).ok_or("two snapshots"));
     drop(cluster);
-    let newest = s3.objects().into_iter().max().unwrap_or_else(|| objects[0].clone());
+    let newest = snapshots().into_iter().max().unwrap_or_else(|| objects[0].clone());
     assert!(newest.starts_with("clusters/a/kontiki-"), "{newest}");
     let source = [&format!("s3://backups/{newest}"), "--encryption-key-file", key, "--s3-endpoint", &endpoint];
     let shown = kontiki(&[&["snapshot", "status"], &source[..]].concat());

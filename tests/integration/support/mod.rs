@@ -7,6 +7,7 @@ mod cluster;
 pub mod https;
 pub mod logged;
 pub mod mount;
+pub mod s3;
 pub mod single;
 pub mod skip;
 pub mod steps;

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub fn command(dir: &Path, line: &str) -> Command {
     let mut command = Command::new(KONTIKI);
-    command.args(line.split_whitespace()).current_dir(dir);
+    command.args(line.split_whitespace()).current_dir(dir).envs(crate::support::s3::CREDENTIALS);
     command
 }
 

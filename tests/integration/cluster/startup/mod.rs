@@ -1,6 +1,7 @@
 //! How replicas start: who may found a cluster, joins that are repeated, shared keys, addresses, and the settings that
 //! must agree.
 
+mod backup;
 mod founding;
 mod gates;
 mod joining;

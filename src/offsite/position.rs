@@ -1,0 +1,102 @@
+//! How far the backup has got: a record in the store, which the replica that sends the changes keeps.
+
+use std::fmt;
+use std::sync::LazyLock;
+
+use kontiki_base::metrics::gauge;
+use kontiki_storage::{Revision, View};
+use prometheus::IntGauge;
+use serde::{Deserialize, Serialize};
+
+use super::{SECOND, text_of};
+
+pub(crate) const POSITION: &str = "_snapshots/changes";
+/// Has a [`Base`]. It is apart from the schedule, which earlier releases rewrite without the fields that they don't know.
+pub(crate) const BASE: &str = "_snapshots/last";
+/// The status warns when changes have waited this long.
+const LATE_SECONDS: i64 = 60;
+
+/// Registered when it is first used, so that alerts can tell whether there is a backup.
+pub(crate) static LAG: LazyLock<IntGauge> = LazyLock::new(|| {
+    let help = "Seconds for which changes have been waiting for the backup in --snapshot-dir. 0 if it has all.";
+    gauge("kontiki_backup_lag_seconds", help)
+});
+kontiki_base::catalog_metrics!(LAG);
+
+pub(crate) static SAFE_UNTIL: LazyLock<IntGauge> = LazyLock::new(|| {
+    let help = "Time in Unix seconds up to which the backup in --snapshot-dir has all changes. 0 if it has none.";
+    gauge("kontiki_backup_safe_timestamp_seconds", help)
+});
+kontiki_base::catalog_metrics!(SAFE_UNTIL);
+
+/// The last snapshot.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Base {
+    /// The cluster and the location. A restored cluster has the records of its source.
+    pub(crate) place: String,
+    pub(crate) name: String,
+    pub(crate) revision: Revision,
+    pub(crate) time: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Position {
+    pub(crate) cluster: u64,
+    /// The replica that sends the changes.
+    pub(crate) replica: String,
+    /// As in [`Base`]. Empty while the backup has nothing to continue from.
+    pub(crate) place: String,
+    /// The backup has everything up to this revision and this time.
+    pub(crate) revision: Revision,
+    pub(crate) time: u64,
+    /// The end of the last piece with a hash.
+    pub(crate) closed: Revision,
+    /// The digest of the keys in the backup.
+    pub(crate) keys: String,
+    /// Why the last attempt has failed.
+    pub(crate) problem: String,
+}
+
+impl Position {
+    /// Also returns the revision of the record, which is 0 if it doesn't exist.
+    pub(crate) fn read(view: &View, cluster: u64) -> (Position, Revision) {
+        let record = view.get(POSITION);
+        let position = record.and_then(|record| serde_json::from_slice::<Position>(&record.value).ok());
+        let position = position.filter(|position| position.cluster == cluster);
+        (position.unwrap_or(Position { cluster, ..Position::default() }), record.map_or(0, |record| record.modified))
+    }
+}
+
+/// For the status.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Report {
+    location: String,
+    safe_until: Option<String>,
+    lag_seconds: i64,
+    replica: String,
+    problem: String,
+}
+
+impl Report {
+    pub(crate) fn of(location: String, Position { replica, time, problem, .. }: Position) -> Report {
+        let safe_until = (time > 0).then(|| text_of(time / SECOND * SECOND).replace(".000000", ""));
+        Report { location, safe_until, lag_seconds: LAG.get(), replica, problem }
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Report { location, safe_until, lag_seconds, replica, problem } = self;
+        let is_late = *lag_seconds >= LATE_SECONDS || !problem.is_empty();
+        write!(f, "{}: {location} ", if is_late { "\nWarning: the backup is behind" } else { "Backup" })?;
+        match safe_until {
+            None => write!(f, "has no changes yet")?,
+            Some(_) if *lag_seconds == 0 => write!(f, "has all changes")?,
+            Some(time) => write!(f, "has all changes until {time}; later ones have waited for {lag_seconds}s")?,
+        }
+        if problem.is_empty() { Ok(()) } else { write!(f, "\n  {replica}: {problem}") }
+    }
+}

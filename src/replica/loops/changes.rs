@@ -1,0 +1,279 @@
+//! Sends the archive of changes to `--snapshot-dir` in pieces, a few seconds after the changes.
+//!
+//! The record `Position` names the replica that does it. When changes wait and the record stays as it is, another one takes
+//! over. Two that overlap do no harm: all pieces are parts of one history.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use kontiki_api::time::unix_micros;
+use kontiki_base::metrics::counter;
+use kontiki_history::{History, is_own};
+use kontiki_raft::Replica;
+use kontiki_storage::{Revision, View};
+use kontiki_store::backup::Location;
+use kontiki_store::fresh_view;
+use prometheus::IntCounter;
+use tokio::task::spawn_blocking;
+use tokio::time::{Duration, Instant, sleep};
+
+use super::snapshot_directory::Directory;
+use super::snapshots::{self, RENEWAL_INTERVAL};
+use super::{TICK, WRITE_TIMEOUT};
+use crate::offsite::SECOND;
+use crate::offsite::catalog::{PieceName, Place, chain};
+use crate::offsite::keys::Keys;
+use crate::offsite::position::{BASE, Base, LAG, POSITION, Position, SAFE_UNTIL};
+
+/// The pause between two pieces. Each is a request to pay for.
+const PIECE_INTERVAL: Duration = Duration::from_secs(4);
+/// Another replica takes over when the record has stayed as it is for this long.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(7);
+/// The pause after a failure doubles up to this. Meanwhile, the other replicas try.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// An idle cluster sends an empty piece this often, or four times within the retention of the archive, which must not pass
+/// the position. The files are checked as often.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_PROBLEM_CHARS: usize = 500;
+
+static FAILURES: LazyLock<IntCounter> = LazyLock::new(|| {
+    counter(
+        "kontiki_backup_failures_total",
+        "Number of times that this replica has failed to send changes to the backup.",
+    )
+});
+kontiki_base::catalog_metrics!(FAILURES);
+
+static GAPS: LazyLock<IntCounter> = LazyLock::new(|| {
+    let help =
+        "Number of times that this replica has continued the backup from a snapshot, because changes were missing.";
+    counter("kontiki_backup_gaps_total", help)
+});
+kontiki_base::catalog_metrics!(GAPS);
+
+#[derive(Clone)]
+pub(crate) struct Source {
+    pub(crate) history: Arc<History>,
+    pub(crate) retention: Duration,
+    pub(crate) shared_pki: PathBuf,
+    pub(crate) encryption_file: Option<PathBuf>,
+}
+
+struct Sender {
+    replica: Replica,
+    place: Place,
+    source: Source,
+    directory: Option<Directory>,
+    /// Makes this replica take a snapshot.
+    wants_snapshot: Arc<AtomicBool>,
+    /// When this replica has last found the files that the position claims.
+    checked: Option<Instant>,
+    /// Since when it has tried to send the changes after this revision.
+    stuck: (Revision, Instant),
+}
+
+/// What a round has achieved.
+struct Progress {
+    position: Position,
+    has_more: bool,
+    needs_snapshot: bool,
+}
+
+pub(super) async fn keep(replica: Replica, place: Place, source: Source, wants_snapshot: Arc<AtomicBool>) {
+    FAILURES.reset();
+    GAPS.reset();
+    let directory = if let Location::Local(path) = &place.root { Some(Directory::new(path)) } else { None };
+    let (checked, stuck) = (None, (0, Instant::now()));
+    let mut sender = Sender { replica: replica.clone(), place, source, directory, wants_snapshot, checked, stuck };
+    let (mut seen, mut not_before, mut delay) = ((0, Instant::now()), Instant::now(), TICK);
+    // After a start, changes may have been waiting for any time.
+    let (started, mut complete_at) = (unix_micros(), 0);
+    loop {
+        let (view, history) = (replica.store().view(), sender.source.history.clone());
+        let last_change = spawn_blocking(move || history.last_change()).await.ok().flatten();
+        let (position, revision) = Position::read(&view, replica.cluster());
+        let (now, has_changes) = (unix_micros(), has_changes(&view, &position, last_change));
+        if !has_changes {
+            complete_at = now;
+        }
+        let safe = if position.time == 0 { started } else { position.time.max(complete_at) };
+        LAG.set((now.saturating_sub(safe) / SECOND) as i64);
+        SAFE_UNTIL.set(if position.time == 0 { 0 } else { (safe / SECOND) as i64 });
+        let is_idle = now.abs_diff(position.time) >= sender.idle_interval().as_micros() as u64;
+        let is_due = has_changes || is_idle || position.revision < base(&view).revision || !position.problem.is_empty();
+        if seen.0 != revision || !is_due {
+            seen = (revision, Instant::now());
+        }
+        drop(view);
+        let is_own = position.replica == replica.name();
+        // The leader has more work.
+        let patience = TAKEOVER_DELAY + TICK * u32::from(replica.is_leader());
+        let is_free = position.replica.is_empty() || seen.1.elapsed() >= patience;
+        if is_due && (is_own || is_free) && Instant::now() >= not_before && replica.has_quorum() {
+            let began = Instant::now();
+            match sender.round(position, revision).await {
+                Ok(true) => continue,
+                Ok(false) => (not_before, delay) = (began + PIECE_INTERVAL - TICK / 2, TICK),
+                Err(error) => {
+                    FAILURES.inc();
+                    tracing::warn!(error = format!("{error:#}"), "failed to send changes to the backup");
+                    (not_before, delay) = (Instant::now() + delay, (2 * delay).min(MAX_RETRY_DELAY));
+                }
+            }
+        }
+        sleep(TICK).await;
+    }
+}
+
+fn base(view: &View) -> Base {
+    view.get(BASE).and_then(|record| serde_json::from_slice(&record.value).ok()).unwrap_or_default()
+}
+
+/// The records of the backup itself don't count.
+fn has_changes(view: &View, position: &Position, last_change: Option<Revision>) -> bool {
+    let counts = |table: &&str| is_own(table) && !POSITION.starts_with(table);
+    position.place.is_empty()
+        || last_change.is_none_or(|last| last > position.revision)
+        || view.tables().filter(counts).any(|table| view.changed(table) > position.closed)
+}
+
+impl Sender {
+    fn idle_interval(&self) -> Duration {
+        IDLE_INTERVAL.min(self.source.retention / 4)
+    }
+
+    /// Returns whether more is waiting. `revision` is that of the record.
+    async fn round(&mut self, before: Position, mut revision: Revision) -> anyhow::Result<bool> {
+        let replica = self.replica.clone();
+        let write =
+            async |position: &Position, revision| snapshots::write(&replica, POSITION, position, revision, None).await;
+        let claim = Position { replica: replica.name().to_owned(), ..before.clone() };
+        if claim != before {
+            let Some(next) = write(&claim, revision).await? else { return Ok(false) };
+            (revision, self.checked) = (next, None);
+        }
+        let is_checked = self.checked.is_some_and(|at| at.elapsed() < self.idle_interval());
+        let (place, source, position) = (self.place.clone(), self.source.clone(), claim.clone());
+        if self.stuck.0 != before.revision {
+            self.stuck = (before.revision, Instant::now());
+        }
+        let is_alone = replica.members().iter().filter(|info| !info.is_witness()).count() < 2;
+        let (may_give_up, directory) = (is_alone || self.stuck.1.elapsed() > MAX_RETRY_DELAY, &mut self.directory);
+        let sending = async {
+            let id = match directory {
+                Some(directory) => {
+                    snapshots::place_id(&place, Some(&directory.check(&replica, before.time > 0).await?))
+                }
+                None => snapshots::place_id(&place, None),
+            };
+            let view = fresh_view(&replica, Instant::now() + WRITE_TIMEOUT).await?;
+            let encryption = replica.store().encryption().clone();
+            let round = Round { place, id, source, encryption, is_checked, may_give_up };
+            spawn_blocking(move || round.send(view, position)).await.context("the task failed")?
+        };
+        tokio::pin!(sending);
+        let sent = loop {
+            tokio::select! {
+                sent = &mut sending => break sent,
+                // After a conflict, the last write fails too.
+                () = sleep(RENEWAL_INTERVAL) => revision = write(&claim, revision).await.ok().flatten().unwrap_or(revision),
+            }
+        };
+        let position = match &sent {
+            Ok(progress) => progress.position.clone(),
+            Err(error) => {
+                Position { problem: format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect(), ..claim.clone() }
+            }
+        };
+        // A replica that keeps failing leaves the record alone, so that another one takes over.
+        if sent.is_ok() && position != claim
+            || claim != before
+            || position.problem.is_empty() != claim.problem.is_empty()
+        {
+            write(&position, revision).await.context("recording the position")?;
+        }
+        let progress = sent.inspect_err(|_| self.checked = None)?;
+        self.wants_snapshot.fetch_or(progress.needs_snapshot, Relaxed);
+        if !is_checked && !position.place.is_empty() {
+            self.checked = Some(Instant::now());
+        }
+        Ok(progress.has_more)
+    }
+}
+
+/// The part of a round that blocks.
+struct Round {
+    place: Place,
+    id: String,
+    source: Source,
+    encryption: kontiki_storage::Encryption,
+    is_checked: bool,
+    /// The other replicas have had their chance to send changes that this one lacks.
+    may_give_up: bool,
+}
+
+impl Round {
+    fn send(self, view: View, mut position: Position) -> anyhow::Result<Progress> {
+        let (base, cluster) = (base(&view), self.place.cluster);
+        let reader = self.source.history.read(view, unix_micros()).map_err(|error| anyhow!("{error}"))?;
+        let lacks = |revision| revision < reader.after();
+        let gap = match position.place.as_str() {
+            "" => None,
+            place if place != self.id => Some(anyhow!("this replica has another directory or location")),
+            _ if lacks(position.revision) && !self.may_give_up => {
+                bail!("the archive of this replica lacks the changes after revision {}", position.revision)
+            }
+            _ if lacks(position.revision) => Some(anyhow!("the archive no longer has the changes that are waiting")),
+            _ if self.is_checked => None,
+            _ => self.check(&base, position.revision)?.err(),
+        };
+        if let Some(why) = gap {
+            GAPS.inc();
+            tracing::warn!(cause = %why, "the backup begins anew with a snapshot; the moments before it may be missing");
+            position.place.clear();
+        }
+        position.problem.clear();
+        if position.place.is_empty() {
+            let is_usable = base.place == self.id && !lacks(base.revision) && self.check(&base, 0)?.is_ok();
+            // The pieces after the snapshot are sent again, so it may be the one that the gap follows.
+            if !is_usable {
+                return Ok(Progress { position, has_more: false, needs_snapshot: true });
+            }
+            let Base { revision, time, .. } = base;
+            position =
+                Position { place: self.id.clone(), revision, closed: revision, time, keys: String::new(), ..position };
+        }
+        let keys = Keys::of_replica(cluster, &self.source.shared_pki, self.source.encryption_file.as_deref())?;
+        let digest = keys.digest()?;
+        // The last snapshot may need a key that is no longer among them.
+        let has_new_keys = self.is_checked && !["", digest.as_str()].contains(&position.keys.as_str());
+        // Where each replica has a directory of its own, only a snapshot in this one lets old pieces go.
+        let needs_snapshot = has_new_keys || base.place != self.id;
+        if position.keys != digest || !self.is_checked {
+            keys.write(&self.place)?;
+            position.keys = digest;
+        }
+        let piece = reader.piece(cluster, position.revision, position.closed)?.context("the archive begins later")?;
+        if piece.upto > piece.after {
+            let (file, bytes) = (self.place.file(PieceName::of(&piece)), piece.encode(&self.encryption)?);
+            file.create(self.place.key.as_ref(), |to| Ok(to.write_all(&bytes)?))?;
+            (position.revision, position.time) = (piece.upto, piece.ends);
+            position.closed = if piece.closing.is_some() { piece.upto } else { position.closed };
+        }
+        Ok(Progress { position, has_more: piece.closing.is_none(), needs_snapshot })
+    }
+
+    /// Whether the location has the last snapshot, and the pieces from there to a revision. Somebody may have deleted them.
+    fn check(&self, base: &Base, upto: Revision) -> anyhow::Result<anyhow::Result<()>> {
+        let is_there = self.place.snapshots()?.iter().any(|snapshot| snapshot.name == base.name);
+        let pieces = self.place.pieces(base.revision)?;
+        let reached = chain(&pieces, base.revision).0.last().map_or(base.revision, |last| last.upto);
+        Ok((|| {
+            ensure!(is_there || base.place != self.id, "the snapshot {} is gone", base.name);
+            ensure!(reached >= upto || base.place != self.id, "the changes after revision {reached} are gone");
+            Ok(())
+        })())
+    }
+}

@@ -1,0 +1,109 @@
+//! Fetches the changes from the backup that a question needs and the archive no longer has.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use kontiki_history::{Annex, Reader};
+use kontiki_storage::{Encryption, Revision};
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+
+use crate::offsite::catalog::{PieceName, Place};
+
+/// One command asks many questions, and the next command is often about the same period.
+const LIFETIME: Duration = Duration::from_secs(600);
+/// An annex takes this share of the free space at most.
+const DISK_SHARE: u64 = 4;
+
+#[derive(Clone, Copy)]
+pub(super) enum Since {
+    Time(u64),
+    Revision(Revision),
+}
+
+pub(crate) struct Backup {
+    pub(crate) place: Place,
+    directory: PathBuf,
+    encryption: Encryption,
+    /// Locked during a download, which continues when its client has given up.
+    fetched: Arc<Mutex<Option<Fetched>>>,
+}
+
+struct Fetched {
+    annex: Annex,
+    first: PieceName,
+    /// The backup has nothing before it.
+    is_all: bool,
+    expiry: AbortHandle,
+}
+
+impl Since {
+    fn is_in(self, time: u64, revision: Revision) -> bool {
+        match self {
+            Since::Time(wanted) => wanted >= time,
+            Since::Revision(wanted) => wanted >= revision,
+        }
+    }
+}
+
+impl Backup {
+    pub(crate) fn new(place: Place, directory: PathBuf, encryption: Encryption) -> Backup {
+        Backup { place, directory, encryption, fetched: Arc::default() }
+    }
+
+    /// Lets the reader reach back to a moment, or as far as the backup has all changes.
+    pub(super) fn extend(&self, reader: &mut Reader, since: Since) -> anyhow::Result<()> {
+        if since.is_in(reader.begins, reader.after()) {
+            return Ok(());
+        }
+        let mut fetched = self.fetched.lock();
+        let has = |known: &&Fetched| known.is_all || since.is_in(known.first.ends, known.first.upto);
+        if let Some(known) = fetched.as_ref().filter(has)
+            && reader.extend(&known.annex)?
+        {
+            return Ok(());
+        }
+        fetched.take().inspect(|old| old.expiry.abort());
+        let Some((annex, first, is_all)) = self.fetch(reader.after(), since)? else { return Ok(()) };
+        reader.extend(&annex)?;
+        let slot = self.fetched.clone();
+        let expiry = tokio::spawn(async move {
+            tokio::time::sleep(LIFETIME).await;
+            // Whoever has the lock is about to replace it, or done in a moment.
+            tokio::task::spawn_blocking(move || drop(slot.lock().take()));
+        });
+        *fetched = Some(Fetched { annex, first, is_all, expiry: expiry.abort_handle() });
+        Ok(())
+    }
+
+    /// Goes back from a revision. Also returns the piece at whose end the annex begins, and whether that is the oldest.
+    fn fetch(&self, upto: Revision, since: Since) -> anyhow::Result<Option<(Annex, PieceName, bool)>> {
+        let mut pieces = self.place.pieces(0)?;
+        pieces.truncate(pieces.partition_point(|piece| piece.upto < upto) + 1);
+        let (mut needed, mut next) = (Vec::new(), upto);
+        while let Some(piece) = pieces.pop_if(|piece| piece.upto >= next) {
+            next = next.min(piece.after);
+            needed.push(piece);
+            if since.is_in(piece.ends, piece.upto) {
+                break;
+            }
+        }
+        // A name doesn't say when its piece begins, so the oldest one only marks the beginning.
+        let Some(first) = needed.pop() else { return Ok(None) };
+        let mut annex = Annex::new(&self.directory, first.upto, first.ends, self.encryption.clone())?;
+        let disk = rustix::fs::statvfs(&self.directory)?;
+        let max_bytes = disk.f_bavail.saturating_mul(disk.f_frsize) / DISK_SHARE;
+        // The data keys of other replicas must not become this one's.
+        let encryption = Encryption::new((*self.encryption.keyring()).clone());
+        for name in needed.into_iter().rev() {
+            annex.append(self.place.read(name, &encryption)?)?;
+            ensure!(
+                annex.bytes() <= max_bytes,
+                "that period takes more than a quarter of this replica's free disk space"
+            );
+        }
+        Ok(Some((annex, first, !since.is_in(first.ends, first.upto))))
+    }
+}

@@ -1,0 +1,111 @@
+//! A server with the API of S3, and a link to it that breaks.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use super::{Running, free_port, wait_until};
+
+pub const CREDENTIALS: [(&str, &str); 3] =
+    [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test"), ("AWS_REGION", "us-east-1")];
+
+/// It has the bucket `backups`.
+pub struct S3 {
+    _server: Running,
+    pub address: String,
+}
+
+impl S3 {
+    pub fn start() -> S3 {
+        let port = free_port();
+        let program = std::env::var_os("MOTO_SERVER").map_or_else(|| PathBuf::from("moto_server"), PathBuf::from);
+        let server = Command::new(program)
+            .args(["-H", "127.0.0.1", "-p", &port.to_string()])
+            .stderr(Stdio::null())
+            .stdout(Stdio::null())
+            .spawn()
+            .expect("moto_server; tests/tools.sh installs it and sets MOTO_SERVER");
+        let s3 = S3 { _server: Running(server), address: format!("127.0.0.1:{port}") };
+        wait_until("the S3 server", || s3.ask("PUT /backups").is_some_and(|answer| answer.contains(" 200 ")));
+        s3
+    }
+
+    fn ask(&self, request: &str) -> Option<String> {
+        let mut stream = TcpStream::connect(&self.address).ok()?;
+        let head = format!("{request} HTTP/1.0\r\nHost: {}\r\nContent-Length: 0\r\n\r\n", self.address);
+        stream.write_all(head.as_bytes()).ok()?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).ok()?;
+        Some(answer)
+    }
+
+    pub fn objects(&self) -> Vec<String> {
+        let answer = self.ask("GET /backups?list-type=2").unwrap();
+        answer.split("<Key>").skip(1).map(|rest| rest.split('<').next().unwrap().to_owned()).collect()
+    }
+}
+
+/// Forwards connections, and breaks the one that uses up its budget of bytes.
+pub struct Link {
+    pub url: String,
+    state: Arc<LinkState>,
+}
+
+#[derive(Default)]
+struct LinkState {
+    budget: AtomicU64,
+    /// The budget after a break.
+    next: AtomicU64,
+    carried: AtomicU64,
+}
+
+impl Link {
+    pub fn to(s3: &S3) -> Link {
+        let (listener, address) = (TcpListener::bind("127.0.0.1:0").unwrap(), s3.address.clone());
+        let link = Link { url: format!("http://{}", listener.local_addr().unwrap()), state: Arc::default() };
+        link.break_every(u64::MAX);
+        let state = link.state.clone();
+        std::thread::spawn(move || {
+            for client in listener.incoming().map(Result::unwrap) {
+                let Ok(server) = TcpStream::connect(&address) else { return };
+                for (from, to) in [(&client, &server), (&server, &client)] {
+                    let (from, to, state) = (from.try_clone().unwrap(), to.try_clone().unwrap(), state.clone());
+                    std::thread::spawn(move || state.forward(from, to));
+                }
+            }
+        });
+        link
+    }
+
+    /// With 0, the link is down.
+    pub fn break_every(&self, bytes: u64) {
+        self.state.next.store(bytes, Relaxed);
+        self.state.budget.store(bytes, Relaxed);
+    }
+
+    /// The bytes since the last call.
+    pub fn carried(&self) -> u64 {
+        self.state.carried.swap(0, Relaxed)
+    }
+}
+
+impl LinkState {
+    fn forward(&self, mut from: TcpStream, mut to: TcpStream) {
+        let mut buffer = [0; 8192];
+        while let Ok(read @ 1..) = from.read(&mut buffer) {
+            if self.budget.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(read as u64)).is_err() {
+                self.budget.store(self.next.load(Relaxed), Relaxed);
+                drop(from.shutdown(Shutdown::Both));
+                break;
+            }
+            self.carried.fetch_add(read as u64, Relaxed);
+            if to.write_all(&buffer[..read]).is_err() {
+                break;
+            }
+        }
+        drop(to.shutdown(Shutdown::Both));
+    }
+}
