@@ -226,6 +226,18 @@ tests:
           - { labels: '{alertname="KontikiClientCertificateExpires"}', value: 1 }
           - { labels: '{alertname="KontikiBackupTooOld"}', value: 1 }
 
+  - name: changes that wait for the backup are reported
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_backup_lag_seconds{job="kontiki",instance="n1"}', values: 0+60x20 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertname="KontikiBackupBehind",alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertname="KontikiBackupBehind",alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{ labels: '{alertname="KontikiBackupBehind"}', value: 1 }]
+
   - name: lost audit events are reported
     interval: 1m
     input_series:

@@ -149,6 +149,15 @@ groups:
           description: >-
             The log of the replica that tried says why. See "Scheduled snapshots" in docs/backup.md.
 
+      - alert: KontikiBackupBehind
+        expr: min by (job) (kontiki_backup_lag_seconds{job="kontiki"}) > 300
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Changes have been waiting for the backup for {{ $value | humanizeDuration }}
+          description: >-
+            They would be lost with the machines. "kontiki status" says why. See docs/continuous-backup.md.
+
   - name: kontiki-disk
     rules:
       - alert: KontikiStateDamaged
