@@ -53,7 +53,7 @@ def expect(cluster: Cluster, version: str) -> None:
     images = "get pods -n kube-system -l component=kube-apiserver -o jsonpath={..spec.containers[0].image}"
 
     def is_settled() -> bool:
-        text = cluster.machines["n1"].run(f"kontiki status --check {ADMIN}")
+        text = cluster.machines["n1"].run(f"kontiki status {ADMIN}")
         check(line in text.splitlines() and "asks for" not in text and "confirmed" not in text, text)
         running = cluster.kubectl(images).split()
         check(running == [f"kontiki.invalid/kube-apiserver:{cluster.words[version]}"] * len(cluster.machines), running)
