@@ -104,6 +104,7 @@ struct Seen {
     misses: BTreeSet<u64>,
     failure: Option<(String, Instant)>,
     rival: Option<String>,
+    blocked_as_holder: Option<std::time::Instant>,
 }
 
 /// The last heartbeat of another replica.

@@ -18,6 +18,8 @@ use super::segment::Segment;
 use super::{METRICS, Peer, Shared, packets};
 use crate::server::config::ConfigError;
 
+/// A replica that nobody could reach at the address ranks low for this long.
+const BLOCK_MEMORY: std::time::Duration = std::time::Duration::from_secs(600);
 /// The connections of other holders that a replica remembers.
 pub const MAX_CONNECTIONS: usize = 65_536;
 /// The pause after a failure of the interface, or when another machine has the address.
@@ -147,10 +149,15 @@ impl Watch<'_> {
     }
 
     fn rank(&self, now: Instant) -> Rank {
-        let (rank, seen) = (self.shared.rank(now), self.shared.seen.lock());
+        let (rank, mut seen) = (self.shared.rank(now), self.shared.seen.lock());
         let mut ready = self.election.peers().filter(|peer| peer.rank >= Rank::Blocked).peekable();
         let is_blocked =
             ready.peek().is_some() && ready.all(|peer| seen.peers.get(&peer.id).is_some_and(|peer| peer.misses_us));
+        if is_blocked && self.shared.is_held.load(Ordering::Relaxed) {
+            seen.blocked_as_holder = Some(std::time::Instant::now());
+        }
+        // A standby is tried at its own address. If only the virtual IP is blocked, it would otherwise go round for ever.
+        let is_blocked = is_blocked || seen.blocked_as_holder.is_some_and(|at| at.elapsed() < BLOCK_MEMORY);
         if is_blocked { rank.min(Rank::Blocked) } else { rank }
     }
 
