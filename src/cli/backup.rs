@@ -130,7 +130,7 @@ impl Source {
         ensure!(!found.is_empty(), "{root} has no scheduled snapshots: give the value of --snapshot-dir");
         found.retain(|cluster, _| self.cluster.is_none_or(|wanted| wanted == *cluster));
         ensure!(!found.is_empty(), "--cluster: {root} has only other clusters; `kontiki backup status` lists them");
-        let place = |cluster| Place { root: root.clone(), cluster, key: key.clone() };
+        let place = |cluster| Place { root: root.clone().patient(), cluster, key: key.clone() };
         Ok(found.into_iter().map(|(cluster, snapshots)| (place(cluster), snapshots)).collect())
     }
 

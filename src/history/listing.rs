@@ -83,6 +83,7 @@ impl Listing {
 
     fn has(&self, entry: &Entry) -> bool {
         (self.status || !entry.is_status)
+            && !(entry.is_purge && entry.change.kind == Kind::Deleted)
             && (self.user.is_empty()
                 || self.user == entry.change.user
                 || entry.impersonator.as_ref() == Some(&self.user))

@@ -3,7 +3,7 @@
 //! A piece has the changes between two revisions as the archive has them, and beside the last change of each key the version
 //! that it has written. So a piece leads forwards from an earlier state, and backwards from a later one.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, Read};
 
 use bytes::Bytes;
@@ -186,9 +186,11 @@ fn closing(view: &View, piece: &Piece, closed: Revision) -> Closing {
         let all = |table: &str| view.get(table).into_iter().chain(view.prefix(&format!("{table}/")));
         view.tables().filter(move |table| is_wanted(table)).flat_map(all)
     };
-    let changed: std::collections::HashSet<&Key> = piece.changes.iter().map(|(change, _)| &change.key).collect();
+    // A node's heartbeat may be the result of an earlier change, which a restore passes over if its snapshot has it.
+    let changed: HashSet<(&Key, Revision)> = piece.changes.iter().map(|(it, _)| (&it.key, it.revision)).collect();
     let records = records_of(|table| table == NODES || is_own(table));
-    let records = records.filter(|record| record.modified > closed && !changed.contains(&record.key));
+    let records =
+        records.filter(|record| record.modified > closed && !changed.contains(&(&record.key, record.modified)));
     Closing {
         records: records.map(|record| (record.key.clone(), Version::of(Some(record)))).collect(),
         own: records_of(is_own).map(|record| record.key.clone()).collect(),

@@ -112,10 +112,9 @@ impl Recorder {
                 self.write(now)?;
                 let versions = self.segments.purge(&key)?;
                 purges.note(revision, versions);
-                if versions == 0 {
-                    continue;
-                }
-                (format!("{PURGED}{key}").into(), Kind::Added, Version::Absent, false)
+                // Lists hide a purge that has found nothing. It still applies to the versions in the backup.
+                let kind = if versions == 0 { Kind::Deleted } else { Kind::Added };
+                (format!("{PURGED}{key}").into(), kind, Version::Absent, false)
             } else if let Some(is_status) = self.options.included.classify(event) {
                 let kind = match (&event.previous, &event.record) {
                     (None, _) => Kind::Added,

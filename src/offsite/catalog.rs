@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
-use kontiki_api::time::Time;
+use kontiki_api::time::{Time, unix_micros};
 use kontiki_history::Piece;
 use kontiki_storage::{Encryption, Revision, read_header};
 use kontiki_store::backup::Location;
@@ -142,8 +142,10 @@ impl Place {
 
     /// Deletes the pieces that end before the oldest snapshot, and what a crash has left of such pieces.
     pub(crate) fn prune_pieces(&self) -> anyhow::Result<()> {
-        let revisions = self.snapshots()?.into_iter().map(|snapshot| self.revision_of(&snapshot.name));
-        // After a wrong clock, the first name need not be the oldest state.
+        // After a clock that was ahead, the first name need not be the oldest state.
+        let (snapshots, now) = (self.snapshots()?, unix_micros() + SECOND);
+        let candidates = snapshots.iter().enumerate().filter(|(index, snapshot)| *index == 0 || snapshot.time > now);
+        let revisions = candidates.map(|(_, snapshot)| self.revision_of(&snapshot.name));
         let Some(oldest) = revisions.collect::<anyhow::Result<Vec<_>>>()?.into_iter().min() else { return Ok(()) };
         let (directory, limit) = (self.directory(), format!("{oldest:020}."));
         let mut names = directory.list_after("0")?;

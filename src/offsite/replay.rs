@@ -1,6 +1,7 @@
 //! Makes a state from a snapshot and the pieces that follow it, and prepares it for a new cluster.
 
 use std::collections::{BTreeMap, HashSet};
+use std::io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
 use std::io::Read;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -70,7 +71,7 @@ impl State {
             };
             match read().with_context(|| file.to_string()) {
                 Ok(state) => return state.follow(place, at, unused, encryption, observer),
-                Err(error) if Some(snapshot) == earlier.first() => return Err(error),
+                Err(error) if Some(snapshot) == earlier.first() || is_of_link(&error) => return Err(error),
                 Err(error) => observer.skipped(error),
             }
             unused = unused.max(Some(snapshot));
@@ -94,6 +95,7 @@ impl State {
             let before = self.time;
             let piece = match place.read(name, encryption) {
                 Ok(piece) => piece,
+                Err(error) if is_of_link(&error) => return Err(error),
                 Err(error) => {
                     failure = Some(error);
                     break;
@@ -144,7 +146,8 @@ impl State {
             self.time = at;
             return Ok(true);
         }
-        if let Some(closing) = piece.closing {
+        // Its records have no times, and may be from after `at`.
+        if let Some(closing) = piece.closing.filter(|_| at.is_none_or(|at| at >= piece.ends)) {
             let kept: HashSet<Key> = closing.own.into_iter().collect();
             let own = self.records.range::<Key, _>(Key::from("_")..Key::from("`")).map(|(key, _)| key);
             for key in own.filter(|key| is_own(key.table()) && !kept.contains(*key)).cloned().collect::<Vec<_>>() {
@@ -207,6 +210,15 @@ fn later_generation(record: &Record) -> Option<(Vec<u8>, u32)> {
     let mut slice = decode_stored(Some(record).filter(|record| record.key.table() == ENDPOINT_SLICES)?).ok()?;
     slice.set(&["metadata", "generation"], slice.int_at(&["metadata", "generation"])? + SKIPPED_GENERATIONS);
     encode_for_store(&slice).ok()
+}
+
+/// Whether a file may be sound, although it couldn't be read.
+fn is_of_link(error: &anyhow::Error) -> bool {
+    let cause = match error.downcast_ref() {
+        Some(ArchiveError::Io(cause)) => Some(cause),
+        _ => error.downcast_ref::<std::io::Error>(),
+    };
+    cause.is_some_and(|cause| !matches!(cause.kind(), NotFound | InvalidData | UnexpectedEof))
 }
 
 /// `--at` means the state just before a time.

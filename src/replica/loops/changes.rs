@@ -4,24 +4,22 @@
 //! over. Two that overlap do no harm: all pieces are parts of one history.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use kontiki_api::time::unix_micros;
 use kontiki_base::metrics::counter;
 use kontiki_history::{History, is_own};
 use kontiki_raft::Replica;
 use kontiki_storage::{Revision, View};
-use kontiki_store::backup::Location;
 use kontiki_store::fresh_view;
 use prometheus::IntCounter;
 use tokio::task::spawn_blocking;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::snapshot_directory::Directory;
-use super::snapshots::{self, RENEWAL_INTERVAL};
-use super::{TICK, WRITE_TIMEOUT};
+use super::snapshot_directory::Shared;
+use super::{TICK, WRITE_TIMEOUT, snapshots};
 use crate::offsite::SECOND;
 use crate::offsite::catalog::{PieceName, Place, chain};
 use crate::offsite::keys::Keys;
@@ -31,6 +29,9 @@ use crate::offsite::position::{BASE, Base, LAG, POSITION, Position, SAFE_UNTIL};
 const PIECE_INTERVAL: Duration = Duration::from_secs(4);
 /// Another replica takes over when the record has stayed as it is for this long.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(7);
+/// During a long round, the sender rewrites the record this often, but not for ever: its share may hang.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_RENEWALS: u32 = 300;
 /// The pause after a failure doubles up to this. Meanwhile, the other replicas try.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// An idle cluster sends an empty piece this often, or four times within the retention of the archive, which must not pass
@@ -65,14 +66,16 @@ struct Sender {
     replica: Replica,
     place: Place,
     source: Source,
-    directory: Option<Directory>,
-    /// Makes this replica take a snapshot.
-    wants_snapshot: Arc<AtomicBool>,
+    shared: Arc<Shared>,
     /// When this replica has last found the files that the position claims.
     checked: Option<Instant>,
-    /// Since when it has tried to send the changes after this revision.
-    stuck: (Revision, Instant),
+    /// Since when it has found that its archive lacks the changes after this revision.
+    lacking: Option<(Revision, Instant)>,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the archive of this replica lacks the changes after revision {0}")]
+struct Lacking(Revision);
 
 /// What a round has achieved.
 struct Progress {
@@ -81,33 +84,44 @@ struct Progress {
     needs_snapshot: bool,
 }
 
-pub(super) async fn keep(replica: Replica, place: Place, source: Source, wants_snapshot: Arc<AtomicBool>) {
-    FAILURES.reset();
-    GAPS.reset();
-    let directory = if let Location::Local(path) = &place.root { Some(Directory::new(path)) } else { None };
-    let (checked, stuck) = (None, (0, Instant::now()));
-    let mut sender = Sender { replica: replica.clone(), place, source, directory, wants_snapshot, checked, stuck };
-    let (mut seen, mut not_before, mut delay) = ((0, Instant::now()), Instant::now(), TICK);
+/// Keeps the metrics current, also while a round hangs.
+pub(super) async fn measure(replica: Replica, history: Arc<History>) {
     // After a start, changes may have been waiting for any time.
     let (started, mut complete_at) = (unix_micros(), 0);
     loop {
-        let (view, history) = (replica.store().view(), sender.source.history.clone());
-        let last_change = spawn_blocking(move || history.last_change()).await.ok().flatten();
-        let (position, revision) = Position::read(&view, replica.cluster());
-        let (now, has_changes) = (unix_micros(), has_changes(&view, &position, last_change));
-        if !has_changes {
+        let (view, now) = (replica.store().view(), unix_micros());
+        let (position, _) = Position::read(&view, replica.cluster());
+        // A replica without a quorum doesn't know what the others have written.
+        if has_changes(&view, &position, &history).await == Some(false) && replica.has_quorum() {
             complete_at = now;
         }
         let safe = if position.time == 0 { started } else { position.time.max(complete_at) };
         LAG.set((now.saturating_sub(safe) / SECOND) as i64);
         SAFE_UNTIL.set(if position.time == 0 { 0 } else { (safe / SECOND) as i64 });
-        let is_idle = now.abs_diff(position.time) >= sender.idle_interval().as_micros() as u64;
-        let is_due = has_changes || is_idle || position.revision < base(&view).revision || !position.problem.is_empty();
+        drop(view);
+        sleep(TICK).await;
+    }
+}
+
+pub(super) async fn keep(replica: Replica, place: Place, source: Source, shared: Arc<Shared>) {
+    FAILURES.reset();
+    GAPS.reset();
+    let mut sender = Sender { replica: replica.clone(), place, source, shared, checked: None, lacking: None };
+    let (mut seen, mut not_before, mut delay) = ((0, Instant::now()), Instant::now(), TICK);
+    loop {
+        let view = replica.store().view();
+        let (position, revision) = Position::read(&view, replica.cluster());
+        let is_own = position.replica == replica.name();
+        let is_idle = unix_micros().abs_diff(position.time) >= sender.idle_interval().as_micros() as u64;
+        let is_due = match has_changes(&view, &position, &sender.source.history).await {
+            Some(has) => has || is_idle || position.revision < base(&view).revision || !position.problem.is_empty(),
+            // The sender says that it has no archive. Others leave the work to those that have one.
+            None => is_own,
+        };
         if seen.0 != revision || !is_due {
             seen = (revision, Instant::now());
         }
         drop(view);
-        let is_own = position.replica == replica.name();
         // The leader has more work.
         let patience = TAKEOVER_DELAY + TICK * u32::from(replica.is_leader());
         let is_free = position.replica.is_empty() || seen.1.elapsed() >= patience;
@@ -131,12 +145,13 @@ fn base(view: &View) -> Base {
     view.get(BASE).and_then(|record| serde_json::from_slice(&record.value).ok()).unwrap_or_default()
 }
 
-/// The records of the backup itself don't count.
-fn has_changes(view: &View, position: &Position, last_change: Option<Revision>) -> bool {
+/// `None` if this replica has no archive. The records of the backup itself don't count.
+async fn has_changes(view: &View, position: &Position, history: &Arc<History>) -> Option<bool> {
+    let history = history.clone();
+    let last_change = spawn_blocking(move || history.last_change()).await.ok()??;
     let counts = |table: &&str| is_own(table) && !POSITION.starts_with(table);
-    position.place.is_empty()
-        || last_change.is_none_or(|last| last > position.revision)
-        || view.tables().filter(counts).any(|table| view.changed(table) > position.closed)
+    let has_own = || view.tables().filter(counts).any(|table| view.changed(table) > position.closed);
+    Some(position.place.is_empty() || last_change > position.revision || has_own())
 }
 
 impl Sender {
@@ -156,31 +171,31 @@ impl Sender {
         }
         let is_checked = self.checked.is_some_and(|at| at.elapsed() < self.idle_interval());
         let (place, source, position) = (self.place.clone(), self.source.clone(), claim.clone());
-        if self.stuck.0 != before.revision {
-            self.stuck = (before.revision, Instant::now());
-        }
         let is_alone = replica.members().iter().filter(|info| !info.is_witness()).count() < 2;
-        let (may_give_up, directory) = (is_alone || self.stuck.1.elapsed() > MAX_RETRY_DELAY, &mut self.directory);
+        let lacking = self.lacking.take().filter(|(after, _)| *after == before.revision);
+        let may_give_up = is_alone || lacking.is_some_and(|(_, since)| since.elapsed() > MAX_RETRY_DELAY);
+        let shared = self.shared.clone();
         let sending = async {
-            let id = match directory {
-                Some(directory) => {
-                    snapshots::place_id(&place, Some(&directory.check(&replica, before.time > 0).await?))
-                }
-                None => snapshots::place_id(&place, None),
-            };
+            let id = snapshots::place_id(&place, shared.directory_id(&replica, before.time > 0).await?.as_deref());
             let view = fresh_view(&replica, Instant::now() + WRITE_TIMEOUT).await?;
             let encryption = replica.store().encryption().clone();
             let round = Round { place, id, source, encryption, is_checked, may_give_up };
             spawn_blocking(move || round.send(view, position)).await.context("the task failed")?
         };
         tokio::pin!(sending);
+        let mut renewals = 0..MAX_RENEWALS;
         let sent = loop {
             tokio::select! {
                 sent = &mut sending => break sent,
                 // After a conflict, the last write fails too.
-                () = sleep(RENEWAL_INTERVAL) => revision = write(&claim, revision).await.ok().flatten().unwrap_or(revision),
+                () = sleep(RENEWAL_INTERVAL), if renewals.next().is_some() => {
+                    revision = write(&claim, revision).await.ok().flatten().unwrap_or(revision);
+                }
             }
         };
+        if sent.as_ref().is_err_and(anyhow::Error::is::<Lacking>) {
+            self.lacking = lacking.or(Some((before.revision, Instant::now())));
+        }
         let position = match &sent {
             Ok(progress) => progress.position.clone(),
             Err(error) => {
@@ -195,7 +210,7 @@ impl Sender {
             write(&position, revision).await.context("recording the position")?;
         }
         let progress = sent.inspect_err(|_| self.checked = None)?;
-        self.wants_snapshot.fetch_or(progress.needs_snapshot, Relaxed);
+        self.shared.wants_snapshot.fetch_or(progress.needs_snapshot, Relaxed);
         if !is_checked && !position.place.is_empty() {
             self.checked = Some(Instant::now());
         }
@@ -222,10 +237,12 @@ impl Round {
         let gap = match position.place.as_str() {
             "" => None,
             place if place != self.id => Some(anyhow!("this replica has another directory or location")),
-            _ if lacks(position.revision) && !self.may_give_up => {
-                bail!("the archive of this replica lacks the changes after revision {}", position.revision)
+            _ if lacks(position.revision) => {
+                // The others get their chance only while the location can be reached.
+                self.place.snapshots()?;
+                ensure!(self.may_give_up, Lacking(position.revision));
+                Some(anyhow!("the archive no longer has the changes that are waiting"))
             }
-            _ if lacks(position.revision) => Some(anyhow!("the archive no longer has the changes that are waiting")),
             _ if self.is_checked => None,
             _ => self.check(&base, position.revision)?.err(),
         };
@@ -248,7 +265,7 @@ impl Round {
         let keys = Keys::of_replica(cluster, &self.source.shared_pki, self.source.encryption_file.as_deref())?;
         let digest = keys.digest()?;
         // The last snapshot may need a key that is no longer among them.
-        let has_new_keys = self.is_checked && !["", digest.as_str()].contains(&position.keys.as_str());
+        let has_new_keys = !["", digest.as_str()].contains(&position.keys.as_str());
         // Where each replica has a directory of its own, only a snapshot in this one lets old pieces go.
         let needs_snapshot = has_new_keys || base.place != self.id;
         if position.keys != digest || !self.is_checked {

@@ -18,7 +18,6 @@ mod snapshots;
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select_all};
@@ -32,6 +31,7 @@ pub(crate) use endpoints::VIRTUAL_HOSTNAME;
 pub use endpoints::ensure_service;
 pub use identity::Identity;
 
+use self::snapshot_directory::Shared;
 use crate::replica::bootstrap::{self, Scope};
 use crate::resources::versions;
 use crate::server::config::{Config, Snapshots};
@@ -62,22 +62,23 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     keep_running(server, controller_manager::warn_if_absent);
     keep_running(server, |_| versions::evict_idle());
     if let Some(config) = snapshots {
-        keep_snapshots(server, config, Arc::default());
+        keep_snapshots(server, config);
     }
     keep_running(server, move |server| lead(server, identity.clone()));
 }
 
-fn keep_snapshots(server: &Arc<Server>, config: Snapshots, is_wanted: Arc<AtomicBool>) {
-    keep_running(server, move |server| {
-        snapshots::keep(server.context.replica.clone(), config.clone(), is_wanted.clone())
-    });
+fn keep_snapshots(server: &Arc<Server>, config: Snapshots) -> Arc<Shared> {
+    let shared = Arc::new(Shared::new(&config.location));
+    let own = shared.clone();
+    keep_running(server, move |server| snapshots::keep(server.context.replica.clone(), config.clone(), own.clone()));
+    shared
 }
 
 /// Starts the snapshots, and the changes that follow them.
 pub(super) fn start_backup(server: &Arc<Server>, config: &Config) {
     let Some(snapshots) = &config.snapshots else { return };
-    let (is_wanted, place) = (Arc::<AtomicBool>::default(), snapshots.place(server.context.replica.cluster()));
-    keep_snapshots(server, snapshots.clone(), is_wanted.clone());
+    let (shared, place) =
+        (keep_snapshots(server, snapshots.clone()), snapshots.place(server.context.replica.cluster()));
     if snapshots.key.is_none() {
         tracing::warn!(
             "without --snapshot-encryption-key-file, {} gets all objects unencrypted, and no CAs and keys",
@@ -88,6 +89,7 @@ pub(super) fn start_backup(server: &Arc<Server>, config: &Config) {
         tracing::warn!("with --history-retention 0, this replica sends only snapshots to {}", snapshots.location);
         return;
     }
+    keep_running(server, |server| changes::measure(server.context.replica.clone(), server.archive.history().clone()));
     let source = changes::Source {
         history: server.archive.history().clone(),
         retention: config.history_retention,
@@ -95,7 +97,7 @@ pub(super) fn start_backup(server: &Arc<Server>, config: &Config) {
         encryption_file: config.encryption_file.clone(),
     };
     keep_running(server, move |server| {
-        changes::keep(server.context.replica.clone(), place.clone(), source.clone(), is_wanted.clone())
+        changes::keep(server.context.replica.clone(), place.clone(), source.clone(), shared.clone())
     });
 }
 

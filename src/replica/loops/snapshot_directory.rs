@@ -7,12 +7,15 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, bail};
 use kontiki_raft::Replica;
 use kontiki_storage::{Outcome, Transaction, Write};
+use kontiki_store::backup::Location;
 use kontiki_store::backup::marker::{self, ACCEPT, Found, MARKER};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, timeout};
 
@@ -39,21 +42,42 @@ struct Record {
     is_lost: bool,
 }
 
-pub struct Directory {
+/// What the tasks for snapshots and for changes share.
+pub struct Shared {
+    /// The changes need a snapshot to follow, in the directory of this replica.
+    pub wants_snapshot: AtomicBool,
+    /// `None` for S3. Two checks at once could each create a marker.
+    directory: Option<Mutex<Directory>>,
+}
+
+impl Shared {
+    pub fn new(location: &Location) -> Shared {
+        let directory = if let Location::Local(path) = location { Some(Directory::new(path).into()) } else { None };
+        Shared { wants_snapshot: false.into(), directory }
+    }
+
+    /// Fails unless the location may be written to.
+    pub async fn directory_id(&self, replica: &Replica, has_taken_snapshots: bool) -> anyhow::Result<Option<String>> {
+        let Some(directory) = &self.directory else { return Ok(None) };
+        directory.lock().await.check(replica, has_taken_snapshots).await.map(Some)
+    }
+}
+
+struct Directory {
     path: PathBuf,
     /// An access that has timed out. No other begins until it ends, so that blocked threads don't pile up.
     blocked: Option<JoinHandle<()>>,
 }
 
 impl Directory {
-    pub fn new(path: &Path) -> Directory {
+    fn new(path: &Path) -> Directory {
         // One spelling for each path.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.into()).components().collect();
         Directory { path, blocked: None }
     }
 
     /// Returns the id of the directory if snapshots may be written to it. Creates it on its first use.
-    pub async fn check(&mut self, replica: &Replica, has_taken_snapshots: bool) -> anyhow::Result<String> {
+    async fn check(&mut self, replica: &Replica, has_taken_snapshots: bool) -> anyhow::Result<String> {
         let (cluster, path) = (replica.cluster(), self.path.display().to_string());
         let view = kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
         let records = view.prefix(PREFIX).filter_map(|record| serde_json::from_slice::<Record>(&record.value).ok());

@@ -4,7 +4,7 @@
 //! to take the next one, so that only one replica does. It is preferably a follower, because the leader has more work.
 //! If the replica fails, another one continues.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, bail};
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::snapshot_directory::Directory;
+use super::snapshot_directory::Shared;
 use super::{TICK, WRITE_TIMEOUT};
 use crate::offsite::SECOND;
 use crate::offsite::catalog::{Place, SNAPSHOT};
@@ -31,7 +31,7 @@ use crate::server::config::Snapshots;
 /// The key of the record, in an internal table.
 const SCHEDULE: &str = "_snapshots/schedule";
 /// The interval at which the replica that takes a snapshot renews its claim.
-pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// A replica that hasn't renewed its claim for half of this time stops. After this time, another one takes over.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long less suitable replicas wait for others.
@@ -104,23 +104,16 @@ pub(super) async fn write(
     }
 }
 
-/// `is_wanted`: the changes need a snapshot to follow, in the directory of this replica.
-pub async fn keep(replica: Replica, config: Snapshots, is_wanted: Arc<AtomicBool>) {
+pub async fn keep(replica: Replica, config: Snapshots, shared: Arc<Shared>) {
     FAILURES.reset();
     let mut last_change = (0, Instant::now());
     let mut due_since = None;
     let mut not_before = Instant::now();
-    let mut directory = match &config.location {
-        Location::Local(path) => Some(Directory::new(path)),
-        Location::S3(_) => None,
-    };
+    let is_wanted = &shared.wants_snapshot;
     let (mut next_check, mut is_usable) = (Instant::now(), true);
     loop {
-        if let Some(directory) = &mut directory
-            && Instant::now() >= next_check
-            && replica.has_quorum()
-        {
-            let checked = directory.check(&replica, read(&replica.store().view()).0.last_success > 0).await;
+        if Instant::now() >= next_check && replica.has_quorum() {
+            let checked = shared.directory_id(&replica, read(&replica.store().view()).0.last_success > 0).await;
             match (&checked, is_usable) {
                 (Err(error), true) => {
                     tracing::warn!(error = format!("{error:#}"), "can't use the directory for snapshots")
@@ -151,7 +144,7 @@ pub async fn keep(replica: Replica, config: Snapshots, is_wanted: Arc<AtomicBool
             continue;
         }
         due_since = None;
-        if let Err(error) = take(&replica, &config, directory.as_mut(), schedule, revision).await {
+        if let Err(error) = take(&replica, &config, &shared, schedule, revision).await {
             FAILURES.inc();
             not_before = Instant::now() + RETRY_DELAY.min(config.interval);
             tracing::warn!(error = format!("{error:#}"), "failed to take a scheduled snapshot");
@@ -172,15 +165,12 @@ fn yield_delay(replica: &Replica, schedule: &Schedule) -> Duration {
 async fn take(
     replica: &Replica,
     config: &Snapshots,
-    directory: Option<&mut Directory>,
+    shared: &Shared,
     before: Schedule,
     revision: Revision,
 ) -> anyhow::Result<()> {
     // Before the claim, so that a replica without the share doesn't hold up the others.
-    let directory_id = match directory {
-        Some(directory) => Some(directory.check(replica, before.last_success > 0).await?),
-        None => None,
-    };
+    let directory_id = shared.directory_id(replica, before.last_success > 0).await?;
     let claim = Schedule { is_running: true, replica: replica.name().to_owned(), ..before };
     let Some(mut revision) = write(replica, SCHEDULE, &claim, revision, None).await? else { return Ok(()) };
     // With the claim applied, this replica is up to date.

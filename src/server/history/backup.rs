@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use kontiki_history::{Annex, Reader};
 use kontiki_storage::{Encryption, Revision};
 use parking_lot::Mutex;
@@ -14,6 +14,8 @@ use crate::offsite::catalog::{PieceName, Place};
 
 /// One command asks many questions, and the next command is often about the same period.
 const LIFETIME: Duration = Duration::from_secs(600);
+/// A question holds one of few permits, so it doesn't wait for the download of another.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// An annex takes this share of the free space at most.
 const DISK_SHARE: u64 = 4;
 
@@ -58,7 +60,7 @@ impl Backup {
         if since.is_in(reader.begins, reader.after()) {
             return Ok(());
         }
-        let mut fetched = self.fetched.lock();
+        let mut fetched = self.fetched.try_lock_for(LOCK_TIMEOUT).context("a download is under way; try again")?;
         let has = |known: &&Fetched| known.is_all || since.is_in(known.first.ends, known.first.upto);
         if let Some(known) = fetched.as_ref().filter(has)
             && reader.extend(&known.annex)?

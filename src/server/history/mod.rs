@@ -147,11 +147,16 @@ impl Question<'_> {
         let permits = if team.is_some() { &archive.questions_of_teams } else { &archive.questions };
         // A team could keep the link of the site busy.
         let backup = archive.backup.clone().filter(|_| team.is_none()).zip(self.since()?);
-        ask(self.server, permits, |history, view, permit| {
+        let is_list = self.query.get("since").is_some();
+        ask(self.server, permits, move |history, view, permit| {
             let mut reader = history.read(view, unix_micros()).map_err(gone)?;
-            if let Some((backup, since)) = backup {
-                let failed = |error| ApiError::new(410, "Gone", format!("the backup can't be read: {error:#}"));
-                backup.extend(&mut reader, since).map_err(failed)?;
+            if let Some(Err(error)) = backup.map(|(backup, since)| backup.extend(&mut reader, since)) {
+                let why = format!("the backup can't be read: {error:#}");
+                // A list says since when it is complete.
+                if !is_list {
+                    return Err(ApiError::new(410, "Gone", why));
+                }
+                tracing::warn!("{why}");
             }
             if let Some(Team { namespace, tables }) = team {
                 reader.restrict(&namespace, tables).map_err(gone)?;

@@ -45,6 +45,8 @@ pub struct Bucket {
     endpoint: Option<String>,
     /// Shared with the objects below, for its connections and temporary credentials.
     client: Arc<OnceLock<AmazonS3>>,
+    /// Whether reading waits for a broken link from its first request on.
+    pub(super) is_patient: bool,
 }
 
 impl PartialEq for Bucket {
@@ -69,7 +71,13 @@ impl Bucket {
             return Err("expected a URL like s3://bucket/prefix".into());
         }
         let path = Path::parse(path.trim_end_matches('/')).map_err(|error| error.to_string())?;
-        Ok(Bucket { name: name.to_owned(), path, endpoint: endpoint.map(str::to_owned), client: Arc::default() })
+        Ok(Bucket {
+            name: name.to_owned(),
+            path,
+            endpoint: endpoint.map(str::to_owned),
+            client: Arc::default(),
+            is_patient: false,
+        })
     }
 
     pub fn join(&self, name: &str) -> Bucket {
@@ -105,9 +113,13 @@ impl Bucket {
         Ok(self.client.get_or_init(|| client).clone())
     }
 
+    fn begin<T>(&self, mut request: impl FnMut() -> object_store::Result<T>) -> object_store::Result<T> {
+        if self.is_patient { patiently(request) } else { request() }
+    }
+
     pub fn open(&self) -> io::Result<Box<dyn Read>> {
         let (store, path) = (self.connect().map_err(io::Error::other)?, self.path.clone());
-        let found = once(0, store.get(&path))?;
+        let found = self.begin(|| once(0, store.get(&path)))?;
         let (left, tag) = (found.meta.size, found.meta.e_tag.clone());
         Ok(Box::new(Download { store, path, tag, body: found.into_stream(), ready: Bytes::new(), at: 0, left }))
     }
@@ -133,11 +145,16 @@ impl Bucket {
 
     /// The names that are greater than `after`, in a directory without directories.
     pub(super) fn list_after(&self, after: &str) -> anyhow::Result<Vec<String>> {
-        let mut objects = self.connect()?.list_with_offset(Some(&self.path), &self.path.clone().join(after));
-        let mut names = Vec::new();
-        while let Some(object) = once(PAGE_BYTES, objects.try_next()).with_context(|| self.to_string())? {
-            names.extend(object.location.filename().map(str::to_owned));
-        }
+        let (store, mut names) = (self.connect()?, Vec::<String>::new());
+        let rest = || {
+            let offset = self.path.clone().join(names.last().map_or(after, String::as_str));
+            let mut objects = store.list_with_offset(Some(&self.path), &offset);
+            while let Some(object) = once(PAGE_BYTES, objects.try_next())? {
+                names.extend(object.location.filename().map(str::to_owned));
+            }
+            Ok(())
+        };
+        self.begin(rest).with_context(|| self.to_string())?;
         Ok(names)
     }
 

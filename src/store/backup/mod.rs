@@ -117,6 +117,15 @@ impl Location {
         }
     }
 
+    /// Makes each read wait for a broken link. For a location that has answered, so that a wrong one fails at once.
+    #[doc(hidden)]
+    pub fn patient(mut self) -> Location {
+        if let Location::S3(bucket) = &mut self {
+            bucket.is_patient = true;
+        }
+        self
+    }
+
     /// The URL of the server, unless it is AWS or the environment names it.
     #[doc(hidden)]
     pub fn endpoint(&self) -> Option<&str> {

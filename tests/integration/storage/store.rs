@@ -246,7 +246,8 @@ fn backup_is_restored_into_a_new_cluster() {
     assert!(restored.status.success(), "{}", text(&restored.stderr));
     let replica = Replica::start(&new);
     let (_, kept) = replica.ask("GET", &format!("{MAPS}/kept"), None);
-    assert_eq!((revision(&kept), kept["data"]["k"].as_str()), (before, Some("data")));
+    assert_eq!(kept["data"]["k"], "data");
+    assert!(revision(&kept) > after, "newer than all that a controller remembers, not {before}");
     assert_eq!(replica.ask("GET", &format!("{MAPS}/later"), None).0, 404);
     assert!(revision(&replica.create("new", "").1) > after);
     let (_, gone) = replica.ask("GET", &format!("{MAPS}?watch=true&resourceVersion={after}"), None);

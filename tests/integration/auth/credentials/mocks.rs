@@ -142,9 +142,7 @@ impl Mock {
             let (method, key) = (words.next().unwrap(), words.next().unwrap().trim_start_matches("/bucket/"));
             let mut keys = keys.lock();
             let (status, content) = match (method, words.next().unwrap().split('=').next().unwrap()) {
-                ("POST", "uploads") => (200, "<UploadId>1</UploadId>".into()),
-                ("PUT", _) => (200, String::new()),
-                ("POST", "uploadId") if keys.insert(key.to_owned()) => (200, "<ETag>e</ETag>".into()),
+                ("PUT", _) if !key.ends_with(".snapshot") || keys.insert(key.to_owned()) => (200, String::new()),
                 ("DELETE", _) if keys.remove(key) => (200, String::new()),
                 ("GET", _) => {
                     let rest = "<Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";

@@ -144,7 +144,10 @@ fn is_of_process(object: &Value) -> bool {
 /// Every recorded object is served as it was, and no deleted one has returned. The server may have written its own objects
 /// again since then, and created more of them.
 fn assert_objects(client: &Client, recorded: &Value) {
-    let is_new = |object: &Value| !is_of_generator(object) && revision(object) > recorded["revision"].as_u64().unwrap();
+    // A restore gives all objects one new revision.
+    let oldest = revision(&client.get("/api/v1/namespaces/fixture")).max(recorded["revision"].as_u64().unwrap());
+    let is_restored = oldest > recorded["revision"].as_u64().unwrap();
+    let is_new = |object: &Value| !is_of_generator(object) && revision(object) > oldest;
     let mut generated = BTreeSet::new();
     for (path, expected) in recorded["collections"].as_object().unwrap() {
         let list = client.get(path);
@@ -162,7 +165,11 @@ fn assert_objects(client: &Client, recorded: &Value) {
             if is_new(object) {
                 assert_eq!(object["metadata"]["uid"], expected["metadata"]["uid"], "{path}: {key} was made anew");
             } else {
-                assert_eq!(object, expected, "{path}: {key}");
+                let mut expected = expected.clone();
+                if is_restored {
+                    expected["metadata"]["resourceVersion"] = oldest.to_string().into();
+                }
+                assert_eq!(*object, expected, "{path}: {key}");
             }
             generated.extend(is_of_generator(object).then_some(path));
         }
