@@ -26,6 +26,9 @@ use crate::offsite::keys::Keys;
 use crate::offsite::replay::{Observer, State};
 use crate::offsite::{SECOND, text_of};
 
+/// Between the clocks of the cluster and of this machine.
+const MAX_SKEW: u64 = 300 * SECOND;
+
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \
     # Show the clusters and periods in a location\n  \
@@ -127,7 +130,10 @@ impl Source {
         let root = Location::parse(&self.location, self.s3_endpoint.as_deref()).map_err(anyhow::Error::msg)?;
         let key = self.encryption_key_file.as_deref().map(Key::read).transpose().context("--encryption-key-file")?;
         let mut found = catalog::snapshots(&root)?;
-        ensure!(!found.is_empty(), "{root} has no scheduled snapshots: give the value of --snapshot-dir");
+        ensure!(
+            !found.is_empty(),
+            "{root} has no scheduled snapshots: they are gone, or this is not the value of --snapshot-dir"
+        );
         found.retain(|cluster, _| self.cluster.is_none_or(|wanted| wanted == *cluster));
         ensure!(!found.is_empty(), "--cluster: {root} has only other clusters; `kontiki backup status` lists them");
         let place = |cluster| Place { root: root.clone().patient(), cluster, key: key.clone() };
@@ -214,7 +220,6 @@ impl Observer for Watched<'_> {
 fn verify(flags: &Verify) -> anyhow::Result<()> {
     let (place, snapshots) = flags.source.cluster()?;
     let keys = Keys::read(&place)?;
-    ensure!(keys.is_some() || place.key.is_none(), "{} lacks the CAs and keys", place.directory());
     let providers = match flags.encryption.providers()? {
         Some(given) => Some(given),
         None => keys.as_ref().map(Keys::providers).transpose()?.flatten(),
@@ -224,6 +229,11 @@ fn verify(flags: &Verify) -> anyhow::Result<()> {
     let state = State::of_backup(&place, &snapshots, None, &encryption, &watched)?;
     let (time, age) = (text_of(state.time), unix_micros().saturating_sub(state.time) / SECOND);
     ensure!(!watched.has_skipped.get(), "the state of {time} can be restored, but a snapshot is damaged");
+    ensure!(keys.is_some() || place.key.is_none(), "{} lacks the CAs and keys", place.directory());
+    ensure!(
+        state.time < unix_micros() + MAX_SKEW,
+        "the backup ends at {time}, which is in the future: a clock is wrong"
+    );
     ensure!(state.is_proven, "the state of {time} has no recorded hash yet, because the backup is catching up");
     ensure!(age <= flags.max_age.as_secs(), "the backup is sound, but ends at {time}, {age}s ago: more than --max-age");
     let (cluster, hash, objects) = (format!("{:016x}", place.cluster), format!("{:016x}", state.hash), state.len());
@@ -273,6 +283,9 @@ fn restore(flags: &Restore) -> anyhow::Result<()> {
     (shown["time"], shown["serveFlags"]) = (json!(time), json!(serve));
     let next = if flags.serve { String::new() } else { format!("Start it with: kontiki serve {}\n", serve.join(" ")) };
     source.output.print(&format!("Restored the state of {time}\n{text}{next}"), &shown);
+    if !flags.serve_flags.iter().any(|flag| flag.to_string_lossy().starts_with("--snapshot-dir")) {
+        eprintln!("note: the new cluster has a backup only if its replicas get --snapshot-dir and the key again");
+    }
     if !flags.serve {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 //! ```text
 //! kontiki-CLUSTER-TIME.snapshot
 //! changes-CLUSTER/UPTO-AFTER-ENDS.changes
-//! changes-CLUSTER/keys
+//! changes-CLUSTER/keys-FINGERPRINT
 //! ```
 
 use std::collections::BTreeMap;

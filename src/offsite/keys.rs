@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use kontiki_outgoing::credentials::pki;
+use kontiki_store::backup::Location;
+use kontiki_store::backup::cipher::Key;
 use kontiki_store::encryption::{Providers, file};
 use serde::{Deserialize, Serialize};
 
 use super::catalog::Place;
 
-const FILE: &str = "keys";
 /// In a restored data directory.
 const ENCRYPTION_FILE: &str = "encryption.yaml";
 
@@ -23,6 +24,11 @@ pub(crate) struct Keys {
     pki: BTreeMap<String, String>,
     /// The file of `--encryption-provider-config`.
     encryption: Option<String>,
+}
+
+/// After a change of the key, the old one still opens what it has encrypted.
+fn location(place: &Place, key: &Key) -> Location {
+    place.directory().join(&format!("keys-{}", key.fingerprint()))
 }
 
 impl Keys {
@@ -37,12 +43,13 @@ impl Keys {
     /// Does nothing without a key.
     pub(crate) fn write(&self, place: &Place) -> anyhow::Result<()> {
         let Some(key) = &place.key else { return Ok(()) };
-        place.directory().join(FILE).create(Some(key), |to| Ok(serde_json::to_writer(to, self)?))
+        location(place, key).create(Some(key), |to| Ok(serde_json::to_writer(to, self)?))
     }
 
     /// `None` if the backup has none.
     pub(crate) fn read(place: &Place) -> anyhow::Result<Option<Keys>> {
-        let file = place.directory().join(FILE);
+        let Some(key) = &place.key else { return Ok(None) };
+        let file = location(place, key);
         let read = || match file.open(place.key.as_ref()) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             opened => {

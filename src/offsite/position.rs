@@ -51,6 +51,8 @@ pub(crate) struct Position {
     /// The backup has everything up to this revision and this time.
     pub(crate) revision: Revision,
     pub(crate) time: u64,
+    /// No piece of this cluster ends later. It is raised before each one is written.
+    pub(crate) sent: Revision,
     /// The end of the last piece with a hash.
     pub(crate) closed: Revision,
     /// The digest of the keys in the backup.

@@ -16,7 +16,7 @@ use kontiki_storage::{Revision, View};
 use kontiki_store::fresh_view;
 use prometheus::IntCounter;
 use tokio::task::spawn_blocking;
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::snapshot_directory::Shared;
 use super::{TICK, WRITE_TIMEOUT, snapshots};
@@ -164,35 +164,34 @@ impl Sender {
         let replica = self.replica.clone();
         let write =
             async |position: &Position, revision| snapshots::write(&replica, POSITION, position, revision, None).await;
-        let claim = Position { replica: replica.name().to_owned(), ..before.clone() };
+        let mut claim = Position { replica: replica.name().to_owned(), ..before.clone() };
         if claim != before {
             let Some(next) = write(&claim, revision).await? else { return Ok(false) };
             (revision, self.checked) = (next, None);
         }
-        let is_checked = self.checked.is_some_and(|at| at.elapsed() < self.idle_interval());
-        let (place, source, position) = (self.place.clone(), self.source.clone(), claim.clone());
         let is_alone = replica.members().iter().filter(|info| !info.is_witness()).count() < 2;
         let lacking = self.lacking.take().filter(|(after, _)| *after == before.revision);
         let may_give_up = is_alone || lacking.is_some_and(|(_, since)| since.elapsed() > MAX_RETRY_DELAY);
-        let shared = self.shared.clone();
+        let mut is_checked = self.checked.is_some_and(|at| at.elapsed() < self.idle_interval());
         let sending = async {
-            let id = snapshots::place_id(&place, shared.directory_id(&replica, before.time > 0).await?.as_deref());
-            let view = fresh_view(&replica, Instant::now() + WRITE_TIMEOUT).await?;
+            let looking = async {
+                let id = self.shared.directory_id(&replica, before.time > 0).await?;
+                is_checked &= snapshots::ensure_alone(&replica, &self.place).await?;
+                let view = fresh_view(&replica, Instant::now() + WRITE_TIMEOUT).await?;
+                anyhow::Ok((snapshots::place_id(&self.place, id.as_deref()), view))
+            };
+            let (id, view) = renewing(&replica, &claim, &mut revision, looking).await?;
+            claim.sent = claim.sent.max(view.revision());
+            let Some(next) = write(&claim, revision).await? else { return Ok(None) };
+            revision = next;
+            let (place, source, position) = (self.place.clone(), self.source.clone(), claim.clone());
             let encryption = replica.store().encryption().clone();
             let round = Round { place, id, source, encryption, is_checked, may_give_up };
-            spawn_blocking(move || round.send(view, position)).await.context("the task failed")?
+            let sent = spawn_blocking(move || round.send(view, position));
+            renewing(&replica, &claim, &mut revision, sent).await.context("the task failed")?.map(Some)
         };
-        tokio::pin!(sending);
-        let mut renewals = 0..MAX_RENEWALS;
-        let sent = loop {
-            tokio::select! {
-                sent = &mut sending => break sent,
-                // After a conflict, the last write fails too.
-                () = sleep(RENEWAL_INTERVAL), if renewals.next().is_some() => {
-                    revision = write(&claim, revision).await.ok().flatten().unwrap_or(revision);
-                }
-            }
-        };
+        // `None`: another replica has taken over.
+        let Some(sent) = sending.await.transpose() else { return Ok(false) };
         if sent.as_ref().is_err_and(anyhow::Error::is::<Lacking>) {
             self.lacking = lacking.or(Some((before.revision, Instant::now())));
         }
@@ -202,11 +201,8 @@ impl Sender {
                 Position { problem: format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect(), ..claim.clone() }
             }
         };
-        // A replica that keeps failing leaves the record alone, so that another one takes over.
-        if sent.is_ok() && position != claim
-            || claim != before
-            || position.problem.is_empty() != claim.problem.is_empty()
-        {
+        // A replica that keeps failing pauses for longer and longer, so that another one takes over.
+        if position != claim {
             write(&position, revision).await.context("recording the position")?;
         }
         let progress = sent.inspect_err(|_| self.checked = None)?;
@@ -216,6 +212,19 @@ impl Sender {
         }
         Ok(progress.has_more)
     }
+}
+
+/// Rewrites the record during long work, so that no other replica takes over. After a conflict, all later writes fail too.
+async fn renewing<T>(replica: &Replica, claim: &Position, revision: &mut Revision, work: impl Future<Output = T>) -> T {
+    tokio::pin!(work);
+    for _ in 0..MAX_RENEWALS {
+        if let Ok(done) = timeout(RENEWAL_INTERVAL, &mut work).await {
+            return done;
+        }
+        *revision =
+            snapshots::write(replica, POSITION, claim, *revision, None).await.ok().flatten().unwrap_or(*revision);
+    }
+    work.await
 }
 
 /// The part of a round that blocks.
@@ -236,10 +245,8 @@ impl Round {
         let lacks = |revision| revision < reader.after();
         let gap = match position.place.as_str() {
             "" => None,
-            place if place != self.id => Some(anyhow!("this replica has another directory or location")),
+            place if place != self.id => Some(anyhow!("this replica has another directory, location or key")),
             _ if lacks(position.revision) => {
-                // The others get their chance only while the location can be reached.
-                self.place.snapshots()?;
                 ensure!(self.may_give_up, Lacking(position.revision));
                 Some(anyhow!("the archive no longer has the changes that are waiting"))
             }

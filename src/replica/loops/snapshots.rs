@@ -25,7 +25,7 @@ use super::snapshot_directory::Shared;
 use super::{TICK, WRITE_TIMEOUT};
 use crate::offsite::SECOND;
 use crate::offsite::catalog::{Place, SNAPSHOT};
-use crate::offsite::position::{BASE, Base};
+use crate::offsite::position::{BASE, Base, Position};
 use crate::server::config::Snapshots;
 
 /// The key of the record, in an internal table.
@@ -70,9 +70,27 @@ fn read(view: &View) -> (Schedule, Revision) {
     (serde_json::from_slice(&record.value).unwrap_or_default(), record.modified)
 }
 
-/// Tells clusters, locations, and directories at one path apart.
+/// Tells clusters, locations, directories at one path, and keys apart. A snapshot and its pieces have one.
 pub(super) fn place_id(place: &Place, directory_id: Option<&str>) -> String {
-    format!("{:016x} {} {}", place.cluster, place.root, directory_id.or(place.root.endpoint()).unwrap_or_default())
+    let (server, key) = (directory_id.or(place.root.endpoint()), place.key.as_ref().map(|key| key.fingerprint()));
+    format!("{:016x} {} {} {}", place.cluster, place.root, server.unwrap_or_default(), key.unwrap_or_default())
+}
+
+/// Fails if another copy of this cluster has written to the location: a clone of its machine, or itself before its disk was set
+/// back. Returns whether the last piece is still there.
+pub(super) async fn ensure_alone(replica: &Replica, place: &Place) -> anyhow::Result<bool> {
+    let (known, own) = (Position::read(&replica.store().view(), place.cluster).0.revision, place.clone());
+    let pieces = tokio::task::spawn_blocking(move || own.pieces(known.saturating_sub(1))).await??;
+    // Later than the list, so that it knows of all pieces that this cluster has written.
+    let view = kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
+    if let Some(foreign) = pieces.last().filter(|last| last.upto > Position::read(&view, place.cluster).0.sent) {
+        bail!(
+            "another copy of this cluster has written {}: a clone of its machine, or this one before its disk was set back. \
+             Stop a clone, and give this cluster a new --snapshot-dir",
+            place.file(*foreign)
+        );
+    }
+    Ok(pieces.iter().any(|piece| piece.upto == known))
 }
 
 /// Returns the new revision, or `None` if another replica has changed the record.
@@ -171,13 +189,17 @@ async fn take(
 ) -> anyhow::Result<()> {
     // Before the claim, so that a replica without the share doesn't hold up the others.
     let directory_id = shared.directory_id(replica, before.last_success > 0).await?;
+    let place = config.place(replica.cluster());
+    // Without pieces, a location that can't be listed still takes snapshots.
+    if Position::read(&replica.store().view(), place.cluster).0.time > 0 {
+        ensure_alone(replica, &place).await?;
+    }
     let claim = Schedule { is_running: true, replica: replica.name().to_owned(), ..before };
     let Some(mut revision) = write(replica, SCHEDULE, &claim, revision, None).await? else { return Ok(()) };
     // With the claim applied, this replica is up to date.
     kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
     let taken_at = unix_now();
     let archive = replica.archive(taken_at, version::OWN);
-    let place = config.place(replica.cluster());
     let name = place.snapshot_name(taken_at.try_into()?);
     let (id, time) = (place_id(&place, directory_id.as_deref()), (taken_at + 1) * SECOND);
     let base = Base { place: id, name: name.clone(), revision: archive.revision(), time };

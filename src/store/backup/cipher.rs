@@ -12,6 +12,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -43,6 +44,13 @@ impl Key {
                 path.display()
             ),
         }
+    }
+
+    /// Tells keys apart, and reveals nothing of them.
+    #[doc(hidden)]
+    pub fn fingerprint(&self) -> String {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), b"fingerprint");
+        tag.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect()
     }
 
     fn of_file(&self, salt: &[u8]) -> io::Result<LessSafeKey> {

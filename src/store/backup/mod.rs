@@ -66,6 +66,7 @@ impl Location {
             (true, Some(key)) => Ok(Box::new(Decrypt::new(file, key)?)),
             (false, None) => Ok(Box::new(io::Cursor::new(start).chain(file))),
             (true, None) => invalid("it is encrypted: use --encryption-key-file"),
+            (false, Some(_)) if MAGIC.starts_with(&start) => invalid("it is truncated"),
             // Anybody could have made it, so it must not be taken for a file that is authenticated by the key.
             (false, Some(_)) => invalid("it is not encrypted: omit --encryption-key-file"),
         }

@@ -149,6 +149,34 @@ fn faulty_piece_is_named_and_the_moment_before_it_is_offered() {
 }
 
 #[test]
+fn backup_heals_after_a_new_key_and_a_wipe_and_stops_beside_a_copy_of_its_cluster() {
+    let dir = site();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start("--snapshot-dir share");
+    wait_for_backup(dir, &n1, "share");
+    n1.kill();
+    n1.start(SHARE);
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    let shell =
+        |line: &str| assert!(Command::new("sh").args(["-ec", line]).current_dir(dir).status().unwrap().success());
+    assert!(n1.stop().success());
+    shell("cp -a n1 copy");
+    n1.start(SHARE);
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    wait_until("the status", || n1.admin("status").contains("has all changes\n"));
+    shell("rm -r share/*");
+    wait_for_backup(dir, &n1, FROM_SHARE);
+
+    n1.lose_disk();
+    shell("mv copy n1; ls -R share >before");
+    n1.start(&format!("{SHARE} --snapshot-interval 1s --snapshot-keep 1"));
+    put(&n1, "other", "past");
+    n1.wait_for("failed to take a scheduled snapshot");
+    wait_until("the warning", || n1.admin("status").contains("another copy of this cluster has written"));
+    shell("ls -R share | diff - before");
+}
+
+#[test]
 fn any_moment_is_restored_although_replicas_die_and_requests_fail() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     let (dir, s3, mut rng) = (site(), S3::start(), StdRng::seed_from_u64(seed));
