@@ -129,6 +129,8 @@ def blocked(cluster: Cluster) -> None:
     check(cluster.words[NEXT] not in n1.run("cat /etc/kubernetes/manifests/*"), "kubeadm has restored the manifests")
 
     cluster.kubectl("delete node old")
+    # The controllers exit while their only replica restarts, and kubeadm gives them just 15 s to run a Job.
+    cluster.deploy(1)
     cluster.follow(UP)
     expect(cluster, NEXT)
 
