@@ -291,7 +291,7 @@ fn running_controllers_continue_after_a_restore() {
     );
     let service = json!({"selector": labels, "ports": [{"port": 80}], "publishNotReadyAddresses": true});
     n1.post("/api/v1/namespaces/default/services", &json!({"metadata": {"name": "a"}, "spec": service}));
-    // Gives the scheduled pods their addresses, as a kubelet would, until the service has that many.
+    // Starts and ends pods as a kubelet would, until the service has that many.
     let scale = |n1: &Machine, replicas: usize| {
         let scale = json!({"metadata": {"name": "a", "namespace": "default"}, "spec": {"replicas": replicas}});
         n1.request(Method::PUT, &format!("{DEPLOYMENTS}/a/scale"), &scale.to_string()).unwrap();
@@ -306,6 +306,12 @@ fn running_controllers_continue_after_a_restore() {
                     &format!("/api/v1/namespaces/default/pods/{path}/status"),
                     &pod.to_string(),
                 ));
+            }
+            for pod in
+                pods["items"].as_array().unwrap().iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_string())
+            {
+                let path = format!("/api/v1/namespaces/default/pods/{}", pod["metadata"]["name"].as_str().unwrap());
+                drop(n1.request(Method::DELETE, &format!("{path}?gracePeriodSeconds=0"), ""));
             }
             let slices = n1.get(SLICES).unwrap();
             (slices.matches(r#""kind":"Pod""#).count() == replicas).then_some(()).ok_or(format!("{pods}\n{slices}"))
