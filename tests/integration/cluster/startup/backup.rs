@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::machine::{Machine, command, initial_cluster, machines, run};
 use crate::support::s3::{Link, S3};
 use crate::support::skip::skip;
-use crate::support::{Running, assert_has, eventually, free_port, wait_until};
+use crate::support::{Running, assert_has, eventually, free_port, repository, wait_until};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const SHARE: &str = "--snapshot-dir share --snapshot-encryption-key-file key";
@@ -112,6 +112,17 @@ fn location_and_key_become_a_running_cluster_beside_the_original() {
     wait_until("its backup", || run(dir, &format!("backup status {FROM_SHARE}")).matches("included").count() == 2);
     assert_has(&fails(dir, &format!("backup verify {FROM_SHARE}")), &["several clusters", &n1.cluster()]);
     wait_for_backup(dir, &n1, &format!("{FROM_SHARE} --cluster {}", n1.cluster()));
+}
+
+#[test]
+fn backup_of_the_first_format_is_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = repository().join("tests/formats/backup-1.tar.xz");
+    assert!(Command::new("tar").arg("-xf").arg(fixture).current_dir(&dir).status().unwrap().success());
+    // The restore compares the hash of the state with the one in the last piece.
+    let shown = run(dir.path(), &format!("backup restore {FROM_SHARE} --data-dir new"));
+    assert_has(&shown, &["state of 2026-12-28T07:40:38.016660Z", "199 objects", "new/encryption.yaml"]);
+    assert!(dir.path().join("new/pki/ca.key").exists());
 }
 
 #[test]
