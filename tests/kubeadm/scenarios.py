@@ -228,6 +228,31 @@ def one(cluster: Cluster) -> None:
     check(not n1.run("ss --no-header --listening --tcp sport = :6443"), "nothing is served")
 
 
+def restore(cluster: Cluster) -> None:
+    """The kubelet, the controller manager and the scheduler follow a restore to an earlier moment without a restart."""
+    (n1,) = cluster.start(1, [INSTALLED])
+    key, config = "/etc/kubernetes/pki/backup.key", cluster.network.home / "kubeadm.yaml"
+    flags = f"  - {{name: snapshot-dir, value: /var/lib/backup}}\n  - {{name: snapshot-encryption-key-file, value: {key}}}\n"
+    share = "  - {name: backup, hostPath: /var/lib/backup, mountPath: /var/lib/backup, pathType: DirectoryOrCreate}\n"
+    text = config.read_text().replace("  extraVolumes:\n", f"{flags}  extraVolumes:\n{share}")
+    # A lease would end the controllers during the restore.
+    config.write_text(text.replace("leader-elect-lease-duration, value: 4s", 'leader-elect, value: "false"'))
+    n1.run(f"mkdir -p /etc/kubernetes/pki && head -c 32 /dev/urandom | base64 >{key}")
+    cluster.follow("Create the cluster")
+    cluster.deploy(1)
+    components = "pidof kubelet kube-controller-manager kube-scheduler"
+    pods, processes, moment = cluster.pods(), n1.run(components), n1.run("date --utc +%FT%T.%6NZ").strip()
+    cluster.deploy(3)
+    wait_for("the backup", lambda: "has all changes\n" in n1.run(f"kontiki status {ADMIN}"))
+    cluster.follow("Restore the continuous backup", {"--name n1": f"--name n1 --at {moment}"})
+    cluster.wait_until_ready("n1")
+    containers = "ctr --namespace k8s.io task list --quiet | xargs -n 1 ctr --namespace k8s.io container info"
+    wait_for("the lost pods to end", lambda: n1.run(containers).count('"io.kubernetes.container.name": "web"') == 1)
+    wait_for("the pod of that moment alone", lambda: cluster.pods() == pods)
+    cluster.deploy(2)
+    check(n1.run(components) == processes, "no component has restarted")
+
+
 def three(cluster: Cluster) -> None:
     """The life of a control plane of three machines."""
     machines = cluster.start(3, [INSTALLED, UPGRADED])
@@ -359,4 +384,4 @@ def main(scenarios: dict[str, Callable[[Cluster], None]], has_balancer: bool) ->
 
 
 if __name__ == "__main__":
-    sys.exit(main({"one": one, "three": three, "move": move}, has_balancer=True))
+    sys.exit(main({"one": one, "restore": restore, "three": three, "move": move}, has_balancer=True))
