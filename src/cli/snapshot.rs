@@ -150,11 +150,8 @@ impl NewCluster {
         progress: &ProgressFlag,
     ) -> anyhow::Result<(String, Value)> {
         let (replica, last, release) = (self.replica(data_dir, encryption), state.revision, state.release());
-        let (step, mut objects) = (progress.step("writing the state", Unit::Items("records"), Some(state.len())), 0);
-        let records = state.renewed(replica.first_revision(last)).inspect(|_| {
-            step.add(1);
-            objects += 1;
-        });
+        let (step, mut objects) = (progress.step("writing the state", Unit::Bytes, Some(state.bytes())), 0);
+        let records = state.renewed(replica.first_revision(last), |bytes| step.add(bytes)).inspect(|_| objects += 1);
         let created = create_from(&replica, last, records).context("--data-dir")?;
         let (text, mut json) = self.report(data_dir, &created, objects);
         json["release"] = release.as_str().into();

@@ -177,14 +177,19 @@ impl State {
         self.records.len() as u64
     }
 
+    /// The size of the values.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.records.values().map(|record| record.value.len() as u64).sum()
+    }
+
     pub(crate) fn release(&self) -> String {
         let release = self.records.get(CURRENT).map(|record| read(record).map_or_else(|why| why, |it| it.to_string()));
         release.unwrap_or_else(|| kontiki_api::release::Release::DEFAULT.to_string())
     }
 
     /// The records of a cluster that begins at `revision`. Running controllers ignore an object that is older than the one they
-    /// remember, so each is newer than all that the lost cluster had.
-    pub(crate) fn renewed(self, revision: Revision) -> impl Iterator<Item = Record> {
+    /// remember, so each is newer than all that the lost cluster had. `count` gets the parts of [`State::bytes`].
+    pub(crate) fn renewed(self, revision: Revision, count: impl Fn(usize)) -> impl Iterator<Item = Record> {
         let namespaces = self.records.keys().filter_map(|key| key.as_str().strip_prefix("namespaces/"));
         let namespaces: HashSet<String> = namespaces.map(str::to_owned).collect();
         let renew = move |record: Record| {
@@ -201,7 +206,7 @@ impl State {
             });
             Some(Record::write(key, &value, at, record.expires_at, record.created, modified))
         };
-        self.records.into_values().filter_map(renew)
+        self.records.into_values().inspect(move |record| count(record.value.len())).filter_map(renew)
     }
 }
 
