@@ -98,13 +98,17 @@ def upgrade(cluster: Cluster) -> None:
     cluster.follow("Move from etcd")
     wait_for("the end of etcd", lambda: not cluster.kubectl("get pods -n kube-system -l component=etcd -o name"))
     expect(cluster, INSTALLED)
+    check(cluster.pods() == pods, "the pods have continued")
+    # The controllers have exited during the move, and kubeadm gives them just 15 s to run a Job.
+    cluster.deploy(4)
+    pods = cluster.pods()
     with load(cluster):
         cluster.follow(UP)
         expect(cluster, NEXT)
         cluster.follow(DOWN)
         expect(cluster, INSTALLED)
     check(cluster.pods() == pods, "the pods have continued")
-    cluster.deploy(4)
+    cluster.deploy(5)
     pull(cluster)
 
 
