@@ -99,7 +99,7 @@ impl Conditions {
     /// The faults among these members, each with the member that it makes unhealthy. The others work with each other.
     ///
     /// A link has two ends. Its fault belongs to one that is silent, else to one with a fault of its own, else to the one
-    /// with more faulty links, else to the one that doesn't lead, else to a witness.
+    /// with more faulty links, else to the one that doesn't lead, else to the one that the other can't reach, else to a witness.
     pub(crate) fn faults(&self, among: &BTreeSet<NodeId>, leader: Option<NodeId>) -> Vec<(NodeId, Fault)> {
         let known = || self.0.iter().filter(|(id, _)| among.contains(id));
         let links: Vec<_> = known()
@@ -108,7 +108,7 @@ impl Conditions {
                 among.contains(to) && !(*fault == LinkFault::TakesNoEntries && self.disk(*to).is_some())
             })
             .collect();
-        let blame = |id: NodeId| {
+        let blame = |id: NodeId, other: NodeId| {
             let is_faulty =
                 |peer: &&NodeId| links.iter().any(|(from, to, _)| [(id, **peer), (**peer, id)].contains(&(*from, *to)));
             (
@@ -116,12 +116,14 @@ impl Conditions {
                 self.disk(id).is_some(),
                 among.iter().filter(is_faulty).count(),
                 Some(id) != leader,
+                // The last condition of a member that has died counts for a while, and reports no fault.
+                links.contains(&(other, id, LinkFault::Unreachable)),
                 is_witness(id),
             )
         };
         let of_link = |&(from, to, fault): &(NodeId, NodeId, LinkFault)| {
             // The order of the ids gives both directions of a link to the same member.
-            let member = if (blame(from), from) > (blame(to), to) { from } else { to };
+            let member = if (blame(from, to), from) > (blame(to, from), to) { from } else { to };
             (member, Fault::Link { from, to, fault })
         };
         let disks = known().filter_map(|(id, condition)| Some((*id, Fault::Disk(condition.disk?))));
@@ -184,6 +186,8 @@ mod tests {
         assert_eq!(unhealthy(&all, &[(3, 1, LosesLarge), (3, 2, LosesLarge)], &all), [3], "the leader's own links");
         assert_eq!(unhealthy(&all, &[(1, 3, Unreachable), (3, 1, Unreachable)], &all), [1], "not the leader");
         assert_eq!(unhealthy(&all, &[(1, 2, Unreachable), (2, 1, Unreachable)], &all), [2], "between followers");
+        assert_eq!(unhealthy(&all, &[(2, 1, Unreachable)], &all), [1], "1 has just died, and 2 notices it first");
+        assert_eq!(unhealthy(&all, &[(1, 2, Unreachable)], &all), [2], "2 has just died");
         assert_eq!(unhealthy(&[1], &[(1, 2, Unreachable), (1, 3, Unreachable)], &all), [2, 3], "silent members");
         assert_eq!(unhealthy(&all, &[(1, 2, Unreachable)], &[2, 3]), [0; 0], "without the other end");
     }
