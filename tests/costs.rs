@@ -25,8 +25,10 @@ const LIMITS: &[(&str, f64, f64)] = &[
     ("patch-pod-status", 1410.0, 9.0),
 ];
 
-/// The difference between two runs leaves out what a scenario needs to begin and end. A run before them fills the caches.
-const OPERATIONS: [usize; 3] = [50, 100, 600];
+/// The difference between two runs leaves out what a scenario needs to begin and end.
+const OPERATIONS: [usize; 2] = [100, 600];
+/// Cold caches and periodic tasks only add to a count, so each run is made several times, and the lowest counts.
+const RUNS: usize = 3;
 
 const QUIET: std::time::Duration = std::time::Duration::from_secs(2);
 const MAX_QUIET_ALLOCATIONS: usize = 5000;
@@ -38,12 +40,12 @@ fn writes() -> usize {
     counters.filter_map(|text| text.lines().find_map(|line| line.strip_prefix("syscw: ")?.parse::<usize>().ok())).sum()
 }
 
-fn cost(kubeconfig: &Path, scenario: &str, operations: usize) -> [f64; 2] {
+fn cost(kubeconfig: &Path, scenario: &str, operations: usize, run: usize) -> [f64; 2] {
     let counts = || [ALLOCATOR.stats().allocations + ALLOCATOR.stats().reallocations, writes()].map(|n| n as f64);
     let before = counts();
     let output = Command::new(Path::new(env!("CARGO_BIN_EXE_kontiki")).with_file_name("kontiki-chaos"))
         .args(["load", "--clients=1", "--keep", "--scenario", scenario, "--operations", &operations.to_string()])
-        .args(["--namespace", &format!("{scenario}-{operations}"), "--kubeconfig"])
+        .args(["--namespace", &format!("{scenario}-{operations}-{run}"), "--kubeconfig"])
         .arg(kubeconfig)
         .output()
         .expect("kontiki-chaos");
@@ -79,8 +81,11 @@ fn requests_need_no_more_allocations_and_writes_than_before() {
 
     let mut exceeded = Vec::new();
     for (scenario, max_allocations, max_writes) in LIMITS {
-        let [_, few, many] = OPERATIONS.map(|operations| cost(&kubeconfig, scenario, operations));
-        let [allocations, writes] = [0, 1].map(|at| (many[at] - few[at]) / (OPERATIONS[2] - OPERATIONS[1]) as f64);
+        let [few, many] = OPERATIONS.map(|operations| {
+            let costs = (0..RUNS).map(|run| cost(&kubeconfig, scenario, operations, run));
+            costs.fold([f64::MAX; 2], |least, cost| [0, 1].map(|at| least[at].min(cost[at])))
+        });
+        let [allocations, writes] = [0, 1].map(|at| (many[at] - few[at]) / (OPERATIONS[1] - OPERATIONS[0]) as f64);
         println!("{scenario}: {allocations:.0} allocations, {writes:.1} writes");
         assert!(allocations > 1.0 && writes > 0.5, "{scenario}: nothing was counted");
         if allocations > *max_allocations || writes > *max_writes {
