@@ -11,7 +11,7 @@ use kontiki_storage::{Record, Transaction, View};
 use serde_json::Value;
 
 use super::selection::Selection;
-use super::{Request, options};
+use super::{Request, dependents, options};
 use crate::admission::{self, Attributes, Handler, Services};
 
 pub use crate::admission::{Operation, Plugins, Write};
@@ -25,6 +25,7 @@ pub fn mutate(request: &mut Request, view: &View, write: Write<'_>, object: &mut
 
 /// Runs the validating plugins. Returns their additions to the write's transaction.
 pub fn validate(request: &mut Request, view: &View, write: Write<'_>, object: &Value) -> Decided<Transaction> {
+    write.old.map_or(Ok(()), |old| dependents::check(request, view, old, object))?;
     let (verdict, warnings) = admission::validate(&attributes(request), view, write, object);
     request.warnings.extend(warnings);
     verdict

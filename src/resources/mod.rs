@@ -11,6 +11,7 @@ pub mod convert;
 pub mod create;
 pub mod delete;
 pub mod delete_collection;
+mod dependents;
 pub mod dismissal;
 pub mod feeds;
 pub mod fields;
