@@ -7,12 +7,15 @@
 //! A file consists of [`MAGIC`] and frames, each preceded by its length (32 bits, big endian). The first frame is the
 //! header, the others are chunks from [`crate::Export`]. Each frame has a checksum, which includes the number of a
 //! chunk. The last chunk is marked. The header contains the hash of the state, which must match the records.
+//!
+//! The whole file may be compressed with gzip.
 
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flate2::read::MultiGzDecoder;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, Blob, CodecError};
@@ -30,6 +33,7 @@ use crate::stored::StoredRecord;
 use crate::view::View;
 
 pub(crate) const MAGIC: &[u8] = b"kontiki-snapshot\n";
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 pub(crate) const HEADER: &[u8] = b"header";
 /// The maximum size of a frame. A chunk ends with the record that fills it, and a log entry bounds the size of a
 /// record.
@@ -77,7 +81,12 @@ pub enum ArchiveError {
 
 impl From<io::Error> for ArchiveError {
     fn from(error: io::Error) -> ArchiveError {
-        ArchiveError::Io(error)
+        match error.kind() {
+            // The errors of the decompression.
+            io::ErrorKind::UnexpectedEof => ArchiveError::Short,
+            io::ErrorKind::InvalidInput => ArchiveError::Io(io::Error::new(io::ErrorKind::InvalidData, error)),
+            _ => ArchiveError::Io(error),
+        }
     }
 }
 
@@ -184,11 +193,12 @@ impl ArchiveWriter {
 /// Reads and checks a whole snapshot file. `each` receives the records, and how they are encoded. Without `encryption`,
 /// encrypted records are left out: only their checksums are verified.
 pub(crate) fn read(
-    mut file: impl Read,
+    file: impl Read,
     encryption: Option<&Encryption>,
     mut each: impl FnMut(Record, &[u8]) -> Result<(), Fatal>,
 ) -> Result<SnapshotHeader, ArchiveError> {
-    let header = read_header(&mut file)?;
+    let mut file = decompressed(file)?;
+    let header = header_of(&mut file)?;
     let (mut hash, mut records, mut unread) = (0_u64, 0, 0);
     for ordinal in 0_u64.. {
         let bytes = next_frame(&mut file)?.ok_or(ArchiveError::Short)?;
@@ -236,6 +246,17 @@ pub(crate) fn read(
 
 #[doc(hidden)]
 pub fn read_header(file: &mut impl Read) -> Result<SnapshotHeader, ArchiveError> {
+    header_of(&mut decompressed(file)?)
+}
+
+fn decompressed<'f>(mut file: impl Read + 'f) -> io::Result<Box<dyn Read + 'f>> {
+    let mut start = Vec::new();
+    file.by_ref().take(GZIP_MAGIC.len() as u64).read_to_end(&mut start)?;
+    let (is_compressed, whole) = (start == GZIP_MAGIC, io::Cursor::new(start).chain(file));
+    Ok(if is_compressed { Box::new(MultiGzDecoder::new(whole)) } else { Box::new(whole) })
+}
+
+fn header_of(file: &mut impl Read) -> Result<SnapshotHeader, ArchiveError> {
     let mut magic = [0; MAGIC.len()];
     match file.read_exact(&mut magic) {
         Ok(()) if magic == MAGIC => {}
@@ -430,6 +451,25 @@ mod tests {
         let restored = Store::open(&new, Options::with(&encryption(6, &[6]))).unwrap();
         assert_eq!(restored.state_hash().1, store.state_hash().1);
         assert_eq!(restored.encryption().used(), [6], "the new state has keys of its own");
+    }
+
+    #[test]
+    fn compressed_snapshot_file_is_read_and_its_damage_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        let (plain, mut bytes) = (save(&filled(dir.path(), 20)), Vec::new());
+        flate2::read::GzEncoder::new(&plain[..], flate2::Compression::default()).read_to_end(&mut bytes).unwrap();
+        assert_eq!(check_archive(&bytes[..], None).unwrap(), read_header(&mut &plain[..]).unwrap());
+        assert!(check_archive(&[&bytes[..], b"x"].concat()[..], None).is_err());
+        // The header of gzip has no checksum.
+        for at in (10..bytes.len()).step_by(7).chain([bytes.len() - 1]) {
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 0xff;
+            for damaged in [&bytes[..at], &flipped] {
+                // A restore takes other kinds for failures of the link.
+                let error = check_archive(damaged, None).unwrap_err();
+                assert!(!matches!(&error, ArchiveError::Io(it) if it.kind() != io::ErrorKind::InvalidData), "{error}");
+            }
+        }
     }
 
     #[test]

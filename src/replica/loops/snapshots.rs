@@ -8,12 +8,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, bail};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use kontiki_api::time::unix_now;
 use kontiki_api::version;
 use kontiki_base::metrics::{counter, gauge};
 use kontiki_raft::Replica;
 use kontiki_storage::{
-    Archive, Condition, Encryption, Key, Outcome, Revision, Transaction, View, Write, check_archive,
+    Archive, Condition, Encryption, Key, Outcome, Revision, Transaction, View, Write, check_archive, level,
 };
 use kontiki_store::backup::{Location, marker};
 use prometheus::{IntCounter, IntGauge};
@@ -40,6 +42,8 @@ const YIELD_DELAY: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The interval at which every replica checks its directory, unless snapshots are more frequent.
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Higher levels take much longer, for a few percent.
+const COMPRESSION: Compression = Compression::new(3);
 
 /// Registered when it is first used, so that alerts can tell whether snapshots are scheduled.
 static LAST_SUCCESS: LazyLock<IntGauge> = LazyLock::new(|| {
@@ -209,8 +213,10 @@ async fn take(
     let mut saving = tokio::task::spawn_blocking({
         let (config, name, cancelled) = (config.clone(), name.clone(), cancelled.clone());
         let encryption = replica.store().encryption().clone();
+        // Earlier releases can't read that, and the cluster can return to one until it has this level.
+        let compresses = replica.store().level() >= level::RELEASES;
         move || {
-            save(&config, directory_id, &name, archive, &encryption, &cancelled)?;
+            save(&config, directory_id, &name, archive, compresses, &encryption, &cancelled)?;
             let pruned = prune(&config.location, &place.snapshot_prefix(), &name, config.keep);
             if let Err(error) = pruned.and_then(|()| place.prune_pieces()) {
                 tracing::warn!(error = format!("{error:#}"), "failed to delete old snapshots");
@@ -244,11 +250,12 @@ fn save(
     directory_id: Option<String>,
     name: &str,
     mut archive: Archive,
+    compresses: bool,
     encryption: &Encryption,
     cancelled: &CancellationToken,
 ) -> anyhow::Result<()> {
     let (file, key) = (config.location.join(name), config.key.as_ref());
-    file.create(key, |to| {
+    let mut copy = |to: &mut dyn std::io::Write| {
         while let Some(piece) = archive.next_piece()? {
             if cancelled.is_cancelled() {
                 bail!("this replica stops, or could not renew its claim in time");
@@ -256,6 +263,14 @@ fn save(
             to.write_all(&piece)?;
         }
         Ok(())
+    };
+    file.create(key, |to| {
+        if !compresses {
+            return copy(to);
+        }
+        let mut to = GzEncoder::new(to, COMPRESSION);
+        copy(&mut to)?;
+        Ok(to.try_finish()?)
     })?;
     // S3 has verified the hash of what it received.
     if let Location::Local(directory) = &config.location {
