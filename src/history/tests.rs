@@ -272,6 +272,41 @@ proptest! {
     }
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+    #[test]
+    fn pieces_lead_to_the_state_and_show_any_damage(
+        rounds in prop::collection::vec(prop::collection::vec((0..6usize, 0..4usize), 0..6), 1..5),
+        is_encrypted: bool,
+        (at, bits) in (any::<prop::sample::Index>(), 1..=u8::MAX),
+    ) {
+        let mut rig = Rig::new(1 << 20);
+        rig.keys.extend(is_encrypted.then_some(1));
+        rig.options.encryption.replace(rig.keyring());
+        rig.write(&[("secrets/a/0", "first")]);
+        let (mut state, mut after) = (rig.current(), rig.store().view().revision());
+        for writes in rounds {
+            writes.into_iter().for_each(|(key, value)| rig.write(&[(&format!("secrets/a/{key}"), &noise(key, 50 * value))]));
+            let (piece, encryption) = (rig.reader().unwrap().piece(1, after, after).unwrap().unwrap(), &rig.options.encryption);
+            let mut bytes = piece.encode(encryption).unwrap();
+            prop_assert_eq!(&Piece::read(&bytes[..], encryption).unwrap(), &piece);
+            prop_assert_eq!(Piece::read(&bytes[..], &Encryption::default()).is_err(), is_encrypted);
+            let at = at.index(bytes.len());
+            prop_assert!(Piece::read(&bytes[..at], encryption).is_err());
+            bytes[at] ^= bits;
+            prop_assert!(Piece::read(&bytes[..], encryption).is_err());
+            for (key, written) in piece.changes.into_iter().filter_map(|(change, written)| Some((change.key, written?))) {
+                state.remove(key.as_str());
+                state.extend(written.record(key).map(|record| (record.key.to_string(), record.value.to_vec())));
+            }
+            prop_assert_eq!(&state, &rig.current());
+            prop_assert_eq!(piece.closing.map(|closing| closing.hash), Some(rig.store().view().hash()));
+            after = piece.upto;
+        }
+    }
+}
+
 #[test]
 fn changes_are_listed_with_their_origin_and_versions() {
     let mut rig = Rig::new(1 << 20);

@@ -16,13 +16,13 @@ const HOUR: i64 = 3600;
 const YEAR: i64 = 365 * 24 * HOUR;
 
 /// The wall clock of the processes that have its environment. It uses the library of the drills.
-struct Clock {
-    environment: Vec<(&'static str, PathBuf)>,
+pub struct Clock {
+    pub environment: Vec<(&'static str, PathBuf)>,
     faults: File,
 }
 
 impl Clock {
-    fn new(dir: &Path, name: &str, ahead_seconds: i64) -> Clock {
+    pub fn new(dir: &Path, name: &str, ahead_seconds: i64) -> Clock {
         let (library, path) = (dir.join("shim.so"), dir.join(format!("{name}.faults")));
         if !library.exists() {
             let source = concat!(env!("CARGO_MANIFEST_DIR"), "/chaos/src/shim.c");
@@ -35,7 +35,7 @@ impl Clock {
         clock
     }
 
-    fn shift(&self, ahead_seconds: i64) {
+    pub fn shift(&self, ahead_seconds: i64) {
         self.faults.write_all_at(&(ahead_seconds * 1_000_000_000).to_ne_bytes(), 0).unwrap();
     }
 

@@ -3,7 +3,7 @@
 mod audit;
 mod authentication;
 mod authorization;
-mod clocks;
+pub mod clocks;
 mod credentials;
 mod nodes;
 mod pki;

@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use super::{Running, free_port, wait_until};
 
@@ -60,6 +60,8 @@ struct LinkState {
     /// The budget after a break.
     next: AtomicU64,
     carried: AtomicU64,
+    requests: AtomicU64,
+    is_held: AtomicBool,
 }
 
 impl Link {
@@ -86,9 +88,19 @@ impl Link {
         self.state.budget.store(bytes, Relaxed);
     }
 
+    /// While it is held, requests get neither an answer nor an error.
+    pub fn hold(&self, is_held: bool) {
+        self.state.is_held.store(is_held, Relaxed);
+    }
+
     /// The bytes since the last call.
     pub fn carried(&self) -> u64 {
         self.state.carried.swap(0, Relaxed)
+    }
+
+    /// The requests since the last call.
+    pub fn requests(&self) -> u64 {
+        self.state.requests.swap(0, Relaxed)
     }
 }
 
@@ -96,12 +108,15 @@ impl LinkState {
     fn forward(&self, mut from: TcpStream, mut to: TcpStream) {
         let mut buffer = [0; 8192];
         while let Ok(read @ 1..) = from.read(&mut buffer) {
+            wait_until("the release of the link", || !self.is_held.load(Relaxed));
             if self.budget.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(read as u64)).is_err() {
                 self.budget.store(self.next.load(Relaxed), Relaxed);
                 drop(from.shutdown(Shutdown::Both));
                 break;
             }
             self.carried.fetch_add(read as u64, Relaxed);
+            let ends_of_request_lines = buffer[..read].windows(11).filter(|text| text == b" HTTP/1.1\r\n");
+            self.requests.fetch_add(ends_of_request_lines.count() as u64, Relaxed);
             if to.write_all(&buffer[..read]).is_err() {
                 break;
             }

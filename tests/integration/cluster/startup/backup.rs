@@ -4,14 +4,17 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use http::Method;
 use kontiki::credentials::kubeconfig::Kubeconfig;
+use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use super::machine::{Machine, command, initial_cluster, machines, run};
+use crate::auth::clocks::Clock;
 use crate::support::s3::{Link, S3};
 use crate::support::skip::skip;
 use crate::support::{Running, assert_has, eventually, free_port, repository, wait_until};
@@ -77,6 +80,26 @@ fn pieces(dir: &Path, cluster: &str) -> Vec<PathBuf> {
     let mut pieces: Vec<_> = files.filter(|file| file.extension().is_some_and(|it| it == "changes")).collect();
     pieces.sort();
     pieces
+}
+
+fn metric(machine: &Machine, name: &str) -> u64 {
+    let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
+    eventually(|| machine.get("/metrics")?.lines().find_map(value).ok_or(name.to_owned()))
+}
+
+/// What `backup status` shows of the only cluster.
+fn surveyed(dir: &Path, source: &str) -> Value {
+    serde_json::from_str::<Value>(&run(dir, &format!("backup status {source} -o json"))).unwrap()["clusters"][0].take()
+}
+
+/// Waits until the files that the replica's archive has now are gone.
+fn outlast_the_archive(machine: &Machine) {
+    let files = fs::read_dir(machine.data.join("history")).unwrap().map(|file| file.unwrap().path());
+    let files: Vec<_> = files.collect();
+    wait_until("the end of the retention", || {
+        put(machine, "mark", &now());
+        !files.iter().any(|file| file.exists())
+    });
 }
 
 #[test]
@@ -233,7 +256,9 @@ fn transfers_continue_where_the_link_broke() {
     let (dir, s3) = (site(), S3::start());
     let (dir, link, [mut n1]) = (dir.path(), Link::to(&s3), machines(dir.path()));
     n1.start("");
-    (0..12).for_each(|index| put(&n1, &format!("m{index}"), &"x".repeat(1_000_000)));
+    // About 12 MB after compression.
+    let noise = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(1), 1_000_000);
+    (0..16).for_each(|index| put(&n1, &format!("m{index}"), &noise));
     assert!(n1.stop().success());
     // No connection lasts for the whole snapshot.
     link.break_every(7_000_000);
@@ -254,23 +279,150 @@ fn history_and_undo_read_what_only_the_backup_has() {
     n1.start(&format!("{SHARE} --history-retention 8s"));
     wait_for_backup(dir, &n1, FROM_SHARE);
     wait_for_backup(dir, &n1, FROM_SHARE);
-    ["lost", "leaked"].iter().for_each(|name| put(&n1, name, "early"));
+    ["lost", "leaked", "forgotten"].iter().for_each(|name| put(&n1, name, "early"));
     let before = now();
     n1.request(Method::DELETE, &format!("{MAPS}/lost"), "").unwrap();
-    put(&n1, "leaked", "changed");
+    ["leaked", "forgotten"].iter().for_each(|name| put(&n1, name, "changed"));
     wait_for_backup(dir, &n1, FROM_SHARE);
     let purged = command(dir, "history cm/leaked --purge --yes --kubeconfig n1/admin.kubeconfig").output().unwrap();
     assert_has(&String::from_utf8_lossy(&purged.stderr), &["the backup in share"]);
-    wait_until("the end of the retention", || {
-        put(&n1, "mark", &now());
-        !n1.admin("history").contains("lost")
-    });
+    outlast_the_archive(&n1);
+    assert!(!n1.admin("history").contains("lost"));
     assert_has(&n1.admin(&format!("history --since {before}")), &["lost", "DELETED"]);
-    let earlier =
-        n1.get(&format!("/kontiki/history/objects?resource=configmaps&name=leaked&namespace=default&at={before}"));
-    assert_eq!(earlier.unwrap().contains("\"purged\":true"), purged.status.success());
+    let is_hidden = |name: &str| {
+        let path = format!("/kontiki/history/objects?resource=configmaps&name={name}&namespace=default&at={before}");
+        n1.get(&path).unwrap().contains("\"purged\":true")
+    };
+    assert_eq!((is_hidden("leaked"), is_hidden("forgotten")), (true, false));
+    assert_has(&n1.admin_fails("history cm/forgotten --purge --yes"), &["The backup in share may have older versions"]);
+    assert!(is_hidden("forgotten"));
     n1.admin(&format!("undo cm/lost --at {before} --yes"));
     assert_eq!(values(&n1)["lost"], "early");
+}
+
+#[test]
+fn backup_begins_anew_when_the_archive_has_lost_changes() {
+    let dir = site();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start(SHARE);
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    assert!(n1.stop().success());
+    n1.start("--history-retention 2s");
+    put(&n1, "a", "missed");
+    let between = now();
+    // The first wait may end before the archive has written this change.
+    (0..2).for_each(|_| outlast_the_archive(&n1));
+    assert!(n1.stop().success());
+    n1.start(SHARE);
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    assert_has(&n1.log(), &["begins anew", "the archive no longer has the changes"]);
+    assert_eq!(metric(&n1, "kontiki_backup_gaps_total"), 1);
+    assert_eq!(surveyed(dir, FROM_SHARE)["periods"].as_array().unwrap().len(), 2);
+    assert_has(
+        &fails(dir, &format!("backup restore {FROM_SHARE} --data-dir new --at {between}")),
+        &["The last moment"],
+    );
+}
+
+#[test]
+fn lag_grows_while_the_server_hangs_and_without_a_quorum() {
+    const LAG: &str = "kontiki_backup_lag_seconds";
+    let (dir, s3) = (site(), S3::start());
+    let (dir, link, mut all) = (dir.path(), Link::to(&s3), machines::<2>(dir.path()));
+    let backup = format!("--snapshot-dir s3://backups --snapshot-s3-endpoint {}", link.url);
+    let flags = format!("{} {backup}", initial_cluster(&all.each_ref()));
+    all.iter_mut().for_each(|machine| machine.spawn(&flags));
+    all.iter_mut().for_each(|machine| machine.wait_for("is ready"));
+    wait_for_backup(dir, &all[0], &format!("s3://backups --s3-endpoint http://{}", s3.address));
+    link.hold(true);
+    put(&all[0], "a", "waits");
+    wait_until("the lag on both replicas", || all.iter().all(|machine| metric(machine, LAG) >= 7));
+    link.hold(false);
+    wait_until("its end", || metric(&all[0], LAG) == 0);
+    // The others may be writing.
+    all[1].signal("-STOP");
+    wait_until("the lag without a quorum", || metric(&all[0], LAG) >= 3);
+}
+
+#[test]
+fn backup_from_the_future_is_reported_and_replaced() {
+    let dir = site();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    let clock = Clock::new(dir, "n1", 0);
+    n1.environment = clock.environment.clone();
+    n1.start(&format!("{SHARE} --snapshot-keep 1"));
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    let snapshots = |count| wait_until("a snapshot", || n1.log().matches("took a scheduled").count() >= count);
+    clock.shift(3 * 3600);
+    snapshots(2);
+    eventually(|| {
+        Some(fails(dir, &format!("backup verify {FROM_SHARE}"))).filter(|it| it.contains("future")).ok_or("")
+    });
+    clock.shift(0);
+    snapshots(3);
+    put(&n1, "a", "later");
+    wait_for_backup(dir, &n1, FROM_SHARE);
+}
+
+#[test]
+fn idle_cluster_sends_only_a_small_snapshot_and_an_empty_piece_each_interval() {
+    const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    let (dir, s3) = (site(), S3::start());
+    let (dir, link, [mut n1]) = (dir.path(), Link::to(&s3), machines(dir.path()));
+    let source = format!("s3://backups --encryption-key-file key --s3-endpoint http://{}", s3.address);
+    let flags =
+        format!("--snapshot-dir s3://backups --snapshot-encryption-key-file key --snapshot-s3-endpoint {}", link.url);
+    n1.start(&flags);
+    let node = |index| {
+        let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": now()});
+        json!({"metadata": {"name": format!("a{index}")}, "status": {"conditions": [ready]}})
+    };
+    let lease = |index| json!({"metadata": {"name": format!("a{index}")}, "spec": {"holderIdentity": now()}});
+    (0..10).for_each(|index| drop((n1.post("/api/v1/nodes", &node(index)), n1.post(LEASES, &lease(index)))));
+    wait_for_backup(dir, &n1, &source);
+    // A change would be sent within 5 s. The server may still be writing its own objects at first.
+    wait_until("renewals without a request", || {
+        link.requests();
+        for index in 0..10 {
+            let path = format!("/api/v1/nodes/a{index}/status");
+            n1.request(Method::PUT, &path, &node(index).to_string()).unwrap();
+            let mut lease: Value = serde_json::from_str(&n1.get(&format!("{LEASES}/a{index}")).unwrap()).unwrap();
+            lease["spec"]["holderIdentity"] = now().into();
+            n1.request(Method::PUT, &format!("{LEASES}/a{index}"), &lease.to_string()).unwrap();
+            std::thread::sleep(Duration::from_millis(600));
+        }
+        link.requests() == 0
+    });
+
+    assert!(n1.stop().success());
+    n1.start(&format!("{flags} --snapshot-interval 4s --snapshot-keep 2"));
+    wait_for_backup(dir, &n1, &source);
+    let taken = || n1.log().matches("took a scheduled").count() as u64;
+    let (first, changed, _) = (taken(), now(), (link.requests(), link.carried()));
+    wait_until("three intervals", || taken() >= first + 3);
+    let (requests, bytes, hours) = (link.requests(), link.carried(), taken() - first);
+    assert!(24 * requests / hours <= 1000 && 24 * bytes / hours <= 10_000_000, "{requests} and {bytes} in {hours}");
+    // Without the empty pieces, each snapshot would be a period of its own.
+    wait_until("one period", || {
+        let shown = surveyed(dir, &source);
+        shown["periods"].as_array().unwrap().len() == 1 && shown["periods"][0]["from"].as_str() > Some(&changed)
+    });
+}
+
+#[test]
+fn snapshots_are_compressed_once_earlier_releases_are_ruled_out() {
+    let dir = site();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    for (flags, start) in [("--max-feature-level 4", &b"kontiki-snapshot"[..]), ("", b"\x1f\x8b")] {
+        n1.start(&format!("--snapshot-dir share --snapshot-interval 1s {flags}"));
+        let file = eventually(|| {
+            let files = fs::read_dir(dir.join("share")).into_iter().flatten().map(|file| file.unwrap().path());
+            let last = files.filter(|file| file.extension().is_some_and(|it| it == "snapshot")).max();
+            last.filter(|file| fs::read(file).unwrap().starts_with(start)).ok_or(flags)
+        });
+        assert!(n1.stop().success());
+        run(dir, &format!("snapshot status {}", file.display()));
+    }
 }
 
 #[test]
@@ -289,7 +441,7 @@ fn running_controllers_continue_after_a_restore() {
         let mut command = Command::new(program);
         command.args(["--kubeconfig=controllers", "--secure-port=0", "--leader-elect=false"]).current_dir(dir);
         command.args(program.ends_with("manager").then_some("--node-monitor-grace-period=1h"));
-        Running(command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+        Running(command.stdin(Stdio::null()).stderr(fs::File::create(dir.join(program)).unwrap()).spawn().unwrap())
     });
     let room = json!({"cpu": "4", "memory": "4Gi", "pods": "100"});
     let ready = json!([{"type": "Ready", "status": "True"}]);
@@ -328,9 +480,24 @@ fn running_controllers_continue_after_a_restore() {
             (slices.matches(r#""kind":"Pod""#).count() == replicas).then_some(()).ok_or(format!("{pods}\n{slices}"))
         });
     };
+    let labels = json!({"app": "b"});
+    let unscheduled = json!({"schedulerName": "none", "containers": [{"name": "a", "image": "a"}]});
+    let spec =
+        json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": unscheduled}});
+    let deleted = n1.post(DEPLOYMENTS, &json!({"metadata": {"name": "b"}, "spec": spec}));
+    let dependents = |n1: &Machine| {
+        let lists =
+            ["/apis/apps/v1/replicasets", "/api/v1/pods"].map(|path| n1.get(&format!("{path}?labelSelector=app%3Db")));
+        let items = |list: Result<String, _>| serde_json::from_str::<Value>(&list.unwrap()).unwrap()["items"].take();
+        let uids = |items: Value| items.as_array().unwrap().iter().map(|it| it["metadata"]["uid"].clone()).collect();
+        lists.map(items).map::<_, Vec<_>>(uids).concat()
+    };
+    let kept = eventually(|| Some(dependents(&n1)).filter(|uids| uids.len() == 2).ok_or("a replica set and a pod"));
     scale(&n1, 1);
     wait_for_backup(dir, &n1, FROM_SHARE);
     let before = now();
+    n1.request(Method::DELETE, &format!("{DEPLOYMENTS}/b"), "").unwrap();
+    wait_until("the garbage collector", || dependents(&n1).is_empty());
     (2..=4).for_each(|replicas| scale(&n1, replicas));
     wait_for_backup(dir, &n1, FROM_SHARE);
 
@@ -338,5 +505,22 @@ fn running_controllers_continue_after_a_restore() {
     run(dir, &format!("backup restore {FROM_SHARE} --at {before} --data-dir n1 --name n1"));
     n1.start("");
     scale(&n1, 2);
+    // The collector looks at the restored dependents only if it lists them before their owners. An absent owner makes it look
+    // at these: it wants to delete the first, and to remove two owners from the second.
+    let deployment =
+        |name: &str, uid: &Value| json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": name, "uid": uid});
+    let living: Value = serde_json::from_str(&n1.get(&format!("{DEPLOYMENTS}/a")).unwrap()).unwrap();
+    for (name, count) in [("first", 2), ("second", 3)] {
+        let owners = [("b", &deleted["metadata"]["uid"]), (name, &name.into()), ("a", &living["metadata"]["uid"])];
+        let owners = owners.map(|(name, uid)| deployment(name, uid));
+        n1.post(MAPS, &json!({"metadata": {"name": name, "ownerReferences": owners[..count]}}));
+        wait_until("the refusal", || {
+            assert_has(&n1.get(&format!("{MAPS}/{name}")).unwrap(), &[deleted["metadata"]["uid"].as_str().unwrap()]);
+            let log = fs::read_to_string(dir.join("kube-controller-manager")).unwrap();
+            log.lines().any(|line| line.contains(name) && line.contains("its owner Deployment b exists again"))
+        });
+    }
+    // A controller that has listed the owner before its dependent may create one more.
+    assert!(dependents(&n1).contains(&kept[0]));
     assert!(components.iter_mut().all(|component| component.0.try_wait().unwrap().is_none()));
 }

@@ -47,6 +47,7 @@ pub struct Machine {
     pub is_witness: bool,
     /// The tag of its image for kubeadm.
     pub image: &'static str,
+    pub environment: Vec<(&'static str, PathBuf)>,
     process: Option<Child>,
 }
 
@@ -61,6 +62,7 @@ pub fn machines<const N: usize>(root: &Path) -> [Machine; N] {
             peer,
             is_witness: false,
             image: "",
+            environment: Vec::new(),
             process: None,
         }
     })
@@ -84,6 +86,7 @@ impl Machine {
         let line = if peer.is_empty() { line } else { format!("{line} --peer-address {peer}") };
         let log = File::create(self.data.with_extension("log")).unwrap();
         let mut command = command(&self.root, &format!("{line} {flags}"));
+        command.envs(self.environment.clone());
         command.arg("--data-dir").arg(&self.data).stdout(log.try_clone().unwrap()).stderr(log);
         self.process = Some(command.env("KONTIKI_KUBERNETES_VERSION", self.image).spawn().unwrap());
     }
