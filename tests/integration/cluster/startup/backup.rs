@@ -138,14 +138,19 @@ fn location_and_key_become_a_running_cluster_beside_the_original() {
 }
 
 #[test]
-fn backup_of_the_first_format_is_restored() {
-    let dir = tempfile::tempdir().unwrap();
-    let fixture = repository().join("tests/formats/backup-1.tar.xz");
-    assert!(Command::new("tar").arg("-xf").arg(fixture).current_dir(&dir).status().unwrap().success());
-    // The restore compares the hash of the state with the one in the last piece.
-    let shown = run(dir.path(), &format!("backup restore {FROM_SHARE} --data-dir new"));
-    assert_has(&shown, &["state of 2026-12-28T07:40:38.016660Z", "199 objects", "new/encryption.yaml"]);
-    assert!(dir.path().join("new/pki/ca.key").exists());
+fn backups_of_the_first_format_are_restored() {
+    let fixtures = [
+        ("backup-1", &["state of 2026-12-28T07:40:38.016660Z", "199 objects", "new/encryption.yaml"][..]),
+        ("backup-1-gzip", &["state of 2026-12-28T10:33:29.785848Z", "198 objects"]),
+    ];
+    for (name, expected) in fixtures {
+        let dir = tempfile::tempdir().unwrap();
+        let fixture = repository().join(format!("tests/formats/{name}.tar.xz"));
+        assert!(Command::new("tar").arg("-xf").arg(fixture).current_dir(&dir).status().unwrap().success());
+        // The restore compares the hash of the state with the one in the last piece.
+        assert_has(&run(dir.path(), &format!("backup restore {FROM_SHARE} --data-dir new")), expected);
+        assert!(dir.path().join("new/pki/ca.key").exists());
+    }
 }
 
 #[test]
