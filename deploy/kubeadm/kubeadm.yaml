@@ -34,6 +34,7 @@ controllerManager:
   - {name: kube-api-burst, value: "200"}
 scheduler:
   extraArgs:
-  - {name: leader-elect-lease-duration, value: 4s}
-  - {name: leader-elect-renew-deadline, value: 2500ms}
+  # After its deadline, the scheduler runs on while it tries to release the lease.
+  - {name: leader-elect-lease-duration, value: 5s}
+  - {name: leader-elect-renew-deadline, value: 2250ms}
   - {name: leader-elect-retry-period, value: 500ms}

@@ -236,7 +236,7 @@ def restore(cluster: Cluster) -> None:
     share = "  - {name: backup, hostPath: /var/lib/backup, mountPath: /var/lib/backup, pathType: DirectoryOrCreate}\n"
     text = config.read_text().replace("  extraVolumes:\n", f"{flags}  extraVolumes:\n{share}")
     # A lease would end the controllers during the restore.
-    config.write_text(text.replace("leader-elect-lease-duration, value: 4s", 'leader-elect, value: "false"'))
+    config.write_text(text.replace("leader-elect-retry-period, value: 500ms", 'leader-elect, value: "false"'))
     n1.run(f"mkdir -p /etc/kubernetes/pki && head -c 32 /dev/urandom | base64 >{key}")
     cluster.follow("Create the cluster")
     cluster.deploy(1)
