@@ -169,15 +169,15 @@ impl Reader {
         };
         let last = scan.last.take();
         // The key of one of the server's own records may be just its table.
-        let bare = self.view.get(&table).filter(|_| last.is_none());
+        let bare = self.view.kept(&table).filter(|_| last.is_none());
         let from = last.as_ref().map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_str()));
-        for record in bare.into_iter().chain(self.view.range(&prefix, from)) {
-            let existed = record.created <= scan.moment.revision || !self.lists(&table);
-            if existed && self.selects(scan, &record.key) && !scan.changed.contains(&record.key) {
-                batch.push(record.key.clone(), Version::of(Some(record)));
+        for record in bare.into_iter().chain(self.view.scan_from(&prefix, from)) {
+            let existed = record.created() <= scan.moment.revision || !self.lists(&table);
+            if existed && self.selects(scan, record.key()) && !scan.changed.contains(record.key()) {
+                batch.push(record.key().clone(), Version::of(Some(&record.open())));
             }
             if batch.bytes >= max_bytes {
-                scan.last = Some(record.key.clone());
+                scan.last = Some(record.key().clone());
                 scan.tables.push(table);
                 return;
             }

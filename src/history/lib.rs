@@ -179,7 +179,7 @@ impl History {
 impl State {
     fn drain(&mut self, tap: &Tap, now: u64) {
         metrics::METRICS.waiting_bytes.set(tap.bytes() as i64);
-        for applied in tap.take() {
+        for applied in tap.take_kept() {
             applied.events.iter().for_each(|event| self.writes.count(event, now));
             if let Some(recorder) = &mut self.recorder {
                 recorder.record(&applied, now, &mut self.purges);

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use kontiki_storage::{Origin, Revision};
+use kontiki_storage::{Kept, Origin, Revision};
 
 use crate::Error;
 use crate::block::{Block, hash};
@@ -201,7 +201,7 @@ impl Reader {
             }
         }
         for index in waiting.into_values().flatten() {
-            let current = Version::of(self.view.get(entries[index].change.key.as_str()).map(|record| &**record));
+            let current = Version::of(self.view.kept(entries[index].change.key.as_str()).map(Kept::open).as_deref());
             set(entries, index, current);
         }
         Ok(dropped)

@@ -8,7 +8,7 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use kontiki_storage::codec::{self, Blob};
-use kontiki_storage::{Content, Encryption, Key, KeyId, Revision, View};
+use kontiki_storage::{Content, Encryption, Kept, Key, KeyId, Revision, View};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -172,7 +172,7 @@ impl Reader {
             })?;
         }
         for (key, index) in last {
-            let current = Version::of(self.view.get(key.as_str()).map(|record| &**record));
+            let current = Version::of(self.view.kept(key.as_str()).map(Kept::open).as_deref());
             bytes += current.bytes();
             piece.changes[index].1 = Some(current);
         }
@@ -183,17 +183,17 @@ impl Reader {
 fn closing(view: &View, piece: &Piece, closed: Revision) -> Closing {
     let records_of = |is_wanted: fn(&str) -> bool| {
         // The key of one of the server's own records may be just its table.
-        let all = |table: &str| view.get(table).into_iter().chain(view.prefix(&format!("{table}/")));
+        let all = |table: &str| view.kept(table).into_iter().chain(view.scan(&format!("{table}/")));
         view.tables().filter(move |table| is_wanted(table)).flat_map(all)
     };
     // A node's heartbeat may be the result of an earlier change, which a restore passes over if its snapshot has it.
     let changed: HashSet<(&Key, Revision)> = piece.changes.iter().map(|(it, _)| (&it.key, it.revision)).collect();
     let records = records_of(|table| table == NODES || is_own(table));
     let records =
-        records.filter(|record| record.modified > closed && !changed.contains(&(&record.key, record.modified)));
+        records.filter(|record| record.modified() > closed && !changed.contains(&(record.key(), record.modified())));
     Closing {
-        records: records.map(|record| (record.key.clone(), Version::of(Some(record)))).collect(),
-        own: records_of(is_own).map(|record| record.key.clone()).collect(),
+        records: records.map(|record| (record.key().clone(), Version::of(Some(&record.open())))).collect(),
+        own: records_of(is_own).map(|record| record.key().clone()).collect(),
         hash: records_of(is_volatile).fold(view.hash(), |hash, record| hash.wrapping_sub(record.hash())),
     }
 }

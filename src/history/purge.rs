@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_storage::{Event, Revision, Transaction, View, Write};
+use kontiki_storage::{KeptEvent, Revision, Transaction, View, Write};
 
 /// The record whose value names the key that was purged last.
 const PURGE: &str = "_history/purge";
@@ -16,9 +16,9 @@ pub fn purge(key: &str) -> Transaction {
 }
 
 /// The key that an event purges.
-pub(crate) fn purged_by(event: &Event) -> Option<String> {
+pub(crate) fn purged_by(event: &KeptEvent) -> Option<String> {
     let record = event.record.as_ref().filter(|_| event.key.as_str() == PURGE)?;
-    Some(String::from_utf8_lossy(&record.value).into_owned())
+    Some(String::from_utf8_lossy(&record.value()).into_owned())
 }
 
 /// How many versions of the object a replica has marked as purged, once it has reported the purge of this revision.

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use kontiki_storage::{Applied, Event, Origin, Revision, View};
+use kontiki_storage::{Applied, KeptEvent, Origin, Revision, View};
 
 use crate::block::Span;
 use crate::change::{Change, Kind, ONLY_STATUS, PURGED, Version};
@@ -82,7 +82,7 @@ impl Recorder {
         is_own
     }
 
-    pub(crate) fn record(&mut self, applied: &Applied, now: u64, purges: &mut Purges) {
+    pub(crate) fn record(&mut self, applied: &Applied<KeptEvent>, now: u64, purges: &mut Purges) {
         if self.position().is_some_and(|position| position < applied.after) {
             self.reset("gap", "this replica has missed events that are no longer retained");
         }
@@ -98,8 +98,8 @@ impl Recorder {
     }
 
     /// Blocks consist of whole revisions.
-    fn add_revision(&mut self, events: &[Arc<Event>], now: u64, purges: &mut Purges) -> io::Result<()> {
-        let (revision, origin) = (events[0].revision, events[0].origin());
+    fn add_revision(&mut self, events: &[Arc<KeptEvent>], now: u64, purges: &mut Purges) -> io::Result<()> {
+        let (revision, origin) = (events[0].revision, events[0].origin.as_ref());
         let dated = origin.filter(|origin| origin.time <= now.saturating_add(MAX_SKEW));
         if let Some(origin) = dated.filter(|origin| self.origin.as_ref().is_none_or(|last| !Arc::ptr_eq(last, origin)))
         {
@@ -107,8 +107,9 @@ impl Recorder {
             self.set_undated(false, now)?;
         }
         let Some(Span { ends: time, .. }) = self.span else { return Ok(()) };
-        for event in events {
-            let (key, kind, before, is_status) = if let Some(key) = purged_by(event) {
+        for kept in events {
+            let event = &kept.open();
+            let (key, kind, before, is_status) = if let Some(key) = purged_by(kept) {
                 self.write(now)?;
                 let versions = self.segments.purge(&key)?;
                 purges.note(revision, versions);

@@ -58,7 +58,7 @@ impl Reader {
         while !scan.is_done() {
             for (key, version) in self.next_batch(&mut scan)? {
                 // A current version takes no further memory.
-                if Version::of(self.view.get(key.as_str()).map(|record| &**record)) != version {
+                if Version::of(self.view.kept(key.as_str()).map(|kept| kept.open()).as_deref()) != version {
                     bytes += version.bytes();
                 }
                 all.insert(key, version);

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 
-use kontiki_storage::{Event, Key, Origin, View};
+use kontiki_storage::{KeptEvent, Key, Origin, View};
 
 use crate::change::Place;
 
@@ -55,11 +55,13 @@ impl Writes {
         self.started.min(now).max((now / MINUTE).saturating_sub(MINUTES - 1) * MINUTE)
     }
 
-    pub(crate) fn count(&mut self, event: &Event, now: u64) {
+    pub(crate) fn count(&mut self, event: &KeptEvent, now: u64) {
         let (place, since) = (Place::of(&event.key), self.since(now));
         // A replica that catches up applies old writes.
-        let Some(origin) = event.origin().filter(|origin| origin.time >= since && place.is_object()) else { return };
-        let bytes = event.record.as_ref().map_or(0, |record| record.value.len() as u64);
+        let Some(origin) = event.origin.as_ref().filter(|origin| origin.time >= since && place.is_object()) else {
+            return;
+        };
+        let bytes = event.record.as_ref().map_or(0, |record| record.length() as u64);
         let minute = self.minutes.entry(origin.time.min(now) / MINUTE).or_default();
         for (counts, name) in
             minute.iter_mut().zip([place.resource, place.namespace, Origin::split_users(&origin.user).0])
@@ -97,14 +99,14 @@ impl Writes {
 impl Usage {
     pub(crate) fn with_sizes(mut self, view: &View) -> Usage {
         let mut largest = BinaryHeap::new();
-        for record in view.prefix("").filter(|record| Place::of(&record.key).is_object()) {
-            let (place, bytes) = (Place::of(&record.key), record.value.len());
+        for record in view.scan("").filter(|record| Place::of(record.key()).is_object()) {
+            let (place, bytes) = (Place::of(record.key()), record.length());
             let named = [(&mut self.resources, place.resource), (&mut self.namespaces, place.namespace)];
             for (rows, name) in named.into_iter().filter(|(_, name)| !name.is_empty()) {
                 let row = rows.entry(name.to_owned()).or_default();
                 (row.objects, row.bytes) = (row.objects + 1, row.bytes + bytes as u64);
             }
-            largest.push((Reverse(bytes), &record.key));
+            largest.push((Reverse(bytes), record.key()));
             if largest.len() > LARGEST {
                 largest.pop();
             }

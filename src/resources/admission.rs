@@ -7,7 +7,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::Errors;
 use kontiki_api::selector::{FieldSelector, LabelSelector};
 use kontiki_outgoing::external::Decided;
-use kontiki_storage::{Record, Transaction, View};
+use kontiki_storage::{Kept, Record, Transaction, View};
 use serde_json::Value;
 
 use super::selection::Selection;
@@ -80,6 +80,6 @@ impl Handler for Request {
         let selection = Selection::new(resource, namespace, "", labels, FieldSelector::default())?;
         let table = &resource.table;
         let prefix = if namespace.is_empty() { format!("{table}/") } else { format!("{table}/{namespace}/") };
-        Ok(view.prefix(&prefix).filter(|record| selection.matches(resource, record)).cloned().collect())
+        Ok(view.scan(&prefix).filter(|record| selection.contains(resource, record)).map(Kept::open).collect())
     }
 }

@@ -19,13 +19,13 @@ use std::time::Duration;
 use kontiki_api::discovery::{Name, Resource};
 use kontiki_api::kinds::Selectable;
 use kontiki_limits::Owner;
-use kontiki_storage::{Compacted, Cursor, Event, Revision, Store};
+use kontiki_storage::{Compacted, Cursor, Event, KeptEvent, Revision, Store};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, interval_at};
 
 use self::backlog::{Backlog, Blocks};
-use crate::resources::selection::{field_values, selectable};
+use crate::resources::selection::{fields_of, selectable};
 use crate::resources::waiters::{Waiter, Waiters};
 
 /// How often feeds drop events that the store has compacted.
@@ -83,7 +83,7 @@ struct Feed {
 struct Events {
     /// The feed has received every event of the scope after this revision.
     complete_after: Revision,
-    retained: VecDeque<Arc<Event>>,
+    retained: VecDeque<Arc<KeptEvent>>,
     /// Number of events dropped from the front since the feed was created.
     dropped: u64,
     /// The followers have to be woken for the last event.
@@ -215,9 +215,9 @@ impl Table {
     fn decode_fields(&self, after: Revision) {
         // `append_published` deals with compacted events.
         let Ok(mut cursor) = self.store.subscribe(&self.name, after) else { return };
-        while let Ok(Some(event)) = cursor.try_next() {
+        while let Ok(Some(event)) = cursor.try_next_kept() {
             for record in event.previous.iter().chain(&event.record) {
-                field_values(record, self.selectable);
+                fields_of(record, self.selectable);
             }
         }
     }
@@ -229,7 +229,7 @@ impl Index {
     fn append_published(&mut self, table: &Table) -> Vec<Arc<Feed>> {
         let (compacted, mut changed) = (table.store.compacted_revision(), Vec::new());
         loop {
-            match self.cursor.try_next() {
+            match self.cursor.try_next_kept() {
                 Ok(Some(event)) => self.each_match(table.selectable, &event, |feed| {
                     if feed.append(&event, compacted) {
                         changed.push(feed.clone());
@@ -255,16 +255,16 @@ impl Index {
     }
 
     /// Visits the feeds whose scopes contain an event.
-    fn each_match(&self, selectable: &[Selectable], event: &Event, mut visit: impl FnMut(&Arc<Feed>)) {
+    fn each_match(&self, selectable: &[Selectable], event: &KeptEvent, mut visit: impl FnMut(&Arc<Feed>)) {
         let key = event.key.as_str();
         let prefixes = key.match_indices('/').map(|(at, _)| &key[..=at]);
         for slot in prefixes.chain([key]).filter_map(|keys| self.by_key.get(keys)) {
             visit(&slot.feed);
         }
         for (index, slots) in self.by_field.iter().enumerate().filter(|(_, slots)| !slots.is_empty()) {
-            let value = |record| field_values(record, selectable).get(index);
-            let after = event.record.as_deref().and_then(value);
-            let before = event.previous.as_deref().and_then(value).filter(|before| Some(*before) != after);
+            let value = |record| fields_of(record, selectable).get(index);
+            let after = event.record.as_ref().and_then(value);
+            let before = event.previous.as_ref().and_then(value).filter(|before| Some(*before) != after);
             for slot in [before, after].into_iter().flatten().filter_map(|value| slots.get(value)) {
                 visit(&slot.feed);
             }
@@ -300,7 +300,7 @@ impl Feed {
     }
 
     /// Returns false if the followers are about to be woken for an earlier event.
-    fn append(&self, event: &Arc<Event>, compacted: Revision) -> bool {
+    fn append(&self, event: &Arc<KeptEvent>, compacted: Revision) -> bool {
         let mut events = self.events.write();
         events.trim(compacted);
         events.retained.push_back(event.clone());
@@ -312,6 +312,10 @@ impl Follower {
     /// Returns the next event of the scope, if it has been delivered. Events from before the feed was created may lie
     /// outside the scope. Fails if undelivered events have been compacted.
     pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Compacted> {
+        Ok(self.try_next_kept()?.map(|event| event.open()))
+    }
+
+    pub(super) fn try_next_kept(&mut self) -> Result<Option<Arc<KeptEvent>>, Compacted> {
         if let Some(backlog) = &mut self.backlog {
             match backlog.try_next(&self.table, &self.scope)? {
                 Some(event) => return Ok(Some(event)),

@@ -19,17 +19,19 @@ use kontiki_api::selector::{FieldSelector, LabelSelector};
 use kontiki_base::request::{Query, Verb};
 use kontiki_limits::compute;
 use kontiki_outgoing::callouts::Callouts;
-use kontiki_storage::{Compacted, Record, Revision, View};
+use kontiki_storage::{Compacted, Kept, Record, Revision, View};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::{Answer, Request};
+use super::Request;
 use crate::resources::feeds::Scope;
 use crate::resources::index::{Indexes, Range};
 use crate::resources::metrics::METRICS;
 use crate::resources::selection::Selection;
 use crate::resources::versions::Derived;
+
+pub use super::released::{list, select};
 
 /// How long a list waits for this replica to apply the requested revision.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,8 +41,8 @@ const CONVERSION_BATCH_SIZE: usize = 500;
 
 /// Objects in key order, and the list metadata.
 #[derive(Clone)]
-pub struct List {
-    pub records: Vec<Arc<Record>>,
+pub struct List<R = Arc<Record>> {
+    pub records: Vec<R>,
     pub revision: Revision,
     pub continues: Option<String>,
     pub remaining: Option<u64>,
@@ -48,6 +50,13 @@ pub struct List {
     pub read: usize,
     /// Keeps objects that a webhook converted in the cache.
     pub converted: Vec<Arc<Derived>>,
+}
+
+impl<R> List<R> {
+    pub(super) fn map<T>(self, convert: impl FnMut(R) -> T) -> List<T> {
+        let List { records, revision, continues, remaining, read, converted } = self;
+        List { records: records.into_iter().map(convert).collect(), revision, continues, remaining, read, converted }
+    }
 }
 
 /// `ListOptions` from the query.
@@ -70,19 +79,19 @@ pub enum Version {
     Exact(Revision),
 }
 
-pub async fn list(request: &mut Request) -> Result<Answer> {
+pub(super) async fn requested(request: &mut Request) -> Result<List<Kept>> {
     let options = Options::read(request)?;
     let (view, from) = if options.continues.is_empty() {
         (view(request, options.version(request)?).await?, Start::default())
     } else {
         continued(request, &options.continues).await?
     };
-    let (list, _) = select(request, &view, options.selection, from, options.limit).await?;
+    let (list, _) = selected(request, &view, options.selection, from, options.limit).await?;
     if list.continues.is_some() {
         request.context.replica.store().keep(&view);
     }
     METRICS.listed(&request.resource, list.read, list.records.len());
-    Ok(Answer::List(list))
+    Ok(list)
 }
 
 /// The first key of a page, and the number of objects from there on if it is known.
@@ -101,13 +110,13 @@ impl Start {
 
 /// Selects objects of `view`, at most `limit` (0: unlimited), starting at `from`. Large tables are read on the
 /// compute pool. Lists wait for their revision before that, so that they don't occupy the pool.
-pub async fn select(
+pub(super) async fn selected(
     request: &Request,
     view: &View,
     selection: Selection,
     from: Start,
     limit: usize,
-) -> Result<(List, Selection)> {
+) -> Result<(List<Kept>, Selection)> {
     let resource = request.resource.clone();
     let converts = selection.needs_converter(&resource);
     // A name alone may be searched in all namespaces.
@@ -146,8 +155,8 @@ async fn prepare(
     let Scope::Keys(keys) = selection.scope(resource) else { return Ok(fields) };
     let mut start = from.map_or(Bound::Unbounded, |from| Bound::Included(from.to_owned()));
     loop {
-        let rows = view.range(&keys, start.as_ref().map(String::as_str));
-        let records: Vec<_> = rows.take(CONVERSION_BATCH_SIZE).cloned().collect();
+        let rows = view.scan_from(&keys, start.as_ref().map(String::as_str));
+        let records: Vec<_> = rows.take(CONVERSION_BATCH_SIZE).map(Kept::open).collect();
         let Some(last) = records.last() else { return Ok(fields) };
         fields.extend(selection.prepare(callouts, resource, &records).await?);
         selected += records.iter().filter(|record| selection.matches(resource, record)).count();
@@ -165,7 +174,7 @@ pub(super) fn page(
     selection: &Selection,
     from: Start,
     limit: usize,
-) -> List {
+) -> List<Kept> {
     let mut list = List {
         records: Vec::new(),
         revision: view.revision(),
@@ -181,7 +190,7 @@ pub(super) fn page(
     if let Some(name) = &selection.name
         && (!resource.namespaced || !selection.namespace.is_empty())
     {
-        let record = view.get(&format!("{prefix}{name}")).filter(|record| selection.matches(resource, record));
+        let record = view.kept(&format!("{prefix}{name}")).filter(|record| selection.contains(resource, record));
         list.records.extend(record.cloned());
         list.read = list.records.len();
         return list;
@@ -189,18 +198,18 @@ pub(super) fn page(
     let start = from.key.as_deref().map_or(Bound::Unbounded, Bound::Included);
     let plain = !selection.selects() && selection.name.is_none();
     if plain && limit == 0 {
-        list.records = view.range(&prefix, start).cloned().collect();
+        list.records = view.scan_from(&prefix, start).cloned().collect();
         list.read = list.records.len();
         return list;
     }
     let range = Range { view, prefix: &prefix, start: from.key.as_deref(), limit };
-    let rows: Box<dyn Iterator<Item = &Arc<Record>>> = match indexes.candidates(resource, selection, &range) {
-        Some(keys) => Box::new(keys.into_iter().filter_map(|key| view.get(key.as_str()))),
-        None => Box::new(view.range(&prefix, start)),
+    let rows: Box<dyn Iterator<Item = &Kept>> = match indexes.candidates(resource, selection, &range) {
+        Some(keys) => Box::new(keys.into_iter().filter_map(|key| view.kept(key.as_str()))),
+        None => Box::new(view.scan_from(&prefix, start)),
     };
     for record in rows {
         list.read += 1;
-        if !plain && !selection.matches(resource, record) {
+        if !plain && !selection.contains(resource, record) {
             continue;
         }
         list.records.push(record.clone());
@@ -211,7 +220,7 @@ pub(super) fn page(
     // As in upstream, only the next key is checked, so a filtered page may be followed by an empty one.
     if list.records.len() == limit
         && let Some(last) = list.records.last()
-        && view.range(&prefix, Bound::Excluded(last.key.as_str())).next().is_some()
+        && view.scan_from(&prefix, Bound::Excluded(last.key().as_str())).next().is_some()
     {
         if plain {
             let all = from.remaining.or_else(|| from.key.is_none().then(|| view.count(&prefix) as u64));
@@ -423,8 +432,8 @@ const FORMAT: &str = "meta.k8s.io/v1";
 const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
 
 impl Token {
-    fn after(revision: Revision, prefix: &str, last: &Record, remaining: Option<u64>) -> Token {
-        let key = last.key.as_str().strip_prefix(prefix).unwrap_or_default();
+    fn after(revision: Revision, prefix: &str, last: &Kept, remaining: Option<u64>) -> Token {
+        let key = last.key().as_str().strip_prefix(prefix).unwrap_or_default();
         Token { format: FORMAT.into(), revision: revision as i64, start: format!("{key}\0"), remaining }
     }
 

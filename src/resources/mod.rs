@@ -1,6 +1,6 @@
 //! Handles requests for resources after authentication and authorization.
 //!
-//! [`run`] passes the [`Request`] to the handler of its verb. The handler returns an [`Answer`], which `respond`
+//! `handle` passes the [`Request`] to the handler of its verb. The handler returns an [`Answer`], which `respond`
 //! encodes in the representation that the client accepts.
 
 pub mod admission;
@@ -25,6 +25,7 @@ pub mod options;
 pub mod patch;
 pub mod registry;
 pub(crate) mod release;
+mod released;
 pub mod respond;
 pub(crate) mod restore;
 pub mod selection;
@@ -40,6 +41,7 @@ pub mod watch;
 #[doc(hidden)]
 pub use {
     self::Checkpoint as Remarks,
+    self::released::run,
     crate::proxy as backends,
     kinds::{components, devices, pods, reviews, services, tokens},
     kontiki_base::request::seed::{Purpose, Seed as Draw},
@@ -72,7 +74,7 @@ use kontiki_limits::long_running::LongRunning;
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_outgoing::external::{self, Calls, Decided};
 use kontiki_raft::Replica;
-use kontiki_storage::{Key, View};
+use kontiki_storage::{Kept, Key, Record, View};
 use kontiki_store::quota::Quota;
 use kontiki_store::{Proposer, checked_key};
 use serde_json::Value;
@@ -319,17 +321,30 @@ pub enum Object {
 }
 
 #[allow(clippy::large_enum_variant, reason = "one for each request, moved a few times")]
-pub enum Answer {
+pub enum Answer<R = Arc<Record>> {
     Object {
         code: u16,
         object: Object,
     },
-    List(list::List),
+    List(list::List<R>),
     Watch(watch::Watch),
     /// Response of a backend.
     Response(Response<Body>),
     /// 204 No Content.
     Nothing,
+}
+
+impl<R> Answer<R> {
+    /// Converts the records of a list.
+    fn map<T>(self, convert: impl FnMut(R) -> T) -> Answer<T> {
+        match self {
+            Answer::Object { code, object } => Answer::Object { code, object },
+            Answer::List(list) => Answer::List(list.map(convert)),
+            Answer::Watch(watch) => Answer::Watch(watch),
+            Answer::Response(response) => Answer::Response(response),
+            Answer::Nothing => Answer::Nothing,
+        }
+    }
 }
 
 /// Finds the resource for a path and checks that it supports the method. Returns `None` if the group is unknown.
@@ -415,7 +430,7 @@ fn needed(info: &RequestInfo) -> Verbs {
 }
 
 /// Runs the handler for the request's verb.
-pub async fn run(request: &mut Request) -> Result<Answer> {
+pub(crate) async fn handle(request: &mut Request) -> Result<Answer<Kept>> {
     if let Some(text) = request.resource.deprecation() {
         request.warnings.push(text);
         METRICS.deprecated(&request.resource, &request.info.subresource);
@@ -427,27 +442,28 @@ pub async fn run(request: &mut Request) -> Result<Answer> {
     }
     api_use::note(request);
     restore::check_header(request)?;
+    let kept = |answer: Answer| answer.map(Kept::from);
     // The futures of handlers take up to 8 KB. Without boxes, every request would copy the largest one several times.
     if connect::connects(&request.info) {
-        return Box::pin(connect::connect(request)).await;
+        return Box::pin(connect::connect(request)).await.map(kept);
     }
     let answer = match request.info.verb {
         Verb::Get | Verb::List if &*request.resource.table == components::TABLE => {
-            Box::pin(components::answer(request)).await
+            Box::pin(components::answer(request)).await.map(kept)
         }
-        Verb::Get => Box::pin(get::get(request)).await,
-        Verb::List => Box::pin(list::list(request)).await,
-        Verb::Watch if request.resource.verbs.has(Verbs::WATCH) => Box::pin(watch::watch(request)).await,
+        Verb::Get => Box::pin(get::get(request)).await.map(kept),
+        Verb::List => Box::pin(list::requested(request)).await.map(Answer::List),
+        Verb::Watch if request.resource.verbs.has(Verbs::WATCH) => Box::pin(watch::watch(request)).await.map(kept),
         Verb::Watch => Err(unwatched(request)),
-        Verb::Create => post(request).await,
-        Verb::Update => Box::pin(update::update(request)).await,
-        Verb::Patch => Box::pin(patch::patch(request)).await,
-        Verb::Delete => Box::pin(delete::delete(request)).await,
-        Verb::DeleteCollection => Box::pin(delete_collection::delete_collection(request)).await,
+        Verb::Create => post(request).await.map(kept),
+        Verb::Update => Box::pin(update::update(request)).await.map(kept),
+        Verb::Patch => Box::pin(patch::patch(request)).await.map(kept),
+        Verb::Delete => Box::pin(delete::delete(request)).await.map(kept),
+        Verb::DeleteCollection => Box::pin(delete_collection::delete_listed(request)).await.map(Answer::List),
         _ => Err(ApiError::method_not_allowed()),
     };
     match request.resource.custom().is_some() {
-        true => Box::pin(versions::converted(request, answer?)).await,
+        true => Box::pin(versions::convert_answer(request, answer?)).await,
         false => answer,
     }
 }
@@ -514,7 +530,7 @@ mod tests {
             (Method::GET, "/api/v1/watch/namespaces/a/pods/p/status", 404),
             (Method::POST, "/api/v1/watch/namespaces/a/pods", 405),
             (Method::GET, "/api/v1/watch/componentstatuses", 404),
-            // Routed as a list. `run` rejects the watch with a different error.
+            // Routed as a list. `handle` rejects the watch with a different error.
             (Method::GET, "/api/v1/componentstatuses?watch=1", 200),
             (Method::GET, "/api/v1/namespaces/a/bindings?watch=1", 405),
         ] {

@@ -150,8 +150,8 @@ impl Types {
         if &*resource.table == DEFINITIONS
             && (is_in(&ALL_VERSIONS) || is_in(self.builtin()))
             && table_of(name) == name
-            && view.get(&format!("{DEFINITIONS}/{name}")).is_none()
-            && (is_in(self.builtin()) || view.prefix(&format!("{name}/")).next().is_some())
+            && view.kept(&format!("{DEFINITIONS}/{name}")).is_none()
+            && (is_in(self.builtin()) || view.scan(&format!("{name}/")).next().is_some())
         {
             let why = "is the name of a built-in resource that is switched on or has objects";
             errors.invalid(&Path::new("metadata.name"), name, why);

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use kontiki_api::codec::partial;
 use kontiki_api::custom::Version;
 use kontiki_api::discovery::Resource;
@@ -11,7 +12,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::{self, Selectable};
 use kontiki_api::selector::{FieldSelector, LabelSelector, Operator};
 use kontiki_outgoing::callouts::Callouts;
-use kontiki_storage::{Event, Record};
+use kontiki_storage::{Event, Kept, Record};
 use kontiki_store::split_key;
 use serde::de::IgnoredAny;
 
@@ -28,6 +29,8 @@ struct Cached {
     /// Values of the stored kind's selectable fields, in the order of its list.
     fields: OnceLock<Box<[String]>>,
     readable: OnceLock<bool>,
+    /// Whether the record of a built-in kind begins with its type.
+    typed: OnceLock<bool>,
     /// Whether the record is settled for a version of its definition: the version's number, shifted by the answer.
     settled: AtomicU64,
     /// Position of the metadata in the value.
@@ -41,17 +44,18 @@ impl Cached {
     }
 
     /// Returns the values of the stored kind's selectable fields. All are scalars on the first two levels of an object.
-    fn fields<'r>(record: &'r Record, stored: &[Selectable]) -> &'r [String] {
-        Cached::of(record).fields.get_or_init(|| {
+    fn fields(&self, stored: &[Selectable], value: impl FnOnce() -> Bytes) -> &[String] {
+        self.fields.get_or_init(|| {
             let is_read = |member: &str| stored.iter().any(|(name, _)| name.split('.').next() == Some(member));
-            let object = partial::shallow(text(record), is_read).unwrap_or_default();
+            let object = partial::shallow(text(&value()), is_read).unwrap_or_default();
             stored.iter().map(|(_, get)| get(&object)).collect()
         })
     }
 
-    fn label<'r>(record: &'r Record, key: &str) -> Option<&'r str> {
-        let labels = Cached::of(record).labels.get_or_init(|| {
-            let labels = partial::labels(text(record)).unwrap_or_default();
+    fn label(&self, key: &str, value: impl FnOnce() -> Bytes) -> Option<&str> {
+        let labels = self.labels.get_or_init(|| {
+            let value = value();
+            let labels = partial::labels(text(&value)).unwrap_or_default();
             let mut labels: Box<[Label]> = labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
             labels.sort();
             labels
@@ -62,8 +66,8 @@ impl Cached {
 }
 
 /// The value of a record. It has no labels and no fields if it is not text.
-fn text(record: &Record) -> &str {
-    std::str::from_utf8(&record.value).unwrap_or_default()
+fn text(value: &[u8]) -> &str {
+    std::str::from_utf8(value).unwrap_or_default()
 }
 
 /// A property of stored objects that a selection can compare.
@@ -76,11 +80,35 @@ pub enum Attribute {
 
 impl Attribute {
     pub fn value<'r>(&self, resource: &Resource, record: &'r Record) -> Option<&'r str> {
+        self.find(resource, Cached::of(record), || record.value.clone())
+    }
+
+    pub(super) fn value_in<'r>(&self, resource: &Resource, record: &'r Kept) -> Option<&'r str> {
+        self.find(resource, record.derived(), || record.value())
+    }
+
+    fn find<'r>(&self, resource: &Resource, cached: &'r Cached, value: impl FnOnce() -> Bytes) -> Option<&'r str> {
         match self {
-            Attribute::Label(key) => Cached::label(record, key),
-            Attribute::Field(index) => Cached::fields(record, selectable(resource)).get(*index).map(String::as_str),
+            Attribute::Label(key) => cached.label(key, value),
+            Attribute::Field(index) => cached.fields(selectable(resource), value).get(*index).map(String::as_str),
         }
     }
+}
+
+/// [`derived`] of a kept record.
+pub(super) fn slot(record: &Kept) -> &Slot {
+    &record.derived::<Cached>().derived
+}
+
+/// Whether the record can be decoded, and clients of the resource get it as it is stored. Only the first list opens it for that.
+pub(super) fn is_listed_as_stored(resource: &Resource, record: &Kept) -> bool {
+    let cached: &Cached = record.derived();
+    let ask = || versions::is_shown_as_stored(resource, &Source::Record(record.open()));
+    let is_stored = match resource.custom() {
+        Some(version) => cached.settled.load(Ordering::Relaxed) == version.number << 1 | 1 || ask(),
+        None => resource.is_stored_version() && *cached.typed.get_or_init(ask),
+    };
+    is_stored && cached.readable.get().copied().unwrap_or_else(|| is_readable(&record.open()))
 }
 
 /// Returns the slot for cached representations of the record.
@@ -157,7 +185,12 @@ pub fn selectable(resource: &Resource) -> &'static [Selectable] {
 
 /// Returns the values of the `selectable` fields in a record of that kind.
 pub fn field_values<'r>(record: &'r Record, selectable: &[Selectable]) -> &'r [String] {
-    Cached::fields(record, selectable)
+    Cached::of(record).fields(selectable, || record.value.clone())
+}
+
+/// [`field_values`] of a kept record.
+pub(super) fn fields_of<'r>(record: &'r Kept, selectable: &[Selectable]) -> &'r [String] {
+    record.derived::<Cached>().fields(selectable, || record.value())
 }
 
 /// The objects of a resource that a list or watch selects.
@@ -282,38 +315,43 @@ impl Selection {
         resource: &Arc<Resource>,
         records: &[Arc<Record>],
     ) -> Result<Vec<Arc<Derived>>> {
-        let candidates = records.iter().filter(|record| self.is_candidate(resource, record));
+        let candidates = records.iter().filter(|record| self.is_candidate(resource, &Arc::clone(record).into()));
         versions::prepare_fields(callouts, resource, candidates.cloned().map(Source::Record).collect()).await
     }
 
     /// Whether `record` is selected, including its namespace. If [`Self::needs_converter`] returns true, call
     /// [`Self::prepare`] first.
     pub fn matches(&self, resource: &Arc<Resource>, record: &Arc<Record>) -> bool {
+        self.contains(resource, &record.clone().into())
+    }
+
+    /// [`Self::matches`] for a kept record.
+    pub(super) fn contains(&self, resource: &Arc<Resource>, record: &Kept) -> bool {
         self.is_candidate(resource, record) && self.matches_fields(resource, record)
     }
 
     /// Whether the namespace, name and labels of `record` match.
-    fn is_candidate(&self, resource: &Resource, record: &Record) -> bool {
-        let (namespace, name) = split_key(resource, &record.key);
+    fn is_candidate(&self, resource: &Resource, record: &Kept) -> bool {
+        let (namespace, name) = split_key(resource, record.key());
         if !self.namespace.is_empty() && self.namespace != namespace {
             return false;
         }
         if self.name.as_deref().is_some_and(|wanted| wanted != name) {
             return false;
         }
-        self.labels.matches(|key| Cached::label(record, key))
+        self.labels.matches(|key| record.derived::<Cached>().label(key, || record.value()))
     }
 
-    fn matches_fields(&self, resource: &Arc<Resource>, record: &Arc<Record>) -> bool {
-        let (namespace, name) = split_key(resource, &record.key);
+    fn matches_fields(&self, resource: &Arc<Resource>, record: &Kept) -> bool {
+        let (namespace, name) = split_key(resource, record.key());
         self.fields.iter().all(|wanted| {
             let equal = match &wanted.field {
                 Field::Name => wanted.value == name,
                 Field::Namespace => wanted.value == namespace,
                 Field::Stored(index, stored) => {
-                    Cached::fields(record, stored).get(*index).is_some_and(|value| *value == wanted.value)
+                    fields_of(record, stored).get(*index).is_some_and(|value| *value == wanted.value)
                 }
-                Field::Custom(index) => match versions::custom_fields(resource, &Source::Record(record.clone())) {
+                Field::Custom(index) => match versions::custom_fields_of(resource, record) {
                     Ok(fields) => fields.fields().get(*index).is_some_and(|value| *value == wanted.value),
                     // Unknown fields don't match `!=` either, so that a selector never deletes such an object.
                     Err(_) => return false,
@@ -359,8 +397,10 @@ impl Change {
     /// Returns `None` if the object is selected neither before nor after the event.
     pub fn of(event: &Event, resource: &Arc<Resource>, selection: &Selection) -> Option<Change> {
         let selected = |record: &Arc<Record>| selection.matches(resource, record);
-        let before = event.previous.as_ref().is_some_and(selected);
-        let after = event.record.as_ref().is_some_and(selected);
+        Change::between(event.previous.as_ref().is_some_and(selected), event.record.as_ref().is_some_and(selected))
+    }
+
+    pub(super) fn between(before: bool, after: bool) -> Option<Change> {
         match (before, after) {
             (false, true) => Some(Change::Added),
             (true, true) => Some(Change::Modified),

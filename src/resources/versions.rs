@@ -24,7 +24,7 @@ use kontiki_api::schema::{Node, builtin};
 use kontiki_api::table::{self, Row};
 use kontiki_limits::{MemoryLimit, compute};
 use kontiki_outgoing::callouts::Callouts;
-use kontiki_storage::{Event, Record};
+use kontiki_storage::{Event, Kept, Record};
 use kontiki_store::decode_stored;
 use parking_lot::Mutex;
 use rand::Rng;
@@ -32,6 +32,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value};
 
 pub use self::listed::{Item, Listed};
+pub use super::released::converted;
 use crate::resources::convert::Call;
 use crate::resources::metrics::METRICS;
 use crate::resources::{Answer, Object, Request, selection, stored};
@@ -444,13 +445,15 @@ pub async fn prepare_fields(
 }
 
 /// Converts the objects of a response to the version of the request, if they need a converter.
-pub async fn converted(request: &Request, answer: Answer) -> Result<Answer> {
+pub(super) async fn convert_answer(request: &Request, answer: Answer<Kept>) -> Result<Answer<Kept>> {
     let (resource, callouts) = (&request.resource, &request.context.callouts);
     let Some((version, definition)) = resource.custom().zip(resource.definition()) else { return Ok(answer) };
     match answer {
-        Answer::List(mut list) => {
-            let sources = list.records.iter().cloned().map(Source::Record).collect();
-            list.converted = prepare(callouts, resource, sources).await?;
+        Answer::List(mut list) if has_converter(resource) => {
+            for batch in batches(&list.records, Kept::length).collect::<Vec<_>>() {
+                let sources = batch.iter().map(|record| Source::Record(record.open())).collect();
+                list.converted.extend(prepare(callouts, resource, sources).await?);
+            }
             Ok(Answer::List(list))
         }
         Answer::Object { code, object: Object::Stored(source) } => {
@@ -642,6 +645,12 @@ pub fn custom_fields(resource: &Arc<Resource>, source: &Source) -> Result<Arc<De
         let selectable = resource.custom().map_or(&[][..], |version| &version.selectable);
         Ok(Content::Fields(selectable.iter().map(|field| field.value(&object)).collect()))
     })
+}
+
+/// [`custom_fields`] of a kept record.
+pub(super) fn custom_fields_of(resource: &Arc<Resource>, record: &Kept) -> Result<Arc<Derived>> {
+    let cached = selection::slot(record).find(resource, Form::Fields);
+    cached.map_or_else(|| custom_fields(resource, &Source::Record(record.open())), Ok)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_limits::Owner;
 use kontiki_limits::woken::WhenWoken;
-use kontiki_storage::{Compacted, Event, Record, Revision};
+use kontiki_storage::{Compacted, Event, Kept, KeptEvent, Record, Revision};
 use rand::Rng;
 use tokio::sync::watch as channel;
 use tokio::time::Instant;
@@ -57,12 +57,12 @@ pub enum Notice {
 pub struct Watch {
     resource: Arc<Resource>,
     selection: Selection,
-    initial: VecDeque<Arc<Record>>,
+    initial: VecDeque<Kept>,
     /// The bookmark after the initial objects, until it is sent.
     initial_end: Option<InitialEnd>,
     source: Source,
     /// The next event, if a webhook has to convert its objects before the selection can compare their fields.
-    unconverted: Option<Arc<Event>>,
+    unconverted: Option<Arc<KeptEvent>>,
     /// Comparisons since the last pause.
     comparisons: usize,
     /// The applied revision, which changes together with the published events.
@@ -135,7 +135,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
                 let after = view.revision();
                 let records = if shows_state {
                     let (list, selected_by) =
-                        list::select(request, &view, selection, list::Start::default(), 0).await?;
+                        list::selected(request, &view, selection, list::Start::default(), 0).await?;
                     selection = selected_by;
                     list.records
                 } else {
@@ -222,14 +222,17 @@ impl Watch {
         self.source = Source::Failed(too_old(compacted));
     }
 
-    fn select(&mut self, event: Arc<Event>) -> Option<Notice> {
+    fn select(&mut self, event: Arc<KeptEvent>) -> Option<Notice> {
         self.comparisons += 1 + self.selection.requirements();
-        Change::of(&event, &self.resource, &self.selection).map(|change| Notice::Event(event, change))
+        let is_selected =
+            |record: &Option<Kept>| record.as_ref().is_some_and(|it| self.selection.contains(&self.resource, it));
+        Change::between(is_selected(&event.previous), is_selected(&event.record))
+            .map(|change| Notice::Event(event.open(), change))
     }
 
     /// Calls a webhook to convert the objects of an event, so that the selection can compare their fields.
-    async fn convert_and_select(&mut self, event: Arc<Event>) -> Option<Notice> {
-        let records: Vec<_> = event.previous.iter().chain(&event.record).cloned().collect();
+    async fn convert_and_select(&mut self, event: Arc<KeptEvent>) -> Option<Notice> {
+        let records: Vec<_> = event.previous.iter().chain(&event.record).map(Kept::open).collect();
         match self.selection.prepare(&self.context.callouts, &self.resource, &records).await {
             Ok(_fields) => self.select(event),
             Err(error) => {
@@ -245,7 +248,7 @@ impl Watch {
             if self.initial.is_empty() {
                 self.initial.shrink_to_fit();
             }
-            return Some(Notice::Initial(record));
+            return Some(Notice::Initial(record.open()));
         }
         if let Some(InitialEnd { revision, began, scope }) = self.initial_end.take() {
             METRICS.watch_listed(&self.resource, scope, began.elapsed());
@@ -258,7 +261,7 @@ impl Watch {
             }
             match &mut self.source {
                 Source::Feed(follower) => match follower
-                    .try_next()
+                    .try_next_kept()
                     .inspect(|_| self.comparisons += follower.take_indexed())
                 {
                     Ok(Some(_)) if self.context.types.is_replaced(&self.resource) => self.source = Source::Over,

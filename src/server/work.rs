@@ -10,7 +10,7 @@ use kontiki_api::error::ApiError;
 use kontiki_base::request::{RequestInfo, Verb};
 use kontiki_limits::compute;
 use kontiki_limits::connections::Connection;
-use kontiki_storage::{Key, View};
+use kontiki_storage::{Kept, Key, View};
 use kontiki_store::TOO_MANY;
 
 use crate::resources::respond::{self, Body};
@@ -33,32 +33,32 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
         let (sent, stored) = compute::run(memory).await;
         // An object that was stored must remain changeable, or its finalizers would stay forever.
         if let Err(error) = fits_alone(&request, sent) {
-            let response = respond::answer(&request, Err(error), &connection);
+            let response = respond::encode(&request, Err(error), &connection);
             return (request, response);
         }
         // If the client disconnects, the pool still runs the request until it waits for something.
         let open = request.trail.open();
         let work = async move {
             let answer = match has_room(&connection) {
-                Ok(()) => resources::run(&mut request).await,
+                Ok(()) => resources::handle(&mut request).await,
                 Err(error) => Err(error),
             };
-            let response = respond::answer(&request, answer, &connection);
+            let response = respond::encode(&request, answer, &connection);
             drop(open);
             (request, response)
         };
         return compute::request(&user, sent + stored, Box::pin(work)).await;
     }
-    let answer = resources::run(&mut request).await;
-    if !respond::takes_long(&request, &answer) {
-        let response = respond::answer(&request, answer, &connection);
+    let answer = resources::handle(&mut request).await;
+    if !respond::is_long(&request, &answer, Kept::length) {
+        let response = respond::encode(&request, answer, &connection);
         return (request, response);
     }
     let reads = matches!(request.info.verb, Verb::Get | Verb::List);
     let work = async move {
         // A completed write must be reported, even if memory is short.
         let answer = if reads { has_room(&connection).and(answer) } else { answer };
-        let response = respond::answer(&request, answer, &connection);
+        let response = respond::encode(&request, answer, &connection);
         (request, response)
     };
     compute::request(&user, 0, Box::pin(work)).await
@@ -118,7 +118,7 @@ fn named_object(request: &Request, view: &View) -> Bytes {
     if request.info.name.is_empty() {
         return Bytes::new();
     }
-    let value = |key: Key| view.get(key.as_str()).map(|record| record.value.clone());
+    let value = |key: Key| view.kept(key.as_str()).map(Kept::value);
     request.key().ok().and_then(value).unwrap_or_default()
 }
 

@@ -80,7 +80,7 @@ impl<I: Index> Informer<I> {
             if let Ok(cursor) = self.store.subscribe(table, view.revision()) {
                 let mut index = self.index.write();
                 index.clear(table);
-                view.prefix(&format!("{table}/")).for_each(|record| index.put(table, record));
+                view.scan(&format!("{table}/")).for_each(|record| index.put(table, &record.open()));
                 return cursor;
             }
         }

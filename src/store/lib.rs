@@ -6,8 +6,8 @@ pub mod backup;
 pub mod encryption;
 pub mod informer;
 pub mod internal;
+mod patience;
 pub mod quota;
-mod renewals;
 pub mod rules;
 
 use std::sync::{Arc, LazyLock};
@@ -27,7 +27,7 @@ use kontiki_storage::{Key, Origin, Outcome, Transaction, View};
 use prometheus::IntCounterVec;
 use tokio::time::{Instant, timeout_at};
 
-use self::renewals::{Renewals, renewed_lease};
+use self::patience::{Patience, Patient};
 
 pub use kontiki_base::records::decode_stored;
 pub use kontiki_base::request::TIMED_OUT;
@@ -80,12 +80,12 @@ pub async fn fresh_view(replica: &Replica, deadline: Instant) -> Result<View> {
 pub struct Proposer {
     pub replica: Replica,
     windows: Arc<Windows>,
-    renewals: Arc<Renewals>,
+    patience: Arc<Patience>,
 }
 
 impl Proposer {
     pub fn new(replica: Replica, windows: Arc<Windows>) -> Proposer {
-        Proposer { replica, windows, renewals: Arc::default() }
+        Proposer { replica, windows, patience: Arc::default() }
     }
 
     /// Proposes a transaction. If the transaction was certainly not applied, the error asks clients to retry.
@@ -113,11 +113,11 @@ impl Proposer {
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome> {
-        let lease = renewed_lease(&transaction).cloned();
-        let delay = lease.as_ref().map_or(Duration::ZERO, |lease| self.renewals.delay(lease));
+        let patient = Patient::of(&transaction);
+        let delay = patient.as_ref().map_or(Duration::ZERO, |write| self.patience.delay(write));
         let outcome = self.submit(owner, origin, transaction, delay, deadline, trace).await;
-        if let Some(lease) = lease {
-            self.renewals.finish(lease);
+        if let Some(write) = patient {
+            self.patience.finish(write);
         }
         outcome
     }
@@ -229,7 +229,7 @@ pub fn checked_key(resource: &Resource, namespace: &str, name: &str) -> Result<K
 
 /// Whether decoding all records with this prefix takes long, because they are many or large.
 pub fn takes_long(view: &View, prefix: &str) -> bool {
-    let bytes = || view.prefix(prefix).map(|record| record.value.len()).sum::<usize>();
+    let bytes = || view.scan(prefix).map(|record| record.length()).sum::<usize>();
     match view.count(prefix) {
         0 => false,
         count => count > compute::MANY || bytes() >= compute::LARGE_DECODED,

@@ -106,7 +106,7 @@ impl Store {
         taken_by: &str,
     ) -> Archive {
         let mut state = State::clone(&view.state);
-        replaced.for_each(|(key, record)| state.place(key, record.map(Arc::new)));
+        replaced.for_each(|(key, record)| state.place(key, record.map(|record| Arc::new(record).into())));
         Archive::new(Arc::new(state), self.encryption().clone(), cluster, taken_at, taken_by)
     }
 }

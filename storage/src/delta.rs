@@ -3,28 +3,26 @@
 //! An update has a condition on the revision of that value. So wherever it takes effect, the value is the one that its
 //! proposer saw.
 
-use std::sync::Arc;
-
 use lz4_flex::block::{compress_with_dict, decompress_with_dict};
 
 use crate::command::{Condition, Transaction, Update, Write};
-use crate::record::Record;
+use crate::kept::Kept;
 
 /// LZ4 looks back 64 KiB, which must reach from the end of the new value to the start of the old one.
 const MAX_VALUE_BYTES: usize = 32 << 10;
 
 /// The transaction as an update, if it replaces one current value and that at least halves it.
-pub(crate) fn encode<'a>(transaction: &Transaction, get: impl Fn(&str) -> Option<&'a Arc<Record>>) -> Option<Update> {
+pub(crate) fn encode<'a>(transaction: &Transaction, get: impl Fn(&str) -> Option<&'a Kept>) -> Option<Update> {
     let [Write::Put { key, value, revision_at, expires_at }] = &transaction.writes[..] else { return None };
     let (base, revision) = (0..).zip(&transaction.conditions).find_map(|(index, condition)| match condition {
         Condition::At(at, revision) if at == key => Some((index, *revision)),
         _ => None,
     })?;
-    let old = get(key.as_str()).filter(|old| old.modified == revision)?;
-    if old.value.len().max(value.len()) > MAX_VALUE_BYTES {
+    let old = get(key.as_str()).filter(|old| old.modified() == revision)?;
+    if old.length().max(value.len()) > MAX_VALUE_BYTES {
         return None;
     }
-    let (delta, length) = (compress_with_dict(value, &old.value), u16::try_from(value.len()).ok()?);
+    let (delta, length) = (compress_with_dict(value, &old.value()), u16::try_from(value.len()).ok()?);
     (delta.len() <= value.len() / 2).then(|| Update {
         conditions: transaction.conditions.clone(),
         base,
@@ -36,10 +34,10 @@ pub(crate) fn encode<'a>(transaction: &Transaction, get: impl Fn(&str) -> Option
 }
 
 /// The write of an update whose conditions hold. None if the update is malformed.
-pub(crate) fn decode<'a>(update: &Update, get: impl Fn(&str) -> Option<&'a Arc<Record>>) -> Option<Write> {
+pub(crate) fn decode<'a>(update: &Update, get: impl Fn(&str) -> Option<&'a Kept>) -> Option<Write> {
     let Condition::At(key, _) = update.conditions.get(update.base as usize)? else { return None };
     let length = usize::from(update.length);
-    let value = decompress_with_dict(&update.delta, length, &get(key.as_str())?.value).ok()?;
+    let value = decompress_with_dict(&update.delta, length, &get(key.as_str())?.value()).ok()?;
     let Update { revision_at, expires_at, .. } = *update;
     (value.len() == length).then(|| Write::Put { key: key.clone(), value: value.into(), revision_at, expires_at })
 }

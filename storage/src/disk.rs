@@ -22,8 +22,9 @@ use crate::command::{LogPosition, Outcome};
 use crate::dedup::{Client, ClientHead, DedupChanges};
 use crate::encryption::{Content, Encryption};
 use crate::error::{Fatal, OpenError};
-use crate::event::{Event, History};
+use crate::event::{Event, History, KeptEvent};
 use crate::files::{Presence, create_private_dir, rewrite_files, sync_dir};
+use crate::kept::Kept;
 use crate::key::{Key, Revision, table_of};
 use crate::meter::{self, DatabaseStats, Meter};
 use crate::record::Record;
@@ -104,7 +105,7 @@ impl Drop for Directory {
 #[derive(Default)]
 struct Pending {
     applies: usize,
-    events: Vec<Arc<Event>>,
+    events: Vec<Arc<KeptEvent>>,
     bytes: u64,
     dedup: DedupChanges,
     trimmed: bool,
@@ -215,11 +216,11 @@ impl Disk {
             return Ok(());
         }
         let mut batch = WriteBatch::default();
-        for (ordinal, event) in pending.events.iter().enumerate() {
-            self.put(&mut batch, event_row(ordinal as u32, event)?)?;
+        for (ordinal, event) in pending.events.iter().map(KeptEvent::open).enumerate() {
+            self.put(&mut batch, event_row(ordinal as u32, &event)?)?;
             // If a key was written several times, only the last event writes its record.
             match (&event.record, state.get(event.key.as_str())) {
-                (Some(record), Some(current)) if Arc::ptr_eq(record, current) => {
+                (Some(record), Some(current)) if record.modified == current.modified() => {
                     self.put(&mut batch, record_row(record)?)?;
                 }
                 (None, None) => batch.delete_cf(self.family(OBJECTS), event.key.as_str()),
@@ -385,7 +386,7 @@ impl Disk {
 
     /// Reads the whole state and checks its rows individually and against each other.
     pub(crate) fn load(&self, defect: OnDefect, objects_read: &AtomicU64) -> Result<State, OpenError> {
-        let mut reading = Reading::default();
+        let mut reading = Reading::new(self.encryption());
         for family in [META, OBJECTS] {
             self.each(family, Direction::Forward, defect, |key, row| {
                 objects_read.fetch_add(u64::from(family == OBJECTS), Ordering::Relaxed);
@@ -410,7 +411,7 @@ impl Disk {
     fn load_history(&self, state: &mut State, defect: OnDefect) -> Result<(), OpenError> {
         let mut events = Vec::new();
         // The record of each key before the events read so far, which are read from the newest to the oldest.
-        let mut held: HashMap<Key, Option<Arc<Record>>> = HashMap::new();
+        let mut held: HashMap<Key, Option<Kept>> = HashMap::new();
         self.each(HISTORY, Direction::Reverse, defect, |key, row| {
             let (revision, _) = key.split_first_chunk::<8>().ok_or("its key is truncated")?;
             let stored: StoredEvent = codec::unseal(key, row)?;
@@ -418,19 +419,24 @@ impl Disk {
                 Some(record) => record.clone(),
                 None => state.get(stored.key).cloned(),
             };
-            let event = stored.restore(u64::from_be_bytes(*revision), record)?;
+            let revision = u64::from_be_bytes(*revision);
+            let previous = stored.previous(revision, record.as_ref().map(Kept::open).as_deref())?;
+            let previous = previous.map(|previous| state.keep(previous, record.as_ref()));
+            let key =
+                record.as_ref().or(previous.as_ref()).map_or_else(|| stored.key.into(), |kept| kept.key().clone());
+            let event = KeptEvent::new(revision, key, record, previous, None);
             if event.revision > state.revision || event.revision <= state.compacted {
                 return Err("its revision is not retained".into());
             }
             held.insert(event.key.clone(), event.previous.clone());
-            events.push(Arc::new(event));
+            events.push(event);
             Ok(())
         })?;
         let records = state.tables.values().flat_map(|table| table.rows.values());
-        let silent = records.filter(|record| record.modified > state.compacted && !held.contains_key(&record.key));
+        let silent = records.filter(|record| record.modified() > state.compacted && !held.contains_key(record.key()));
         for record in silent {
-            let what = format!("the history of {}", record.key);
-            let detail = format!("there is no event for revision {}", record.modified);
+            let what = format!("the history of {}", record.key());
+            let detail = format!("there is no event for revision {}", record.modified());
             defect(self.corrupt(what, detail))?;
         }
         events.into_iter().rev().for_each(|event| state.follow(event));
@@ -501,7 +507,6 @@ impl Disk {
 }
 
 /// A state that is being built from rows: first the metadata, then all objects. Other rows can only be read afterwards.
-#[derive(Default)]
 pub(crate) struct Reading {
     state: State,
     /// The expected sum of the records' hashes.
@@ -509,6 +514,10 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
+    pub(crate) fn new(encryption: &Encryption) -> Reading {
+        Reading { state: State::empty(encryption), hash: 0 }
+    }
+
     /// Processes a row of the metadata or of an object. Ignores others.
     pub(crate) fn row(&mut self, family: &str, key: &[u8], row: &[u8]) -> Result<(), Defect> {
         let state = &mut self.state;
@@ -533,7 +542,7 @@ impl Reading {
                 if record.modified > state.revision {
                     return Err("it is newer than the state".into());
                 }
-                state.place(key, Some(Arc::new(record)));
+                state.place(key, Some(state.keep(record, None)));
             }
             _ => {}
         }
@@ -541,8 +550,8 @@ impl Reading {
     }
 
     /// Takes over a record of an earlier state.
-    pub(crate) fn keep(&mut self, record: Arc<Record>) {
-        self.state.place(record.key.clone(), Some(record));
+    pub(crate) fn keep(&mut self, record: Kept) {
+        self.state.place(record.key().clone(), Some(record));
     }
 
     pub(crate) fn compacted(&self) -> Revision {

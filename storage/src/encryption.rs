@@ -126,6 +126,10 @@ impl Encryption {
         self.changed();
     }
 
+    pub(crate) fn encrypts(&self, table: &str) -> bool {
+        self.0.keyring.load().key_for(Content::Table(table)).is_some()
+    }
+
     /// Encrypts an encoded row if necessary.
     pub fn seal(&self, content: Content, key: &[u8], row: Vec<u8>) -> Result<Vec<u8>, CodecError> {
         let keyring = self.0.keyring.load();

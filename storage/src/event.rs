@@ -1,14 +1,16 @@
 //! Events, their retained history, and cursors.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use imbl::Vector;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 use crate::command::Origin;
+use crate::kept::Kept;
 use crate::key::{Key, Revision};
 use crate::record::{Derived, Record};
 
@@ -16,6 +18,8 @@ use crate::record::{Derived, Record};
 const FETCH_EVENTS: usize = 32;
 /// The assumed size of an event in bytes, without its superseded record.
 const EVENT_BYTES: u64 = 256;
+/// The size of the events that are held open, unless the newest alone is larger.
+const RECENT_BYTES: u64 = 2 << 20;
 
 /// A change of one key.
 #[derive(Debug)]
@@ -26,24 +30,13 @@ pub struct Event {
     pub record: Option<Arc<Record>>,
     /// None if the key was created.
     pub previous: Option<Arc<Record>>,
-    origin: Option<Arc<Origin>>,
-    derived: Derived,
+    kept: Arc<KeptEvent>,
 }
 
 impl Event {
-    pub(crate) fn new(
-        revision: Revision,
-        key: Key,
-        record: Option<Arc<Record>>,
-        previous: Option<Arc<Record>>,
-        origin: Option<Arc<Origin>>,
-    ) -> Event {
-        Event { revision, key, record, previous, origin, derived: Derived::default() }
-    }
-
     /// Shared by the events of one transaction. It is not stored, so events from the disk or a snapshot have none.
     pub fn origin(&self) -> Option<&Arc<Origin>> {
-        self.origin.as_ref()
+        self.kept.origin.as_ref()
     }
 
     /// A value that is derived once from this event and cached with it, such as its encoding.
@@ -52,12 +45,85 @@ impl Event {
     ///
     /// If two different types are derived from one event.
     pub fn derived<T: Send + Sync + 'static>(&self, make: impl FnOnce(&Event) -> T) -> &T {
-        self.derived.get(|| make(self))
+        self.kept.derived.get(|| make(self))
+    }
+}
+
+/// An [`Event`] as the history keeps it.
+#[derive(Debug)]
+pub struct KeptEvent {
+    pub revision: Revision,
+    pub key: Key,
+    pub record: Option<Kept>,
+    pub previous: Option<Kept>,
+    pub origin: Option<Arc<Origin>>,
+    derived: Derived,
+    opened: Mutex<Weak<Event>>,
+}
+
+impl KeptEvent {
+    pub(crate) fn new(
+        revision: Revision,
+        key: Key,
+        record: Option<Kept>,
+        previous: Option<Kept>,
+        origin: Option<Arc<Origin>>,
+    ) -> Arc<KeptEvent> {
+        Arc::new(KeptEvent {
+            revision,
+            key,
+            record,
+            previous,
+            origin,
+            derived: Derived::default(),
+            opened: Mutex::default(),
+        })
+    }
+
+    /// The event with its values. All who hold it at one time share these.
+    pub fn open(self: &Arc<Self>) -> Arc<Event> {
+        let mut opened = self.opened.lock();
+        opened.upgrade().unwrap_or_else(|| {
+            let [record, previous] = [&self.record, &self.previous].map(|kept| kept.as_ref().map(Kept::open));
+            let event = Arc::new(Event {
+                revision: self.revision,
+                key: self.key.clone(),
+                record,
+                previous,
+                kept: self.clone(),
+            });
+            *opened = Arc::downgrade(&event);
+            event
+        })
+    }
+
+    /// Its size with both values.
+    pub(crate) fn opened_weight(&self) -> u64 {
+        self.weight() + self.record.as_ref().map_or(0, Kept::weight)
     }
 
     /// The size that counts for the history's bound. It must be the same on all replicas and after a restart.
     pub(crate) fn weight(&self) -> u64 {
         EVENT_BYTES + self.previous.as_ref().map_or(0, |record| record.weight())
+    }
+}
+
+/// Holds the newest events open. Otherwise each of a thousand watches would put their values together again.
+#[derive(Default)]
+pub(crate) struct Recent {
+    events: VecDeque<Arc<Event>>,
+    pub(crate) bytes: u64,
+}
+
+impl Recent {
+    pub(crate) fn add(&mut self, event: &Arc<KeptEvent>) {
+        self.bytes += event.opened_weight();
+        while self.bytes > RECENT_BYTES
+            && let Some(oldest) = self.events.pop_front()
+        {
+            self.bytes -= oldest.kept.opened_weight();
+        }
+        self.events.push_back(event.open());
     }
 }
 
@@ -72,7 +138,7 @@ pub struct Compacted {
 /// The retained events of a table, or of all tables, ordered by revision.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct History {
-    pub(crate) events: Vector<Arc<Event>>,
+    pub(crate) events: Vector<Arc<KeptEvent>>,
     /// The revision of the newest event that was trimmed.
     pub(crate) trimmed: Revision,
 }
@@ -152,7 +218,7 @@ impl News {
 pub struct Cursor {
     feed: Arc<Feed>,
     /// Fetched events. They always consist of whole revisions.
-    fetched: VecDeque<Arc<Event>>,
+    fetched: VecDeque<Arc<KeptEvent>>,
     fetched_to: Revision,
     position: Revision,
 }
@@ -169,6 +235,11 @@ impl Cursor {
 
     /// Returns the next event if there is one. Fails if an event was compacted before it was read.
     pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Compacted> {
+        Ok(self.try_next_kept()?.map(|event| event.open()))
+    }
+
+    #[doc(hidden)]
+    pub fn try_next_kept(&mut self) -> Result<Option<Arc<KeptEvent>>, Compacted> {
         if self.fetched.is_empty() {
             self.fetch()?;
         }

@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use crate::archive::{self, Archive, ArchiveError, HEADER, MAGIC, SnapshotHeader};
 use crate::codec::{self, CodecError};
 use crate::command::{Command, Condition, LogPosition, Proposal, Transaction, Update, Write};
+use crate::difference;
 use crate::key::Key;
 use crate::snapshot::{Chunk, Export, Ready, SnapshotError};
 use crate::staged::Staged;
@@ -31,15 +32,21 @@ pub fn settles<T: DeserializeOwned + Serialize>(body: &[u8]) -> Option<T> {
 pub fn stored(record: &[u8], event: &[u8], revision: u64) {
     let record = [&[codec::FORMAT], record].concat();
     let record = codec::decode::<StoredRecord>(&record).ok();
-    let record = record.and_then(|stored| stored.restore(Key::from("table/key")).ok()).map(Into::into);
+    let record = record.and_then(|stored| stored.restore(Key::from("table/key")).ok());
     let event = [&[codec::FORMAT], event].concat();
     if let Ok(stored) = codec::decode::<StoredEvent>(&event) {
-        let _ = stored.restore(revision, record);
+        let _ = stored.previous(revision, record.as_ref());
     }
 }
 
-/// Applies any delta to a value. It must take effect with the announced length, or not at all.
+/// Applies any delta to a value. It must take effect with the announced length, or not at all. Also checks the
+/// difference to a value that is made of both.
 pub fn update(value: &[u8], delta: &[u8], length: u16) {
+    let (before, after) = value.split_at(usize::from(length).min(value.len()));
+    let edited = [after, delta, before].concat();
+    let found = difference::between(value, &edited, 2 * edited.len() + 4).unwrap_or_default();
+    assert!(difference::parts(value, &found).flatten().eq(&edited));
+
     let key = Key::from("table/key");
     let put = Write::Put { key: key.clone(), value: value.to_vec().into(), revision_at: None, expires_at: None };
     let (conditions, delta) = (vec![Condition::At(key.clone(), 1)], delta.to_vec().into());
@@ -50,7 +57,7 @@ pub fn update(value: &[u8], delta: &[u8], length: u16) {
     .map(|command| Proposal { client: 0, sequence: 0, acknowledged: 0, command });
     let mut state = State::default();
     state.apply(LogPosition::default(), &proposals, HistoryBound::default(), &mut Changes::default());
-    let found = state.get(key.as_str()).map(|record| (record.modified, record.value.len()));
+    let found = state.get(key.as_str()).map(|record| (record.modified(), record.length()));
     assert!(found == Some((1, value.len())) || found == Some((2, length.into())), "{found:?}");
 }
 

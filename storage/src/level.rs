@@ -1,7 +1,7 @@
 //! The feature level: which commands and rules all replicas of a cluster support. It is a record, so that it changes at
 //! the same log position on all replicas, and snapshots contain it. It never decreases.
 
-use crate::record::Record;
+use crate::kept::Kept;
 
 /// The key of the record. Earlier releases read it, and refuse a state with a level that they don't know.
 pub const KEY: &str = "_raft/level";
@@ -18,8 +18,11 @@ pub const TAGGED_ENTRIES: u32 = 4;
 /// Replicas serve the release of Kubernetes that the cluster has stored.
 #[doc(hidden)]
 pub const RELEASES: u32 = 5;
+/// Replicas keep similar records as differences, so the budget for objects may count on that.
+#[doc(hidden)]
+pub const DIFFERENCES: u32 = 5;
 
 /// The level in the record with [`KEY`].
-pub(crate) fn of(record: Option<&Record>) -> u32 {
-    record.and_then(|record| std::str::from_utf8(&record.value).ok()?.parse().ok()).unwrap_or(FIRST)
+pub(crate) fn of(record: Option<&Kept>) -> u32 {
+    record.and_then(|record| std::str::from_utf8(&record.value()).ok()?.parse().ok()).unwrap_or(FIRST)
 }

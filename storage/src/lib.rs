@@ -5,6 +5,7 @@
 //! - `state` is the state as a value, with the deterministic function that applies a command. `dedup` remembers
 //!   outcomes, `event` has the history and its cursors. `level` says which rules apply.
 //!   `delta` expresses an update by what it changes.
+//! - `kept` is a record in memory, often as its `difference` from a similar one, which `bases` chooses.
 //! - `store` publishes each new state to readers and cursors, and writes it to `disk` later. After a crash, the log is
 //!   replayed from the last flush.
 //! - `tap` passes all events to the archive of changes.
@@ -14,10 +15,12 @@
 #![forbid(unsafe_code)]
 
 mod archive;
+mod bases;
 pub mod codec;
 mod command;
 mod dedup;
 mod delta;
+mod difference;
 mod disk;
 mod encryption;
 mod error;
@@ -26,6 +29,7 @@ mod files;
 mod fill;
 #[doc(hidden)]
 pub mod fuzz;
+mod kept;
 mod key;
 pub mod level;
 mod meter;
@@ -65,3 +69,5 @@ pub use store::{Stats, Store, TableStats};
 pub use survey::Survey;
 pub use tap::{Applied, Tap};
 pub use view::{Size, View};
+#[doc(hidden)]
+pub use {event::KeptEvent, kept::Kept};

@@ -3,10 +3,11 @@
 use std::any::Any;
 use std::fmt;
 use std::ops::Range;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use crate::kept::Packed;
 use crate::key::{Key, Revision};
 
 /// An immutable version of a key.
@@ -25,6 +26,8 @@ pub struct Record {
     pub expires_at: Option<u64>,
     hash: u64,
     derived: Derived,
+    /// What it was put together from. That has the derived value, which outlasts this copy.
+    pub(crate) packed: Option<Arc<Packed>>,
 }
 
 impl Record {
@@ -59,7 +62,21 @@ impl Record {
         modified: Revision,
     ) -> Record {
         let hash = hash(&key, &value, created, modified, expires_at);
-        Record { key, value, created, modified, revision_span, expires_at, hash, derived: Derived::default() }
+        Record {
+            key,
+            value,
+            created,
+            modified,
+            revision_span,
+            expires_at,
+            hash,
+            derived: Derived::default(),
+            packed: None,
+        }
+    }
+
+    pub(crate) fn with_value(&self, value: Bytes, packed: Option<Arc<Packed>>) -> Record {
+        Record { key: self.key.clone(), value, derived: Derived::default(), packed, ..*self }
     }
 
     /// A value that is derived once from this record and cached with it.
@@ -68,7 +85,7 @@ impl Record {
     ///
     /// If two different types are derived from one record.
     pub fn derived<T: Send + Sync + 'static>(&self, make: impl FnOnce(&Record) -> T) -> &T {
-        self.derived.get(|| make(self))
+        self.packed.as_ref().map_or(self, |packed| &packed.head).derived.get(|| make(self))
     }
 
     /// The value with another revision inserted. Used for deletion events.
@@ -95,10 +112,6 @@ impl Record {
     /// Whether the record is still as it was created.
     pub(crate) fn is_sound(&self) -> bool {
         self.hash == hash(&self.key, &self.value, self.created, self.modified, self.expires_at)
-    }
-
-    pub(crate) fn weight(&self) -> u64 {
-        (self.key.as_str().len() + self.value.len()) as u64
     }
 }
 

@@ -1,33 +1,32 @@
 //! The records of a table, with the number of records in each group.
 
 use std::ops::Deref;
-use std::sync::Arc;
 
 use imbl::OrdMap;
 
+use crate::kept::Kept;
 use crate::key::Key;
-use crate::record::Record;
 
 /// The records of a table by key. Clones take constant time and share their data. The map is read directly, and changed
 /// only by the methods here.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Rows {
-    records: OrdMap<Key, Arc<Record>>,
+    records: OrdMap<Key, Kept>,
     /// The number of keys `table/group/...` by the prefix `table/group/`, so that counting them takes no time.
     groups: OrdMap<Key, usize>,
 }
 
 impl Deref for Rows {
-    type Target = OrdMap<Key, Arc<Record>>;
+    type Target = OrdMap<Key, Kept>;
 
-    fn deref(&self) -> &OrdMap<Key, Arc<Record>> {
+    fn deref(&self) -> &OrdMap<Key, Kept> {
         &self.records
     }
 }
 
 impl Rows {
     /// Returns the previous record.
-    pub(crate) fn insert(&mut self, key: Key, record: Arc<Record>) -> Option<Arc<Record>> {
+    pub(crate) fn insert(&mut self, key: Key, record: Kept) -> Option<Kept> {
         let previous = self.records.insert(key.clone(), record);
         if previous.is_none()
             && let Some(group) = group_of(key.as_str())
@@ -40,7 +39,7 @@ impl Rows {
         previous
     }
 
-    pub(crate) fn remove(&mut self, key: &str) -> Option<Arc<Record>> {
+    pub(crate) fn remove(&mut self, key: &str) -> Option<Kept> {
         let previous = self.records.remove(key)?;
         if let Some(group) = group_of(key)
             && let Some(count) = self.groups.get_mut(group)
@@ -79,8 +78,8 @@ mod tests {
                 for key in [format!("t/{group}/{name}"), format!("t/{name}")] {
                     match put {
                         true => {
-                            let record = Record::write(key.as_str().into(), b"x", None, None, 1, 1);
-                            rows.insert(key.into(), Arc::new(record));
+                            let record = crate::Record::write(key.as_str().into(), b"x", None, None, 1, 1);
+                            rows.insert(key.into(), std::sync::Arc::new(record).into());
                         }
                         false => drop(rows.remove(&key)),
                     }

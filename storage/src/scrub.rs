@@ -49,11 +49,11 @@ impl Store {
                         scrub.stage = Stage::Disk(0, Vec::new());
                         return Ok(read);
                     };
-                    if !record.is_sound() {
-                        return Err(Damage::Memory { key: record.key.to_string() });
+                    if !record.open().is_sound() {
+                        return Err(Damage::Memory { key: record.key().to_string() });
                     }
                     read += record.weight() as usize;
-                    after.replace_range(.., record.key.as_str());
+                    after.replace_range(.., record.key().as_str());
                 }
                 Ok(read)
             }

@@ -18,8 +18,8 @@ use crate::command::LogPosition;
 use crate::disk::{Disk, Row, applied_row, client_row, content_of, event_row, membership_row, outcome_row, record_row};
 use crate::encryption::Encryption;
 use crate::error::{Fatal, OpenError};
+use crate::kept::Kept;
 use crate::key::{Key, Revision};
-use crate::record::Record;
 use crate::rows::Rows;
 use crate::state::State;
 
@@ -128,7 +128,7 @@ impl Walk {
         walk
     }
 
-    pub(crate) fn next(&mut self) -> Option<Arc<Record>> {
+    pub(crate) fn next(&mut self) -> Option<Kept> {
         while let Some(table) = self.tables.last() {
             let from = self.last.as_ref().map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_str()));
             if let Some((key, record)) = table.range::<_, str>((from, Bound::Unbounded)).next() {
@@ -262,7 +262,7 @@ impl Export {
             Stage::Records(walk) => match walk.next() {
                 Some(record) => {
                     self.done += 1;
-                    let changed = record.modified > self.basis.covers(record.key.as_str());
+                    let changed = record.modified() > self.basis.covers(record.key().as_str());
                     if !changed {
                         self.unchanged.extend(record.hash().to_be_bytes());
                     }
@@ -270,7 +270,7 @@ impl Export {
                         self.name_unchanged(rows)?;
                     }
                     if changed {
-                        rows.push(record_row(&record)?);
+                        rows.push(record_row(&record.open())?);
                     }
                 }
                 None => {
@@ -281,7 +281,7 @@ impl Export {
             },
             Stage::Events(index) => match self.state.history.events.get(*index) {
                 Some(event) => {
-                    rows.push(event_row(*index as u32, event)?);
+                    rows.push(event_row(*index as u32, &event.open())?);
                     *index += 1;
                 }
                 None => self.stage = Stage::Clients(Bound::Unbounded),

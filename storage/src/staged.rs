@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::codec::{self, Blob};
 use crate::disk::{OBJECTS, Reading, Row, family_named};
 use crate::fill::Fill;
-use crate::record::Record;
+use crate::kept::Kept;
 use crate::snapshot::{BASIS, Basis, Chunk, Ready, SnapshotError, UNCHANGED, Walk};
 use crate::state::State;
 use crate::store::Store;
@@ -39,7 +39,7 @@ pub struct Staged {
 struct Earlier {
     /// In reverse order: the current one is the last.
     walks: Vec<Walk>,
-    next: Option<Arc<Record>>,
+    next: Option<Kept>,
 }
 
 impl Earlier {
@@ -53,7 +53,7 @@ impl Earlier {
     }
 
     /// Returns the next record and moves on.
-    fn advance(&mut self) -> Option<Arc<Record>> {
+    fn advance(&mut self) -> Option<Kept> {
         let mut following = None;
         while let Some(walk) = self.walks.last_mut() {
             following = walk.next();
@@ -69,10 +69,10 @@ impl Earlier {
 impl Staged {
     pub(crate) fn new(store: Store, own: Arc<State>) -> Staged {
         Staged {
+            reading: Reading::new(store.encryption()),
             store,
             own,
             fill: None,
-            reading: Reading::default(),
             received: Vec::new(),
             basis: Basis::default(),
             earlier: Earlier::default(),
@@ -167,20 +167,20 @@ impl Staged {
     /// Removes existing records before `key`, because they were deleted, and skips the record with this key. None
     /// removes all remaining records.
     fn pass(&mut self, key: Option<&[u8]>) -> Result<(), SnapshotError> {
-        let before = |record: &Arc<Record>| key.is_none_or(|key| record.key.as_str().as_bytes() <= key);
+        let before = |record: &Kept| key.is_none_or(|key| record.key().as_str().as_bytes() <= key);
         while self.earlier.next.as_ref().is_some_and(before)
             && let Some(record) = self.earlier.advance()
         {
-            if key != Some(record.key.as_str().as_bytes()) {
+            if key != Some(record.key().as_str().as_bytes()) {
                 self.remove(&record)?;
             }
         }
         Ok(())
     }
 
-    fn remove(&mut self, record: &Record) -> Result<(), SnapshotError> {
+    fn remove(&mut self, record: &Kept) -> Result<(), SnapshotError> {
         let fill = self.fill.as_mut().ok_or(SnapshotError::Short)?;
-        Ok(fill.remove(OBJECTS, record.key.as_str().as_bytes())?)
+        Ok(fill.remove(OBJECTS, record.key().as_str().as_bytes())?)
     }
 
     /// Call when a transfer was interrupted. The next snapshot can leave out the received part.
@@ -188,7 +188,7 @@ impl Staged {
         if let Some(fill) = &mut self.fill {
             fill.keep_only(OBJECTS)?;
         }
-        let state = std::mem::take(&mut self.reading).into_state();
+        let state = std::mem::replace(&mut self.reading, Reading::new(self.store.encryption())).into_state();
         let last = state.tables.values().filter_map(|table| table.rows.get_max()).map(|(key, _)| key).max();
         if let Some(last) = last.map(|key| key.as_str().to_owned()) {
             self.received.retain(|(_, other)| *other > last);

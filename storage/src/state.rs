@@ -9,10 +9,13 @@ use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
+use crate::bases::{Bases, is_confidential};
 use crate::command::{Command, Condition, LogPosition, Origin, Outcome, Proposal, Transaction, Update, Write};
 use crate::dedup::{Dedup, DedupChanges};
 use crate::delta;
-use crate::event::{Event, History};
+use crate::encryption::Encryption;
+use crate::event::{History, KeptEvent};
+use crate::kept::Kept;
 use crate::key::{Key, Revision, table_of};
 use crate::level;
 use crate::record::Record;
@@ -36,6 +39,7 @@ impl Default for HistoryBound {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Table {
     pub(crate) rows: Rows,
+    pub(crate) bases: Bases,
     pub(crate) bytes: u64,
     pub(crate) history: Arc<History>,
 }
@@ -52,6 +56,10 @@ pub(crate) struct State {
     /// The number of all records, and the size of their keys and values.
     pub(crate) records: u64,
     pub(crate) bytes: u64,
+    /// What these take in the memory of this replica.
+    pub(crate) kept_bytes: u64,
+    /// Says which tables are confidential.
+    pub(crate) encryption: Encryption,
     pub(crate) tables: OrdMap<Key, Arc<Table>>,
     /// The events of all tables.
     pub(crate) history: Arc<History>,
@@ -77,7 +85,7 @@ pub struct Witness {
 /// The changes of one apply.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    pub(crate) events: Vec<Arc<Event>>,
+    pub(crate) events: Vec<Arc<KeptEvent>>,
     /// One for each new revision, in order.
     pub(crate) witnesses: Vec<Witness>,
     pub(crate) dedup: DedupChanges,
@@ -89,6 +97,10 @@ pub(crate) struct Changes {
 }
 
 impl State {
+    pub(crate) fn empty(encryption: &Encryption) -> State {
+        State { encryption: encryption.clone(), ..State::default() }
+    }
+
     pub(crate) fn apply<'a>(
         &mut self,
         position: LogPosition,
@@ -195,7 +207,7 @@ impl State {
     }
 
     pub(crate) fn level(&self) -> u32 {
-        level::of(self.get(level::KEY).map(Arc::as_ref))
+        level::of(self.get(level::KEY))
     }
 
     fn raise(&mut self, level: u32, changes: &mut Changes) -> Outcome {
@@ -207,7 +219,7 @@ impl State {
     }
 
     fn check(&self, condition: &Condition) -> Result<(), Option<Revision>> {
-        let modified = |key: &Key| self.get(key.as_str()).map(|record| record.modified);
+        let modified = |key: &Key| self.get(key.as_str()).map(Kept::modified);
         let (holds, current) = match condition {
             Condition::Absent(key) => {
                 let current = modified(key);
@@ -234,25 +246,33 @@ impl State {
         let previous = self.get(key.as_str()).cloned();
         let record = match write {
             Write::Put { value, revision_at, expires_at, .. } => {
-                let created = previous.as_ref().map_or(self.revision, |previous| previous.created);
-                let key = previous.as_ref().map_or(key, |previous| &previous.key).clone();
-                Some(Arc::new(Record::write(key, value, *revision_at, *expires_at, created, self.revision)))
+                let created = previous.as_ref().map_or(self.revision, Kept::created);
+                let key = previous.as_ref().map_or(key, Kept::key).clone();
+                let record = Record::write(key, value, *revision_at, *expires_at, created, self.revision);
+                Some(self.keep(record, previous.as_ref()))
             }
             Write::Delete { .. } if previous.is_none() => return,
             Write::Delete { .. } => None,
         };
-        let key = record.as_ref().or(previous.as_ref()).map_or(key, |record| &record.key).clone();
+        let key = record.as_ref().or(previous.as_ref()).map_or(key, Kept::key).clone();
         self.place(key.clone(), record.clone());
-        let event = Arc::new(Event::new(self.revision, key, record, previous, changes.origin.clone()));
+        let event = KeptEvent::new(self.revision, key, record, previous, changes.origin.clone());
         self.follow(event.clone());
         changes.events.push(event);
     }
 
+    /// Chooses the form of a record. `relative` is the version before or after it.
+    pub(crate) fn keep(&self, record: Record, relative: Option<&Kept>) -> Kept {
+        let name = record.key.table();
+        let table = self.tables.get(name).filter(|_| !is_confidential(name, &self.encryption));
+        table.and_then(|table| table.bases.pack(&record, relative)).unwrap_or_else(|| Arc::new(record).into())
+    }
+
     /// Inserts or removes a record and updates everything derived from the records.
-    pub(crate) fn place(&mut self, key: Key, record: Option<Arc<Record>>) {
+    pub(crate) fn place(&mut self, key: Key, record: Option<Kept>) {
         if let Some(record) = &record {
             self.hash = self.hash.wrapping_add(record.hash());
-            if let Some(at) = record.expires_at {
+            if let Some(at) = record.expires_at() {
                 self.expiry.insert((at, key.clone()));
             }
         }
@@ -260,25 +280,27 @@ impl State {
         self.records += u64::from(record.is_some());
         self.bytes += added;
         let table = self.table_mut(key.table());
-        let previous = match record {
-            Some(record) => table.rows.insert(key.clone(), record),
+        let previous = match &record {
+            Some(record) => table.rows.insert(key.clone(), record.clone()),
             None => table.rows.remove(key.as_str()),
         };
-        table.bytes += added;
+        table.bytes = table.bytes + added - previous.as_ref().map_or(0, Kept::weight);
+        let before = table.bases.bytes;
+        table.bases.replace(previous.as_ref(), record.as_ref());
+        self.kept_bytes = table.bases.bytes + self.kept_bytes - before;
         if let Some(previous) = previous {
-            table.bytes -= previous.weight();
             self.records -= 1;
             self.bytes -= previous.weight();
             self.hash = self.hash.wrapping_sub(previous.hash());
-            let now = self.get(key.as_str()).and_then(|record| record.expires_at);
-            if let Some(at) = previous.expires_at.filter(|at| now != Some(*at)) {
+            let now = self.get(key.as_str()).and_then(Kept::expires_at);
+            if let Some(at) = previous.expires_at().filter(|at| now != Some(*at)) {
                 self.expiry.remove(&(at, key));
             }
         }
     }
 
     /// Appends an event to the history of its table and of the whole state.
-    pub(crate) fn follow(&mut self, event: Arc<Event>) {
+    pub(crate) fn follow(&mut self, event: Arc<KeptEvent>) {
         self.history_bytes += event.weight();
         let table = self.table_mut(event.key.table());
         Arc::make_mut(&mut table.history).events.push_back(event.clone());
@@ -349,7 +371,7 @@ impl State {
         revision
     }
 
-    pub(crate) fn get(&self, key: &str) -> Option<&Arc<Record>> {
+    pub(crate) fn get(&self, key: &str) -> Option<&Kept> {
         self.tables.get(table_of(key))?.rows.get(key)
     }
 
@@ -357,7 +379,7 @@ impl State {
     fn first_of(&self, prefix: &str) -> Option<Revision> {
         let first = |rows: &Rows| {
             let (key, record) = rows.range::<_, str>((Bound::Included(prefix), Bound::Unbounded)).next()?;
-            key.as_str().starts_with(prefix).then_some(record.modified)
+            key.as_str().starts_with(prefix).then_some(record.modified())
         };
         if prefix.contains('/') {
             first(&self.tables.get(table_of(prefix))?.rows)

@@ -13,7 +13,7 @@ use crate::command::{LogPosition, Outcome, Proposal};
 use crate::disk::{Disk, Options, Probe};
 use crate::encryption::Encryption;
 use crate::error::{Fatal, OpenError};
-use crate::event::{Compacted, Cursor, Feed, History, News};
+use crate::event::{Compacted, Cursor, Feed, History, News, Recent};
 use crate::fill::Fill;
 use crate::key::{Key, Revision};
 use crate::meter::DatabaseStats;
@@ -68,6 +68,7 @@ struct Shared {
     feeds: RwLock<HashMap<Key, Arc<Feed>>>,
     all: Arc<Feed>,
     tap: OnceLock<Tap>,
+    recent: Mutex<Recent>,
     revisions: watch::Sender<Revision>,
     pasts: Mutex<Vec<Arc<Past>>>,
     witnesses: Mutex<Witnesses>,
@@ -110,7 +111,7 @@ impl Store {
 
     /// An empty store that replaces a damaged one with [`Store::adopt`].
     pub fn open_beside(dir: &Path, options: Options) -> Result<Store, OpenError> {
-        Ok(Store::new(Disk::open_beside(dir, &options)?, State::default(), options))
+        Ok(Store::new(Disk::open_beside(dir, &options)?, State::empty(&options.encryption), options))
     }
 
     /// Deletes the damaged state beside this one. Must not be called while a snapshot is received.
@@ -128,6 +129,7 @@ impl Store {
             disk: Mutex::new(disk),
             feeds: RwLock::default(),
             tap: OnceLock::new(),
+            recent: Mutex::default(),
             pasts: Mutex::default(),
             bound: options.history,
             encryption: options.encryption,
@@ -367,7 +369,9 @@ impl Store {
     pub fn expired(&self, now_unix: u64, limit: usize) -> Vec<(Key, Revision)> {
         let state = self.0.state.load();
         let due = state.expiry.iter().take_while(|(at, _)| *at <= now_unix).take(limit);
-        due.filter_map(|(_, key)| state.get(key.as_str())).map(|record| (record.key.clone(), record.modified)).collect()
+        due.filter_map(|(_, key)| state.get(key.as_str()))
+            .map(|record| (record.key().clone(), record.modified()))
+            .collect()
     }
 
     /// A hash of all records, which is the same on all replicas at a revision.
@@ -379,6 +383,12 @@ impl Store {
     /// The witness of a revision. None if it is too old or not applied yet.
     pub fn witness_at(&self, revision: Revision) -> Option<Witness> {
         self.0.witnesses.lock().at(revision)
+    }
+
+    /// The size of the newest events, which are held with their whole values.
+    #[doc(hidden)]
+    pub fn recent_bytes(&self) -> u64 {
+        self.0.recent.lock().bytes
     }
 
     pub fn disk_size(&self) -> u64 {
@@ -431,6 +441,7 @@ impl Store {
         let mut changes = Changes::default();
         let result = change(&mut state, self.0.bound, &mut changes);
         disk.record(&changes);
+        changes.events.iter().for_each(|event| self.0.recent.lock().add(event));
         // First, so that the tap has the events of every view.
         if let Some(tap) = self.0.tap.get() {
             tap.push(&before, &changes.events, state.revision);

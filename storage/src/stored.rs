@@ -1,12 +1,12 @@
 //! The encoding of records and events in RocksDB and in snapshots.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Blob;
+use crate::difference::{common, common_end};
 use crate::event::Event;
 use crate::key::{Key, Revision};
 use crate::record::{Record, splice};
@@ -92,8 +92,8 @@ pub(crate) fn store_event<T>(event: &Event, store: impl FnOnce(&StoredEvent) -> 
 }
 
 impl StoredEvent<'_> {
-    /// `record` is the key's record after the event.
-    pub(crate) fn restore(&self, revision: Revision, record: Option<Arc<Record>>) -> Result<Event, &'static str> {
+    /// The record that the event has superseded. `record` is the key's record after it.
+    pub(crate) fn previous(&self, revision: Revision, record: Option<&Record>) -> Result<Option<Record>, &'static str> {
         match &record {
             Some(_) if self.deleted => return Err("the key was deleted, but has a later version"),
             None if !self.deleted => return Err("the version that it wrote is missing"),
@@ -103,14 +103,11 @@ impl StoredEvent<'_> {
             _ => {}
         }
         let key = record.as_ref().map_or_else(|| Key::from(self.key), |record| record.key.clone());
-        let previous = match &self.previous {
-            Some(previous) => Some(Arc::new(previous.restore(key.clone(), record.as_deref())?)),
-            None => None,
-        };
+        let previous = self.previous.as_ref().map(|previous| previous.restore(key, record)).transpose()?;
         if previous.as_ref().is_some_and(|previous| previous.modified >= revision) {
             return Err("the version that it superseded is newer than itself");
         }
-        Ok(Event::new(revision, key, record, previous, None))
+        Ok(previous)
     }
 }
 
@@ -143,18 +140,4 @@ fn stripped(record: &Record) -> Cow<'_, [u8]> {
         None => Cow::Borrowed(&record.value),
         Some(span) => Cow::Owned([&record.value[..span.start], &record.value[span.end..]].concat()),
     }
-}
-
-/// The length of the common prefix. Compares whole blocks first, which is much faster.
-fn common(a: &[u8], b: &[u8]) -> usize {
-    const BLOCK: usize = 64;
-    let start = a.chunks_exact(BLOCK).zip(b.chunks_exact(BLOCK)).take_while(|(a, b)| a == b).count() * BLOCK;
-    start + a[start..].iter().zip(&b[start..]).take_while(|(a, b)| a == b).count()
-}
-
-fn common_end(a: &[u8], b: &[u8]) -> usize {
-    const BLOCK: usize = 64;
-    let end = a.rchunks_exact(BLOCK).zip(b.rchunks_exact(BLOCK)).take_while(|(a, b)| a == b).count() * BLOCK;
-    let (a, b) = (&a[..a.len() - end], &b[..b.len() - end]);
-    end + a.iter().rev().zip(b.iter().rev()).take_while(|(a, b)| a == b).count()
 }

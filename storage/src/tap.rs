@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::event::Event;
+use crate::event::{Event, KeptEvent};
 use crate::key::Revision;
 use crate::state::State;
 
@@ -16,10 +16,10 @@ const WAKING_SHARE: usize = 16;
 
 /// All events between two revisions. Events are missing if one doesn't begin where the last one has ended.
 #[derive(Debug)]
-pub struct Applied {
+pub struct Applied<E = Event> {
     pub after: Revision,
     pub upto: Revision,
-    pub events: Vec<Arc<Event>>,
+    pub events: Vec<Arc<E>>,
 }
 
 /// A handle; clones share the queue.
@@ -35,7 +35,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Queue {
-    applied: Vec<Applied>,
+    applied: Vec<Applied<KeptEvent>>,
     bytes: usize,
     /// The part of `bytes` that deleted records take. The limit leaves it out: the state or the queue had them before, so a
     /// deletion of any size takes no further memory.
@@ -55,6 +55,16 @@ impl Tap {
     }
 
     pub fn take(&self) -> Vec<Applied> {
+        let open = |Applied { after, upto, events }| Applied {
+            after,
+            upto,
+            events: events.iter().map(KeptEvent::open).collect(),
+        };
+        self.take_kept().into_iter().map(open).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn take_kept(&self) -> Vec<Applied<KeptEvent>> {
         let mut queue = self.0.queue.lock();
         (queue.bytes, queue.deleted_bytes) = (0, 0);
         std::mem::take(&mut queue.applied)
@@ -71,7 +81,7 @@ impl Tap {
     }
 
     /// Queues the retained events that the consumer lacks, and then the events that lead from `state` to `upto`.
-    pub(crate) fn push(&self, state: &State, events: &[Arc<Event>], upto: Revision) {
+    pub(crate) fn push(&self, state: &State, events: &[Arc<KeptEvent>], upto: Revision) {
         let queue = &mut *self.0.queue.lock();
         if upto <= queue.upto || queue.bytes - queue.deleted_bytes >= self.0.max_bytes {
             return;
@@ -84,7 +94,7 @@ impl Tap {
             applied.events.extend(state.history.events.skip(state.history.first_after(after)));
         }
         for event in events.iter().filter(|event| event.revision > after) {
-            queue.bytes += (event.weight() + event.record.as_ref().map_or(0, |record| record.weight())) as usize;
+            queue.bytes += event.opened_weight() as usize;
             if let (Some(deleted), None) = (&event.previous, &event.record) {
                 queue.deleted_bytes += deleted.weight() as usize;
             }

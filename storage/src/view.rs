@@ -4,9 +4,12 @@ use std::collections::HashSet;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
+use elsa::sync::FrozenBTreeMap;
+
 use crate::command::{Command, Transaction};
 use crate::delta;
-use crate::event::Event;
+use crate::event::{Event, KeptEvent};
+use crate::kept::Kept;
 use crate::key::{Key, Revision, table_of};
 use crate::level;
 use crate::record::Record;
@@ -14,10 +17,29 @@ use crate::rows::Rows;
 use crate::state::{HistoryBound, State, Table};
 
 /// An immutable view of the state at one revision. It keeps all its records in memory.
-#[derive(Debug, Clone)]
 pub struct View {
     pub(crate) state: Arc<State>,
     past: Option<Arc<Past>>,
+    lent: OnceLock<Box<Lent>>,
+}
+
+/// What was put together for the methods that return references. It lasts as long as the view.
+#[derive(Default)]
+struct Lent {
+    records: FrozenBTreeMap<Key, Box<Arc<Record>>>,
+    events: FrozenBTreeMap<(Revision, Key), Box<Arc<Event>>>,
+}
+
+impl Clone for View {
+    fn clone(&self) -> View {
+        View { past: self.past.clone(), ..View::now(self.state.clone()) }
+    }
+}
+
+impl std::fmt::Debug for View {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("View").field("revision", &self.revision()).finish_non_exhaustive()
+    }
 }
 
 /// What a state holds in memory.
@@ -82,11 +104,11 @@ impl View {
     }
 
     pub(crate) fn now(state: Arc<State>) -> View {
-        View { state, past: None }
+        View { state, past: None, lent: OnceLock::new() }
     }
 
     pub(crate) fn then(past: Arc<Past>) -> View {
-        View { state: past.state.clone(), past: Some(past) }
+        View { state: past.state.clone(), past: Some(past), lent: OnceLock::new() }
     }
 
     pub fn revision(&self) -> Revision {
@@ -112,6 +134,18 @@ impl View {
         table: &str,
         revision: Revision,
     ) -> Option<impl ExactSizeIterator<Item = &'a Arc<Event>> + use<'a>> {
+        let lend = |event: &Arc<KeptEvent>| {
+            self.lent().events.insert((event.revision, event.key.clone()), Box::new(event.open()))
+        };
+        Some(self.kept_events_after(table, revision)?.map(lend))
+    }
+
+    #[doc(hidden)]
+    pub fn kept_events_after<'a>(
+        &'a self,
+        table: &str,
+        revision: Revision,
+    ) -> Option<impl ExactSizeIterator<Item = &'a Arc<KeptEvent>> + use<'a>> {
         let history = &self.state.tables.get(table)?.history;
         let indexes = history.first_after(revision)..history.first_after(self.revision());
         (revision >= history.trimmed).then(|| indexes.map(|index| &history.events[index]))
@@ -122,17 +156,47 @@ impl View {
         self.past.as_ref().and_then(|past| past.table(table)).is_some_and(|rows| rows.get().is_none())
     }
 
+    /// The view holds a copy of the record until it is dropped, as for [`View::prefix`] and [`View::range`].
     pub fn get(&self, key: &str) -> Option<&Arc<Record>> {
-        self.rows(table_of(key))?.get(key)
+        self.kept(key).map(|kept| self.lend(kept))
     }
 
     /// All records with this prefix, in key order within each table.
     pub fn prefix<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a Arc<Record>> + use<'a> {
-        self.range(prefix, Bound::Unbounded)
+        self.scan(prefix).map(|kept| self.lend(kept))
     }
 
     /// All records with this prefix, starting at `from`.
     pub fn range<'a>(&'a self, prefix: &str, from: Bound<&str>) -> impl Iterator<Item = &'a Arc<Record>> + use<'a> {
+        self.scan_from(prefix, from).map(|kept| self.lend(kept))
+    }
+
+    fn lend<'a>(&'a self, kept: &'a Kept) -> &'a Arc<Record> {
+        kept.whole().unwrap_or_else(|| {
+            let records = &self.lent().records;
+            records.get(kept.key()).unwrap_or_else(|| records.insert(kept.key().clone(), Box::new(kept.open())))
+        })
+    }
+
+    fn lent(&self) -> &Lent {
+        self.lent.get_or_init(Box::default)
+    }
+
+    /// [`View::get`] without a copy.
+    #[doc(hidden)]
+    pub fn kept(&self, key: &str) -> Option<&Kept> {
+        self.rows(table_of(key))?.get(key)
+    }
+
+    /// [`View::prefix`] without copies, for tables that may be large.
+    #[doc(hidden)]
+    pub fn scan<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a Kept> + use<'a> {
+        self.scan_from(prefix, Bound::Unbounded)
+    }
+
+    /// [`View::range`] without copies.
+    #[doc(hidden)]
+    pub fn scan_from<'a>(&'a self, prefix: &str, from: Bound<&str>) -> impl Iterator<Item = &'a Kept> + use<'a> {
         let start = match from {
             Bound::Included(key) | Bound::Excluded(key) if key >= prefix => from,
             _ => Bound::Included(prefix),
@@ -157,15 +221,42 @@ impl View {
             Some(table) if !table.contains('/') => self.rows(table).map_or(0, |rows| rows.len()),
             Some(_) => {
                 let Some(rows) = self.rows(table_of(prefix)) else { return 0 };
-                rows.in_group(prefix).unwrap_or_else(|| self.prefix(prefix).count())
+                rows.in_group(prefix).unwrap_or_else(|| self.scan(prefix).count())
             }
-            None => self.prefix(prefix).count(),
+            None => self.scan(prefix).count(),
         }
     }
 
     /// Takes constant time. For a view of an earlier revision, it may be that of a later one.
     pub fn size(&self) -> Size {
         Size { records: self.state.records, bytes: self.state.bytes, history_bytes: self.state.history_bytes }
+    }
+
+    /// What the keys and values take in the memory of this replica, where similar ones share their bytes.
+    #[doc(hidden)]
+    pub fn kept_bytes(&self) -> u64 {
+        self.state.kept_bytes
+    }
+
+    /// The part of [`View::kept_bytes`] that a table takes.
+    #[doc(hidden)]
+    pub fn kept_bytes_of(&self, table: &str) -> u64 {
+        self.state.tables.get(table).map_or(0, |table| table.bases.bytes)
+    }
+
+    /// Whether this value would be kept whole, in place of one whose bytes other records go on using.
+    #[doc(hidden)]
+    pub fn would_unshare(&self, key: &Key, value: &[u8]) -> bool {
+        let state = &self.state;
+        let Some((table, old)) = state.tables.get(key.table()).zip(state.get(key.as_str())) else { return false };
+        let new = || Record::write(key.clone(), value, None, None, old.created(), state.revision + 1);
+        table.bases.is_shared(old.base().0) && state.keep(new(), Some(old)).whole().is_some()
+    }
+
+    /// The feature level. For a view of an earlier revision, it may be that of a later one.
+    #[doc(hidden)]
+    pub fn level(&self) -> u32 {
+        self.state.level()
     }
 
     /// The sum of the hashes of all records. For a view of an earlier revision, it may be that of a later one.

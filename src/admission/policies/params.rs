@@ -9,7 +9,7 @@ use kontiki_api::discovery::Resource;
 use kontiki_base::metrics::gauge;
 use kontiki_limits::MemoryLimit;
 use kontiki_outgoing::external::Decided;
-use kontiki_storage::{Condition, Key, Record, Revision};
+use kontiki_storage::{Condition, Kept, Key, Record, Revision};
 use prometheus::IntGauge;
 use serde_json::Value;
 
@@ -23,19 +23,19 @@ kontiki_base::catalog_metrics!(CACHED_BYTES);
 
 /// A stored parameter.
 pub struct Param {
-    record: Arc<Record>,
+    record: Kept,
     /// The version of the policy's `paramKind`.
     resource: Arc<Resource>,
 }
 
 impl Param {
     pub fn key(&self) -> &Key {
-        &self.record.key
+        self.record.key()
     }
 
     /// Returns a condition that fails if the parameter has changed.
     pub fn unchanged(&self) -> Condition {
-        Condition::At(self.record.key.clone(), self.record.modified)
+        Condition::At(self.record.key().clone(), self.record.modified())
     }
 }
 
@@ -85,13 +85,15 @@ impl Params {
                 return Ok(Err(why.to_owned()));
             }
         };
-        let param = |record: &Arc<Record>| Param { record: record.clone(), resource: resource.clone() };
+        let param = |record: Kept| Param { record, resource: resource.clone() };
         let mut found = Vec::new();
         if wanted.name.is_empty() {
             let selected = subject.request.handler.list(subject.view, resource, namespace, wanted.selector.clone())?;
-            found.extend(selected.iter().map(param));
+            found.extend(selected.into_iter().map(Kept::from).map(param));
         } else {
-            found.extend(subject.view.get(kontiki_store::key(resource, namespace, &wanted.name).as_str()).map(param));
+            found.extend(
+                subject.view.kept(kontiki_store::key(resource, namespace, &wanted.name).as_str()).cloned().map(param),
+            );
         }
         if found.is_empty() && wanted.required {
             return Ok(Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned()));
@@ -102,10 +104,11 @@ impl Params {
     /// Returns a parameter as expressions see it.
     pub fn object(&self, param: &Param, subject: &Subject<'_>) -> Decided<Arc<Value>> {
         let Param { record, resource } = param;
-        let key = (record.key.clone(), resource.api_version());
-        if let Some((_, object)) = self.cache.get(&key).filter(|known| known.0 == record.modified) {
+        let key = (record.key().clone(), resource.api_version());
+        if let Some((_, object)) = self.cache.get(&key).filter(|known| known.0 == record.modified()) {
             return Ok(object);
         }
+        let record = &record.open();
         let object = Arc::new(subject.request.converter().to_version(resource, kontiki_store::decode_stored(record)?)?);
         self.insert(key, record, object.clone());
         Ok(object)

@@ -154,10 +154,10 @@ fn local(name: &str, spec: Value) -> Value {
 /// Whether a definition serves the group version, even if its names are not accepted or it is not established yet.
 fn is_defined(view: &View, service: &ApiService) -> bool {
     let suffix = format!(".{}", service.group);
-    let definitions = view.prefix("customresourcedefinitions.apiextensions.k8s.io/");
-    let mut definitions = definitions.filter(|record| record.key.as_str().ends_with(&suffix));
+    let definitions = view.scan("customresourcedefinitions.apiextensions.k8s.io/");
+    let mut definitions = definitions.filter(|record| record.key().as_str().ends_with(&suffix));
     definitions.any(|record| {
-        let Ok(definition) = decode_stored(record) else { return true };
+        let Ok(definition) = decode_stored(&record.open()) else { return true };
         let versions = definition.list_at(&["spec", "versions"]);
         let is_served = |version: &Value| version.text_at(&["name"]) == service.version && version["served"] == true;
         definition.text_at(&["spec", "group"]) == service.group && versions.iter().any(is_served)

@@ -9,7 +9,7 @@ use kontiki_api::kinds::apiextensions::status::{self, CLEANUP, Deletion};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_limits::compute;
-use kontiki_storage::{Condition, Cursor, Key, Outcome, Record, Revision, Transaction, Write};
+use kontiki_storage::{Condition, Cursor, Kept, Key, Outcome, Record, Revision, Transaction, Write};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde_json::{Value, json};
@@ -55,8 +55,8 @@ pub async fn keep(server: Arc<Server>) {
         let view = store.view();
         let Ok(cursor) = store.subscribe(DEFINITIONS, view.revision()) else { continue };
         let mut definitions = Definitions::default();
-        for record in view.prefix(&format!("{DEFINITIONS}/")) {
-            definitions.put(record);
+        for record in view.scan(&format!("{DEFINITIONS}/")) {
+            definitions.put(&record.open());
         }
         drop(view);
         if let Err(error) = definitions.follow(&server, cursor).await {
@@ -186,7 +186,7 @@ async fn clean_up(server: &Server, key: &Key) -> Result<()> {
         return Ok(());
     }
     let prefix = format!("{}/", objects_of(key));
-    let objects: Vec<Arc<Record>> = view.prefix(&prefix).cloned().collect();
+    let objects: Vec<Kept> = view.scan(&prefix).cloned().collect();
     if objects.is_empty() {
         let others: Vec<Value> = finalizers.iter().filter(|finalizer| *finalizer != CLEANUP).cloned().collect();
         let mut transaction = if others.is_empty() {
@@ -204,9 +204,10 @@ async fn clean_up(server: &Server, key: &Key) -> Result<()> {
         return Ok(());
     }
     let mut has_begun = false;
-    let batches: Vec<_> = batches(&objects, |record| record.value.len()).map(<[_]>::to_vec).collect();
+    let batches: Vec<_> = batches(&objects, Kept::length).map(<[_]>::to_vec).collect();
     for batch in batches {
-        let decided = compute::run(move || batch.iter().map(|record| deletion(record)).collect::<Result<Vec<_>>>());
+        let decided =
+            compute::run(move || batch.iter().map(|record| deletion(&record.open())).collect::<Result<Vec<_>>>());
         let pending: Vec<(Condition, Write)> = decided.await?.into_iter().flatten().collect();
         if pending.is_empty() {
             continue;

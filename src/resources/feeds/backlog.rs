@@ -8,12 +8,12 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use kontiki_storage::{Compacted, Cursor, Event, Revision};
+use kontiki_storage::{Compacted, Cursor, KeptEvent, Revision};
 use parking_lot::Mutex;
 
 use super::{Scope, Table};
 use crate::resources::metrics::METRICS;
-use crate::resources::selection::field_values;
+use crate::resources::selection::fields_of;
 
 /// A block is indexed without a pause. Every watch reads the newest one itself, because that is not complete.
 pub(super) const BLOCK_REVISIONS: Revision = 1024;
@@ -39,18 +39,18 @@ struct Block {
     /// It has all events of the block from this revision on.
     first: Revision,
     /// Sorted by the hash of a value that the event's object had before or after it, then by revision.
-    entries: Vec<(u64, Arc<Event>)>,
+    entries: Vec<(u64, Arc<KeptEvent>)>,
 }
 
 impl Block {
     fn read(table: &Table, attribute: Attribute, first: Revision, end: Revision) -> Result<Block, Compacted> {
         let (mut cursor, mut entries) = (table.store.subscribe(&table.name, first - 1)?, Vec::new());
-        while let Some(event) = cursor.try_next()?.filter(|event| event.revision <= end) {
+        while let Some(event) = cursor.try_next_kept()?.filter(|event| event.revision <= end) {
             let hash = |record| {
-                let field = |index: usize| field_values(record, table.selectable).get(index).map_or("", String::as_str);
+                let field = |index: usize| fields_of(record, table.selectable).get(index).map_or("", String::as_str);
                 table.blocks.hasher.hash_one(attribute.map_or(event.key.as_str(), field))
             };
-            let [before, after] = [&event.previous, &event.record].map(|record| record.as_deref().map(hash));
+            let [before, after] = [&event.previous, &event.record].map(|record| record.as_ref().map(hash));
             let hashes = before.filter(|before| Some(*before) != after).into_iter().chain(after);
             entries.extend(hashes.map(|hash| (hash, event.clone())));
         }
@@ -60,8 +60,8 @@ impl Block {
     }
 
     /// The events with this hash of the first revision from `from` on that has any.
-    fn next(&self, wanted: u64, from: Revision) -> VecDeque<Arc<Event>> {
-        let order = |(hash, event): &(u64, Arc<Event>)| (*hash, event.revision);
+    fn next(&self, wanted: u64, from: Revision) -> VecDeque<Arc<KeptEvent>> {
+        let order = |(hash, event): &(u64, Arc<KeptEvent>)| (*hash, event.revision);
         let rest = &self.entries[self.entries.partition_point(|entry| order(entry) < (wanted, from))..];
         rest.iter()
             .take_while(|entry| order(entry) == (wanted, rest[0].1.revision))
@@ -81,7 +81,7 @@ pub(super) struct Backlog {
     /// The feed has the events after this revision.
     last: Revision,
     /// The events of the scope at the cursor's revision. More would outlive their compaction if the client stopped reading.
-    found: VecDeque<Arc<Event>>,
+    found: VecDeque<Arc<KeptEvent>>,
     /// The number of entries that it has added to blocks.
     pub(super) indexed: usize,
 }
@@ -92,9 +92,9 @@ impl Backlog {
     }
 
     /// Returns the next event, which may lie outside the scope. It indexes one block at most, so that the caller can yield.
-    pub(super) fn try_next(&mut self, table: &Table, scope: &Scope) -> Result<Option<Arc<Event>>, Compacted> {
+    pub(super) fn try_next(&mut self, table: &Table, scope: &Scope) -> Result<Option<Arc<KeptEvent>>, Compacted> {
         while self.found.is_empty() {
-            let Some(event) = self.cursor.try_next()?.filter(|event| event.revision <= self.last) else {
+            let Some(event) = self.cursor.try_next_kept()?.filter(|event| event.revision <= self.last) else {
                 return Ok(None);
             };
             let (first, end) = (event.revision, event.revision | (BLOCK_REVISIONS - 1));

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use kontiki_api::discovery::{Name, Resource};
-use kontiki_storage::{Key, Record, Revision, Store, View};
+use kontiki_storage::{Kept, Key, Revision, Store, View};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -96,7 +96,8 @@ impl Indexes {
             let mut index = index.try_lock_for(MAX_LOCK_WAIT)?;
             // Taken under the lock, so it is not older than the index.
             let now = self.store.view();
-            let changed = now.events_after(table, range.view.revision()).filter(|events| events.len() <= max_keys)?;
+            let changed =
+                now.kept_events_after(table, range.view.revision()).filter(|events| events.len() <= max_keys)?;
             if !index.catch_up(resource, &attribute, &now, objects) {
                 let others = self.entries.load(Relaxed) - index.counted;
                 if !may_build || others + now.count(&format!("{table}/")) > self.max_entries {
@@ -148,20 +149,20 @@ impl Indexes {
 }
 
 impl Index {
-    fn entry(&self, resource: &Resource, attribute: &Attribute, record: &Record) -> Option<(u64, Key)> {
-        Some((self.hasher.hash_one(attribute.value(resource, record)?), record.key.clone()))
+    fn entry(&self, resource: &Resource, attribute: &Attribute, record: &Kept) -> Option<(u64, Key)> {
+        Some((self.hasher.hash_one(attribute.value_in(resource, record)?), record.key().clone()))
     }
 
     /// Applies the events up to `now`. Returns false if they are gone, or more than `max_events`.
     fn catch_up(&mut self, resource: &Resource, attribute: &Attribute, now: &View, max_events: usize) -> bool {
-        let events = self.revision.and_then(|revision| now.events_after(&resource.table, revision));
+        let events = self.revision.and_then(|revision| now.kept_events_after(&resource.table, revision));
         if events.is_none() {
             // Its entries would keep other indexes from being built.
             self.clear();
         }
         let Some(events) = events.filter(|events| events.len() <= max_events) else { return false };
         for event in events {
-            let entry = |record: &Option<Arc<Record>>| self.entry(resource, attribute, record.as_ref()?);
+            let entry = |record: &Option<Kept>| self.entry(resource, attribute, record.as_ref()?);
             let (before, after) = (entry(&event.previous), entry(&event.record));
             if before != after {
                 if let Some(before) = before {
@@ -177,7 +178,7 @@ impl Index {
 
     fn build(&mut self, resource: &Resource, attribute: &Attribute, now: &View) {
         self.clear();
-        let records = now.prefix(&format!("{}/", resource.table));
+        let records = now.scan(&format!("{}/", resource.table));
         self.entries = records.filter_map(|record| self.entry(resource, attribute, record)).collect();
         self.revision = Some(now.revision());
         self.count();

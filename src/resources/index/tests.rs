@@ -35,8 +35,8 @@ fn apply(store: &Store, command: Command) {
     store.apply(position, [&Proposal { client: 0, sequence: 0, acknowledged: 0, command }]).unwrap();
 }
 
-fn contents(list: &List) -> (Vec<(&Key, Revision)>, &Option<String>, Option<u64>) {
-    (list.records.iter().map(|record| (&record.key, record.modified)).collect(), &list.continues, list.remaining)
+fn contents(list: &List<Kept>) -> (Vec<(&Key, Revision)>, &Option<String>, Option<u64>) {
+    (list.records.iter().map(|record| (record.key(), record.modified())).collect(), &list.continues, list.remaining)
 }
 
 #[test]

@@ -30,6 +30,9 @@ use kontiki_audit::MAX_OBJECT_BYTES;
 use kontiki_base::request::{Accept, Query};
 use kontiki_limits::compute;
 use kontiki_limits::connections::Connection;
+use kontiki_storage::Kept;
+
+pub use super::released::{answer, takes_long};
 
 /// Minimum size in bytes of a body that is compressed, for clients that accept gzip.
 const MIN_COMPRESSED_BYTES: usize = 128 << 10;
@@ -37,7 +40,7 @@ const MIN_COMPRESSED_BYTES: usize = 128 << 10;
 const SHARED_FROM: usize = 16 << 10;
 
 /// Builds the response to a resource request.
-pub fn answer(request: &Request, answer: Result<Answer>, connection: &Arc<Connection>) -> Response<Body> {
+pub(crate) fn encode(request: &Request, answer: Result<Answer<Kept>>, connection: &Arc<Connection>) -> Response<Body> {
     let answered = answer.and_then(|answer| {
         audit(request, &answer)?;
         respond(request, answer, connection)
@@ -86,13 +89,13 @@ fn told(warnings: &[String]) -> Vec<Cow<'_, str>> {
     .collect()
 }
 
-/// Whether [`answer`] has to decode or compress a lot of data.
-pub fn takes_long(request: &Request, answer: &Result<Answer>) -> bool {
+/// Whether [`encode`] has to decode or compress a lot of data.
+pub(crate) fn is_long<R>(request: &Request, answer: &Result<Answer<R>>, length: fn(&R) -> usize) -> bool {
     let (length, is_compressed) = match answer {
         Ok(Answer::Object { object: Object::Stored(source), .. }) => (source.size(), accepts_gzip(&request.headers)),
         // Lists are compressed later, while they are sent.
         Ok(Answer::List(list)) if list.records.len() > compute::MANY => return true,
-        Ok(Answer::List(list)) => (list.records.iter().map(|record| record.value.len()).sum(), false),
+        Ok(Answer::List(list)) => (list.records.iter().map(length).sum(), false),
         _ => return false,
     };
     length >= compute::LARGE
@@ -102,7 +105,7 @@ pub fn takes_long(request: &Request, answer: &Result<Answer>) -> bool {
 }
 
 /// Records the object that the client receives for the audit log, which contains only JSON.
-fn audit(request: &Request, answer: &Answer) -> Result<()> {
+fn audit(request: &Request, answer: &Answer<Kept>) -> Result<()> {
     let trail = &request.trail;
     match answer {
         Answer::Object { object: Object::Made(object), .. }
@@ -119,7 +122,7 @@ fn audit(request: &Request, answer: &Answer) -> Result<()> {
             }));
         }
         Answer::List(list) => {
-            let size: usize = list.records.iter().map(|record| record.value.len()).sum();
+            let size: usize = list.records.iter().map(Kept::length).sum();
             let json = match size <= MAX_OBJECT_BYTES {
                 true => Some(Arc::new(Representation::json(request)?).list(list.clone())?.whole().into()),
                 false => None,
@@ -131,7 +134,7 @@ fn audit(request: &Request, answer: &Answer) -> Result<()> {
     Ok(())
 }
 
-fn respond(request: &Request, answer: Answer, connection: &Arc<Connection>) -> Result<Response<Body>> {
+fn respond(request: &Request, answer: Answer<Kept>, connection: &Arc<Connection>) -> Result<Response<Body>> {
     let representation = Arc::new(Representation::new(request)?);
     let gzip = accepts_gzip(&request.headers);
     match answer {

@@ -17,11 +17,12 @@ use kontiki_api::table::{self, Cell, Row};
 use kontiki_api::time::Time;
 use kontiki_base::request::{Accept, Shape};
 use kontiki_limits::compute;
-use kontiki_storage::{Record, Revision};
+use kontiki_storage::{Kept, Revision};
 use serde_json::{Map, Value, json};
 
 use super::body::List;
 use super::{content_type, pretty};
+use crate::resources::selection::is_listed_as_stored;
 use crate::resources::versions::{self, Derived, Item, Listed, Source};
 use crate::resources::{Context, Object, Request, list};
 
@@ -315,13 +316,13 @@ impl Representation {
     }
 
     /// Encodes a list. Objects that can't be decoded are skipped.
-    pub(super) fn list(self: &Arc<Self>, mut list: list::List) -> Result<List> {
+    pub(super) fn list(self: &Arc<Self>, mut list: list::List<Kept>) -> Result<List> {
         let converted = std::mem::take(&mut list.converted);
         let compact = self.compact_list(list)?.keeping(converted);
         Ok(if self.pretty && self.accept.media == Media::Json { compact.indented() } else { compact })
     }
 
-    fn compact_list(self: &Arc<Self>, list: list::List) -> Result<List> {
+    fn compact_list(self: &Arc<Self>, list: list::List<Kept>) -> Result<List> {
         let metadata = self.list_meta(&list);
         let (kind, version) = match self.accept.shape {
             Shape::Partial => return Err(self.not_a("PartialObjectMetadata", "a list", "List")),
@@ -341,15 +342,14 @@ impl Representation {
             return Ok(List::new(format!("{head}null").into_bytes(), |_| false, b"}\n"));
         }
         let head = format!("{head}[").into_bytes();
-        let is_stored = |record: &Arc<Record>| self.is_stored(&Source::Record(record.clone()));
-        if list.records.iter().all(is_stored) {
+        if self.is_plain() && list.records.iter().all(|record| is_listed_as_stored(&self.resource, record)) {
             Ok(self.stored_list(head, list.records))
         } else {
             Ok(self.text_list(head, list.records, None))
         }
     }
 
-    fn list_meta(&self, list: &list::List) -> Value {
+    fn list_meta(&self, list: &list::List<Kept>) -> Value {
         let mut metadata = Map::new();
         // Objects that are not stored have no revision.
         if list.revision > 0 {
@@ -379,10 +379,9 @@ impl Representation {
     }
 
     /// Builds a list of stored bytes, whose length is known.
-    fn stored_list(&self, head: Vec<u8>, mut records: Vec<Arc<Record>>) -> List {
-        records.retain(|record| or_skip(Source::Record(record.clone()).check()).is_some());
+    fn stored_list(&self, head: Vec<u8>, records: Vec<Kept>) -> List {
         let skip = self.item_prefix();
-        let items: usize = records.iter().map(|record| record.value.len() - skip.min(record.value.len()) + 1).sum();
+        let items: usize = records.iter().map(|record| record.length().saturating_sub(skip) + 1).sum();
         let length = head.len() + items + records.len().saturating_sub(1) + TAIL.len();
         let mut records = records.into_iter();
         let mut first = true;
@@ -392,14 +391,14 @@ impl Representation {
                 out.push(b',');
             }
             out.push(b'{');
-            out.extend_from_slice(record.value.get(skip..).unwrap_or_default());
+            record.append_value(skip, out);
             true
         };
         List::new(head, next, TAIL).of_length(length)
     }
 
     /// Builds a list whose items are encoded while it is sent.
-    fn text_list(self: &Arc<Self>, head: Vec<u8>, records: Vec<Arc<Record>>, default: Option<String>) -> List {
+    fn text_list(self: &Arc<Self>, head: Vec<u8>, records: Vec<Kept>, default: Option<String>) -> List {
         let this = self.clone();
         let skip = self.item_prefix();
         let mut records = records.into_iter();
@@ -410,7 +409,7 @@ impl Representation {
                 if !first {
                     out.push(b',');
                 }
-                let source = Source::Record(record);
+                let source = Source::Record(record.open());
                 let written = match this.accept.shape {
                     Shape::Table => this.write_row(&source, default.as_deref(), out),
                     Shape::Object => versions::json(&this.resource, &source).map(|json| {
@@ -430,9 +429,9 @@ impl Representation {
         List::new(head, next, TAIL)
     }
 
-    fn message_list(&self, kind: &str, version: &str, metadata: Value, records: Vec<Arc<Record>>) -> List {
+    fn message_list(&self, kind: &str, version: &str, metadata: Value, records: Vec<Kept>) -> List {
         let (mut listed, mut messages) = (self.listed(), Vec::with_capacity(records.len()));
-        messages.extend(records.into_iter().filter_map(|record| or_skip(listed.item(record))));
+        messages.extend(records.into_iter().filter_map(|record| or_skip(listed.item_of(record))));
         let mut head = Map::new();
         head.insert("kind".into(), kind.into());
         head.insert("apiVersion".into(), version.into());
@@ -449,14 +448,14 @@ impl Representation {
         let is_direct = self.accept.shape == Shape::Object && versions::is_stored_form(&self.resource);
         let is_cheap = messages.iter().all(|message| match message {
             Item::Ready(_) => true,
-            Item::Later(record, _) => is_direct && record.value.len() < compute::LARGE,
+            Item::Later(record, _) => is_direct && record.length() < compute::LARGE,
         });
         let mut messages = messages.into_iter();
         let next = move |out: &mut Vec<u8>| {
             let message = messages.next().and_then(|message| match message {
                 Item::Ready(message) => Some(message),
                 // It was encoded before. If it failed now, the list would be short of its length, and no client would take it.
-                Item::Later(record, _) => listed.message(&record).ok(),
+                Item::Later(record, _) => listed.message(&record.open()).ok(),
             });
             message.map(|message| protobuf::write_bytes(out, number, &message)).is_some()
         };
@@ -466,9 +465,9 @@ impl Representation {
 
     /// Sorts the records in the order of the table's rows. Also returns the name of the default object, if the table
     /// marks it.
-    fn arranged(&self, mut records: Vec<Arc<Record>>) -> (Vec<Arc<Record>>, Option<String>) {
+    fn arranged(&self, mut records: Vec<Kept>) -> (Vec<Kept>, Option<String>) {
         let (order, default) = (table::order(&self.table), table::default_among(&self.table));
-        let object = |record: &Arc<Record>| serde_json::from_slice::<Value>(&record.value).unwrap_or_default();
+        let object = |record: &Kept| serde_json::from_slice::<Value>(&record.value()).unwrap_or_default();
         if let Some(order) = order {
             records.sort_by_cached_key(|record| order(&object(record)));
         }

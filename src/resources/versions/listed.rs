@@ -10,9 +10,9 @@ use bytes::Bytes;
 use kontiki_api::codec::protobuf::Series;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::Result;
-use kontiki_storage::Record;
+use kontiki_storage::{Kept, Record};
 
-use super::{CACHE, Content, ENTRY_BYTES, Form, Source, encode_message, keep, message_length};
+use super::{CACHE, Content, ENTRY_BYTES, Form, Slot, Source, encode_message, keep, message_length};
 use crate::resources::selection;
 
 /// How many bytes of messages a list keeps that it has encoded only to learn their length. This is a page of 500 pods.
@@ -26,13 +26,13 @@ pub struct Listed {
 }
 
 /// A message of a list that is not sent yet.
-pub enum Item {
+pub enum Item<R = Arc<Record>> {
     Ready(Bytes),
     /// The length of a message for [`Listed::message`].
-    Later(Arc<Record>, usize),
+    Later(R, usize),
 }
 
-impl Item {
+impl<R> Item<R> {
     pub fn length(&self) -> usize {
         match self {
             Item::Ready(message) => message.len(),
@@ -48,16 +48,16 @@ impl Listed {
         Listed { resource: resource.clone(), form, series: Series::default(), held_bytes: 0 }
     }
 
-    pub fn item(&mut self, record: Arc<Record>) -> Result<Item> {
-        if let Some(message) = self.cached(&record) {
+    pub(in crate::resources) fn item_of(&mut self, record: Kept) -> Result<Item<Kept>> {
+        if let Some(message) = self.cached(selection::slot(&record)) {
             return Ok(Item::Ready(message));
         }
-        let known = message_length(&self.resource, selection::derived(&record), self.form);
+        let known = message_length(&self.resource, selection::slot(&record), self.form);
         let known = known.map(|length| length.load(Relaxed) as usize);
         if let Some(length) = known.filter(|length| *length > 0 && !has_room(*length)) {
             return Ok(Item::Later(record, length));
         }
-        let (message, is_cached) = self.encode(&record)?;
+        let (message, is_cached) = self.encode(&record.open())?;
         // Only the first list holds a message, so that many unread lists take no more memory than one.
         let is_held = !is_cached && known == Some(0) && self.held_bytes + message.len() <= MAX_HELD_BYTES;
         self.held_bytes += if is_held { message.len() } else { 0 };
@@ -65,11 +65,11 @@ impl Listed {
     }
 
     pub fn message(&mut self, record: &Arc<Record>) -> Result<Bytes> {
-        self.cached(record).map_or_else(|| Ok(self.encode(record)?.0), Ok)
+        self.cached(selection::derived(record)).map_or_else(|| Ok(self.encode(record)?.0), Ok)
     }
 
-    fn cached(&self, record: &Record) -> Option<Bytes> {
-        selection::derived(record).find(&self.resource, self.form).map(|derived| derived.bytes().clone())
+    fn cached(&self, slot: &Slot) -> Option<Bytes> {
+        slot.find(&self.resource, self.form).map(|derived| derived.bytes().clone())
     }
 
     /// Also returns whether the message is in the cache now.

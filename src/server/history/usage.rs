@@ -8,7 +8,7 @@ use kontiki_api::time::unix_micros;
 use kontiki_history::Place;
 use kontiki_history::usage::Row;
 use kontiki_storage::{Key, View};
-use kontiki_store::quota::cost;
+use kontiki_store::quota::shares;
 use serde_json::{Value, json};
 
 use super::{Server, ask, show_place};
@@ -68,7 +68,7 @@ struct Memory {
 /// By resource, and by namespace.
 fn memory(view: &View) -> [BTreeMap<&str, Memory>; 2] {
     let mut sums: [BTreeMap<&str, Memory>; 2] = Default::default();
-    let objects = view.prefix("").map(|record| (&record.key, cost(record), 0));
+    let objects = shares(view).map(|(key, bytes)| (key, bytes, 0));
     for (key, objects, history) in objects.chain(view.history().map(|(key, bytes)| (key, 0, bytes))) {
         let place = Place::of(key);
         for (sums, name) in sums.iter_mut().zip([place.resource, place.namespace]) {

@@ -9,7 +9,7 @@ use kontiki_api::features::fields::lost_features;
 use kontiki_api::object::Fields;
 use kontiki_api::release::{Release, minor_of};
 use kontiki_api::time::unix_now;
-use kontiki_storage::{Record, View, level};
+use kontiki_storage::{Kept, Record, View, level};
 use kontiki_store::decode_stored;
 use serde_json::Value;
 
@@ -96,15 +96,15 @@ pub(super) fn stored_objects(view: &View, [now, then]: &[(Arc<Registry>, Gates);
     let tables: BTreeSet<&str> = now.0.resources().filter(|one| one.stored.is_some()).map(|one| &*one.table).collect();
     let (mut risks, mut warnings) = (Findings::new(), Findings::new());
     for table in tables {
-        let records = view.prefix(&format!("{table}/"));
+        let records = view.scan(&format!("{table}/")).map(Kept::open);
         let Some(resource) = then.0.resources().find(|other| &*other.table == table) else {
             for record in records {
-                note(&mut risks, format!("{to} doesn't serve {table}, so these would have no effect"), record);
+                note(&mut risks, format!("{to} doesn't serve {table}, so these would have no effect"), &record);
             }
             continue;
         };
         let (group, kind) = (&*resource.group, &*resource.kind);
-        for (record, mut object) in records.filter_map(|record| Some((record, decode_stored(record).ok()?))) {
+        for (mut object, record) in records.filter_map(|record| Some((decode_stored(&record).ok()?, record))) {
             forget_false(&mut object);
             let fields = lost_fields(to, table, &object).unwrap_or_default().into_iter();
             let fields = fields.map(|path| without_indexes(&path));
@@ -112,14 +112,14 @@ pub(super) fn stored_objects(view: &View, [now, then]: &[(Arc<Registry>, Gates);
             let gates = lost_features(now.1, then.1, group, kind, &object).into_iter().map(|gate| {
                 format!("the feature gate {gate} is off in {to}, so new objects lose the fields for it that these {table} use")
             });
-            fields.chain(gates).for_each(|finding| note(&mut risks, finding, record));
+            fields.chain(gates).for_each(|finding| note(&mut risks, finding, &record));
             // Helm and other deployers keep manifests that they need again, however long ago they were applied.
             for entry in object.list_at(&["metadata", "managedFields"]) {
                 let (manager, version) = (entry.text_at(&["manager"]), entry.text_at(&["apiVersion"]));
                 let is_served = |registry: &Registry| registry.find_kind(group, split(version).1, kind).is_some();
                 if is_served(&now.0) && !is_served(&then.0) {
                     let finding = format!("{to} doesn't serve {version}, in which {manager} has written these {table}");
-                    note(&mut warnings, finding, record);
+                    note(&mut warnings, finding, &record);
                 }
             }
         }
@@ -143,7 +143,7 @@ fn name_of(record: &Record) -> String {
 
 /// Adds the kubelets and controllers whose versions Kubernetes doesn't support beside an API of this release.
 pub(super) fn skew(view: &View, to: Release, verdict: &mut Verdict) {
-    let objects = |prefix| view.prefix(prefix).filter_map(|record| decode_stored(record).ok());
+    let objects = |prefix| view.scan(prefix).filter_map(|record| decode_stored(&record.open()).ok());
     let name = |object: &Value| object.text_at(&["metadata", "name"]).to_owned();
     let kubelets =
         objects("nodes/").map(|node| (name(&node), node.text_at(&["status", "nodeInfo", "kubeletVersion"]).to_owned()));

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use kontiki_storage::{Event, Key, Origin, Revision, Store, View};
+use kontiki_storage::{KeptEvent, Key, Origin, Revision, Store, View};
 use serde::{Deserialize, Serialize};
 
-use super::{cost, objects_bytes};
+use super::{cost, unshared_bytes};
 
 /// The ledger remembers growth of this share of the budget.
 const REMEMBERED_SHARE: u64 = 4;
@@ -89,7 +89,7 @@ impl Ledger {
     /// Reads the events since the last call.
     pub(super) fn follow(&mut self, store: &Store, budget: u64) {
         let view = store.view();
-        let (revision, bytes) = (view.revision(), objects_bytes(&view));
+        let (revision, bytes) = (view.revision(), unshared_bytes(&view));
         self.budget = budget;
         let Some((known, known_bytes)) = self.position.replace((revision, bytes)) else { return self.begin(&view) };
         if known == revision {
@@ -98,7 +98,7 @@ impl Ledger {
         // Events may have been compacted, or have come in a snapshot.
         let (mut explained, first) = (known_bytes as f64, known.max(store.compacted_revision()));
         if let Ok(mut cursor) = store.subscribe_all(first) {
-            while let Ok(Some(event)) = cursor.try_next()
+            while let Ok(Some(event)) = cursor.try_next_kept()
                 && event.revision <= revision
             {
                 explained += self.count(&event);
@@ -109,14 +109,14 @@ impl Ledger {
 
     fn begin(&mut self, view: &View) {
         self.groups.clear();
-        view.prefix("").for_each(|record| self.add(&record.key, UNKNOWN, cost(record) as f64));
+        view.scan("").for_each(|record| self.add(record.key(), UNKNOWN, cost(record) as f64));
         self.settle();
     }
 
     /// Returns the growth.
-    fn count(&mut self, event: &Event) -> f64 {
-        let [before, after] = [&event.previous, &event.record].map(|record| record.as_deref().map_or(0, cost) as f64);
-        let user = event.origin().map_or(UNKNOWN, |origin| Origin::split_users(&origin.user).0);
+    fn count(&mut self, event: &KeptEvent) -> f64 {
+        let [before, after] = [&event.previous, &event.record].map(|record| record.as_ref().map_or(0, cost) as f64);
+        let user = event.origin.as_ref().map_or(UNKNOWN, |origin| Origin::split_users(&origin.user).0);
         self.add(&event.key, user, after - before);
         after - before
     }

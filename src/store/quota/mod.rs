@@ -18,7 +18,7 @@ use kontiki_base::metrics::{counter, gauge, gauges};
 use kontiki_base::user::User;
 use kontiki_limits::MemoryLimit;
 use kontiki_raft::{ProposeError, Replica};
-use kontiki_storage::{Record, Revision, Transaction, View, Write, level};
+use kontiki_storage::{Kept, Key, Revision, Transaction, View, Write, level};
 use parking_lot::RwLock;
 use prometheus::{IntCounter, IntGauge, IntGaugeVec};
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,9 @@ use crate::{Proposer, TIMED_OUT};
 const RECORD_BYTES: u64 = 1024;
 /// The allocator rounds sizes up, by 1/N on average.
 const ROUNDING_DIVISOR: u64 = 8;
+/// Objects count as at least 1/N of their whole size. Their budget is half of the memory, so they still fit into a replica that
+/// finds less to share, as may happen at a restart or when their resource gets encrypted.
+const MAX_SHARING: u64 = 2;
 /// Above this part of the budget, operators are warned. `deploy/monitoring/rules.yml` has it too.
 const WARNING_PERCENT: u64 = 70;
 const REASON: &str = "InsufficientStorage";
@@ -57,6 +60,11 @@ const COMPACTION_STEP: u64 = 2048;
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     limit: gauge("kontiki_memory_limit_bytes", "Memory limit from which this replica derives its budgets."),
     objects: gauge("kontiki_memory_objects_bytes", "Estimated memory that all objects take on a replica."),
+    kept: gauge(
+        "kontiki_store_kept_bytes",
+        "Size of all keys and values in memory, where similar ones share their bytes.",
+    ),
+    recent: gauge("kontiki_store_recent_events_bytes", "Size of the newest events, which are held whole for watches."),
     budget: gauge(
         "kontiki_memory_objects_budget_bytes",
         "Memory for objects on the member with the lowest limit. Beyond it, whoever has filled it is refused.",
@@ -85,6 +93,8 @@ pub struct Metrics {
     pub limit: IntGauge,
     pub objects: IntGauge,
     pub budget: IntGauge,
+    kept: IntGauge,
+    recent: IntGauge,
     refused: IntCounter,
     evicted: IntCounter,
     culprit: IntGaugeVec,
@@ -174,7 +184,10 @@ impl Quota {
     /// Follows the events, and sets the metrics. Call it every second.
     #[doc(hidden)]
     pub fn publish(&self) -> Report {
-        let report = self.report(&self.replica.store().view());
+        let view = self.replica.store().view();
+        let report = self.report(&view);
+        METRICS.kept.set(view.kept_bytes() as i64);
+        METRICS.recent.set(self.replica.store().recent_bytes() as i64);
         METRICS.objects.set(report.usage.objects_bytes as i64);
         METRICS.budget.set(report.usage.budget_bytes as i64);
         fn labels(culprit: &Culprit) -> [&str; 3] {
@@ -209,7 +222,8 @@ impl Quota {
         let (ledger, writer, name) = (self.ledger(), Writer::of(user), crate::logged_name(&user.name));
         let is_refused = |write: &&Write| {
             let old = view.get(write.key().as_str()).map(|record| &**record);
-            percent >= ceiling(write, old, writer, ledger.blame(write.key(), name))
+            let unshares = matches!(write, Write::Put { key, value, .. } if view.would_unshare(key, value));
+            percent >= ceiling(write, old, unshares, writer, ledger.blame(write.key(), name))
         };
         // The request's own object comes last.
         let Some(refused) = transaction.writes.iter().rfind(is_refused) else { return Ok(()) };
@@ -303,8 +317,30 @@ pub async fn compact(replica: &Replica, before: Revision, deadline: Instant) -> 
     Ok(())
 }
 
-/// An estimate that depends only on the state, so that all replicas decide alike, and a deletion counts at once.
+/// What the objects take on this replica. A deletion counts at once.
 fn objects_bytes(view: &View) -> u64 {
+    estimate(view.size().records, counted_bytes(view))
+}
+
+fn counted_bytes(view: &View) -> u64 {
+    let sharing = if view.level() >= level::DIFFERENCES { MAX_SHARING } else { 1 };
+    view.kept_bytes().max(view.size().bytes / sharing)
+}
+
+/// Each record's part of what the objects take. The records of a table divide its savings among them by size.
+#[doc(hidden)]
+pub fn shares(view: &View) -> impl Iterator<Item = (&Key, u64)> {
+    let (all, kept) = (view.size().bytes as f64, view.kept_bytes() as f64);
+    let credited = if kept < all { (all - counted_bytes(view) as f64) / (all - kept) } else { 1.0 };
+    view.tables().flat_map(move |table| {
+        let saved = credited * (1.0 - view.kept_bytes_of(table) as f64 / view.size_of(table).1 as f64);
+        view.scan(&format!("{table}/"))
+            .map(move |record| (record.key(), estimate(1, (record.weight() as f64 * (1.0 - saved)) as u64)))
+    })
+}
+
+/// The sum of the [`cost`] of all records.
+fn unshared_bytes(view: &View) -> u64 {
     let size = view.size();
     estimate(size.records, size.bytes)
 }
@@ -314,10 +350,9 @@ fn events_bytes(view: &View) -> u64 {
     estimate(records, bytes)
 }
 
-/// What a record takes of the budget.
-#[doc(hidden)]
-pub fn cost(record: &Record) -> u64 {
-    estimate(1, (record.key.as_str().len() + record.value.len()) as u64)
+/// What a record takes of the budget if it shares nothing.
+fn cost(record: &Kept) -> u64 {
+    estimate(1, record.weight())
 }
 
 fn estimate(records: u64, bytes: u64) -> u64 {
@@ -327,8 +362,8 @@ fn estimate(records: u64, bytes: u64) -> u64 {
 /// The deletions of the least recently written events that free this many bytes, or one step towards that.
 fn oldest_events(view: &View, bytes: u64) -> Vec<Write> {
     let mut oldest = BinaryHeap::new();
-    for record in view.prefix(&format!("{EVENTS}/")) {
-        oldest.push((record.modified, &record.key, cost(record)));
+    for record in view.scan(&format!("{EVENTS}/")) {
+        oldest.push((record.modified(), record.key(), cost(record)));
         if oldest.len() > EVICTION_STEP {
             oldest.pop();
         }

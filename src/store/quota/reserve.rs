@@ -4,6 +4,7 @@
 use kontiki_base::user::User;
 use kontiki_storage::{Record, Write};
 
+use super::MAX_SHARING;
 use super::ledger::Blame;
 
 pub(super) const FULL: u64 = 100;
@@ -45,13 +46,14 @@ impl Writer {
     }
 }
 
-/// The ceiling of a write that replaces `old`.
-pub(super) fn ceiling(write: &Write, old: Option<&Record>, writer: Writer, blame: Blame) -> u64 {
+/// The ceiling of a write that replaces `old`. One that `unshares` its bytes takes memory even if it adds none.
+pub(super) fn ceiling(write: &Write, old: Option<&Record>, unshares: bool, writer: Writer, blame: Blame) -> u64 {
     let Write::Put { key, value, .. } = write else { return UNLIMITED };
     // The new value lacks its revision yet.
     let before =
         old.map_or(0, |old| old.value.len().saturating_sub(old.revision_span.map_or(0, |(_, digits)| digits as usize)));
-    if old.is_some() && value.len() <= before {
+    let counted = if unshares { before / MAX_SHARING as usize } else { before };
+    if old.is_some() && value.len() <= counted {
         return UNLIMITED;
     }
     let (table, is_small, is_system) =
@@ -118,7 +120,11 @@ mod tests {
             let key = kontiki_storage::Key::from(format!("{table}/a/b"));
             let old = old.map(|value| Record::write(key.clone(), value, Some(0), None, 1, 1));
             let write = Write::Put { key, value: vec![b' '; bytes].into(), revision_at: Some(0), expires_at: None };
-            assert_eq!(ceiling(&write, old.as_ref(), writer, blame), expected, "{table} {bytes} {writer:?} {blame:?}");
+            assert_eq!(
+                ceiling(&write, old.as_ref(), false, writer, blame),
+                expected,
+                "{table} {bytes} {writer:?} {blame:?}"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of the store as a whole: transactions, history, restarts, snapshots and encryption.
 
 mod revisions;
+mod sharing;
 mod updates;
 
 use std::fs;

@@ -2,6 +2,9 @@
 
 use http::Method;
 use kontiki::credentials::kubeconfig::Kubeconfig;
+use rand::SeedableRng;
+use rand::distr::{Alphanumeric, SampleString};
+use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -138,6 +141,34 @@ fn old_events_make_room_before_a_write_is_refused() {
     let left = admin.get(&events)["items"].as_array().unwrap().len();
     assert!((1..=2).contains(&left) && exists(159), "{left}");
     assert_eq!(replica.metric("kontiki_memory_evicted_events_total"), Some((160 - left) as f64));
+}
+
+#[test]
+fn similar_objects_count_half_and_cannot_be_made_unlike_in_a_full_store() {
+    const BYTES: usize = 30_000;
+    let (_dir, replica, process, admin) = start();
+    let (robot, maps) = (credentials(&replica, "user robot --group writers"), path("ci", "configmaps"));
+    let object =
+        |number: usize, text: &str| json!({"metadata": {"name": format!("c{number:04}")}, "data": {"a": text}});
+    let mut rng = StdRng::seed_from_u64(1);
+    let [template, other] = [(); 2].map(|()| Alphanumeric.sample_string(&mut rng, BYTES));
+    let text = |number: usize| format!("{number:04}{template}");
+    let count = (0..2000).take_while(|n| robot.send(Method::POST, &maps, &object(*n, &text(*n))).is_ok()).count();
+    // About 470 fit if they share nothing.
+    assert!((850..950).contains(&count), "{count}");
+    assert!(replica.metric("kontiki_store_kept_bytes").unwrap() < (count * BYTES / 20) as f64);
+
+    let replace = |text: &str| robot.send(Method::PUT, &format!("{maps}/c0007"), &object(7, text)).map_err(|it| it.0);
+    assert_eq!(replace(&other), Err(507));
+    replace(&text(8)).unwrap();
+    replace(&text(7)).unwrap();
+
+    drop(process);
+    let _process = replica.start(&LIMIT);
+    assert!((99..102).contains(&percent(&admin)));
+    let list = admin.get(&maps);
+    let listed = list["items"].as_array().unwrap().iter().map(|item| item["data"]["a"].as_str().unwrap());
+    assert!(listed.eq((0..count).map(text)));
 }
 
 #[test]

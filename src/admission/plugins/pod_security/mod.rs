@@ -229,8 +229,8 @@ fn existing(admission: &Admission<'_>, namespace: &str, enforce: Policy) -> Vec<
     }
     // By set of reasons: the name of the first pod, and the number of pods.
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
-    for record in admission.view.prefix(&prefix).take(MAX_CHECKED_PODS) {
-        let Ok(pod) = serde_json::from_slice::<Value>(&record.value) else { continue };
+    for record in admission.view.scan(&prefix).take(MAX_CHECKED_PODS) {
+        let Ok(pod) = serde_json::from_slice::<Value>(&record.value()) else { continue };
         if has_exempt_class(admission, &pod) {
             continue;
         }

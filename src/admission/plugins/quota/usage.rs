@@ -191,8 +191,8 @@ fn owner_of_extended_claim(view: &View, claim: &Value) -> Option<Value> {
     }
     // A pod has only one such claim. Until the pod's status names it, the oldest claim is used.
     let age = |claim: &Value| ["creationTimestamp", "name"].map(|field| claim.text_at(&["metadata", field]).to_owned());
-    let others = view.prefix(&format!("{DEVICE_CLAIMS}/{namespace}/"));
-    let others = others.filter_map(|record| serde_json::from_slice::<Value>(&record.value).ok());
+    let others = view.scan(&format!("{DEVICE_CLAIMS}/{namespace}/"));
+    let others = others.filter_map(|record| serde_json::from_slice::<Value>(&record.value()).ok());
     let mut rivals = others.filter(|other| is_extended(other) && owner(other).is_some_and(|[_, other]| other == uid));
     (!rivals.any(|other| age(&other) < age(claim))).then_some(pod)
 }

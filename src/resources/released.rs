@@ -1,0 +1,63 @@
+//! The released functions whose lists have whole records. The server's own lists have [`Kept`] ones, and put each value together
+//! only while it is sent.
+
+use std::sync::Arc;
+
+use http::Response;
+use kontiki_api::error::Result;
+use kontiki_limits::body::Body;
+use kontiki_limits::connections::Connection;
+use kontiki_storage::{Kept, Record, View};
+
+use super::list::{List, Start};
+use super::selection::Selection;
+use super::versions::{Item, Listed};
+use super::{Answer, Request, delete_collection::delete_listed, list, respond, versions};
+
+fn opened(answer: Answer<Kept>) -> Answer {
+    answer.map(|kept| kept.open())
+}
+
+pub async fn run(request: &mut Request) -> Result<Answer> {
+    super::handle(request).await.map(opened)
+}
+
+pub async fn list(request: &mut Request) -> Result<Answer> {
+    list::requested(request).await.map(Answer::List).map(opened)
+}
+
+pub async fn delete_collection(request: &mut Request) -> Result<Answer> {
+    delete_listed(request).await.map(Answer::List).map(opened)
+}
+
+pub async fn select(
+    request: &Request,
+    view: &View,
+    selection: Selection,
+    from: Start,
+    limit: usize,
+) -> Result<(List, Selection)> {
+    let (list, selection) = list::selected(request, view, selection, from, limit).await?;
+    Ok((list.map(|kept| kept.open()), selection))
+}
+
+pub async fn converted(request: &Request, answer: Answer) -> Result<Answer> {
+    versions::convert_answer(request, answer.map(Kept::from)).await.map(opened)
+}
+
+pub fn answer(request: &Request, answer: Result<Answer>, connection: &Arc<Connection>) -> Response<Body> {
+    respond::encode(request, answer.map(|answer| answer.map(Kept::from)), connection)
+}
+
+pub fn takes_long(request: &Request, answer: &Result<Answer>) -> bool {
+    respond::is_long(request, answer, |record| record.value.len())
+}
+
+impl Listed {
+    pub fn item(&mut self, record: Arc<Record>) -> Result<Item> {
+        Ok(match self.item_of(record.clone().into())? {
+            Item::Ready(message) => Item::Ready(message),
+            Item::Later(_, length) => Item::Later(record, length),
+        })
+    }
+}

@@ -1,0 +1,162 @@
+//! Records as a state keeps them: whole, or as the difference from a whole one, which is their base.
+//!
+//! The form is a choice of each replica. It shows in no hash, row or message.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::difference;
+use crate::key::{Key, Revision};
+use crate::record::Record;
+
+/// A difference is at most 1/N of its value. With a longer one, the value had better become a base for those like it.
+const DIFFERENCE_DIVISOR: usize = 6;
+/// A base is at most this many times as long as a value that keeps it in memory.
+const MAX_BASE_FACTOR: usize = 2;
+/// Readers of a value of this size share one copy, so that slow clients don't hold one each.
+const SHARED_COPY_BYTES: usize = 16 << 10;
+
+/// A record whose value may have to be put together. Cloning is cheap.
+#[derive(Debug, Clone)]
+pub struct Kept(Form);
+
+#[derive(Debug, Clone)]
+enum Form {
+    Whole(Arc<Record>),
+    Packed(Arc<Packed>),
+}
+
+#[derive(Debug)]
+pub(crate) struct Packed {
+    /// The record without its value.
+    pub(crate) head: Record,
+    base: Arc<Record>,
+    difference: Box<[u8]>,
+    length: usize,
+    copy: Mutex<Weak<Vec<u8>>>,
+}
+
+struct SharedCopy(Arc<Vec<u8>>);
+
+impl AsRef<[u8]> for SharedCopy {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl From<Arc<Record>> for Kept {
+    fn from(record: Arc<Record>) -> Kept {
+        Kept(record.packed.clone().map_or(Form::Whole(record), Form::Packed))
+    }
+}
+
+impl Kept {
+    /// The record as its difference from `base`, if they are alike.
+    pub(crate) fn packed(record: &Record, base: &Arc<Record>) -> Option<Kept> {
+        let length = record.value.len();
+        if base.value.len() > MAX_BASE_FACTOR * length {
+            return None;
+        }
+        let difference = difference::between(&base.value, &record.value, length / DIFFERENCE_DIVISOR)?;
+        let (head, base) = (record.with_value(Bytes::new(), None), base.clone());
+        Some(Kept(Form::Packed(Arc::new(Packed { head, base, difference, length, copy: Mutex::default() }))))
+    }
+
+    /// The record with its value, which may be a copy. Don't hold those of a whole table at once.
+    pub fn open(&self) -> Arc<Record> {
+        match &self.0 {
+            Form::Whole(record) => record.clone(),
+            Form::Packed(packed) => Arc::new(packed.head.with_value(self.value(), Some(packed.clone()))),
+        }
+    }
+
+    pub fn value(&self) -> Bytes {
+        let Form::Packed(packed) = &self.0 else { return self.head().value.clone() };
+        let join = || {
+            let mut value = Vec::with_capacity(packed.length);
+            self.append_value(0, &mut value);
+            value
+        };
+        if packed.length < SHARED_COPY_BYTES {
+            return join().into();
+        }
+        let mut known = packed.copy.lock();
+        let copy = known.upgrade().unwrap_or_else(|| Arc::new(join()));
+        *known = Arc::downgrade(&copy);
+        Bytes::from_owner(SharedCopy(copy))
+    }
+
+    /// Appends the value without its first bytes.
+    pub fn append_value(&self, mut skipped: usize, out: &mut Vec<u8>) {
+        let mut append = |part: &[u8]| {
+            out.extend_from_slice(&part[skipped.min(part.len())..]);
+            skipped = skipped.saturating_sub(part.len());
+        };
+        match &self.0 {
+            Form::Whole(record) => append(&record.value),
+            Form::Packed(packed) => difference::parts(&packed.base.value, &packed.difference).for_each(append),
+        }
+    }
+
+    fn head(&self) -> &Record {
+        match &self.0 {
+            Form::Whole(record) => record,
+            Form::Packed(packed) => &packed.head,
+        }
+    }
+
+    pub fn key(&self) -> &Key {
+        &self.head().key
+    }
+
+    pub fn created(&self) -> Revision {
+        self.head().created
+    }
+
+    pub fn modified(&self) -> Revision {
+        self.head().modified
+    }
+
+    pub(crate) fn expires_at(&self) -> Option<u64> {
+        self.head().expires_at
+    }
+
+    pub fn hash(&self) -> u64 {
+        self.head().hash()
+    }
+
+    /// The length of the value.
+    pub fn length(&self) -> usize {
+        match &self.0 {
+            Form::Whole(record) => record.value.len(),
+            Form::Packed(packed) => packed.length,
+        }
+    }
+
+    /// The length of the key and the value.
+    pub fn weight(&self) -> u64 {
+        (self.key().as_str().len() + self.length()) as u64
+    }
+
+    /// The same value as [`Record::derived`] of the opened record.
+    pub fn derived<T: Default + Send + Sync + 'static>(&self) -> &T {
+        self.head().derived(|_| T::default())
+    }
+
+    pub(crate) fn whole(&self) -> Option<&Arc<Record>> {
+        match &self.0 {
+            Form::Whole(record) => Some(record),
+            Form::Packed(_) => None,
+        }
+    }
+
+    /// The whole record that it keeps in memory, which may be itself, and its own bytes beside that.
+    pub(crate) fn base(&self) -> (&Arc<Record>, usize) {
+        match &self.0 {
+            Form::Whole(record) => (record, 0),
+            Form::Packed(packed) => (&packed.base, packed.difference.len()),
+        }
+    }
+}
