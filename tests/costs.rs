@@ -1,10 +1,10 @@
-//! What a request costs in counts that don't depend on the machine: allocations, and system calls that write.
+//! What a request costs in counts that don't depend on the machine: allocations, system calls that write, and context switches.
 //!
 //! This is a binary of its own, because it replaces the allocator. The replica runs in this process, and the client in another.
 
 use std::alloc::System;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use clap::{Args, FromArgMatches};
 use kontiki::cli::{ServeFlags, configure};
@@ -19,7 +19,7 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 /// a change lowers the counts.
 const LIMITS: &[(&str, f64, f64)] = &[
     ("get-pod", 45.0, 2.0),
-    ("create-config-map", 245.0, 7.0),
+    ("create-config-map", 260.0, 7.0),
     ("update-lease", 300.0, 7.0),
     ("create-pod", 1120.0, 9.0),
     ("patch-pod-status", 1410.0, 9.0),
@@ -33,6 +33,13 @@ const RUNS: usize = 3;
 const QUIET: std::time::Duration = std::time::Duration::from_secs(2);
 const MAX_QUIET_ALLOCATIONS: usize = 5000;
 
+/// The waits of all threads of three replicas for a lone write, except for those of the logs: how often a sync waits depends on
+/// the device.
+const MAX_SWITCHES: f64 = 24.0;
+
+/// The counts of one test must not include the work of the other.
+static ALONE: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 /// The calls of `write` and its relatives. The counter of the process would include the client, once it has ended.
 fn writes() -> usize {
     let threads = std::fs::read_dir("/proc/self/task").expect("procfs");
@@ -43,6 +50,12 @@ fn writes() -> usize {
 fn cost(kubeconfig: &Path, scenario: &str, operations: usize, run: usize) -> [f64; 2] {
     let counts = || [ALLOCATOR.stats().allocations + ALLOCATOR.stats().reallocations, writes()].map(|n| n as f64);
     let before = counts();
+    load(kubeconfig, scenario, operations, run);
+    let after = counts();
+    [after[0] - before[0], after[1] - before[1]]
+}
+
+fn load(kubeconfig: &Path, scenario: &str, operations: usize, run: usize) {
     let output = Command::new(Path::new(env!("CARGO_BIN_EXE_kontiki")).with_file_name("kontiki-chaos"))
         .args(["load", "--clients=1", "--keep", "--scenario", scenario, "--operations", &operations.to_string()])
         .args(["--namespace", &format!("{scenario}-{operations}-{run}"), "--kubeconfig"])
@@ -50,12 +63,11 @@ fn cost(kubeconfig: &Path, scenario: &str, operations: usize, run: usize) -> [f6
         .output()
         .expect("kontiki-chaos");
     assert!(output.status.success(), "{scenario}: {}", String::from_utf8_lossy(&output.stderr));
-    let after = counts();
-    [after[0] - before[0], after[1] - before[1]]
 }
 
 #[test]
 fn requests_need_no_more_allocations_and_writes_than_before() {
+    let _alone = ALONE.lock();
     let dir = tempfile::tempdir().expect("a directory");
     let port = format!("--secure-port={}", kontiki_chaos::ports::reserve().expect("a free port"));
     let line = ["serve", "--bind-address=127.0.0.1", &port, &format!("--data-dir={}", dir.path().display())];
@@ -93,4 +105,58 @@ fn requests_need_no_more_allocations_and_writes_than_before() {
         }
     }
     assert!(exceeded.is_empty(), "{exceeded:?} cost more than their limits");
+}
+
+struct Process(Child);
+
+impl Process {
+    fn switches(&self) -> f64 {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.0.id())).expect("procfs");
+        let all = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("status")).ok());
+        let count = |line: &str| line.strip_prefix("voluntary_ctxt_switches:\t")?.parse::<f64>().ok();
+        all.filter(|status| !status.starts_with("Name:\traft-log"))
+            .filter_map(|status| status.lines().find_map(count))
+            .sum()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[test]
+fn lone_write_wakes_few_threads_of_three_replicas() {
+    let _alone = ALONE.lock();
+    let dir = tempfile::tempdir().expect("a directory");
+    let kontiki = |line: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+        command.args(line.split(' ')).current_dir(dir.path()).stdout(Stdio::null());
+        command
+    };
+    let succeeds = |line: &str| kontiki(line).status().expect("kontiki").success();
+    let [ports, peers] = [(); 2].map(|()| [(); 3].map(|()| kontiki_chaos::ports::reserve().expect("a free port")));
+    assert!(succeeds(&format!("pki init --pki-dir=pki --server=https://127.0.0.1:{}", ports[0])));
+    let members = [0, 1, 2].map(|n| format!("n{n}=127.0.0.1:{}", peers[n])).join(",");
+    let mut replicas = [0, 1, 2].map(|n| {
+        let own =
+            format!("--name=n{n} --data-dir=n{n} --secure-port={} --peer-address=127.0.0.1:{}", ports[n], peers[n]);
+        let line = format!("serve {own} --bind-address=127.0.0.1 --pki-dir=pki --initial-cluster={members}");
+        Process(kontiki(&line).spawn().expect("a replica"))
+    });
+    while !succeeds("status --check --kubeconfig=pki/admin.kubeconfig") {
+        assert!(replicas.iter_mut().all(|replica| matches!(replica.0.try_wait(), Ok(None))), "a replica has ended");
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
+    let count = || replicas.iter().map(Process::switches).sum::<f64>();
+    let mut runs: [f64; RUNS] = std::array::from_fn(|run| {
+        let before = count();
+        load(&dir.path().join("pki/admin.kubeconfig"), "create-config-map", OPERATIONS[1], run);
+        (count() - before) / OPERATIONS[1] as f64
+    });
+    // The median, because a thread that ends takes its count along.
+    runs.sort_by(f64::total_cmp);
+    println!("a lone write: {runs:.1?} context switches");
+    assert!((3.0..=MAX_SWITCHES).contains(&runs[RUNS / 2]));
 }

@@ -8,8 +8,8 @@ use kontiki_limits::compute::Pool;
 use kontiki_limits::scheduler::Scheduler;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// One for Raft's core, which is a single task, and one for the connections to peers.
-const RAFT_THREADS: usize = 2;
+/// The steps of a write follow each other. A second thread would be woken for most of them, only to find nothing to do.
+const RAFT_THREADS: usize = 1;
 /// A blocked thread, for instance one that waits for a disk, must not prevent the exit.
 pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 

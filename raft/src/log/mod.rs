@@ -44,7 +44,7 @@ use crate::model::format::VoteForm;
 use crate::model::timing::SyncTimer;
 use crate::model::types::{Entry, LogId, Payload, TypeConfig, Vote, position};
 use crate::runtime::metrics::Metrics;
-use crate::runtime::watch;
+use crate::runtime::{host, watch};
 
 /// The size of cached entries. Entries that are not durable yet are cached in addition. Small in tests, so that they
 /// read from the disk too.
@@ -185,7 +185,7 @@ impl Log {
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StartError> {
         let error =
             |error: rocksdb::Error| StartError::Database { path: self.0.path.clone(), detail: error.to_string() };
-        self.0.db.get(key).map_err(error)
+        host::in_place(|| self.0.db.get(key)).map_err(error)
     }
 
     /// A decoded row. `what` names it in errors.
@@ -336,11 +336,13 @@ impl Log {
     /// Reads entries, from memory if they are cached. Stops after `limit` bytes. Purged entries are left out, so
     /// callers must check for gaps.
     pub(crate) fn read(&self, start: u64, end: u64, limit: usize) -> io::Result<Vec<Entry>> {
-        loop {
+        let read = || loop {
             if let Some(entries) = self.try_read(start, end, limit)? {
                 return Ok(entries);
             }
-        }
+        };
+        let is_cached = self.0.recent.read().entries.front().is_some_and(|oldest| oldest.log_id.index <= start);
+        if is_cached || start >= end { read() } else { host::in_place(read) }
     }
 
     /// None if entries were truncated or purged during the read, because the parts may not fit together.

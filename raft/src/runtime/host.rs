@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 #[cfg(not(test))]
 use self::process::{ThreadRng, thread_rng};
@@ -44,6 +45,15 @@ mod process {
     /// Runs blocking work on a thread for it.
     pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
         tokio::task::spawn_blocking(work).await
+    }
+}
+
+/// Runs work that may wait for a disk, for callers that can't await. Another thread takes over the runtime's other tasks meanwhile,
+/// so that probes and heartbeats go on.
+pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
     }
 }
 
@@ -118,6 +128,16 @@ mod tests {
     use openraft::rt::testing::Suite;
 
     use super::Runtime;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_one_waits_in_place() {
+        let waiting = tokio::spawn(async {
+            let (sender, receiver) = std::sync::mpsc::channel();
+            tokio::spawn(async move { sender.send(7) });
+            super::in_place(|| receiver.recv_timeout(std::time::Duration::from_secs(60)))
+        });
+        assert_eq!(waiting.await.unwrap(), Ok(7));
+    }
 
     #[test]
     fn runtime_passes_the_suite_of_openraft() {
