@@ -15,7 +15,7 @@ use crate::client::{Access, Client};
 use crate::cluster::{self, Cluster};
 use crate::load::{make_namespace, quantile, resource_version};
 use crate::output::OutputFlag;
-use crate::process::{Usage, usage};
+use crate::process::{MEMORY_SETTLE_DURATION, Usage, usage};
 
 #[derive(clap::Args)]
 #[group(id = "measure")]
@@ -46,8 +46,6 @@ const WRITTEN_BYTES: usize = 32;
 /// The load balancer needs some time to find out that a replica is ready again.
 const BALANCER_DELAY: Duration = Duration::from_millis(300);
 const BASELINE_DURATION: Duration = Duration::from_secs(15);
-/// The time until the allocator has returned freed memory.
-const MEMORY_SETTLE_DURATION: Duration = Duration::from_secs(15);
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(&args.cluster, &BTreeSet::new()).await?;

@@ -48,10 +48,14 @@ pub fn allow_open_files(count: u64) -> anyhow::Result<()> {
 pub struct Usage {
     pub cpu: Duration,
     pub resident_bytes: u64,
+    /// The part of those that no file backs.
+    pub anonymous_bytes: u64,
     /// Bytes written to disks, as counted by the kernel in pages, without cancelled ones. 0 for file systems in memory.
     pub written_bytes: u64,
 }
 
+/// The time until the allocator has returned freed memory.
+pub(crate) const MEMORY_SETTLE_DURATION: Duration = Duration::from_secs(15);
 /// `USER_HZ`, which is fixed on Linux.
 const TICKS_PER_SECOND: u64 = 100;
 
@@ -64,9 +68,11 @@ pub fn usage(pids: &[u32]) -> anyhow::Result<Usage> {
         let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok()).unwrap_or(0);
         total.cpu += Duration::from_millis((ticks(11) + ticks(12)) * 1000 / TICKS_PER_SECOND);
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = resident.and_then(|text| text.split_whitespace().next()).and_then(|text| text.parse::<u64>().ok());
-        total.resident_bytes += kib.unwrap_or(0) * 1024;
+        let kib = |name| {
+            status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok())
+        };
+        total.resident_bytes += kib("VmRSS:").unwrap_or(0) * 1024;
+        total.anonymous_bytes += kib("RssAnon:").unwrap_or(0) * 1024;
         let io = std::fs::read_to_string(format!("/proc/{pid}/io")).with_context(|| format!("process {pid}"))?;
         let bytes = |name| io.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok()).unwrap_or(0);
         total.written_bytes += bytes("write_bytes: ").saturating_sub(bytes("cancelled_write_bytes: "));

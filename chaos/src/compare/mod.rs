@@ -15,7 +15,7 @@ use futures_util::future::try_join_all;
 use self::servers::{Contender, REPLICAS, Servers};
 use crate::authority::Authority;
 use crate::load::cluster::{self, Simulation};
-use crate::load::{Length, Operation, Scenario, Size};
+use crate::load::{Length, Operation, Scenario, Size, memory};
 use crate::process;
 
 const DEFAULT_SCENARIOS: [Scenario; 15] = [
@@ -96,6 +96,13 @@ async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
     if !scenarios.is_empty() {
         operations(args, &contenders, &scenarios, &dir.join("operations")).await?;
     }
+    if args.scenarios.contains(&Scenario::Memory) {
+        let mut reports = Vec::new();
+        for contender in &contenders {
+            reports.push(measure_memory(args, contender, &dir.join("memory")).await.context(contender.name)?);
+        }
+        tables::print_memory(&contenders, &reports);
+    }
     if args.shape.nodes.is_some() {
         // One at a time and from an empty state, because a cluster is busy all the time, and memory is measured.
         let mut reports = Vec::new();
@@ -151,6 +158,12 @@ async fn operations(
         tables::print_operation(name, samples);
     }
     try_join_all(running.into_iter().map(Servers::stop)).await.map(drop)
+}
+
+async fn measure_memory(args: &Args, contender: &Contender, dir: &Path) -> anyhow::Result<memory::Report> {
+    let servers = Servers::start(contender, dir).await?;
+    let report = memory::Measurement::new(&servers.target, args.size, NAMESPACE).await?.run(REPLICAS).await?;
+    servers.stop().await.map(|()| report)
 }
 
 async fn simulate(args: &Args, contender: &Contender, dir: &Path) -> anyhow::Result<cluster::Report> {

@@ -6,11 +6,15 @@ use super::floors::Floor;
 use super::servers::{Contender, REPLICAS};
 use super::{Args, rest};
 use crate::load::cluster::Report;
+use crate::load::memory;
 
 /// Rounds to three significant digits, and groups thousands.
 fn figure(value: f64) -> String {
     if !value.is_normal() {
         return if value == 0.0 { "0" } else { "-" }.into();
+    }
+    if value < 0.0 {
+        return format!("-{}", figure(-value));
     }
     let magnitude = value.log10().floor() as i32;
     if magnitude < 2 {
@@ -65,6 +69,15 @@ pub fn print_operation(name: &str, mut samples: Vec<Vec<f64>>) {
     let spreads = samples.iter().map(|rounds| (rounds[rounds.len() - 1] - rounds[0]) / median(rounds));
     let medians: Vec<f64> = samples.iter().map(median).collect();
     println!("{} {:.0} % |", compared(name, &medians), spreads.fold(0.0, f64::max) * 100.0);
+}
+
+pub(super) fn print_memory(contenders: &[Contender], reports: &[memory::Report]) {
+    println!("\n{}", reports[0].title());
+    print_header("memory", contenders, &[]);
+    for (index, (name, _)) in reports[0].rows().into_iter().enumerate() {
+        let values: Vec<f64> = reports.iter().map(|report| report.rows()[index].1.unwrap_or(f64::NAN)).collect();
+        println!("{}", compared(name, &values));
+    }
 }
 
 pub fn print_cluster(contenders: &[Contender], reports: &[Report]) {
@@ -129,7 +142,7 @@ mod tests {
 
     #[test]
     fn figures_have_three_significant_digits() {
-        let figures = [0.0, 0.04567, 1.234, 23.46, 308.4, 2_454.0, 1_043_210.0, f64::NAN].map(figure);
-        assert_eq!(figures, ["0", "0.0457", "1.23", "23.5", "308", "2,450", "1,040,000", "-"]);
+        let figures = [0.0, 0.04567, 1.234, 23.46, 308.4, 2_454.0, 1_043_210.0, -2_454.0, f64::NAN].map(figure);
+        assert_eq!(figures, ["0", "0.0457", "1.23", "23.5", "308", "2,450", "1,040,000", "-2,450", "-"]);
     }
 }

@@ -2,6 +2,8 @@
 
 mod admission;
 pub mod cluster;
+pub(crate) mod memory;
+mod mix;
 mod objects;
 mod operations;
 mod report;
@@ -38,7 +40,7 @@ pub struct Args {
     /// URLs of the API servers over which the clients are spread. Default: the one of the kubeconfig
     #[arg(long = "server", value_name = "URL", value_delimiter = ',')]
     servers: Vec<String>,
-    /// Scenarios to run one after the other. Default: all; cluster only with --nodes
+    /// Scenarios to run one after the other. Default: all but memory; cluster only with --nodes
     #[arg(long = "scenario", value_enum, value_delimiter = ',')]
     scenarios: Vec<Scenario>,
     #[command(flatten)]
@@ -72,7 +74,7 @@ pub struct Size {
     /// Number of concurrent clients, each with its own connection
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// Number of objects in the list scenarios
+    /// Number of objects in the list scenarios, and of pods in the scenario memory
     #[arg(long, default_value_t = 5_000)]
     pub objects: usize,
     /// Number of watchers in the watch scenarios
@@ -126,12 +128,7 @@ impl Target {
         let admin = self.client(0);
         make_namespace(&admin, namespace).await?;
         admin.apply(&definition_path(0), &definition(0)).await?.ok()?;
-        for client in self.endpoints.iter().map(Access::client) {
-            while client.get(&Kind::Widget.collection(namespace)).await?.status == 404 {
-                sleep(Duration::from_millis(10)).await;
-            }
-        }
-        Ok(())
+        wait_until_served(&self.endpoints, &Kind::Widget.collection(namespace)).await
     }
 
     /// Runs a scenario that repeats one operation.
@@ -171,6 +168,10 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     ensure!(args.kill.iter().all(|pid| args.pids.contains(pid)), "--kill must name a process of --pid");
     let ca_key = args.shape.nodes.map(|_| args.ca_key.as_deref().context("the scenario cluster needs --ca-key"));
     let authority = ca_key.transpose()?.map(Authority::read).transpose()?;
+    // First, because memory that other scenarios have freed would hide growth.
+    if args.scenarios.contains(&Scenario::Memory) {
+        measure_memory(&target, &args).await?;
+    }
     if !scenarios.is_empty() {
         run_each(&mut target, &scenarios, &args).await?;
     }
@@ -184,6 +185,23 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         report.and(removed)?;
     }
     Ok(())
+}
+
+async fn measure_memory(target: &Target, args: &Args) -> anyhow::Result<()> {
+    // One URL may be that of a load balancer. With several, a replica may have two processes, as with etcd.
+    let (servers, processes) = (target.endpoints.len(), target.pids.len());
+    let replicas = match (servers, processes) {
+        (_, 0) => servers,
+        (1, _) => processes,
+        _ => servers.min(processes),
+    };
+    let measurement = memory::Measurement::new(target, args.size, &args.namespace).await?;
+    let report = measurement.run(replicas).await;
+    if let Ok(report) = &report {
+        args.output.print(&report.to_string(), &serde_json::to_value(report)?);
+    }
+    let removed = if args.keep { Ok(()) } else { measurement.remove().await };
+    report.and(removed)
 }
 
 async fn run_each(target: &mut Target, scenarios: &[(Scenario, &str)], args: &Args) -> anyhow::Result<()> {
@@ -203,6 +221,16 @@ async fn run_each(target: &mut Target, scenarios: &[(Scenario, &str)], args: &Ar
         admin.delete(&format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", args.namespace)).await?;
         admin.delete(&format!("/api/v1/namespaces/{}", args.namespace)).await?;
         admin.delete(&format!("{DEFINITIONS}?labelSelector=kontiki-load")).await?;
+    }
+    Ok(())
+}
+
+/// Waits until all servers know the collection of a new definition.
+async fn wait_until_served(servers: &[Access], collection: &str) -> anyhow::Result<()> {
+    for client in servers.iter().map(Access::client) {
+        while client.get(collection).await?.status == 404 {
+            sleep(Duration::from_millis(10)).await;
+        }
     }
     Ok(())
 }

@@ -39,6 +39,8 @@ pub enum Scenario {
     ApplyDefinitions,
     /// The first request for discovery after each change of a definition.
     Discover,
+    /// The memory that --objects unlike pods and some large custom objects take, and the CPU time of listing the pods.
+    Memory,
     /// The traffic of --nodes nodes with their pods, a scheduler and a controller manager.
     Cluster,
     /// The bytes written by three nodes at rest, with a real controller manager and scheduler. Only for `compare`.
@@ -92,7 +94,7 @@ impl Scenario {
             Scenario::CreateWithWebhook => ("create with webhook", Create(Kind::ConfigMap)),
             Scenario::ApplyDefinitions => ("apply definition, one writer", ApplyDefinition),
             Scenario::Discover => ("discover after a change", Discover),
-            Scenario::Cluster | Scenario::Rest => return None,
+            Scenario::Memory | Scenario::Cluster | Scenario::Rest => return None,
         })
     }
 

@@ -56,6 +56,26 @@ fn baseline_is_another_column() {
 }
 
 #[test]
+fn memory_is_compared_with_a_baseline() {
+    let text = compare("operations", &format!("--scenario memory --objects 60 --clients 4 --baseline {KONTIKI}"));
+    assert_has(&text, &["60 pods of 9 workloads", "| memory | Kontiki | baseline | ratio |", "| memory bytes a pod |"]);
+}
+
+#[test]
+fn memory_is_measured_on_given_servers_and_its_pods_are_removed() {
+    let cluster = Cluster::start(1, &[]);
+    let mut load = Command::new(program("kontiki-chaos"));
+    load.args("load --scenario memory --objects 200 --clients 4 --output json --kubeconfig".split(' '));
+    load.arg(&cluster.kubeconfig).arg(format!("--pid={}", cluster.pids[0]));
+    let report: Value = serde_json::from_str(&output_of(&mut load)).unwrap();
+    assert!(!report.as_object().unwrap().values().any(Value::is_null), "{report}");
+    for (field, bytes) in [("jsonBytesPerPod", 7e3..13e3), ("jsonBytesPerCustomObject", 50e3..200e3)] {
+        assert!(bytes.contains(&report[field].as_f64().unwrap()), "{report}");
+    }
+    assert_eq!(cluster.kubectl(&["get", "pods", "--all-namespaces", "--output", "name"]), "");
+}
+
+#[test]
 fn watches_that_the_server_ends_are_resumed() {
     let dir = tempfile::tempdir().unwrap();
     let impatient = dir.path().join("kontiki");

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::client::{Client, Verb};
 use super::node::Node;
-use super::objects::{Objects, Pod, SERVICES, Template, encode};
-use crate::load::wire::Body;
+use super::objects::{Objects, SERVICES, encode, events, token_request};
+use crate::load::mix::{Pod, Stage};
 
 /// The time that a kubelet takes to see a change, or to act on it.
 const STEP: Duration = Duration::from_millis(300);
@@ -25,7 +26,7 @@ impl Controllers {
     /// Starts this number of pods per second, each on a random node.
     pub async fn churn(self: Arc<Self>, nodes: Arc<[Arc<Node>]>, rate: f64) {
         let (mut ticks, mut pods) = (interval(Duration::from_secs_f64(1.0 / rate)), JoinSet::new());
-        for number in nodes.iter().map(|node| node.pods).sum::<u32>().. {
+        for serial in 0..u32::MAX {
             ticks.tick().await;
             while pods.try_join_next().is_some() {}
             if pods.len() as f64 > rate * MAX_BACKLOG_SECONDS {
@@ -33,7 +34,7 @@ impl Controllers {
             }
             let (controllers, node) = (self.clone(), nodes[rand::random_range(0..nodes.len())].clone());
             pods.spawn(async move {
-                let mut pod = node.pod(number);
+                let mut pod = node.objects.mix.extra_pod(node.number, serial);
                 match controllers.run_pod(&node, &mut pod).await {
                     Ok(()) => node.client.recorder.churned_pod(),
                     // The client has recorded the failure, and records another one if the pod remains.
@@ -43,26 +44,24 @@ impl Controllers {
         }
     }
 
-    /// The life of a pod of a Deployment.
+    /// The life of a pod. Its requests are those for a Deployment, whatever its owner is.
     async fn run_pod(&self, node: &Node, pod: &mut Pod) -> anyhow::Result<()> {
-        let (objects, kubelet, owner) = (&node.objects, &node.client, &self.replica_sets);
-        let created = owner.send(Verb::Create, "pods", &pod.collection(), objects.pending_pod.fill(pod)).await?;
-        pod.set_uid(Body(&created).uid()).inspect_err(|error| owner.recorder.error(error))?;
+        let (kubelet, owner) = (&node.client, &self.replica_sets);
+        owner.create_pod(pod).await?;
         let pod = &*pod;
-        let [was_created, scheduled, pulled, container_created, started, was_deleted, killing] = &objects.events;
-        let [creating, running, ready] = &objects.statuses;
+        let [was_created, scheduled, pulled, container_created, started, was_deleted, killing] = &events(pod);
         record(owner, pod, was_created).await?;
-        self.scheduler.send(Verb::Create, "pods/binding", &pod.path("/binding"), objects.binding.fill(pod)).await?;
+        self.scheduler.bind(pod).await?;
         record(&self.scheduler, pod, scheduled).await?;
 
-        report(kubelet, pod, creating).await?;
-        let token = pod.in_namespace("serviceaccounts/default/token");
-        kubelet.send(Verb::Create, "serviceaccounts/token", &token, objects.token_request.fill(pod)).await?;
+        report(kubelet, pod, Stage::Creating).await?;
+        let token = pod.in_namespace(&format!("serviceaccounts/{}/token", pod.account));
+        kubelet.send(Verb::Create, "serviceaccounts/token", &token, encode(&token_request(pod))?).await?;
         for event in [pulled, container_created, started] {
             record(kubelet, pod, event).await?;
         }
-        report(kubelet, pod, running).await?;
-        report(kubelet, pod, ready).await?;
+        report(kubelet, pod, Stage::Running).await?;
+        report(kubelet, pod, Stage::Ready).await?;
 
         delete(owner, pod, "").await?;
         record(owner, pod, was_deleted).await?;
@@ -72,8 +71,8 @@ impl Controllers {
     }
 }
 
-async fn record(client: &Client, pod: &Pod, event: &Template) -> anyhow::Result<()> {
-    client.send(Verb::Create, "events", &pod.in_namespace("events"), event.fill(pod)).await.map(drop)
+async fn record(client: &Client, pod: &Pod, event: &Value) -> anyhow::Result<()> {
+    client.send(Verb::Create, "events", &pod.in_namespace("events"), encode(event)?).await.map(drop)
 }
 
 /// A kubelet gets a pod before each of its writes.
@@ -82,9 +81,9 @@ async fn look(kubelet: &Client, pod: &Pod) -> anyhow::Result<()> {
     kubelet.send(Verb::Get, "pods", &pod.path(""), Vec::new()).await.map(drop)
 }
 
-async fn report(kubelet: &Client, pod: &Pod, status: &Template) -> anyhow::Result<()> {
+async fn report(kubelet: &Client, pod: &Pod, stage: Stage) -> anyhow::Result<()> {
     look(kubelet, pod).await?;
-    kubelet.send(Verb::Patch, "pods/status", &pod.path("/status"), status.fill(pod)).await.map(drop)
+    kubelet.report(pod, stage).await
 }
 
 async fn delete(client: &Client, pod: &Pod, query: &str) -> anyhow::Result<()> {

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::objects::encode;
 use super::samples::Recorder;
 use crate::client::Access;
+use crate::load::mix::{Pod, Stage};
 use crate::load::wire::{self, Body, Events, Format, PROTOBUF, STRATEGIC_MERGE_PATCH};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,8 +28,8 @@ const WATCH_START_TIMEOUT: Duration = Duration::from_secs(120);
 const BACKOFF_MILLISECONDS: std::ops::Range<u64> = 800..1_600;
 /// The time after which a reflector has its watch ended, in seconds.
 const WATCH_SECONDS: std::ops::Range<u64> = 300..600;
-/// The part of a response that is kept. It contains the revision, and all of a lease.
-const HEAD_BYTES: usize = 2048;
+/// The part of a response that is kept. It contains the revision, and all of a lease or a new pod.
+const HEAD_BYTES: usize = 32 << 10;
 /// The windows of Go's HTTP/2 client, and the streams that it opens before it knows the server's limit.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
@@ -183,6 +184,19 @@ impl Client {
             self.send(Verb::Create, "others", &path, encode(&object)?).await?;
         }
         Ok(())
+    }
+
+    pub(super) async fn create_pod(&self, pod: &mut Pod) -> anyhow::Result<()> {
+        let created = self.send(Verb::Create, "pods", &pod.create_path(), encode(&pod.object)?).await?;
+        pod.created(Body(&created).uid(), &created).inspect_err(|error| self.recorder.error(error))
+    }
+
+    pub(super) async fn bind(&self, pod: &Pod) -> anyhow::Result<()> {
+        self.send(Verb::Create, "pods/binding", &pod.binding_path(), encode(&pod.binding())?).await.map(drop)
+    }
+
+    pub(super) async fn report(&self, pod: &Pod, stage: Stage) -> anyhow::Result<()> {
+        self.send(Verb::Patch, "pods/status", &pod.status_path(), pod.status(stage)).await.map(drop)
     }
 
     pub async fn delete_if_present(&self, path: &str) -> anyhow::Result<()> {

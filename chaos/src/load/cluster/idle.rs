@@ -21,16 +21,16 @@ pub struct IdleNodes {
 impl IdleNodes {
     /// Registers nodes whose names begin with `prefix`, and spreads them over the servers.
     pub async fn start(target: &Target, authority: &Authority, count: u32, prefix: &str) -> anyhow::Result<IdleNodes> {
-        let (objects, recorder) = (Arc::new(Objects::new(prefix)?), Arc::<Recorder>::default());
+        let (objects, recorder) = (Arc::new(Objects::new(prefix, count, 0)), Arc::<Recorder>::default());
         let servers: Arc<[String]> = target.endpoints.iter().map(|access| access.server.clone()).collect();
         let client = |access, number: u32| Client::new(access, servers.clone(), number as usize, recorder.clone());
         let admin = client(target.endpoints[0].clone(), 0);
         admin.create_all(objects.proxy_permissions()).await?;
         let mut tasks = Vec::new();
         for number in 0..count {
-            let name = format!("system:node:{}", objects.node_name(number));
+            let name = format!("system:node:{}", objects.mix.node_name(number));
             let client = client(authority.user(&target.endpoints[0], &name, Some("system:nodes"))?, number);
-            let node = Arc::new(Node { number, pods: 0, client, objects: objects.clone() });
+            let node = Arc::new(Node { number, client, objects: objects.clone() });
             node.register(&admin).await?;
             tasks.push(node.start().await?);
         }

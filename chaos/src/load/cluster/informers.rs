@@ -1,5 +1,7 @@
 //! The collections that the components of Kubernetes 1.34 watch.
 
+use crate::load::mix::Workload;
+
 /// Each line has the path of a group version, and resources.
 const CONTROLLER_MANAGER: &str = "\
 api/v1 configmaps endpoints limitranges namespaces nodes persistentvolumeclaims persistentvolumes pods podtemplates
@@ -47,10 +49,9 @@ pub fn of_scheduler() -> Vec<String> {
     paths(SCHEDULER)
 }
 
-/// The watches of a kubelet and a kube-proxy. Each of the `workloads` mounts a secret and a config map of its name.
-pub fn of_node(name: &str, namespace: &str, workloads: impl Iterator<Item = String>) -> Vec<String> {
+/// The watches of a kubelet and a kube-proxy.
+pub(super) fn of_node<'a>(name: &str, workloads: impl Iterator<Item = &'a Workload>) -> Vec<String> {
     let named = |collection: &str, name: &str| format!("/api/v1/{collection}?fieldSelector=metadata.name%3D{name}");
-    let [secrets, config_maps] = ["secrets", "configmaps"].map(|resource| format!("namespaces/{namespace}/{resource}"));
     let services = "/api/v1/services?fieldSelector=spec.clusterIP!%3DNone";
     let mut paths = vec![
         named("nodes", name),
@@ -65,8 +66,10 @@ pub fn of_node(name: &str, namespace: &str, workloads: impl Iterator<Item = Stri
         format!("/apis/networking.k8s.io/v1/servicecidrs?{PROXIED}"),
     ];
     // A node may read only what its pods mount.
-    let mut workloads = workloads.peekable();
-    paths.extend(workloads.peek().map(|_| named(&config_maps, "kube-root-ca.crt")));
-    paths.extend(workloads.flat_map(|workload| [named(&secrets, &workload), named(&config_maps, &workload)]));
+    for (index, Workload { namespace, name, .. }) in workloads.enumerate() {
+        let [secrets, config_maps] = ["secrets", "configmaps"].map(|kind| format!("namespaces/{namespace}/{kind}"));
+        paths.extend((index == 0).then(|| named(&config_maps, "kube-root-ca.crt")));
+        paths.extend([named(&secrets, name), named(&config_maps, name)]);
+    }
     paths
 }

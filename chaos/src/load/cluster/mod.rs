@@ -10,7 +10,6 @@ mod objects;
 mod report;
 mod samples;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,12 +30,16 @@ use self::report::{Reconnection, Server};
 use self::samples::Recorder;
 use super::{Scenario, Target};
 use crate::authority::Authority;
+use crate::client::Access;
 use crate::process::{self, usage};
 
 /// The number of concurrent steps during the set-up.
 const CONCURRENCY: usize = 96;
 /// The default churn is 100 pods a second with 5,000 nodes.
 const NODES_PER_CHURNED_POD: f64 = 50.0;
+/// A cluster has this many large custom objects, and one more for every [`NODES_PER_CUSTOM_OBJECT`].
+const MIN_CUSTOM_OBJECTS: u32 = 3;
+const NODES_PER_CUSTOM_OBJECT: u32 = 100;
 /// The longest time under load before the measurement.
 const MAX_WARM_UP: Duration = Duration::from_secs(10);
 /// How long the events of the last measured writes may take.
@@ -72,7 +75,8 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// The chosen scenarios, or else the defaults, with their names and without `rest` and `cluster`, which runs if --nodes is set.
+    /// The chosen scenarios, or else the defaults, with their names. Without `memory`, `rest` and `cluster`, which runs
+    /// if --nodes is set.
     pub fn other_scenarios(
         &self,
         chosen: &[Scenario],
@@ -90,6 +94,7 @@ impl Shape {
 pub struct Simulation {
     shape: Shape,
     pids: Vec<u32>,
+    endpoints: Vec<Access>,
     objects: Arc<Objects>,
     recorder: Arc<Recorder>,
     /// An administrator for each server.
@@ -109,19 +114,21 @@ impl Simulation {
     pub fn new(target: &Target, authority: &Authority, shape: Shape, prefix: &str) -> anyhow::Result<Simulation> {
         let count = shape.nodes.context("the scenario cluster needs --nodes")?;
         process::allow_open_files(u64::from(count) + SPARE_FILES)?;
-        let (objects, recorder) = (Arc::new(Objects::new(prefix)?), Arc::<Recorder>::default());
+        let (objects, recorder) =
+            (Arc::new(Objects::new(prefix, count, shape.pods_per_node)), Arc::<Recorder>::default());
         let servers: Arc<[String]> = target.endpoints.iter().map(|access| access.server.clone()).collect();
         let admin = &target.endpoints[0];
         let client = |access, number| Client::new(access, servers.clone(), number, recorder.clone());
         let user = |name: &str, group, number| anyhow::Ok(client(authority.user(admin, name, group)?, number));
         let node = |number| {
-            let name = format!("system:node:{}", objects.node_name(number));
+            let name = format!("system:node:{}", objects.mix.node_name(number));
             let client = user(&name, Some("system:nodes"), number as usize)?;
-            anyhow::Ok(Arc::new(Node { number, pods: shape.pods_per_node, client, objects: objects.clone() }))
+            anyhow::Ok(Arc::new(Node { number, client, objects: objects.clone() }))
         };
         Ok(Simulation {
             shape,
             pids: target.pids.clone(),
+            endpoints: target.endpoints.clone(),
             admins: (0..servers.len()).map(|number| client(admin.clone(), number)).collect(),
             manager: user("system:kube-controller-manager", None, 0)?,
             controllers: Arc::new(Controllers {
@@ -136,14 +143,6 @@ impl Simulation {
 
     fn admin(&self, number: u32) -> &Arc<Client> {
         &self.admins[number as usize % self.admins.len()]
-    }
-
-    fn workloads(&self) -> BTreeSet<u32> {
-        self.nodes.iter().flat_map(|node| node.workloads()).collect()
-    }
-
-    fn namespaces(&self) -> BTreeSet<String> {
-        self.workloads().into_iter().map(|workload| self.objects.namespace(workload)).collect()
     }
 
     /// Sets the cluster up and measures it. Then it asks for the `victims`, and kills these processes.
@@ -165,10 +164,15 @@ impl Simulation {
     async fn create(&self) -> anyhow::Result<()> {
         let (objects, admin) = (&self.objects, self.admin(0));
         admin.create_all(objects.proxy_permissions()).await?;
-        all(self.namespaces().iter().map(|name| admin.create_all(objects.for_namespace(name)))).await?;
+        all(objects.mix.namespaces.iter().map(|name| admin.create_all(objects.for_namespace(name)))).await?;
         all((0..SERVICES).map(|number| self.admin(number).create_all(objects.for_service(number)))).await?;
-        all(self.workloads().into_iter().map(|number| self.admin(number).create_all(objects.for_workload(number))))
-            .await?;
+        let workloads = objects.mix.workloads.iter().zip(self.admins.iter().cycle());
+        all(workloads.map(|(workload, admin)| admin.create_all(objects.for_workload(workload)))).await?;
+        objects.mix.define(&self.endpoints).await?;
+        let operator = self.endpoints[0].client();
+        for number in 0..MIN_CUSTOM_OBJECTS + self.nodes.len() as u32 / NODES_PER_CUSTOM_OBJECT {
+            objects.mix.write_custom(&operator, number).await?;
+        }
         all(self.nodes.iter().map(|node| node.register(self.admin(node.number)))).await.map(drop)
     }
 
@@ -269,7 +273,7 @@ impl Simulation {
 
     /// Deletes the objects.
     pub async fn remove(&self) -> anyhow::Result<()> {
-        for path in self.objects.deletions(&self.namespaces()) {
+        for path in self.objects.deletions() {
             self.admin(0).delete_if_present(&path).await.context("deleting the objects")?;
         }
         Ok(())

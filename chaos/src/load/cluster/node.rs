@@ -9,18 +9,17 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::client::{Client, Verb};
 use super::informers;
-use super::objects::{self, LEASES, NODES_PER_NAMESPACE, Objects, Pod, encode};
+use super::objects::{self, LEASES, Objects, encode};
+use crate::load::mix::Stage;
 use crate::load::wire::Body;
 
 const LEASE_INTERVAL: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_secs(300);
-/// With this number, a node has 18 watches.
-const WORKLOADS_PER_NODE: u32 = 4;
+/// The pods whose secret and config map a node watches. With this number, it has 18 watches.
+const WATCHED_PODS: usize = 4;
 
 pub struct Node {
     pub number: u32,
-    /// The number of pods that stay.
-    pub pods: u32,
     pub client: Arc<Client>,
     pub objects: Arc<Objects>,
 }
@@ -34,19 +33,7 @@ fn ticks(period: Duration) -> Interval {
 
 impl Node {
     pub fn name(&self) -> String {
-        self.objects.node_name(self.number)
-    }
-
-    /// The workloads with pods on this node. They are in one namespace, and shared with neighbouring nodes.
-    pub fn workloads(&self) -> impl Iterator<Item = u32> + use<> {
-        let (number, first) = (self.number, self.number - self.number % NODES_PER_NAMESPACE);
-        (0..WORKLOADS_PER_NODE.min(self.pods)).map(move |offset| first + (number + offset) % NODES_PER_NAMESPACE)
-    }
-
-    /// A pod for this node. Consecutive numbers belong to different workloads.
-    pub fn pod(&self, number: u32) -> Pod {
-        let workload = self.workloads().nth((number % WORKLOADS_PER_NODE.min(self.pods)) as usize);
-        self.objects.pod(self.number, workload.unwrap_or(self.number), number)
+        self.objects.mix.node_name(self.number)
     }
 
     /// Creates the node, its lease and its running pods.
@@ -55,19 +42,20 @@ impl Node {
         let node = client.send(Verb::Create, "nodes", "/api/v1/nodes", encode(&objects.node(self.number))?).await?;
         let lease = objects.lease(self.number, Body(&node).uid().context("the node has no uid")?);
         client.send(Verb::Create, "leases", LEASES, encode(&lease)?).await?;
-        for number in self.number * self.pods..(self.number + 1) * self.pods {
-            let mut pod = self.pod(number);
-            let created = admin.send(Verb::Create, "pods", &pod.collection(), objects.bound_pod.fill(&pod)).await?;
-            pod.set_uid(Body(&created).uid())?;
-            client.send(Verb::Patch, "pods/status", &pod.path("/status"), objects.whole_status.fill(&pod)).await?;
+        for number in objects.mix.pods_on(self.number) {
+            let mut pod = objects.mix.pod(number);
+            admin.create_pod(&mut pod).await?;
+            admin.bind(&pod).await?;
+            client.report(&pod, Stage::Whole).await?;
         }
         Ok(())
     }
 
     /// Starts the watches and the heartbeats, which last while the returned tasks exist.
     pub async fn start(self: &Arc<Self>) -> anyhow::Result<JoinSet<()>> {
-        let workloads = self.workloads().map(objects::workload_name);
-        let paths = informers::of_node(&self.name(), &self.objects.namespace(self.number), workloads);
+        let mix = &self.objects.mix;
+        let workloads = mix.pods_on(self.number).take(WATCHED_PODS).map(|pod| mix.workload_of(pod));
+        let paths = informers::of_node(&self.name(), workloads);
         let mut tasks = self.client.watch(paths).await?;
         let lease = self.get_lease().await?;
         tasks.spawn(self.clone().renew_lease(lease));

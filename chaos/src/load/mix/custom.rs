@@ -1,0 +1,85 @@
+//! Large custom objects, like those with alerting rules, the findings of a scanner, or the steps of a pipeline.
+
+use std::ops::RangeInclusive;
+
+use http::Method;
+use kontiki_api::time;
+use serde_json::{Value, json};
+
+use super::Mix;
+use super::dice::Dice;
+use crate::client::{Access, Client};
+use crate::load::objects::DEFINITIONS;
+use crate::load::wait_until_served;
+
+const SPEC_BYTES: RangeInclusive<u32> = 50_000..=198_000;
+const STATUS_UPDATES: u32 = 3;
+
+impl Mix {
+    fn group(&self) -> String {
+        format!("{}.example.com", self.run)
+    }
+
+    fn bundles(&self, number: u32) -> String {
+        let namespace = &self.namespaces[number as usize % self.namespaces.len()];
+        format!("/apis/{}/v1/namespaces/{namespace}/bundles", self.group())
+    }
+
+    /// The path whose deletion removes the custom objects.
+    pub fn definition_path(&self) -> String {
+        format!("{DEFINITIONS}/bundles.{}", self.group())
+    }
+
+    /// Creates the definition, and waits until all servers know it.
+    pub async fn define(&self, servers: &[Access]) -> anyhow::Result<()> {
+        let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+        let definition = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": format!("bundles.{}", self.group())},
+            "spec": {
+                "group": self.group(), "scope": "Namespaced", "names": {"plural": "bundles", "kind": "Bundle"},
+                "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
+                    "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": open, "status": open}}}}],
+            },
+        });
+        servers[0].client().post(DEFINITIONS, &definition).await?.ok()?;
+        wait_until_served(servers, &self.bundles(0)).await
+    }
+
+    /// Creates a custom object and updates its status. Returns the final size of its JSON.
+    pub async fn write_custom(&self, client: &Client, number: u32) -> anyhow::Result<usize> {
+        let mut dice = Dice::new(number.into());
+        let (collection, name) = (self.bundles(number), format!("{}-{number}", dice.words(1..=3, "-")));
+        let (wanted, mut bytes, mut entries) = (dice.number(SPEC_BYTES) as usize, 0, Vec::new());
+        while bytes < wanted {
+            let entry = entry(&mut dice, number);
+            bytes += entry.to_string().len() + 1;
+            entries.push(entry);
+        }
+        let object = json!({"apiVersion": format!("{}/v1", self.group()), "kind": "Bundle", "metadata": {"name": name},
+            "spec": {"entries": entries}});
+        let mut answer = client.post(&format!("{collection}?fieldManager=helm"), &object).await?.ok()?;
+        let path = format!("{collection}/{name}/status?fieldManager=manager");
+        for _ in 0..STATUS_UPDATES {
+            let patch = json!({"status": {"revision": dice.hex(40), "conditions": [{"type": "Ready", "status": "True",
+                "lastTransitionTime": time::now(), "message": dice.words(3..=9, " ")}]}});
+            let patch = patch.to_string().into();
+            answer = client.send(Method::PATCH, &path, "application/merge-patch+json", patch).await?.ok()?;
+        }
+        Ok(answer.body.len())
+    }
+}
+
+/// An entry of the object with this number.
+fn entry(dice: &mut Dice, number: u32) -> Value {
+    let (name, text) = (dice.words(2..=3, "-"), dice.words(5..=30, " "));
+    match number % 3 {
+        0 => json!({"alert": name, "for": format!("{}m", dice.few(60)), "annotations": {"description": text},
+            "expr": format!("rate({}_total{{job=\"{}\"}}[5m]) > {}", dice.words(2..=4, "_"), dice.word(), dice.few(500)),
+            "labels": {"severity": dice.pick("info warning critical"), "team": dice.word()}}),
+        1 => json!({"package": name, "title": text, "installedVersion": dice.version(), "fixedVersion": dice.version(),
+            "score": dice.number(1..=10), "digest": format!("sha256:{}", dice.hex(64))}),
+        _ => json!({"step": name, "id": dice.uid(), "script": text, "runAfter": [dice.words(2..=3, "-")],
+            "parameters": (0..dice.few(10)).map(|_| (dice.word(), dice.setting())).collect::<Value>()}),
+    }
+}
