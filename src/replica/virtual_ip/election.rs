@@ -1,7 +1,8 @@
 //! Who has the address: rules without I/O.
 //!
 //! The address moves only if it must, because each move ends the connections of all clients. So nobody takes it from a holder
-//! that is heard. The holder gives it up, to another holder with a better claim or to a replica that can serve more.
+//! that is heard. The holder gives it up, to another holder with a better claim or to a replica that can serve more. Only if
+//! it fails to do so, because it receives nothing, does that replica take the address.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -59,6 +60,8 @@ pub struct Election {
     /// When a replica last had the address.
     last_held: Option<Instant>,
     outranked_since: Option<Instant>,
+    /// Since when the holder should have given way to this replica.
+    awaits_since: Option<Instant>,
 }
 
 impl Election {
@@ -71,6 +74,7 @@ impl Election {
             highest_epoch: 0,
             last_held: None,
             outranked_since: None,
+            awaits_since: None,
         }
     }
 
@@ -97,9 +101,11 @@ impl Election {
         }
         self.own.rank = rank;
         let rival = self.peers().filter(|peer| peer.epoch.is_some()).max();
+        self.awaits_since = rival.filter(|rival| rival.rank < rank).map(|_| self.awaits_since.unwrap_or(now));
         let Some(epoch) = self.own.epoch else {
+            let is_free = rival.is_none() || self.awaits_since.is_some_and(|since| now - since >= 2 * PATIENCE);
             let is_best = self.peers().all(|peer| peer < self.own);
-            if !has_listened || rank == Rank::Out || rival.is_some() || !is_best {
+            if !has_listened || rank == Rank::Out || !is_free || !is_best {
                 return None;
             }
             self.own.epoch = Some(if self.peers.is_empty() { 0 } else { self.highest_epoch.saturating_add(1) });
@@ -135,13 +141,14 @@ mod tests {
         ranks: [Rank; 3],
         /// Replicas with the same number hear each other.
         sides: [u8; 3],
+        deaf: Option<usize>,
     }
 
     impl Segment {
         fn new() -> Segment {
             let now = Instant::now();
             let replicas = (0..3).map(|id| Election::new(id, now)).collect();
-            Segment { now, replicas, ranks: [Rank::Ready; 3], sides: [0; 3] }
+            Segment { now, replicas, ranks: [Rank::Ready; 3], sides: [0; 3], deaf: None }
         }
 
         /// Returns the holders after this time.
@@ -152,7 +159,9 @@ mod tests {
                 for from in 0..3 {
                     self.replicas[from].step(self.ranks[from], self.now);
                     let claim = self.replicas[from].own;
-                    for to in (0..3).filter(|to| *to != from && self.sides[*to] == self.sides[from]) {
+                    for to in
+                        (0..3).filter(|to| *to != from && Some(*to) != self.deaf && self.sides[*to] == self.sides[from])
+                    {
                         self.replicas[to].hear(claim, self.now);
                     }
                 }
@@ -182,6 +191,18 @@ mod tests {
         assert_eq!(segment.run(10_000), [1]);
         segment.ranks[0] = Rank::Ready;
         assert_eq!(segment.run(2000), [0]);
+    }
+
+    #[test]
+    fn holder_that_hears_nobody_is_displaced_once_it_serves_less() {
+        let mut segment = Segment::new();
+        assert_eq!(segment.run(1000), [2]);
+        segment.deaf = Some(2);
+        assert_eq!(segment.run(10_000), [2]);
+        segment.ranks[2] = Rank::Stale;
+        assert_eq!((segment.run(2500), segment.run(1000), segment.run(10_000)), (vec![2], vec![1, 2], vec![1, 2]));
+        (segment.deaf, segment.ranks[2]) = (None, Rank::Ready);
+        assert_eq!(segment.run(150), [1]);
     }
 
     #[test]

@@ -194,7 +194,10 @@ impl Segment {
     pub fn in_use(&self, user: Mac) -> ConfigError {
         let (address, user, name) = (self.address.addr(), MacAddr::from(user), &self.interface.name);
         let problem = format!("{address} is in use by {user} on {name}, which is no replica of this cluster");
-        error(problem, "choose a free address, or stop what has it, such as keepalived or another cluster")
+        error(
+            problem,
+            "choose a free address, or stop what has it, such as keepalived or another cluster. A reinstalled member needs --join",
+        )
     }
 
     /// Fails if this process can't add the address, or if anything but a replica with this key has it.

@@ -495,6 +495,19 @@ fn connections_made_just_before_the_loss_are_reset() {
 }
 
 #[test]
+fn address_leaves_a_holder_that_receives_nothing() {
+    let Some(lan) = Lan::new("z", "192.168.10.") else { return };
+    let _replicas = lan.start_all();
+    let holder = lan.holder(&[1, 2, 3]);
+    let rule = format!("type filter hook forward priority 0; oifname n{holder} drop");
+    lan.shell(0, &format!("nft 'table bridge wall {{ chain through {{ {rule}; }}; }}'"));
+    wait_until("a second holder", || others(holder).into_iter().any(|host| lan.has_address(host)));
+    lan.get("/api/v1/namespaces");
+    lan.shell(0, "nft delete table bridge wall");
+    lan.holder(&[1, 2, 3]);
+}
+
+#[test]
 fn resets_pass_a_strict_firewall() {
     let Some(lan) = Lan::new("l", "192.168.10.") else { return };
     for host in [1, 2, 3] {
