@@ -47,7 +47,7 @@ pub enum Refusal {
     NotFound(String),
     #[error(
         "{0} is a member already, with another data directory; if that one is lost, remove the member first \
-         (kontiki member remove {0})"
+         (kontiki member remove {0}), or join with --replace-member-after"
     )]
     NameTaken(String),
     #[error("{name} already uses the peer address {address}")]

@@ -155,7 +155,7 @@ impl Probe {
         while stages.len() < wanted {
             if began.elapsed() - stages[stages.len() - 1] > TIMEOUT {
                 let (stage, who, _) = STAGES[stages.len()];
-                let cause = self.get(&set).await?["status"]["conditions"][0]["message"].take();
+                let cause = self.get(&set).await?["status"]["conditions"][0]["message"].clone();
                 let cause = cause.as_str().map_or_else(|| format!("does {who} work?"), str::to_owned);
                 bail!("the pod of the ReplicaSet {name} is not {stage} after {TIMEOUT:?}: {cause}");
             }
