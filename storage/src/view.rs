@@ -25,6 +25,7 @@ pub struct View {
 
 /// What was put together for the methods that return references. It lasts as long as the view.
 #[derive(Default)]
+#[allow(clippy::redundant_allocation, reason = "a reference to the Arc itself must stay valid while the map grows")]
 struct Lent {
     records: FrozenBTreeMap<Key, Box<Arc<Record>>>,
     events: FrozenBTreeMap<(Revision, Key), Box<Arc<Event>>>,

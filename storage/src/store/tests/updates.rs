@@ -64,7 +64,7 @@ proptest! {
         let outcome = apply(&mut short, Command::Update(update.unwrap()));
         prop_assert_eq!(outcome, apply(&mut whole, Command::Transact(transaction)));
         prop_assert_eq!(matches!(outcome, Outcome::Committed { .. }), meanwhile.is_none());
-        let content = |state: &State| state.get("t/a").map(|it| (state.hash, it.value.clone(), it.revision_span));
+        let content = |state: &State| state.get("t/a").map(crate::Kept::open).map(|it| (state.hash, it.value.clone(), it.revision_span));
         prop_assert_eq!(content(&short), content(&whole));
     }
 }
