@@ -24,10 +24,11 @@ use super::{describe, duration};
 use crate::offsite::catalog::{self, Place, SnapshotName, chain};
 use crate::offsite::keys::Keys;
 use crate::offsite::replay::{Observer, State};
-use crate::offsite::{SECOND, text_of};
+use crate::offsite::{SECOND, providers, text_of};
 
 /// Between the clocks of the cluster and of this machine.
 const MAX_SKEW: u64 = 300 * SECOND;
+const NO_CA_KEY: &str = "the backup lacks ca.key, which a restored replica needs for its certificates";
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  \
@@ -179,7 +180,9 @@ fn survey(place: &Place, snapshots: &[SnapshotName]) -> anyhow::Result<(String, 
     let Some(&(_, last)) = periods.last() else {
         bail!("no snapshot can be read: {}", problems.last().map_or("", |it| it))
     };
-    let has_keys = Keys::read(place).map_err(|error| problems.push(describe(&error))).is_ok_and(|keys| keys.is_some());
+    let keys = Keys::read(place).map_err(|error| problems.push(describe(&error))).ok().flatten();
+    problems.extend(keys.iter().filter(|keys| keys.lacks_ca_key()).map(|_| NO_CA_KEY.to_owned()));
+    let has_keys = keys.is_some();
     let (cluster, age) = (format!("{:016x}", place.cluster), unix_micros().saturating_sub(last) / SECOND);
     // As values of --at, which means the state just before.
     let periods: Vec<_> = periods.iter().map(|(from, until)| (text_of(from + 1), text_of(until + 1))).collect();
@@ -224,7 +227,10 @@ fn verify(flags: &Verify) -> anyhow::Result<()> {
         Some(given) => Some(given),
         None => keys.as_ref().map(Keys::providers).transpose()?.flatten(),
     };
-    let encryption = providers.map(|providers| providers.reader()).unwrap_or_default();
+    let encryption = providers::reader(&place, providers)?;
+    if keys.as_ref().is_some_and(Keys::lacks_ca_key) {
+        eprintln!("warning: {NO_CA_KEY}");
+    }
     let watched = Watched { progress: &flags.progress, has_skipped: Cell::new(false) };
     let state = State::of_backup(&place, &snapshots, None, &encryption, &watched)?;
     let (time, age) = (text_of(state.time), unix_micros().saturating_sub(state.time) / SECOND);
@@ -256,6 +262,11 @@ fn restore(flags: &Restore) -> anyhow::Result<()> {
     reserve(data_dir).context("--data-dir")?;
     let pki_dir = flags.pki_dir.clone().unwrap_or_else(|| data_dir.join("pki"));
     match &keys {
+        Some(keys)
+            if keys.lacks_ca_key() && !["ca.key", "apiserver.crt"].iter().any(|name| pki_dir.join(name).exists()) =>
+        {
+            bail!("{NO_CA_KEY}: copy it, or the certificates of a replica, to {}", pki_dir.display())
+        }
         Some(keys) => keys.unpack_pki(&pki_dir)?,
         None if pki_dir.join("ca.crt").exists() => {}
         None if flags.serve => {
@@ -271,7 +282,7 @@ fn restore(flags: &Restore) -> anyhow::Result<()> {
         flags.encryption.or(|| Ok(keys.map(|keys| keys.unpack_encryption(data_dir)).transpose()?.flatten()))?;
     let (encryption, watched) =
         (at_rest.create(data_dir)?, Watched { progress: &flags.progress, has_skipped: false.into() });
-    let state = State::of_backup(&place, &snapshots, at, &encryption, &watched)?;
+    let state = State::of_backup(&place, &snapshots, at, &providers::reader(&place, at_rest.providers()?)?, &watched)?;
     let time = text_of(at.map_or(state.time, |at| at.min(state.time)));
     if at > Some(state.time) {
         eprintln!("warning: the backup ends before --at. If the cluster has changed after {time}, that is lost");

@@ -152,10 +152,12 @@ impl History {
         state.recorder.as_mut().ok_or(Error::Off)?.read(view, now)
     }
 
-    /// The last revision with a change that a backup needs, as of a second ago. `None` while there is no archive.
+    /// The last revision with a change that a backup needs. `None` while there is no archive.
     #[doc(hidden)]
-    pub fn last_change(&self) -> Option<Revision> {
-        self.state.lock().recorder.as_ref()?.last_change()
+    pub fn last_change(&self, now: u64) -> Option<Revision> {
+        let mut state = self.state.lock();
+        state.drain(&self.tap, now);
+        state.recorder.as_ref()?.last_change()
     }
 
     /// The transaction with which a replica reports its latest purges, unless the view has it.

@@ -61,6 +61,11 @@ impl Keys {
         read().with_context(|| file.to_string())
     }
 
+    /// It may be kept elsewhere, but a new replica needs it for its certificates.
+    pub(crate) fn lacks_ca_key(&self) -> bool {
+        !self.pki.contains_key("ca.key")
+    }
+
     pub(crate) fn providers(&self) -> anyhow::Result<Option<Providers>> {
         let decode = |content: &String| Providers::decode(&file(Path::new(ENCRYPTION_FILE)), content.as_bytes());
         Ok(self.encryption.as_ref().map(decode).transpose()?)

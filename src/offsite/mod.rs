@@ -7,6 +7,7 @@
 pub(crate) mod catalog;
 pub(crate) mod keys;
 pub(crate) mod position;
+pub(crate) mod providers;
 pub(crate) mod replay;
 
 use kontiki_api::time::Time;

@@ -1,13 +1,17 @@
 //! How far the backup has got: a record in the store, which the replica that sends the changes keeps.
 
 use std::fmt;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
+use kontiki_api::time::unix_micros;
 use kontiki_base::metrics::gauge;
+use kontiki_history::{History, is_own};
 use kontiki_storage::{Revision, View};
 use prometheus::IntGauge;
 use serde::{Deserialize, Serialize};
 
+use super::catalog::Place;
 use super::{SECOND, text_of};
 
 pub(crate) const POSITION: &str = "_snapshots/changes";
@@ -15,6 +19,8 @@ pub(crate) const POSITION: &str = "_snapshots/changes";
 pub(crate) const BASE: &str = "_snapshots/last";
 /// The status warns when changes have waited this long.
 const LATE_SECONDS: i64 = 60;
+/// The status doesn't wait longer for the archive, whose disk may hang.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Registered when it is first used, so that alerts can tell whether there is a backup.
 pub(crate) static LAG: LazyLock<IntGauge> = LazyLock::new(|| {
@@ -69,6 +75,15 @@ impl Position {
         let position = position.filter(|position| position.cluster == cluster);
         (position.unwrap_or(Position { cluster, ..Position::default() }), record.map_or(0, |record| record.modified))
     }
+
+    /// `None` if this replica has no archive. The records of the backup itself don't count.
+    pub(crate) async fn lacks_changes(&self, view: &View, history: &Arc<History>) -> Option<bool> {
+        let history = history.clone();
+        let last_change = tokio::task::spawn_blocking(move || history.last_change(unix_micros())).await.ok()??;
+        let counts = |table: &&str| is_own(table) && !POSITION.starts_with(table);
+        let has_own = || view.tables().filter(counts).any(|table| view.changed(table) > self.closed);
+        Some(self.place.is_empty() || last_change > self.revision || has_own())
+    }
 }
 
 /// For the status.
@@ -83,9 +98,18 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn of(location: String, Position { replica, time, problem, .. }: Position) -> Report {
+    pub(crate) async fn of(place: &Place, view: View, history: &Arc<History>) -> Report {
+        let (position, _) = Position::read(&view, place.cluster);
+        // The metric is up to a second old.
+        let lag_seconds = match LAG.get() {
+            0 => (tokio::time::timeout(ARCHIVE_TIMEOUT, position.lacks_changes(&view, history)).await
+                != Ok(Some(false)))
+            .into(),
+            lag => lag,
+        };
+        let Position { replica, time, problem, .. } = position;
         let safe_until = (time > 0).then(|| text_of(time / SECOND * SECOND).replace(".000000", ""));
-        Report { location, safe_until, lag_seconds: LAG.get(), replica, problem }
+        Report { location: place.root.to_string(), safe_until, lag_seconds, replica, problem }
     }
 }
 

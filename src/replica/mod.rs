@@ -135,6 +135,7 @@ pub async fn run(config: Config, threads: Threads) -> anyhow::Result<()> {
     let labels = legacy_tokens::label(server.clone(), secrets_to_label);
     tokio::spawn(server.context.serving.clone().run_until_cancelled_owned(labels));
     warn_without_kubelet_certificate(&config, &pki);
+    warn_of_mixed_families(&config);
     follow_authentication(&server, &egress, authentication);
     if let Some(file) = authorization_file {
         follow_authorization(&server, &config, file);
@@ -299,6 +300,16 @@ fn warn_without_kubelet_certificate(config: &Config, pki: &Pki) {
     }
 }
 
+fn warn_of_mixed_families(config: &Config) {
+    let (address, range) = (config.advertise.ip(), config.settings.service_ranges.first());
+    if let Some(range) = range.filter(|range| range.addr().is_ipv6() != address.is_ipv6()) {
+        tracing::warn!(
+            "pods can't reach this replica through the kubernetes service: {address} and {range} differ in their IP family. \
+             Set --advertise-address or --service-cluster-ip-range"
+        );
+    }
+}
+
 /// Fetches the keys of issuers, and reloads the file of `--authentication-config`.
 fn follow_authentication(server: &Server, egress: &Egress, configuration: Configuration) {
     let issuers = server.context.authenticator.issuers.clone();
@@ -371,7 +382,7 @@ async fn drain(
         hand_over(replica).await;
         identity.resign(server).await;
     };
-    tokio::join!(leave, tokio::time::sleep(config.shutdown_delay));
+    tokio::join!(leave, loops::finish_backup(server), tokio::time::sleep(config.shutdown_delay));
     if !config.shutdown_delay.is_zero() {
         // The leadership may have returned.
         hand_over(replica).await;

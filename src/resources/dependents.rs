@@ -28,7 +28,9 @@ pub(super) fn check(request: &Request, view: &View, old: &Value, new: &Value) ->
     let stays = |owner: &&Value| !is_kept(owner) && exists(request, view, namespace, owner) == Some(true);
     let Some(owner) = old.list_at(OWNERS).iter().find(stays) else { return Ok(()) };
     let (kind, name) = (owner.text_at(&["kind"]), owner.text_at(&["name"]));
-    let why = format!("its owner {kind} {name} exists again, so the garbage collector must leave it");
+    let why = format!(
+        "its owner {kind} {name} exists again, so the garbage collector must leave it. A restart of kube-controller-manager clears its cache"
+    );
     Err(ApiError::conflict(&request.resource.group, &request.resource.plural, request.name(), why))
 }
 

@@ -22,7 +22,7 @@ use super::members::{self, LEADER, MEMBERS, TOKENS};
 use super::release::{self, RELEASE, WAY_BACK, report};
 use super::settings::{self, Published};
 use super::{discovery, openapi, virtual_ip};
-use crate::offsite::position::{self, Position};
+use crate::offsite::position;
 use crate::resources::respond::{Body, accepts_gzip, compressed};
 use crate::resources::settings::Settings;
 use crate::server::Server;
@@ -247,6 +247,12 @@ fn metrics(server: &Server) -> String {
 
 /// The status of all replicas, as seen by this one.
 async fn status(server: &Server) -> Response<Body> {
+    let backup = match &server.archive.backup {
+        Some(backup) => Some(
+            position::Report::of(&backup.place, server.context.replica.store().view(), server.archive.history()).await,
+        ),
+        None => None,
+    };
     let (replicas, wear) = tokio::join!(server.context.replica.cluster_status(), server.context.replica.cluster_wear());
     let replicas = replicas.into_iter().map(|replica| match replica {
         Ok(status) => json!({
@@ -305,10 +311,7 @@ async fn status(server: &Server) -> Response<Body> {
         "stranded": server.context.replica.stranded(),
         "featureLevel": server.context.replica.status().feature_level,
         "kubernetes": report::Report::of(&server.context),
-        "backup": server.archive.backup.as_ref().map(|backup| {
-            let (position, _) = Position::read(&server.context.replica.store().view(), backup.place.cluster);
-            position::Report::of(backup.place.root.to_string(), position)
-        }),
+        "backup": backup,
         "memory": server.context.quota.report(&server.context.replica.store().view()),
         "settings": published.agreed,
         "settingDifferences": differences,

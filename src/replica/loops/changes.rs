@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use anyhow::{Context, anyhow, ensure};
 use kontiki_api::time::unix_micros;
 use kontiki_base::metrics::counter;
-use kontiki_history::{History, is_own};
+use kontiki_history::History;
 use kontiki_raft::Replica;
 use kontiki_storage::{Revision, View};
 use kontiki_store::fresh_view;
@@ -24,6 +24,7 @@ use crate::offsite::SECOND;
 use crate::offsite::catalog::{PieceName, Place, chain};
 use crate::offsite::keys::Keys;
 use crate::offsite::position::{BASE, Base, LAG, POSITION, Position, SAFE_UNTIL};
+use crate::server::Server;
 
 /// The pause between two pieces. Each is a request to pay for.
 const PIECE_INTERVAL: Duration = Duration::from_secs(4);
@@ -92,7 +93,7 @@ pub(super) async fn measure(replica: Replica, history: Arc<History>) {
         let (view, now) = (replica.store().view(), unix_micros());
         let (position, _) = Position::read(&view, replica.cluster());
         // A replica without a quorum doesn't know what the others have written.
-        if has_changes(&view, &position, &history).await == Some(false) && replica.has_quorum() {
+        if position.lacks_changes(&view, &history).await == Some(false) && replica.has_quorum() {
             complete_at = now;
         }
         let safe = if position.time == 0 { started } else { position.time.max(complete_at) };
@@ -113,7 +114,7 @@ pub(super) async fn keep(replica: Replica, place: Place, source: Source, shared:
         let (position, revision) = Position::read(&view, replica.cluster());
         let is_own = position.replica == replica.name();
         let is_idle = unix_micros().abs_diff(position.time) >= sender.idle_interval().as_micros() as u64;
-        let is_due = match has_changes(&view, &position, &sender.source.history).await {
+        let is_due = match position.lacks_changes(&view, &sender.source.history).await {
             Some(has) => has || is_idle || position.revision < base(&view).revision || !position.problem.is_empty(),
             // The sender says that it has no archive. Others leave the work to those that have one.
             None => is_own,
@@ -141,17 +142,36 @@ pub(super) async fn keep(replica: Replica, place: Place, source: Source, shared:
     }
 }
 
+/// The errors of S3 repeat their causes, so the last one must not be what is cut off.
+fn problem(error: &anyhow::Error) -> String {
+    let whole = Some(format!("{error:#}")).filter(|text| text.len() <= MAX_PROBLEM_CHARS);
+    whole.unwrap_or_else(|| format!("{error}: {}", error.root_cause()).chars().take(MAX_PROBLEM_CHARS).collect())
+}
+
 fn base(view: &View) -> Base {
     view.get(BASE).and_then(|record| serde_json::from_slice(&record.value).ok()).unwrap_or_default()
 }
 
-/// `None` if this replica has no archive. The records of the backup itself don't count.
-async fn has_changes(view: &View, position: &Position, history: &Arc<History>) -> Option<bool> {
-    let history = history.clone();
-    let last_change = spawn_blocking(move || history.last_change()).await.ok()??;
-    let counts = |table: &&str| is_own(table) && !POSITION.starts_with(table);
-    let has_own = || view.tables().filter(counts).any(|table| view.changed(table) > position.closed);
-    Some(position.place.is_empty() || last_change > position.revision || has_own())
+/// Gives the backup time for the changes so far, before this replica stops. It may be the last one.
+pub(in crate::replica) async fn finish_backup(server: &Server) {
+    let (replica, history) = (&server.context.replica, server.archive.history());
+    let Some(backup) = &server.archive.backup else { return };
+    let then = replica.store().view();
+    let is_sent = async {
+        loop {
+            let (position, _) = Position::read(&replica.store().view(), replica.cluster());
+            if position.revision >= then.revision() || position.lacks_changes(&then, history).await != Some(true) {
+                return true;
+            }
+            if !position.problem.is_empty() || !replica.has_quorum() {
+                return false;
+            }
+            sleep(TICK / 10).await;
+        }
+    };
+    if timeout(PIECE_INTERVAL + 2 * TICK, is_sent).await != Ok(true) {
+        tracing::warn!("stopping although {} lacks the last changes", backup.place.root);
+    }
 }
 
 impl Sender {
@@ -176,6 +196,7 @@ impl Sender {
         let sending = async {
             let looking = async {
                 let id = self.shared.directory_id(&replica, before.time > 0).await?;
+                snapshots::ensure_first(&replica, &self.place).await?;
                 is_checked &= snapshots::ensure_alone(&replica, &self.place).await?;
                 let view = fresh_view(&replica, Instant::now() + WRITE_TIMEOUT).await?;
                 anyhow::Ok((snapshots::place_id(&self.place, id.as_deref()), view))
@@ -186,7 +207,7 @@ impl Sender {
             revision = next;
             let (place, source, position) = (self.place.clone(), self.source.clone(), claim.clone());
             let encryption = replica.store().encryption().clone();
-            let round = Round { place, id, source, encryption, is_checked, may_give_up };
+            let round = Round { place, id, source, shared: self.shared.clone(), encryption, is_checked, may_give_up };
             let sent = spawn_blocking(move || round.send(view, position));
             renewing(&replica, &claim, &mut revision, sent).await.context("the task failed")?.map(Some)
         };
@@ -197,9 +218,7 @@ impl Sender {
         }
         let position = match &sent {
             Ok(progress) => progress.position.clone(),
-            Err(error) => {
-                Position { problem: format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect(), ..claim.clone() }
-            }
+            Err(error) => Position { problem: problem(error), ..claim.clone() },
         };
         // A replica that keeps failing pauses for longer and longer, so that another one takes over.
         if position != claim {
@@ -232,6 +251,7 @@ struct Round {
     place: Place,
     id: String,
     source: Source,
+    shared: Arc<Shared>,
     encryption: kontiki_storage::Encryption,
     is_checked: bool,
     /// The other replicas have had their chance to send changes that this one lacks.
@@ -277,6 +297,7 @@ impl Round {
         let needs_snapshot = has_new_keys || base.place != self.id;
         if position.keys != digest || !self.is_checked {
             keys.write(&self.place)?;
+            self.shared.providers.write(&self.place)?;
             position.keys = digest;
         }
         let piece = reader.piece(cluster, position.revision, position.closed)?.context("the archive begins later")?;

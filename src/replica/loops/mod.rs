@@ -27,11 +27,13 @@ use kontiki_storage::{Condition, News, Revision, Transaction, Write};
 use kontiki_store::quota;
 use tokio::time::{Duration, Instant, MissedTickBehavior, sleep};
 
+pub(super) use changes::finish_backup;
 pub(crate) use endpoints::VIRTUAL_HOSTNAME;
 pub use endpoints::ensure_service;
 pub use identity::Identity;
 
 use self::snapshot_directory::Shared;
+use crate::offsite::providers::ProviderFile;
 use crate::replica::bootstrap::{self, Scope};
 use crate::resources::versions;
 use crate::server::config::{Config, Snapshots};
@@ -62,13 +64,13 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     keep_running(server, controller_manager::warn_if_absent);
     keep_running(server, |_| versions::evict_idle());
     if let Some(config) = snapshots {
-        keep_snapshots(server, config);
+        keep_snapshots(server, config, ProviderFile(None));
     }
     keep_running(server, move |server| lead(server, identity.clone()));
 }
 
-fn keep_snapshots(server: &Arc<Server>, config: Snapshots) -> Arc<Shared> {
-    let shared = Arc::new(Shared::new(&config.location));
+fn keep_snapshots(server: &Arc<Server>, config: Snapshots, providers: ProviderFile) -> Arc<Shared> {
+    let shared = Arc::new(Shared::new(&config.location, providers));
     let own = shared.clone();
     keep_running(server, move |server| snapshots::keep(server.context.replica.clone(), config.clone(), own.clone()));
     shared
@@ -77,8 +79,10 @@ fn keep_snapshots(server: &Arc<Server>, config: Snapshots) -> Arc<Shared> {
 /// Starts the snapshots, and the changes that follow them.
 pub(super) fn start_backup(server: &Arc<Server>, config: &Config) {
     let Some(snapshots) = &config.snapshots else { return };
-    let (shared, place) =
-        (keep_snapshots(server, snapshots.clone()), snapshots.place(server.context.replica.cluster()));
+    let (shared, place) = (
+        keep_snapshots(server, snapshots.clone(), ProviderFile(config.encryption_file.clone())),
+        snapshots.place(server.context.replica.cluster()),
+    );
     if snapshots.key.is_none() {
         tracing::warn!(
             "without --snapshot-encryption-key-file, {} gets all objects unencrypted, and no CAs and keys",

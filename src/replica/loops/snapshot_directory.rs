@@ -20,6 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, timeout};
 
 use super::WRITE_TIMEOUT;
+use crate::offsite::providers::ProviderFile;
 
 /// The keys of the records are this and the name of a replica. They are apart from the schedule, because replicas of the
 /// previous release rewrite that without the fields that they don't know.
@@ -46,14 +47,15 @@ struct Record {
 pub struct Shared {
     /// The changes need a snapshot to follow, in the directory of this replica.
     pub wants_snapshot: AtomicBool,
+    pub providers: ProviderFile,
     /// `None` for S3. Two checks at once could each create a marker.
     directory: Option<Mutex<Directory>>,
 }
 
 impl Shared {
-    pub fn new(location: &Location) -> Shared {
+    pub fn new(location: &Location, providers: ProviderFile) -> Shared {
         let directory = if let Location::Local(path) = location { Some(Directory::new(path).into()) } else { None };
-        Shared { wants_snapshot: false.into(), directory }
+        Shared { wants_snapshot: false.into(), providers, directory }
     }
 
     /// Fails unless the location may be written to.

@@ -63,6 +63,9 @@ kontiki_base::catalog_metrics!(FAILURES);
 struct Schedule {
     /// Unix seconds. 0 if there is no snapshot yet.
     last_success: u64,
+    /// Unix seconds. Until the first success, it tells the remains of own attempts from the snapshots of another cluster.
+    #[serde(default)]
+    first_attempt: Option<u64>,
     /// The replica that took the last snapshot or is taking one.
     replica: String,
     is_running: bool,
@@ -78,6 +81,31 @@ fn read(view: &View) -> (Schedule, Revision) {
 pub(super) fn place_id(place: &Place, directory_id: Option<&str>) -> String {
     let (server, key) = (directory_id.or(place.root.endpoint()), place.key.as_ref().map(|key| key.fingerprint()));
     format!("{:016x} {} {} {}", place.cluster, place.root, server.unwrap_or_default(), key.unwrap_or_default())
+}
+
+/// Fails if the location has snapshots with this cluster's id from before its first one. The same `--initial-cluster` gives the same
+/// id, so reinstalled machines would replace the backup of the lost cluster with that of an empty one.
+pub(super) async fn ensure_first(replica: &Replica, place: &Place) -> anyhow::Result<()> {
+    if read(&replica.store().view()).0.last_success > 0 {
+        return Ok(());
+    }
+    let own = place.clone();
+    let found = match tokio::task::spawn_blocking(move || own.snapshots()).await? {
+        // Credentials that may only write can't prune either. The client gives the errors of lists no kind.
+        Err(error) if format!("{error:#}").contains("403 Forbidden") => return Ok(()),
+        found => found?,
+    };
+    // Later than the list, so that it knows of all attempts of this cluster.
+    let (schedule, _) = read(&kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?);
+    let began = schedule.first_attempt.unwrap_or(u64::MAX);
+    if let Some(earlier) = found.first().filter(|first| schedule.last_success == 0 && first.time / SECOND <= began) {
+        bail!(
+            "{} is of an earlier cluster with the same --initial-cluster. Get that one back with `kontiki backup restore`, or \
+             give this one a new --snapshot-dir",
+            place.root.join(&earlier.name)
+        );
+    }
+    Ok(())
 }
 
 /// Fails if another copy of this cluster has written to the location: a clone of its machine, or itself before its disk was set
@@ -194,11 +222,13 @@ async fn take(
     // Before the claim, so that a replica without the share doesn't hold up the others.
     let directory_id = shared.directory_id(replica, before.last_success > 0).await?;
     let place = config.place(replica.cluster());
+    ensure_first(replica, &place).await?;
     // Without pieces, a location that can't be listed still takes snapshots.
     if Position::read(&replica.store().view(), place.cluster).0.time > 0 {
         ensure_alone(replica, &place).await?;
     }
-    let claim = Schedule { is_running: true, replica: replica.name().to_owned(), ..before };
+    let first_attempt = Some(unix_now().min(before.first_attempt.unwrap_or(u64::MAX)));
+    let claim = Schedule { is_running: true, first_attempt, replica: replica.name().to_owned(), ..before };
     let Some(mut revision) = write(replica, SCHEDULE, &claim, revision, None).await? else { return Ok(()) };
     // With the claim applied, this replica is up to date.
     kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?;
@@ -215,7 +245,9 @@ async fn take(
         let encryption = replica.store().encryption().clone();
         // Earlier releases can't read that, and the cluster can return to one until it has this level.
         let compresses = replica.store().level() >= level::RELEASES;
+        let providers = shared.providers.clone();
         move || {
+            providers.write(&place)?;
             save(&config, directory_id, &name, archive, compresses, &encryption, &cancelled)?;
             let pruned = prune(&config.location, &place.snapshot_prefix(), &name, config.keep);
             if let Err(error) = pruned.and_then(|()| place.prune_pieces()) {

@@ -216,6 +216,70 @@ fn backup_heals_after_a_new_key_and_a_wipe_and_stops_beside_a_copy_of_its_cluste
 }
 
 #[test]
+fn reinstalled_machine_leaves_the_backup_of_the_lost_cluster_alone() {
+    let dir = site();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start(&format!("{} {SHARE}", initial_cluster(&[&n1])));
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    let (cluster, lost) = (n1.cluster(), values(&n1));
+    n1.lose_disk();
+    fs::remove_dir_all(dir.join("pki")).unwrap();
+    n1.start(&format!("{} {SHARE} --snapshot-interval 1s --snapshot-keep 1", initial_cluster(&[&n1])));
+    assert_eq!(n1.cluster(), cluster);
+    n1.wait_for("failed to take a scheduled snapshot");
+    wait_until("the warning", || n1.admin("status").contains("is of an earlier cluster"));
+    assert_eq!(restored(dir, FROM_SHARE), lost);
+}
+
+#[test]
+fn last_write_before_a_stop_is_sent_and_a_missing_key_of_the_ca_is_named() {
+    let dir = site();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start(SHARE);
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    wait_until("the status", || n1.admin("status").contains("has all changes\n"));
+    put(&n1, "last", "write");
+    assert!(n1.stop().success());
+    // A stalled machine may take longer than the replica waits.
+    assert!(restored(dir, FROM_SHARE).contains_key("last") || n1.log().contains("lacks the last changes"));
+
+    fs::remove_file(n1.data.join("pki/ca.key")).unwrap();
+    n1.start(SHARE);
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    assert_has(&fails(dir, &format!("backup restore {FROM_SHARE} --data-dir new")), &["lacks ca.key", "copy it"]);
+}
+
+#[test]
+fn replicas_with_different_keys_at_rest_write_one_backup() {
+    let dir = site();
+    let (dir, mut all) = (dir.path(), machines::<3>(dir.path()));
+    let flags = initial_cluster(&all.each_ref());
+    for machine in &mut all {
+        let key = json!({"name": machine.name, "secret": format!("{}A=", machine.name.repeat(21))});
+        let at_rest = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
+            "resources": [{"resources": ["configmaps"], "providers": [{"secretbox": {"keys": [key]}}]}]});
+        let file = format!("{}.json", machine.name);
+        fs::write(dir.join(&file), at_rest.to_string()).unwrap();
+        machine.spawn(&format!("{flags} {SHARE} --encryption-provider-config {file}"));
+    }
+    all.iter_mut().for_each(|machine| machine.wait_for("is ready"));
+    wait_for_backup(dir, &all[0], FROM_SHARE);
+    let begins: jiff::Timestamp = surveyed(dir, FROM_SHARE)["periods"][0]["from"].as_str().unwrap().parse().unwrap();
+    wait_until("the second after the first snapshot", || jiff::Timestamp::now() > begins);
+    let (moment, expected, sender) = (now(), values(&all[0]), all[0].status()["backup"]["replica"].clone());
+    all.sort_by_key(|machine| sender == machine.name);
+    all[2].kill();
+    eventually(|| all[0].try_post(MAPS, &json!({"metadata": {"generateName": "a"}})));
+    wait_for_backup(dir, &all[0], FROM_SHARE);
+
+    let other = tempfile::tempdir().unwrap();
+    let [mut new] = machines(other.path());
+    run(dir, &format!("backup restore {FROM_SHARE} --at {moment} --name n1 --data-dir {}", new.data.display()));
+    new.start("--encryption-provider-config n1/encryption.yaml");
+    assert_eq!(values(&new), expected);
+}
+
+#[test]
 fn any_moment_is_restored_although_replicas_die_and_requests_fail() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     let (dir, s3, mut rng) = (site(), S3::start(), StdRng::seed_from_u64(seed));
