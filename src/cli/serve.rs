@@ -438,7 +438,8 @@ fn told(matches: &ArgMatches) -> BTreeSet<String> {
 }
 
 pub fn run(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<()> {
-    if flags.witness && flags.file.is_repeatable() {
+    let is_small = flags.memory_limit.is_some_and(|limit| limit.0 < kontiki_limits::allocator::SMALL_BYTES);
+    if (flags.witness || is_small) && flags.file.is_repeatable() {
         kontiki_limits::allocator::save_memory();
     }
     start(prepare(flags, matches, notes)?)

@@ -11,7 +11,8 @@ use std::process::Command;
 use crate::cgroup::memory_limit;
 
 /// Below this limit, the settings apply.
-const SMALL_BYTES: u64 = 512 << 20;
+#[doc(hidden)]
+pub const SMALL_BYTES: u64 = 512 << 20;
 
 const JEMALLOC: &str = "_RJEM_MALLOC_CONF";
 const SETTINGS: [(&str, &str); 4] = [

@@ -38,8 +38,8 @@ pub fn slices<'v>(view: &'v View, namespace: &str, service: &str) -> impl Iterat
     const LABEL: &str = "kubernetes.io/service-name";
     let (service, label) = (service.to_owned(), format!("\"{LABEL}\":\"{service}\""));
     let mentions = move |json: &[u8]| std::str::from_utf8(json).is_ok_and(|json| json.contains(&label));
-    let slices = view.prefix(&format!("endpointslices.discovery.k8s.io/{namespace}/"));
-    let slices = slices.filter(move |record| mentions(&record.value)).filter_map(|record| decode_stored(record).ok());
+    let slices = view.scan(&format!("endpointslices.discovery.k8s.io/{namespace}/")).map(|kept| kept.open());
+    let slices = slices.filter(move |record| mentions(&record.value)).filter_map(|record| decode_stored(&record).ok());
     slices.filter(move |slice| slice.text_at(&["metadata", "labels", LABEL]) == service)
 }
 

@@ -14,7 +14,7 @@ const DELAY: Duration = Duration::from_millis(90);
 const REPEATED_WITHIN: Duration = Duration::from_millis(250);
 /// An event that follows another within this time may be part of a backlog. Clients send theirs one by one, and drop them if
 /// that takes too long.
-const BACKLOG_WITHIN: Duration = Duration::from_millis(10);
+const BACKLOG_WITHIN: Duration = Duration::from_millis(50);
 
 /// A transaction that writes nothing but this.
 pub(super) enum Patient {

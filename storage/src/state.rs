@@ -56,8 +56,6 @@ pub(crate) struct State {
     /// The number of all records, and the size of their keys and values.
     pub(crate) records: u64,
     pub(crate) bytes: u64,
-    /// What these take in the memory of this replica.
-    pub(crate) kept_bytes: u64,
     /// Says which tables are confidential.
     pub(crate) encryption: Encryption,
     pub(crate) tables: OrdMap<Key, Arc<Table>>,
@@ -285,9 +283,7 @@ impl State {
             None => table.rows.remove(key.as_str()),
         };
         table.bytes = table.bytes + added - previous.as_ref().map_or(0, Kept::weight);
-        let before = table.bases.bytes;
         table.bases.replace(previous.as_ref(), record.as_ref());
-        self.kept_bytes = table.bases.bytes + self.kept_bytes - before;
         if let Some(previous) = previous {
             self.records -= 1;
             self.bytes -= previous.weight();

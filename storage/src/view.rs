@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use elsa::sync::FrozenBTreeMap;
 
+use crate::bases::is_confidential;
 use crate::command::{Command, Transaction};
 use crate::delta;
 use crate::event::{Event, KeptEvent};
@@ -236,13 +237,16 @@ impl View {
     /// What the keys and values take in the memory of this replica, where similar ones share their bytes.
     #[doc(hidden)]
     pub fn kept_bytes(&self) -> u64 {
-        self.state.kept_bytes
+        self.state.tables.keys().map(|table| self.kept_bytes_of(table.as_str())).sum()
     }
 
-    /// The part of [`View::kept_bytes`] that a table takes.
+    /// The part of [`View::kept_bytes`] that a table takes. One that has become encrypted counts whole, as it will be after a
+    /// restart.
     #[doc(hidden)]
     pub fn kept_bytes_of(&self, table: &str) -> u64 {
-        self.state.tables.get(table).map_or(0, |table| table.bases.bytes)
+        let Some(found) = self.state.tables.get(table) else { return 0 };
+        let will_unshare = found.bases.bytes < found.bytes && is_confidential(table, &self.state.encryption);
+        if will_unshare { found.bytes } else { found.bases.bytes }
     }
 
     /// Whether this value would be kept whole, in place of one whose bytes other records go on using.

@@ -29,8 +29,8 @@ pub async fn restore(server: &Server, checked: Revision) -> Result<Revision> {
 /// The writes that allocate the addresses and ports of existing services again.
 fn missing(view: &View) -> Result<Vec<Transaction>> {
     let mut missing = Vec::new();
-    for record in view.prefix("services/") {
-        let claims = services::claims(&kontiki_store::decode_stored(record)?)?.into_iter();
+    for record in view.scan("services/").map(|kept| kept.open()) {
+        let claims = services::claims(&kontiki_store::decode_stored(&record)?)?.into_iter();
         for (key, value, revision_at) in claims.filter(|(key, ..)| view.get(key.as_str()).is_none()) {
             let is_unchanged = Condition::At(record.key.clone(), record.modified);
             missing.push(Transaction {

@@ -205,6 +205,10 @@ impl Quota {
 
     /// The part of the budget that the objects take, if writes may be refused for it.
     fn excess(&self, view: &View) -> Option<u64> {
+        // No record takes three times its size, even with a base of its own. This spares most writes a walk over the tables.
+        if 3 * unshared_bytes(view) < self.limit().objects() {
+            return None;
+        }
         let percent = 100 * objects_bytes(view) / self.limit().objects();
         // During an upgrade, the operator has only just seen the first warning, and can still go back.
         (percent >= FULL && self.replica.store().level() >= level::WITNESSES).then_some(percent)

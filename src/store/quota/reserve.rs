@@ -4,7 +4,7 @@
 use kontiki_base::user::User;
 use kontiki_storage::{Record, Write};
 
-use super::MAX_SHARING;
+use super::RECORD_BYTES;
 use super::ledger::Blame;
 
 pub(super) const FULL: u64 = 100;
@@ -46,13 +46,14 @@ impl Writer {
     }
 }
 
-/// The ceiling of a write that replaces `old`. One that `unshares` its bytes takes memory even if it adds none.
+/// The ceiling of a write that replaces `old`. One that `unshares` its bytes takes memory even if it adds none, so it may
+/// only empty the object.
 pub(super) fn ceiling(write: &Write, old: Option<&Record>, unshares: bool, writer: Writer, blame: Blame) -> u64 {
     let Write::Put { key, value, .. } = write else { return UNLIMITED };
     // The new value lacks its revision yet.
     let before =
         old.map_or(0, |old| old.value.len().saturating_sub(old.revision_span.map_or(0, |(_, digits)| digits as usize)));
-    let counted = if unshares { before / MAX_SHARING as usize } else { before };
+    let counted = if unshares { before.min(RECORD_BYTES as usize) } else { before };
     if old.is_some() && value.len() <= counted {
         return UNLIMITED;
     }

@@ -159,7 +159,7 @@ fn similar_objects_count_half_and_cannot_be_made_unlike_in_a_full_store() {
     assert!(replica.metric("kontiki_store_kept_bytes").unwrap() < (count * BYTES / 20) as f64);
 
     let replace = |text: &str| robot.send(Method::PUT, &format!("{maps}/c0007"), &object(7, text)).map_err(|it| it.0);
-    assert_eq!(replace(&other), Err(507));
+    assert_eq!([replace(&other), replace(&other[..BYTES / 3])], [Err(507), Err(507)]);
     replace(&text(8)).unwrap();
     replace(&text(7)).unwrap();
 

@@ -56,7 +56,7 @@ fn confidential_records_and_other_groups_share_nothing() {
     let key = Arc::new(DataKey::new(1, &[1; DATA_KEY_BYTES], "wrapped").unwrap());
     let choice = Arc::new(|table: &str| (table == "sealed").then_some(1));
     let keyring = Keyring { keys: [(1, key)].into(), choice: Some(choice), current: vec![1], unwrap: None };
-    let (dir, options) = (tempfile::tempdir().unwrap(), Options::with(&Encryption::new(keyring)));
+    let (dir, options) = (tempfile::tempdir().unwrap(), Options::with(&Encryption::new(keyring.clone())));
     let store = Store::open(dir.path(), options.clone()).unwrap();
     let keys = ["secrets/a/1", "secrets/a/2", "sealed/a/1", "sealed/a/2", "_own/1", "_own/2", "pods/a/1", "pods/b/1"];
     store.apply(at(1), &keys.map(|key| transact(vec![], vec![put(key, &instance(0, 0))]))).unwrap();
@@ -65,6 +65,12 @@ fn confidential_records_and_other_groups_share_nothing() {
     store.flush().unwrap();
     drop(store);
     check(Store::open(dir.path(), options).unwrap().view());
+
+    let mut f = Fixture::new();
+    f.writes(keys.map(|key| put(key, &instance(0, 0))).into());
+    assert_eq!(kept_values(&f), 7);
+    f.store.encryption().replace(keyring);
+    check(f.store.view());
 }
 
 #[test]
