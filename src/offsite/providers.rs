@@ -26,8 +26,11 @@ impl ProviderFile {
     pub(crate) fn write(&self, place: &Place) -> anyhow::Result<()> {
         let Some((path, key)) = self.0.as_ref().zip(place.key.as_ref()) else { return Ok(()) };
         let content = pki::read(path)?;
-        let name = digest(&content).replace("sha256:", &prefix(key));
-        place.directory().join(&name).create(Some(key), |to| Ok(to.write_all(content.as_bytes())?))
+        let file = place.directory().join(&digest(&content).replace("sha256:", &prefix(key)));
+        let is_there = || file.open(Some(key)).and_then(std::io::read_to_string).is_ok_and(|found| found == content);
+        // The writers of a snapshot and of a piece may meet here.
+        let written = file.create(Some(key), |to| Ok(to.write_all(content.as_bytes())?));
+        written.or_else(|error| if is_there() { Ok(()) } else { Err(error) })
     }
 }
 

@@ -382,7 +382,8 @@ async fn drain(
         hand_over(replica).await;
         identity.resign(server).await;
     };
-    tokio::join!(leave, loops::finish_backup(server), tokio::time::sleep(config.shutdown_delay));
+    tokio::join!(leave, tokio::time::sleep(config.shutdown_delay));
+    loops::finish_backup(server).await;
     if !config.shutdown_delay.is_zero() {
         // The leadership may have returned.
         hand_over(replica).await;
@@ -395,6 +396,7 @@ async fn drain(
     if timeout(drain, closed).await.is_err() {
         tracing::warn!(connections = connections.open(), "shutdown timeout: closing connections with running requests");
     }
+    loops::warn_of_unsent_changes(server).await;
 }
 
 /// Running reads can still finish. Writes are no longer possible here.

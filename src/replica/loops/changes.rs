@@ -155,22 +155,28 @@ fn base(view: &View) -> Base {
 /// Gives the backup time for the changes so far, before this replica stops. It may be the last one.
 pub(in crate::replica) async fn finish_backup(server: &Server) {
     let (replica, history) = (&server.context.replica, server.archive.history());
-    let Some(backup) = &server.archive.backup else { return };
     let then = replica.store().view();
-    let is_sent = async {
-        loop {
+    let waiting = async {
+        while server.archive.backup.is_some() && replica.has_quorum() {
             let (position, _) = Position::read(&replica.store().view(), replica.cluster());
-            if position.revision >= then.revision() || position.lacks_changes(&then, history).await != Some(true) {
-                return true;
-            }
-            if !position.problem.is_empty() || !replica.has_quorum() {
-                return false;
+            let is_awaited = position.revision < then.revision() && position.problem.is_empty();
+            if !is_awaited || position.lacks_changes(&then, history).await != Some(true) {
+                return;
             }
             sleep(TICK / 10).await;
         }
     };
-    if timeout(PIECE_INTERVAL + 2 * TICK, is_sent).await != Ok(true) {
-        tracing::warn!("stopping although {} lacks the last changes", backup.place.root);
+    // `warn_of_unsent_changes` tells the outcome.
+    let _ = timeout(PIECE_INTERVAL + 2 * TICK, waiting).await;
+}
+
+/// Call it after the last request.
+pub(in crate::replica) async fn warn_of_unsent_changes(server: &Server) {
+    let Some(backup) = &server.archive.backup else { return };
+    let view = server.context.replica.store().view();
+    let (position, _) = Position::read(&view, backup.place.cluster);
+    if timeout(TICK, position.lacks_changes(&view, server.archive.history())).await != Ok(Some(false)) {
+        tracing::warn!("{} lacks the last changes until a running replica sends them", backup.place.root);
     }
 }
 

@@ -27,7 +27,7 @@ use kontiki_storage::{Condition, News, Revision, Transaction, Write};
 use kontiki_store::quota;
 use tokio::time::{Duration, Instant, MissedTickBehavior, sleep};
 
-pub(super) use changes::finish_backup;
+pub(super) use changes::{finish_backup, warn_of_unsent_changes};
 pub(crate) use endpoints::VIRTUAL_HOSTNAME;
 pub use endpoints::ensure_service;
 pub use identity::Identity;

@@ -223,7 +223,7 @@ async fn take(
     let directory_id = shared.directory_id(replica, before.last_success > 0).await?;
     let place = config.place(replica.cluster());
     ensure_first(replica, &place).await?;
-    // Without pieces, a location that can't be listed still takes snapshots.
+    // Without pieces, a location that must not be listed still takes snapshots.
     if Position::read(&replica.store().view(), place.cluster).0.time > 0 {
         ensure_alone(replica, &place).await?;
     }
