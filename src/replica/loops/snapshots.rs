@@ -63,12 +63,19 @@ kontiki_base::catalog_metrics!(FAILURES);
 struct Schedule {
     /// Unix seconds. 0 if there is no snapshot yet.
     last_success: u64,
-    /// Unix seconds. Until the first success, it tells the remains of own attempts from the snapshots of another cluster.
+    /// Unix seconds. It tells own snapshots from those of an earlier cluster, until one has succeeded after [`ensure_first`].
     #[serde(default)]
     first_attempt: Option<u64>,
     /// The replica that took the last snapshot or is taking one.
     replica: String,
     is_running: bool,
+}
+
+impl Schedule {
+    /// Whether this cluster is known to be the first with its id in the location.
+    fn is_first(&self) -> bool {
+        self.last_success > 0 && self.first_attempt.is_none()
+    }
 }
 
 /// The record at a revision, which is 0 if it doesn't exist.
@@ -85,27 +92,27 @@ pub(super) fn place_id(place: &Place, directory_id: Option<&str>) -> String {
 
 /// Fails if the location has snapshots with this cluster's id from before its first one. The same `--initial-cluster` gives the same
 /// id, so reinstalled machines would replace the backup of the lost cluster with that of an empty one.
-pub(super) async fn ensure_first(replica: &Replica, place: &Place) -> anyhow::Result<()> {
-    if read(&replica.store().view()).0.last_success > 0 {
-        return Ok(());
+/// Returns false if the location can't be listed. It may still take snapshots, but none may be deleted.
+pub(super) async fn ensure_first(replica: &Replica, place: &Place) -> anyhow::Result<bool> {
+    if read(&replica.store().view()).0.is_first() {
+        return Ok(true);
     }
     let own = place.clone();
-    let found = match tokio::task::spawn_blocking(move || own.snapshots()).await? {
-        // Credentials that may only write can't prune either. The client gives the errors of lists no kind.
-        Err(error) if format!("{error:#}").contains("403 Forbidden") => return Ok(()),
-        found => found?,
-    };
+    let found = tokio::task::spawn_blocking(move || own.snapshots()).await?;
+    let warn =
+        |error: &anyhow::Error| tracing::warn!(error = format!("{error:#}"), "can't list old snapshots, so they stay");
+    let Ok(found) = found.inspect_err(warn) else { return Ok(false) };
     // Later than the list, so that it knows of all attempts of this cluster.
     let (schedule, _) = read(&kontiki_store::fresh_view(replica, Instant::now() + WRITE_TIMEOUT).await?);
     let began = schedule.first_attempt.unwrap_or(u64::MAX);
-    if let Some(earlier) = found.first().filter(|first| schedule.last_success == 0 && first.time / SECOND <= began) {
+    if let Some(earlier) = found.first().filter(|first| !schedule.is_first() && first.time / SECOND <= began) {
         bail!(
             "{} is of an earlier cluster with the same --initial-cluster. Get that one back with `kontiki backup restore`, or \
              give this one a new --snapshot-dir",
             place.root.join(&earlier.name)
         );
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Fails if another copy of this cluster has written to the location: a clone of its machine, or itself before its disk was set
@@ -222,12 +229,12 @@ async fn take(
     // Before the claim, so that a replica without the share doesn't hold up the others.
     let directory_id = shared.directory_id(replica, before.last_success > 0).await?;
     let place = config.place(replica.cluster());
-    ensure_first(replica, &place).await?;
-    // Without pieces, a location that must not be listed still takes snapshots.
+    let is_first = ensure_first(replica, &place).await?;
+    // Without pieces, a location that can't be listed still takes snapshots.
     if Position::read(&replica.store().view(), place.cluster).0.time > 0 {
         ensure_alone(replica, &place).await?;
     }
-    let first_attempt = Some(unix_now().min(before.first_attempt.unwrap_or(u64::MAX)));
+    let first_attempt = (!before.is_first()).then(|| unix_now().min(before.first_attempt.unwrap_or(u64::MAX)));
     let claim = Schedule { is_running: true, first_attempt, replica: replica.name().to_owned(), ..before };
     let Some(mut revision) = write(replica, SCHEDULE, &claim, revision, None).await? else { return Ok(()) };
     // With the claim applied, this replica is up to date.
@@ -249,6 +256,9 @@ async fn take(
         move || {
             providers.write(&place)?;
             save(&config, directory_id, &name, archive, compresses, &encryption, &cancelled)?;
+            if !is_first {
+                return Ok(());
+            }
             let pruned = prune(&config.location, &place.snapshot_prefix(), &name, config.keep);
             if let Err(error) = pruned.and_then(|()| place.prune_pieces()) {
                 tracing::warn!(error = format!("{error:#}"), "failed to delete old snapshots");
@@ -269,7 +279,8 @@ async fn take(
         }
     };
     let last_success = if saved.is_ok() { taken_at } else { claim.last_success };
-    let schedule = Schedule { is_running: false, last_success, ..claim };
+    let first_attempt = first_attempt.filter(|_| !is_first || saved.is_err());
+    let schedule = Schedule { is_running: false, last_success, first_attempt, ..claim };
     let recorded = write(replica, SCHEDULE, &schedule, revision, saved.is_ok().then_some(base)).await;
     saved?;
     recorded.context("recording the snapshot")?;
