@@ -2,14 +2,14 @@
 //!
 //! The form is a choice of each replica. It shows in no hash, row or message.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::difference;
 use crate::key::{Key, Revision};
-use crate::record::Record;
+use crate::record::{Packed, Record};
 
 /// A difference is at most 1/N of its value. With a longer one, the value had better become a base for those like it.
 const DIFFERENCE_DIVISOR: usize = 6;
@@ -26,16 +26,6 @@ pub struct Kept(Form);
 enum Form {
     Whole(Arc<Record>),
     Packed(Arc<Packed>),
-}
-
-#[derive(Debug)]
-pub(crate) struct Packed {
-    /// The record without its value.
-    pub(crate) head: Record,
-    base: Arc<Record>,
-    difference: Box<[u8]>,
-    length: usize,
-    copy: Mutex<Weak<Vec<u8>>>,
 }
 
 struct SharedCopy(Arc<Vec<u8>>);

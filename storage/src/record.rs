@@ -3,11 +3,11 @@
 use std::any::Any;
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
-use crate::kept::Packed;
 use crate::key::{Key, Revision};
 
 /// An immutable version of a key.
@@ -28,6 +28,18 @@ pub struct Record {
     derived: Derived,
     /// What it was put together from. That has the derived value, which outlasts this copy.
     pub(crate) packed: Option<Arc<Packed>>,
+}
+
+/// A record as its difference from another.
+#[derive(Debug)]
+pub(crate) struct Packed {
+    /// The record without its value.
+    pub(crate) head: Record,
+    pub(crate) base: Arc<Record>,
+    pub(crate) difference: Box<[u8]>,
+    pub(crate) length: usize,
+    /// The whole of a large value, for as long as a reader holds it.
+    pub(crate) copy: Mutex<Weak<Vec<u8>>>,
 }
 
 impl Record {
