@@ -144,6 +144,12 @@ impl Target {
         match scenario {
             Scenario::CreateWithPolicies => admission::add_policies(&admin, namespace).await?,
             Scenario::CreateWithWebhook => admission::add_webhook(&admin, namespace).await?,
+            Scenario::PatchCustomStatus => {
+                let mut bundles = mix::custom::definition(objects::BUNDLES_GROUP);
+                bundles["metadata"]["labels"] = json!({"kontiki-load": "true"});
+                admin.apply(&format!("{DEFINITIONS}/bundles.{}", objects::BUNDLES_GROUP), &bundles).await?.ok()?;
+                wait_until_served(&self.endpoints, &Kind::Bundle.collection(namespace)).await?;
+            }
             _ => {}
         }
         let size = Size { clients: if scenario.has_one_client() { 1 } else { size.clients.max(1) }, ..size };

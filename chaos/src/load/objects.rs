@@ -2,6 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
+use super::mix::custom::bundle;
+use super::mix::dice::Dice;
+
+pub const BUNDLES_GROUP: &str = "load.example.com";
+
 /// The kinds of objects that are created, read and watched.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -11,6 +16,8 @@ pub enum Kind {
     Widget,
     /// 4 KB.
     Pod,
+    /// A custom resource of 100 KB.
+    Bundle,
 }
 
 impl Kind {
@@ -20,6 +27,7 @@ impl Kind {
             Kind::ConfigMap => format!("/api/v1/namespaces/{namespace}/configmaps"),
             Kind::Widget => format!("/apis/widgets0.example.com/v1/namespaces/{namespace}/widgets"),
             Kind::Pod => format!("/api/v1/namespaces/{namespace}/pods"),
+            Kind::Bundle => format!("/apis/{BUNDLES_GROUP}/v1/namespaces/{namespace}/bundles"),
         }
     }
 
@@ -28,6 +36,7 @@ impl Kind {
             Kind::ConfigMap => config_map(name),
             Kind::Widget => widget(0, name),
             Kind::Pod => pod(name),
+            Kind::Bundle => bundle(BUNDLES_GROUP, name, 100_000, 0, &mut Dice::new(0)),
         }
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::objects::{Kind, definition, definition_path, lease};
-use super::wire::{Format, STRATEGIC_MERGE_PATCH};
+use super::wire::{Format, MERGE_PATCH, STRATEGIC_MERGE_PATCH};
 use super::{Length, Operation, Report, Size, Target, resource_version};
 use crate::client::{Answer, Client};
 
@@ -43,7 +43,7 @@ pub async fn measure(
         Operation::List(kind, _) => prepare(target, namespace, kind, "list", size.objects).await?,
         Operation::ListByLabel => prepare(target, namespace, Kind::Pod, "list", size.objects).await?,
         Operation::Get(kind, _) => prepare(target, namespace, kind, "get", SHARD_OBJECTS).await?,
-        Operation::PatchPodStatus => prepare(target, namespace, Kind::Pod, "patch", size.clients).await?,
+        Operation::PatchStatus(kind) => prepare(target, namespace, kind, "patch", size.clients).await?,
         _ => {}
     }
     let workers = target.connect(size.clients).await?;
@@ -147,14 +147,15 @@ impl Work {
                 renewed["metadata"]["resourceVersion"] = revision.clone();
                 client.put(&format!("{}/{name}", leases(&self.namespace)), &renewed).await
             }
-            Operation::PatchPodStatus => {
-                let path = format!("{}/patch-{worker}/status", collection(Kind::Pod));
+            Operation::PatchStatus(kind) => {
+                let path = format!("{}/patch-{worker}/status", collection(kind));
                 let patch = json!({"status": {
                     "conditions": [{"type": "Ready", "status": if index.is_multiple_of(2) { "True" } else { "False" },
                         "lastTransitionTime": null, "message": format!("number {index}")}],
                     "message": format!("{index}"),
                 }});
-                client.send(Method::PATCH, &path, STRATEGIC_MERGE_PATCH, patch.to_string().into()).await
+                let media = if kind == Kind::Pod { STRATEGIC_MERGE_PATCH } else { MERGE_PATCH };
+                client.send(Method::PATCH, &path, media, patch.to_string().into()).await
             }
             Operation::ApplyDefinition => client.apply(&definition_path(index), &definition(index)).await,
             Operation::Discover => client.discover().await,

@@ -18,6 +18,8 @@ pub enum Scenario {
     GetPodProtobuf,
     UpdateLease,
     PatchPodStatus,
+    /// Each object has a spec of 100 KB.
+    PatchCustomStatus,
     ListConfigMaps,
     ListCustom,
     ListPods,
@@ -56,7 +58,7 @@ pub enum Operation {
     ListByLabel,
     Watch(Kind, Format),
     UpdateLease,
-    PatchPodStatus,
+    PatchStatus(Kind),
     ApplyDefinition,
     Discover,
 }
@@ -65,9 +67,7 @@ impl Scenario {
     /// The name in reports, and the operation that is repeated. A cluster has many.
     pub fn parts(self) -> Option<(&'static str, Operation)> {
         use Format::{Json, Protobuf, Table};
-        use Operation::{
-            ApplyDefinition, Create, Discover, Get, List, ListByLabel, PatchPodStatus, UpdateLease, Watch,
-        };
+        use Operation::{ApplyDefinition, Create, Discover, Get, List, ListByLabel, PatchStatus, UpdateLease, Watch};
         Some(match self {
             Scenario::CreateAlone => ("create config map, one writer", Create(Kind::ConfigMap)),
             Scenario::CreateConfigMap => ("create config map", Create(Kind::ConfigMap)),
@@ -78,7 +78,8 @@ impl Scenario {
             Scenario::GetPod => ("get pod (4 KB)", Get(Kind::Pod, Json)),
             Scenario::GetPodProtobuf => ("get pod, protobuf", Get(Kind::Pod, Protobuf)),
             Scenario::UpdateLease => ("update lease", UpdateLease),
-            Scenario::PatchPodStatus => ("patch pod status", PatchPodStatus),
+            Scenario::PatchPodStatus => ("patch pod status", PatchStatus(Kind::Pod)),
+            Scenario::PatchCustomStatus => ("patch custom status (100 KB)", PatchStatus(Kind::Bundle)),
             Scenario::ListConfigMaps => ("list config maps", List(Kind::ConfigMap, Json)),
             Scenario::ListCustom => ("list custom resources", List(Kind::Widget, Json)),
             Scenario::ListPods => ("list pods", List(Kind::Pod, Json)),

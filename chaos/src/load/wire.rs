@@ -1,6 +1,7 @@
 //! Reads the few things that the scenarios need from responses and watches, without decoding objects.
 
 pub const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
+pub const MERGE_PATCH: &str = "application/merge-patch+json";
 pub const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
 
 /// The format of responses.

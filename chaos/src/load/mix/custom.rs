@@ -11,6 +11,7 @@ use super::dice::Dice;
 use crate::client::{Access, Client};
 use crate::load::objects::DEFINITIONS;
 use crate::load::wait_until_served;
+use crate::load::wire::MERGE_PATCH;
 
 const SPEC_BYTES: RangeInclusive<u32> = 50_000..=198_000;
 const STATUS_UPDATES: u32 = 3;
@@ -32,17 +33,7 @@ impl Mix {
 
     /// Creates the definition, and waits until all servers know it.
     pub async fn define(&self, servers: &[Access]) -> anyhow::Result<()> {
-        let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-        let definition = json!({
-            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-            "metadata": {"name": format!("bundles.{}", self.group())},
-            "spec": {
-                "group": self.group(), "scope": "Namespaced", "names": {"plural": "bundles", "kind": "Bundle"},
-                "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
-                    "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": open, "status": open}}}}],
-            },
-        });
-        servers[0].client().post(DEFINITIONS, &definition).await?.ok()?;
+        servers[0].client().post(DEFINITIONS, &definition(&self.group())).await?.ok()?;
         wait_until_served(servers, &self.bundles(0)).await
     }
 
@@ -50,24 +41,40 @@ impl Mix {
     pub async fn write_custom(&self, client: &Client, number: u32) -> anyhow::Result<usize> {
         let mut dice = Dice::new(number.into());
         let (collection, name) = (self.bundles(number), format!("{}-{number}", dice.words(1..=3, "-")));
-        let (wanted, mut bytes, mut entries) = (dice.number(SPEC_BYTES) as usize, 0, Vec::new());
-        while bytes < wanted {
-            let entry = entry(&mut dice, number);
-            bytes += entry.to_string().len() + 1;
-            entries.push(entry);
-        }
-        let object = json!({"apiVersion": format!("{}/v1", self.group()), "kind": "Bundle", "metadata": {"name": name},
-            "spec": {"entries": entries}});
+        let object = bundle(&self.group(), &name, dice.number(SPEC_BYTES) as usize, number, &mut dice);
         let mut answer = client.post(&format!("{collection}?fieldManager=helm"), &object).await?.ok()?;
         let path = format!("{collection}/{name}/status?fieldManager=manager");
         for _ in 0..STATUS_UPDATES {
             let patch = json!({"status": {"revision": dice.hex(40), "conditions": [{"type": "Ready", "status": "True",
                 "lastTransitionTime": time::now(), "message": dice.words(3..=9, " ")}]}});
             let patch = patch.to_string().into();
-            answer = client.send(Method::PATCH, &path, "application/merge-patch+json", patch).await?.ok()?;
+            answer = client.send(Method::PATCH, &path, MERGE_PATCH, patch).await?.ok()?;
         }
         Ok(answer.body.len())
     }
+}
+
+pub fn definition(group: &str) -> Value {
+    let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": format!("bundles.{group}")},
+        "spec": {
+            "group": group, "scope": "Namespaced", "names": {"plural": "bundles", "kind": "Bundle"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
+                "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": open, "status": open}}}}],
+        },
+    })
+}
+
+pub fn bundle(group: &str, name: &str, spec_bytes: usize, number: u32, dice: &mut Dice) -> Value {
+    let (mut bytes, mut entries) = (0, Vec::new());
+    while bytes < spec_bytes {
+        let entry = entry(dice, number);
+        bytes += entry.to_string().len() + 1;
+        entries.push(entry);
+    }
+    json!({"apiVersion": format!("{group}/v1"), "kind": "Bundle", "metadata": {"name": name}, "spec": {"entries": entries}})
 }
 
 /// An entry of the object with this number.

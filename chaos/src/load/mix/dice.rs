@@ -16,7 +16,7 @@ inventory invoice kafka ledger log media metrics mobile model notify oauth offer
 policy pool portal postgres pricing profile proxy query queue ranking redis render report retry review risk router \
 search server session shipping stock storage stream support sync tax tenant ticket trace upload user video web worker";
 
-pub(super) struct Dice(StdRng);
+pub struct Dice(StdRng);
 
 impl Dice {
     pub fn new(seed: u64) -> Dice {

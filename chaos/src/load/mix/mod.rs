@@ -1,8 +1,8 @@
 //! A seeded mix of unlike pods and large custom objects. Nearly equal ones would flatter a server that shares bytes
 //! between objects. The proportions are chosen, not taken from a real cluster.
 
-mod custom;
-mod dice;
+pub mod custom;
+pub mod dice;
 mod pod;
 mod template;
 
