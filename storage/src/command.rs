@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::key::{Key, Revision};
-use crate::level;
+use crate::{difference, level};
 
 const IMPERSONATED_BY: &str = "\nimpersonated by ";
 
@@ -66,12 +66,31 @@ pub struct Update {
     pub conditions: Vec<Condition>,
     /// The index of the [`Condition::At`] that names the key, and the version that `delta` refers to.
     pub base: u32,
-    /// The new value as an LZ4 block, with the old one as the dictionary.
+    /// The new value as an LZ4 block, with the old one as the dictionary. If `length` is 0, it is literal bytes and ranges of the old one.
     pub delta: Bytes,
-    /// The size of the new value.
+    /// The size of the value in the LZ4 block.
     pub length: u16,
     pub revision_at: Option<u32>,
     pub expires_at: Option<u64>,
+}
+
+impl Update {
+    /// Longer values are logged whole. This bounds the work that a short entry causes. etcd's limit for an object is 1.5 MiB.
+    pub(crate) const MAX_VALUE_BYTES: usize = 2 << 20;
+
+    /// No delta halves an empty value, so no release has written an LZ4 block of that length.
+    pub(crate) fn has_ranges(&self) -> bool {
+        self.length == 0
+    }
+
+    /// The size of the new value, unless the update is malformed.
+    #[doc(hidden)]
+    pub fn value_bytes(&self) -> usize {
+        match self.has_ranges() {
+            true => difference::length(&self.delta).filter(|length| *length <= Update::MAX_VALUE_BYTES).unwrap_or(0),
+            false => self.length.into(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +154,7 @@ impl Command {
         match self {
             Command::Transact(_) | Command::Compact { .. } | Command::Skip { .. } => 1,
             Command::Raise { level } => *level,
+            Command::Update(update) | Command::UpdateFrom(_, update) if update.has_ranges() => level::RANGES,
             Command::Update(_) => level::WITNESSES,
             Command::TransactFrom(..) | Command::UpdateFrom(..) => level::ORIGINS,
         }

@@ -1,7 +1,9 @@
 //! A value as its difference from a base: literal bytes and ranges of the base, in turns.
 //!
-//! It exists only in memory, so the format may change with any release. Unlike the LZ4 of `delta`, it reaches any distance,
-//! gives up early on unlike values, and is read with a few long copies.
+//! Unlike LZ4, it reaches any distance, gives up early on unlike values, and is read with a few long copies.
+//!
+//! Log entries have this format too. A step is three numbers in LEB128, and literal bytes. The numbers are the length of these
+//! bytes, and the start and length of the range that follows them.
 
 /// The base is indexed by this many bytes at every [`STEP`]th position, so a common range of their sum is found.
 const WINDOW: usize = 16;
@@ -33,14 +35,28 @@ pub(crate) fn between(base: &[u8], value: &[u8], max_bytes: usize) -> Option<Box
     (out.len() <= max_bytes).then(|| out.as_slice().into())
 }
 
-/// The parts of the value in their order. They end early if memory was damaged, which the hash of a record shows.
+/// The parts of the value in their order. They end early if the difference is malformed.
 pub(crate) fn parts<'a>(base: &'a [u8], mut difference: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     let step = move || {
-        let rest = &mut difference;
-        let (literal, from, length) = (read_number(rest)?, read_number(rest)?, read_number(rest)?);
-        Some([rest.split_off(..literal)?, base.get(from..)?.get(..length)?])
+        let (literal, from, length) = read_step(&mut difference)?;
+        Some([literal, base.get(from..)?.get(..length)?])
     };
     std::iter::from_fn(step).flatten()
+}
+
+/// The length of the value. None if the difference is malformed.
+pub(crate) fn length(mut difference: &[u8]) -> Option<usize> {
+    let mut sum = 0_usize;
+    while !difference.is_empty() {
+        let (literal, _, length) = read_step(&mut difference)?;
+        sum = sum.checked_add(literal.len())?.checked_add(length)?;
+    }
+    Some(sum)
+}
+
+fn read_step<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], usize, usize)> {
+    let (literal, from, length) = (read_number(rest)?, read_number(rest)?, read_number(rest)?);
+    Some((rest.split_off(..literal)?, from, length))
 }
 
 fn write_step(out: &mut Vec<u8>, literal: &[u8], from: usize, length: usize) {

@@ -50,15 +50,15 @@ pub fn update(value: &[u8], delta: &[u8], length: u16) {
     let key = Key::from("table/key");
     let put = Write::Put { key: key.clone(), value: value.to_vec().into(), revision_at: None, expires_at: None };
     let (conditions, delta) = (vec![Condition::At(key.clone(), 1)], delta.to_vec().into());
-    let proposals = [
-        Command::Transact(Transaction { conditions: Vec::new(), writes: vec![put] }),
-        Command::Update(Update { conditions, base: 0, delta, length, revision_at: None, expires_at: None }),
-    ]
-    .map(|command| Proposal { client: 0, sequence: 0, acknowledged: 0, command });
+    let update = Update { conditions, base: 0, delta, length, revision_at: None, expires_at: None };
+    let length = update.value_bytes();
+    let proposals =
+        [Command::Transact(Transaction { conditions: Vec::new(), writes: vec![put] }), Command::Update(update)]
+            .map(|command| Proposal { client: 0, sequence: 0, acknowledged: 0, command });
     let mut state = State::default();
     state.apply(LogPosition::default(), &proposals, HistoryBound::default(), &mut Changes::default());
     let found = state.get(key.as_str()).map(|record| (record.modified(), record.length()));
-    assert!(found == Some((1, value.len())) || found == Some((2, length.into())), "{found:?}");
+    assert!(found == Some((1, value.len())) || found == Some((2, length)), "{found:?}");
 }
 
 /// A row of a snapshot without its checksum.
@@ -126,6 +126,7 @@ mod tests {
         #[test]
         fn malformed_delta_changes_nothing(value in vec(any::<u8>(), 0..50), delta in vec(0..40u8, 0..12), length in 0..40u16) {
             super::update(&value, &delta, length);
+            super::update(&value, &delta, 0);
         }
     }
 }

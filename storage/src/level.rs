@@ -21,6 +21,9 @@ pub const RELEASES: u32 = 5;
 /// Replicas keep similar records as differences, so the budget for objects may count on that.
 #[doc(hidden)]
 pub const DIFFERENCES: u32 = 5;
+/// The delta of an update may consist of ranges of the old value, which reach any distance.
+#[doc(hidden)]
+pub const RANGES: u32 = 6;
 
 /// The level in the record with [`KEY`].
 pub(crate) fn of(record: Option<&Kept>) -> u32 {

@@ -12,7 +12,6 @@ use crate::delta;
 use crate::event::{Event, KeptEvent};
 use crate::kept::Kept;
 use crate::key::{Key, Revision, table_of};
-use crate::level;
 use crate::record::Record;
 use crate::rows::Rows;
 use crate::state::{HistoryBound, State, Table};
@@ -100,8 +99,7 @@ impl View {
     /// The shortest command with the effect of this transaction, in any state of the cluster from this one on.
     pub fn command_for(&self, transaction: Transaction) -> Command {
         let state = &self.state;
-        let update =
-            if state.level() >= level::WITNESSES { delta::encode(&transaction, |key| state.get(key)) } else { None };
+        let update = delta::encode(&transaction, state.level(), |key| state.get(key));
         update.map_or(Command::Transact(transaction), Command::Update)
     }
 

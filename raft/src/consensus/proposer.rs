@@ -347,7 +347,7 @@ fn size(command: &Command) -> usize {
     let transaction = match command {
         Command::Transact(transaction) | Command::TransactFrom(_, transaction) => transaction,
         Command::Update(update) | Command::UpdateFrom(_, update) => {
-            return update.length as usize + 32 + update.conditions.len() * 64;
+            return update.value_bytes() + 32 + update.conditions.len() * 64;
         }
         _ => return 16,
     };

@@ -39,11 +39,53 @@ fn deltas_begin_with_their_feature_level_and_survive_a_restart() {
     assert_eq!(fixture.reopen().store.view().get("t/a").unwrap().value, format!("(3) {text} 2"));
 }
 
+#[test]
+fn large_values_have_short_deltas_from_their_level_on_and_up_to_the_limit() {
+    const MAX: usize = crate::Update::MAX_VALUE_BYTES;
+    for (level, bytes, is_short) in
+        [(level::RANGES - 1, 100_000, false), (level::RANGES, MAX, true), (level::RANGES, MAX + 1, false)]
+    {
+        let mut value: Vec<u8> = (0_u32..).flat_map(u32::to_le_bytes).take(bytes).collect();
+        let mut state = State::default();
+        apply(&mut state, Command::Transact(replace(value.clone(), Vec::new(), None)));
+        (value[40], value[bytes - 40]) = (0xff, 0xff);
+        let transaction = replace(value.clone(), vec![Condition::At("t/a".into(), 1)], None);
+        let update = crate::delta::encode(&transaction, level, |key| state.get(key));
+        assert_eq!(update.is_some(), is_short, "{bytes} bytes at level {level}");
+        let Some(update) = update else { continue };
+        assert!(update.delta.len() < 50 && update.value_bytes() == bytes, "{update:?}");
+        assert_eq!(Command::Update(update.clone()).level(), level::RANGES);
+        apply(&mut state, Command::Update(update));
+        assert!(state.get("t/a").unwrap().value() == value);
+    }
+}
+
+#[test]
+fn ranges_are_read_as_documented_or_refused() {
+    let beyond_the_limit = [0, 0, 100].repeat(crate::Update::MAX_VALUE_BYTES / 100 + 1);
+    for (delta, expected) in [
+        (&b"\x02\x81\x01\x03ab\x01\0\0c"[..], Some("ab901c")),
+        (b"\x02\x81\x01\x7fab", None),
+        (b"\x01\0\0a\x02\0\0b", None),
+        (b"", None),
+        (&beyond_the_limit, None),
+    ] {
+        let (mut state, old) = (State::default(), "0123456789".repeat(20));
+        apply(&mut state, Command::Transact(replace(old.clone().into(), Vec::new(), None)));
+        let (conditions, delta) = (vec![Condition::At("t/a".into(), 1)], delta.to_vec().into());
+        let update = crate::Update { conditions, base: 0, delta, length: 0, revision_at: None, expires_at: None };
+        let outcome = apply(&mut state, Command::Update(update));
+        assert_eq!(matches!(outcome, Outcome::Committed { .. }), expected.is_some());
+        assert_eq!(state.get("t/a").unwrap().value(), expected.unwrap_or(&old));
+    }
+}
+
 proptest! {
     #[test]
     fn update_has_the_effect_of_its_transaction(
         old in vec(any::<u8>(), 1000..3000),
         edits in vec((0..900usize, 0..20usize, vec(any::<u8>(), 0..20)), 0..4),
+        level in level::WITNESSES..=level::RANGES,
         revision_at in proptest::option::of(0..3000u32),
         meanwhile in proptest::option::of(prop_oneof![Just("t/a"), Just("t/b")]),
     ) {
@@ -55,7 +97,7 @@ proptest! {
         apply(&mut whole, Command::Transact(replace(old, Vec::new(), revision_at)));
         let conditions = vec![Condition::Absent("t/b".into()), Condition::At("t/a".into(), 1)];
         let transaction = replace(new, conditions, revision_at);
-        let update = crate::delta::encode(&transaction, |key| whole.get(key));
+        let update = crate::delta::encode(&transaction, level, |key| whole.get(key));
         prop_assume!(update.is_some());
         if let Some(key) = meanwhile {
             apply(&mut whole, transact(Vec::new(), vec![put(key, "other")]).command);

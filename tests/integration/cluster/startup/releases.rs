@@ -168,7 +168,7 @@ fn upgrade_warns_of_manifests_in_removed_versions_and_of_unknown_controllers() {
         "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases",
         &json!({"metadata": {"name": "kube-scheduler"}}),
     );
-    wait_until("the level", || n1.status()["featureLevel"] == 5);
+    wait_until("the level", || n1.status()["featureLevel"] == kontiki_raft::LEVEL);
     let found = n1.admin("upgrade 1.37 --dry-run --force");
     assert_has(&found, &["storage.k8s.io/v1beta1, in which helm has written", "they must be 1.36 or 1.37"]);
 }
@@ -244,13 +244,13 @@ fn held_feature_level_stays_and_prevents_an_upgrade() {
     assert_has(&n1.admin_fails("upgrade 1.37 --force"), &["start n1 without --max-feature-level"]);
     n1.kill();
     n1.start("");
-    wait_until("the level", || n1.status()["featureLevel"] == 5);
+    wait_until("the level", || n1.status()["featureLevel"] == kontiki_raft::LEVEL);
     assert_has(&n1.admin("upgrade 1.37"), &["1.37 is a preview", "n1 serves 1.37"]);
     // The default of a new switch is no loss.
     n1.post("/apis/storage.k8s.io/v1/csidrivers", &json!({"metadata": {"name": "a"}, "spec": {}}));
     n1.admin("upgrade --rollback");
     assert!(n1.stop().success());
-    assert_has(&n1.refused("--max-feature-level 4"), &["--max-feature-level", "is at feature level 5"]);
+    assert_has(&n1.refused("--max-feature-level 4"), &["--max-feature-level", "is at feature level 6"]);
 }
 
 #[test]
