@@ -116,7 +116,8 @@ impl Criteria {
             || operation != Operation::Connect && objects.any(|object| has_labels(&self.objects, object))
     }
 
-    fn form(&self, subject: &Subject<'_>) -> Option<Form> {
+    /// [`Criteria::matches`] without the selectors.
+    pub(super) fn form(&self, subject: &Subject<'_>) -> Option<Form> {
         if self.matching(&self.excluded, subject).is_some() {
             return None;
         }

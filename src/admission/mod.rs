@@ -18,6 +18,7 @@ mod policies;
 mod subject;
 mod webhooks;
 
+use std::cell::LazyCell;
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -33,7 +34,9 @@ use serde_json::Value;
 pub use attributes::{Attributes, Handler, Services};
 pub use plugins::Plugins;
 
-use webhooks::Phase;
+use matching::Criteria;
+use subject::Subject;
+use webhooks::{Hooks, Phase};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
@@ -194,6 +197,18 @@ impl Step for Plugin<Undecided> {
 
 /// The plugins' additions to the write's transaction, and their warnings, which the client gets with a refusal, too.
 pub type Verdict = (Decided<Transaction>, Vec<String>);
+
+/// Whether the rules of a webhook or policy match an update. These may read any field of its objects.
+pub(crate) fn shows_update(request: &Attributes<'_>, view: &View) -> bool {
+    let Services { plugins, callouts, .. } = request.services;
+    let subject = LazyCell::new(|| Subject::new(request, view, Operation::Update, None, None));
+    let matches = |criteria: &Criteria| criteria.form(&subject).is_some();
+    let is_called = |hooks: &Hooks| hooks.of(view, callouts).iter().any(|hook| matches(&hook.criteria));
+    is_called(&plugins.mutating_webhooks)
+        || is_called(&plugins.validating_webhooks)
+        || plugins.mutating_policies.of(view).iter().any(|hook| matches(&hook.policy.criteria))
+        || plugins.validating_policies.of(view).iter().any(|hook| matches(&hook.policy.criteria))
+}
 
 /// Runs the mutating plugins, which can modify or reject the object.
 pub fn mutate(request: &Attributes<'_>, view: &View, write: Write<'_>, object: &mut Value) -> Verdict {

@@ -1,4 +1,4 @@
-//! The released functions whose lists have whole records. The server's own lists have [`Kept`] ones, and put each value together
+//! The released functions that work on whole records. The server's own lists have [`Kept`] ones, and put each value together
 //! only while it is sent.
 
 use std::sync::Arc;
@@ -7,10 +7,16 @@ use http::Response;
 use kontiki_api::error::Result;
 use kontiki_limits::body::Body;
 use kontiki_limits::connections::Connection;
+use kontiki_outgoing::external::Decided;
 use kontiki_storage::{Kept, Record, View};
+use serde_json::Value;
 
+use super::commit::Plan;
 use super::list::{List, Start};
+use super::options::WriteOptions;
 use super::selection::Selection;
+use super::subresource::Strategy;
+use super::update::{self, Update};
 use super::versions::{Item, Listed};
 use super::{Answer, Request, delete_collection::delete_listed, list, respond, versions};
 
@@ -51,6 +57,18 @@ pub fn answer(request: &Request, answer: Result<Answer>, connection: &Arc<Connec
 
 pub fn takes_long(request: &Request, answer: &Result<Answer>) -> bool {
     respond::is_long(request, answer, |record| record.value.len())
+}
+
+pub fn decide(
+    request: &mut Request,
+    view: &View,
+    options: &WriteOptions,
+    strategy: Strategy,
+    create: bool,
+    uid: &str,
+    make: impl FnOnce(&mut Request, Option<&Value>) -> Decided<Value>,
+) -> Decided<Plan> {
+    update::plan(request, view, Update { options, strategy, create, uid, excerpt: None }, make)
 }
 
 impl Listed {

@@ -1,4 +1,4 @@
-//! Metrics of lists, watches, deprecated APIs and allocations.
+//! Metrics of lists, watches, updates, deprecated APIs and allocations.
 
 use std::net::IpAddr;
 use std::sync::LazyLock;
@@ -19,6 +19,8 @@ pub struct Metrics {
     pub index_entries: IntGauge,
     pub backlog_entries: IntGauge,
     pub paused_watches: IntGauge,
+    pub(super) status_excerpts: IntCounter,
+    pub(super) status_wholes: IntCounter,
     lists: [IntCounterVec; 4],
     listed: ByLabels<[IntCounter; 4]>,
     watch_lists: HistogramVec,
@@ -32,7 +34,14 @@ pub struct Metrics {
 impl Metrics {
     fn new() -> Metrics {
         let list = |name, help| counters(name, help, &["group", "resource"]);
+        let status = counters(
+            "kontiki_status_decisions_total",
+            "Number of times that an update of a status was decided, by what was decoded: the whole object, or an excerpt without its spec.",
+            &["decoded"],
+        );
         Metrics {
+            status_excerpts: status.with_label_values(&["excerpt"]),
+            status_wholes: status.with_label_values(&["whole"]),
             deprecated: gauges(
                 "apiserver_requested_deprecated_apis",
                 "1 for deprecated APIs that were used, with the release that removes them.",

@@ -13,6 +13,7 @@ pub mod delete;
 pub mod delete_collection;
 mod dependents;
 pub mod dismissal;
+mod excerpts;
 pub mod feeds;
 pub mod fields;
 pub mod get;

@@ -13,7 +13,8 @@ use serde_json::Value;
 use super::commit::commit;
 use super::options::WriteOptions;
 use super::subresource::Strategy;
-use super::{Answer, Request, convert, fields, input, target, update};
+use super::update::{self, Update};
+use super::{Answer, Request, convert, excerpts, fields, input, target};
 
 pub async fn patch(request: &mut Request) -> Result<Answer> {
     let kind = PatchKind::of(input::content_type(&request.headers), request.resource.custom().is_some())?;
@@ -28,12 +29,19 @@ pub async fn patch(request: &mut Request) -> Result<Answer> {
     commit(request, options.dry_run, |request, view| {
         // Only apply can create an object, and not through a subresource.
         let create = applies && request.info.subresource.is_empty();
-        update::decide(request, view, &options, strategy, create, "", |request, old| {
-            if applies {
-                return fields::apply(request, &options, strategy, old);
-            }
-            let old = old.ok_or_else(|| request.not_found())?;
-            patched(request, &options, kind, strategy, old)
+        excerpts::plan(request, view, |request, excerpt| {
+            update::plan(
+                request,
+                view,
+                Update { options: &options, strategy, create, uid: "", excerpt },
+                |request, old| {
+                    if applies {
+                        return fields::apply(request, &options, strategy, old);
+                    }
+                    let old = old.ok_or_else(|| request.not_found())?;
+                    patched(request, &options, kind, strategy, old)
+                },
+            )
         })
     })
     .await

@@ -3,9 +3,10 @@
 use std::borrow::Cow;
 
 use kontiki_api::codec::encode_for_store;
+use kontiki_api::codec::excerpt::Excerpt;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path};
-use kontiki_api::kinds::{drop_disabled, meta};
+use kontiki_api::kinds::{copy_field, drop_disabled, meta};
 use kontiki_api::managed;
 use kontiki_api::object::Fields;
 use kontiki_outgoing::external::Decided;
@@ -19,27 +20,35 @@ use super::create::{self, again, expiry, parse_version};
 use super::options::WriteOptions;
 use super::release;
 use super::subresource::Strategy;
-use super::{Answer, Request, convert, delete, fields, input, target};
+use super::{Answer, Request, convert, delete, excerpts, fields, input, target};
 use crate::resources::kinds::devices;
 use crate::resources::kinds::services;
 use crate::resources::kinds::signers;
+
+pub use super::released::decide;
 
 pub async fn update(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "UpdateOptions", None)?;
     let strategy = Strategy::of(request)?;
     let mut first = Some(read(request, &options)?);
     commit(request, options.dry_run, |request, view| {
-        let sent = match first.take() {
-            Some(object) => object,
-            None => again(request, |request| read(request, &options))?,
-        };
-        let create = request.info.subresource.is_empty() && request.resource.rules().facts().create_on_update;
-        let uid = sent.text_at(&["metadata", "uid"]).to_owned();
-        decide(request, view, &options, strategy, create, &uid, |request, old| {
-            let mut object = strategy.take(request, sent, old)?;
-            input::single_owners(&mut object, false, &mut request.warnings);
-            fields::manage(request, &options, strategy, old, &mut object)?;
-            Ok(object)
+        excerpts::plan(request, view, |request, excerpt| {
+            let sent = match first.take() {
+                Some(object) => object,
+                None => again(request, |request| read(request, &options))?,
+            };
+            let create = request.info.subresource.is_empty() && request.resource.rules().facts().create_on_update;
+            let uid = &sent.text_at(&["metadata", "uid"]).to_owned();
+            plan(request, view, Update { options: &options, strategy, create, uid, excerpt }, |request, old| {
+                let mut object = strategy.take(request, sent, old)?;
+                if let Some(old) = excerpt.and(old) {
+                    // It is restored later anyway. Until then, all that was cut would be tracked as new.
+                    copy_field(&mut object, old, "spec");
+                }
+                input::single_owners(&mut object, false, &mut request.warnings);
+                fields::manage(request, &options, strategy, old, &mut object)?;
+                Ok(object)
+            })
         })
     })
     .await
@@ -55,15 +64,22 @@ fn read(request: &mut Request, options: &WriteOptions) -> Result<Value> {
     Ok(object)
 }
 
-/// Plans an update. `make` builds the new object, in the working version, from the existing one. If none exists and
-/// `create` is set, it builds an object to create. `uid` is the client's precondition, or empty.
-pub fn decide(
+pub(super) struct Update<'u> {
+    pub options: &'u WriteOptions,
+    pub strategy: Strategy,
+    /// Whether an object that doesn't exist is created.
+    pub create: bool,
+    /// The client's precondition, or empty.
+    pub uid: &'u str,
+    /// Stands for the existing object.
+    pub excerpt: Option<&'u Excerpt<'u>>,
+}
+
+/// Plans an update. `make` builds the new object, in the working version, from the existing one if there is one.
+pub(super) fn plan(
     request: &mut Request,
     view: &View,
-    options: &WriteOptions,
-    strategy: Strategy,
-    create: bool,
-    uid: &str,
+    Update { options, strategy, create, uid, excerpt }: Update<'_>,
     make: impl FnOnce(&mut Request, Option<&Value>) -> Decided<Value>,
 ) -> Decided<Plan> {
     let resource = request.resource.clone();
@@ -81,7 +97,8 @@ pub fn decide(
         input::forget_system_fields(&mut object);
         return create::decide(request, view, options, object);
     };
-    let mut old = convert::from_stored(request, decode_stored(record)?)?;
+    let stored = excerpt.map_or_else(|| decode_stored(record), |excerpt| excerpts::decode(request, excerpt))?;
+    let mut old = convert::from_stored(request, stored)?;
     if resource.custom().is_none() && record.modified < release::since(view) {
         // The fields and defaults of another release would look like changes by the client.
         if resource.is_stored_version() {
@@ -137,7 +154,10 @@ pub fn decide(
     request.warnings.extend(errors.warnings().iter().cloned());
     request.warnings.extend(strategy.warnings_with(rules, &object, &old, gates));
     let validated = admission::validate(request, view, write, &object)?;
-    let (value, revision_at) = encode_for_store(&*convert::to_stored(request, &object)?)?;
+    let (mut value, revision_at) = encode_for_store(&*convert::to_stored(request, &object)?)?;
+    if let Some(excerpt) = excerpt {
+        value = excerpt.complete(&value).ok_or_else(|| ApiError::internal("the update needs the whole object"))?;
+    }
     let value = input::with_texts(&resource, &texts, value);
     check_growth(record.value.len(), value.len())?;
     let reply = strategy.reply(&resource, &object, value.clone(), revision_at);

@@ -68,7 +68,7 @@ pub struct Hook {
     pub repeats: bool,
     /// `sideEffects: None` or `NoneOnDryRun`.
     takes_dry_run: bool,
-    criteria: Criteria,
+    pub(in crate::admission) criteria: Criteria,
     conditions: Conditions,
 }
 

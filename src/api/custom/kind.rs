@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::embedded::Malformed;
 use super::validate::{NOWHERE, validate_in};
 use super::{Version, coerce, embedded, unique};
+use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::codec::go::{go, go_type};
 use kontiki_values::field::{ErrorKind, Errors, Path, Raw, go_quote};
 use kontiki_values::object::Fields;
@@ -48,6 +49,16 @@ impl Kind for Version {
         *object = old.clone();
         object.put(&["status"], status);
         object.put(&["metadata", "managedFields"], managers);
+    }
+
+    /// As upstream, an update of the status runs all CEL rules, and checks the selector of the scale.
+    fn unread_by_status(&self) -> Option<Unread> {
+        let shape = self.compiled.shape();
+        let selector = self.scale.as_ref().and_then(|scale| scale.selector.as_ref()?.first());
+        let is_read = shape.atomic
+            || selector.is_some_and(|field| field == "spec")
+            || shape.has.rules && self.compiled.rules().may_read("spec");
+        (!is_read).then_some(Unread::All)
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

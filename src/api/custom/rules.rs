@@ -151,6 +151,11 @@ impl Rules {
         (!is_empty).then_some(rules)
     }
 
+    pub fn may_read(&self, field: &str) -> bool {
+        !(self.own.is_empty() && self.all_of.is_empty() && self.others.is_none())
+            || self.fields.iter().any(|(name, _)| &**name == field)
+    }
+
     /// Checks the rules for a value. Transition rules compare it with the old value, if there is one. `path` is the
     /// path of the value.
     pub fn check(&self, shape: &Shape, object: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {

@@ -7,6 +7,7 @@ use kontiki::audit::policy::Policy;
 use kontiki::request::{Query, RequestInfo};
 use kontiki::resources::list::Token;
 use kontiki_api::cel;
+use kontiki_api::codec::excerpt::{Excerpt, Unread};
 use kontiki_api::codec::protobuf as wire;
 use kontiki_api::codec::{
     Media, Target, Validation, canonicalize, decode, decode_body, decode_untyped, decode_untyped_strict,
@@ -95,6 +96,9 @@ pub fn json(bytes: &[u8]) {
 }
 
 pub fn untyped_json(bytes: &[u8]) {
+    if let Some(excerpt) = Excerpt::of(bytes, Unread::Fields(&["env"])) {
+        assert_eq!(excerpt.complete(excerpt.text.as_bytes()).as_deref(), Some(bytes));
+    }
     let read = decode_untyped(bytes);
     if let Ok((strict, _)) = decode_untyped_strict(bytes) {
         assert_eq!(read.as_ref().ok(), Some(&strict));

@@ -9,5 +9,6 @@ mod golden;
 mod images;
 mod releases;
 mod revisions;
+mod status;
 mod streams;
 mod webhooks;

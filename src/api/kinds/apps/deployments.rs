@@ -11,6 +11,7 @@ use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
 use crate::{Facts, Kind, NameForm, Selectable, copy_field, meta, selector};
+use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
@@ -136,6 +137,10 @@ impl Kind for Deployment {
         immutable_selector(errors, object, old);
     }
 
+    fn unread_by_status(&self) -> Option<Unread> {
+        Some(Unread::All)
+    }
+
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         let numbers = [
             "observedGeneration",
@@ -224,6 +229,10 @@ impl Kind for ReplicaSet {
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         Self::check(object, Some(old), errors);
         immutable_selector(errors, object, old);
+    }
+
+    fn unread_by_status(&self) -> Option<Unread> {
+        Some(Unread::All)
     }
 
     fn validate_status_update(&self, object: &Value, _old: &Value, errors: &mut Errors) {

@@ -16,6 +16,7 @@ use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
 use crate::{Facts, Kind, NameForm, copy_field, meta, names, selector};
+use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path, go_quote};
 use kontiki_values::object::Fields;
@@ -161,6 +162,10 @@ impl Kind for DaemonSet {
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         immutable_selector(errors, object, old);
         Self::check(object, Some(old), errors);
+    }
+
+    fn unread_by_status(&self) -> Option<Unread> {
+        Some(Unread::All)
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
@@ -402,6 +407,10 @@ impl Kind for StatefulSet {
             );
             errors.forbidden(&Path::new("spec"), detail);
         }
+    }
+
+    fn unread_by_status(&self) -> Option<Unread> {
+        Some(Unread::All)
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {

@@ -4,6 +4,8 @@ pub mod base64;
 pub mod bounds;
 pub mod canonical;
 pub mod decode;
+#[doc(hidden)]
+pub mod excerpt;
 pub mod go;
 pub mod json;
 pub mod partial;

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashSet};
 use serde_json::Value;
 
 use self::reset::Reset;
+use crate::codec::excerpt::Unread;
 use crate::features::Gates;
 use crate::field::Errors;
 use crate::object::Fields;
@@ -161,6 +162,13 @@ pub trait Kind: Send + Sync {
     /// Restores fields that an update of the status subresource can't change. By default, only status may change.
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {
         copy_field(object, old, "spec");
+    }
+
+    /// What an update of the status need not decode, because neither these rules nor a built-in admission plugin read it. Only for
+    /// kinds whose status subresource restores the spec, and has it in [`Facts::reset_by_status`].
+    #[doc(hidden)]
+    fn unread_by_status(&self) -> Option<Unread> {
+        None
     }
 
     /// The subresources besides `status` and `scale` that update the object.

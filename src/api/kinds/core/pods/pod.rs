@@ -13,6 +13,7 @@ use super::warnings::{app_armor_warning, warnings};
 use super::{ValidationOptions, status};
 use crate::default_gates::prepare_with_default_gates;
 use crate::{Facts, Kind, PartialUpdate, Selectable, copy_field, names};
+use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
@@ -92,6 +93,24 @@ impl Kind for Pod {
 
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {
         status::prepare(object, old);
+    }
+
+    fn unread_by_status(&self) -> Option<Unread> {
+        Some(Unread::Fields(&[
+            "affinity",
+            "args",
+            "command",
+            "env",
+            "envFrom",
+            "livenessProbe",
+            "ports",
+            "readinessProbe",
+            "startupProbe",
+            "tolerations",
+            "topologySpreadConstraints",
+            "volumeMounts",
+            "volumes",
+        ]))
     }
 
     fn prepare_partial_update_with(&self, part: &PartialUpdate, object: &mut Value, old: &Value, gates: Gates) {
