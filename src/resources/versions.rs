@@ -8,13 +8,13 @@
 mod cache;
 mod listed;
 
-use std::borrow::Cow;
 use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use bytes::Bytes;
+use kontiki_api::codec::partial::without_managed_fields;
 use kontiki_api::codec::{encode_for_store, protobuf};
 use kontiki_api::custom::Conversion;
 use kontiki_api::discovery::Resource;
@@ -456,18 +456,6 @@ pub fn row(resource: &Resource, object: &Value) -> Row {
         return Row::new(&version.cells(object), None);
     }
     Row::new(&table::cells(&resource.table, object), table::conditions(&resource.table, object).as_ref())
-}
-
-/// Removes `metadata.managedFields` from an object's JSON. They are often half of it, and no column shows them.
-fn without_managed_fields(json: &[u8]) -> Cow<'_, [u8]> {
-    let found = value_of(json, b"\"metadata\":").and_then(|metadata| {
-        let list = value_of(&json[metadata.clone()], b"\"managedFields\":")?;
-        Some(metadata.start + list.start..metadata.start + list.end)
-    });
-    match found {
-        Some(list) => [&json[..list.start], b"[]", &json[list.end..]].concat().into(),
-        None => json.into(),
-    }
 }
 
 /// Returns the values of a custom type's selectable fields, in the order of its version.

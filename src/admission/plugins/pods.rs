@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kontiki_api::codec::partial;
 use kontiki_api::error::Result;
 use kontiki_api::features::Gate;
 use kontiki_api::kinds::core::pods::admission as rules;
@@ -137,8 +138,8 @@ pub(super) const TOPOLOGY_LABELS: Plugin = Plugin {
         let bound = object.text_at(&["target", "name"]);
         let node = if bound.is_empty() { object.text_at(&["spec", "nodeName"]) } else { bound };
         let record = admission.view.get(&format!("nodes/{node}")).filter(|_| !node.is_empty());
-        if let Some(node) = record.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok()) {
-            rules::add_topology_labels(object, &node);
+        if let Some(labels) = record.and_then(|record| partial::labels(std::str::from_utf8(&record.value).ok()?).ok()) {
+            rules::add_topology_labels(object, &serde_json::json!({"metadata": {"labels": Value::from_iter(labels)}}));
         }
         Ok(())
     },

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use kontiki_api::codec::partial::without_managed_fields;
 use kontiki_api::kinds::core::pods::admission::is_mirror;
 use kontiki_api::kinds::core::pods::references;
 use kontiki_api::object::Fields;
@@ -197,7 +198,7 @@ impl Index for Graph {
 }
 
 fn read(record: &Record) -> Option<Value> {
-    let read = serde_json::from_slice(&record.value);
+    let read = serde_json::from_slice(&without_managed_fields(&record.value));
     read.inspect_err(|error| tracing::error!(key = %record.key, %error, "failed to decode object")).ok()
 }
 

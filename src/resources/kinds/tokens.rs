@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use kontiki_api::codec::partial;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path};
@@ -10,7 +11,7 @@ use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
 use kontiki_auth::service_accounts::{Bound, Grant};
 use kontiki_limits::compute;
-use kontiki_storage::View;
+use kontiki_storage::{Record, View};
 use kontiki_store::{checked_key, decode_stored};
 use serde_json::{Value, json};
 
@@ -181,7 +182,14 @@ fn bind(request: &Request, view: &View, reference: &Value, grant: &mut Grant) ->
         let served = registry.find("", "v1", resource);
         let served = served.ok_or_else(|| ApiError::internal(format!("{resource} are not served")))?;
         let key = checked_key(served, request.namespace(), name)?;
-        view.get(key.as_str()).map(|record| decode_stored(record)).transpose()
+        let read = |record: &Record| {
+            let names = partial::shallow(std::str::from_utf8(&record.value).unwrap_or_default(), |name| {
+                matches!(name, "metadata" | "spec")
+            });
+            // This reports what is wrong with the record.
+            names.or_else(|_| decode_stored(record))
+        };
+        view.get(key.as_str()).map(|record| read(record)).transpose()
     };
     let object = find(resource, name)?.ok_or_else(|| ApiError::not_found("", resource, name))?;
     let there = bound(&object);

@@ -1,4 +1,4 @@
-//! Decodes the parts of a stored object that selectors compare, and skips the rest.
+//! Decodes some parts of a stored object, and skips the rest.
 
 use std::borrow::Cow;
 
@@ -22,6 +22,19 @@ pub fn labels(json: &str) -> Result<Vec<(Cow<'_, str>, Cow<'_, str>)>> {
         }
     }
     Ok(labels)
+}
+
+/// Empties `metadata.managedFields`, which often takes half of the time to decode an object.
+#[doc(hidden)]
+pub fn without_managed_fields(json: &[u8]) -> Cow<'_, [u8]> {
+    let cut = || {
+        let mut parser = Parser::new(std::str::from_utf8(json).ok()?, json);
+        (enter(&mut parser, "metadata").ok()? && enter(&mut parser, "managedFields").ok()?).then_some(())?;
+        let before = &json[..parser.position()];
+        parser.skip(0).ok()?;
+        Some([before, b"[]", parser.rest()].concat())
+    };
+    cut().map_or(json.into(), Cow::Owned)
 }
 
 /// Advances to the value of a member of the next value. Returns false if there is none.
