@@ -191,18 +191,18 @@ fn around_managed_fields(record: &Record) -> Option<(&str, &str)> {
     Some((head, &rest[rest.find(r#"],"name":""#)? + 1..]))
 }
 
-/// The offset of the value of the object's `status`, in JSON that begins within its metadata.
+/// The offset of the value of the object's `status`, in the end of its JSON. Reads backwards, so not the spec.
 fn status_at(json: &[u8]) -> Option<usize> {
     const STATUS: &[u8] = br#","status":"#;
-    let (mut depth, mut in_string, mut bytes) = (1_i32, false, json.iter().enumerate());
-    while let Some((at, byte)) = bytes.next() {
+    let is_escaped = |at: usize| json[..at].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1;
+    let (mut depth, mut in_string) = (0_i32, false);
+    for (at, byte) in json.iter().enumerate().rev() {
         match byte {
-            b'"' => in_string = !in_string,
-            b'\\' => drop(bytes.next()),
+            b'"' if !is_escaped(at) => in_string = !in_string,
             _ if in_string => {}
-            b'{' | b'[' => depth += 1,
-            b'}' | b']' => depth -= 1,
-            b',' if depth == 0 && json[at..].starts_with(STATUS) => return Some(at + STATUS.len()),
+            b'}' | b']' => depth += 1,
+            b'{' | b'[' => depth -= 1,
+            b',' if depth == 1 && json[at..].starts_with(STATUS) => return Some(at + STATUS.len()),
             _ => {}
         }
     }
@@ -233,6 +233,14 @@ mod tests {
         }
         let without = OBJECT.replace(r#","status":{"phase":"P"}"#, "");
         assert_eq!(changes_only_status(&record(&without, 9), &record(&without, 10)), None);
+    }
+
+    #[test]
+    fn status_is_found_whatever_it_and_later_fields_contain() {
+        for rest in [r#"{"a":"\\","status":"\\\"{"}}"#, r#""\",\"status\":"}"#, r#"1,"z":[{"a":"]","status":2}]}"#] {
+            let json = format!(r#","name":"n"}},"status":{rest}"#);
+            assert_eq!(status_at(json.as_bytes()).map(|at| &json[at..]), Some(rest));
+        }
     }
 
     #[test]
