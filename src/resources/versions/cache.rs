@@ -3,7 +3,7 @@
 //! There is one cache in a process, like the memory limit from which its size follows. The released functions of `versions` take
 //! nothing through which they could reach another.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ use crate::resources::metrics::METRICS;
 const ENTRY_BYTES: usize = 160;
 /// With each new entry, this many random ones are evicted if their objects are gone.
 const SWEPT_ENTRIES: usize = 3;
-/// An entry is evicted after one to two times this without a use. Informers list once, and most events are sent only once.
-const IDLE_INTERVAL: Duration = Duration::from_secs(120);
+/// How often unused entries are evicted.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The kind of representation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +31,17 @@ pub(super) enum Form {
     MetadataMessage,
     Row,
     Fields,
+}
+
+impl Form {
+    /// For how many whole intervals an entry stays without a use. A message is quickly encoded again, and several times as large as
+    /// the object that the store keeps. Informers list once, and an event is sent to all its watches at once.
+    fn idle_intervals(self) -> u8 {
+        match self {
+            Form::Message | Form::MetadataMessage => 1,
+            Form::Json | Form::Row | Form::Fields => 18,
+        }
+    }
 }
 
 pub(super) enum Content {
@@ -46,13 +57,13 @@ pub struct Derived {
     form: Form,
     content: Content,
     size: usize,
-    /// Whether it was created or found since the last [`Cache::take_idle`].
-    is_used: AtomicBool,
+    /// The calls of [`Cache::take_idle`] since it was created or found.
+    idle: AtomicU8,
 }
 
 impl Derived {
     fn new(resource: &Arc<Resource>, form: Form, content: Content, size: usize) -> Arc<Derived> {
-        Arc::new(Derived { resource: resource.clone(), form, content, size, is_used: AtomicBool::new(true) })
+        Arc::new(Derived { resource: resource.clone(), form, content, size, idle: AtomicU8::new(0) })
     }
 
     pub fn bytes(&self) -> &Bytes {
@@ -91,7 +102,7 @@ impl Slot {
         let entries = self.entries.lock();
         let mut alive = entries.iter().filter_map(Weak::upgrade);
         let found = alive.find(|entry| entry.form == form && Arc::ptr_eq(&entry.resource, resource))?;
-        found.is_used.store(true, Relaxed);
+        found.idle.store(0, Relaxed);
         Some(found)
     }
 
@@ -137,11 +148,10 @@ impl Cache {
         Cache { entries: Vec::new(), bytes: 0, max_bytes }
     }
 
-    /// Removes the entries that were not used since the last call.
+    /// Removes the entries that were not used for their time.
     fn take_idle(&mut self) -> Vec<Arc<Derived>> {
-        let (used, idle): (Vec<_>, Vec<_>) =
-            self.entries.drain(..).partition(|entry| entry.is_used.swap(false, Relaxed));
-        self.entries = used;
+        let is_idle = |entry: &mut Arc<Derived>| entry.idle.fetch_add(1, Relaxed) >= entry.form.idle_intervals();
+        let idle: Vec<_> = self.entries.extract_if(.., is_idle).collect();
         self.bytes -= idle.iter().map(|entry| entry.size).sum::<usize>();
         idle
     }
@@ -195,10 +205,10 @@ mod tests {
 
     /// Adds an entry of 300 bytes, unless the slot has one. Returns whether it had.
     fn hits(cache: &mut Cache, slot: &Slot, resource: &Arc<Resource>) -> bool {
-        let is_hit = slot.find(resource, Form::Json).is_some();
+        let is_hit = slot.find(resource, Form::Message).is_some();
         if !is_hit {
             let content = Content::Bytes(Bytes::new());
-            let derived = Derived::new(resource, Form::Json, content, 300);
+            let derived = Derived::new(resource, Form::Message, content, 300);
             slot.add(&derived);
             cache.add(derived);
         }
@@ -221,6 +231,14 @@ mod tests {
         assert!(hits(&mut cache, &used, &pods));
         assert_eq!((cache.take_idle().len(), cache.bytes), (1, 300));
         assert!(hits(&mut cache, &used, &pods) && !hits(&mut cache, &idle, &pods));
+    }
+
+    #[test]
+    fn converted_objects_stay_for_minutes() {
+        let mut cache = Cache::new(usize::MAX);
+        cache.add(Derived::new(&pods(), Form::Json, Content::Bytes(Bytes::new()), 300));
+        let intervals = (0..100).find(|_| !cache.take_idle().is_empty()).unwrap();
+        assert_eq!(IDLE_INTERVAL * intervals, Duration::from_secs(180));
     }
 
     #[test]
