@@ -14,8 +14,8 @@ use crate::kept::Kept;
 use crate::key::{Key, Revision};
 use crate::record::Record;
 
-/// Shorter values stay whole.
-const MIN_VALUE_BYTES: usize = 1 << 10;
+/// Shorter values, such as events, stay whole. Each replica would search for a base, to save little beside what any record takes.
+const MIN_VALUE_BYTES: usize = 2 << 10;
 /// Longer values are compared only with their own earlier versions, which bounds the work for a write.
 const MAX_SHARED_BYTES: usize = 32 << 10;
 /// The number of bases that are tried on either side of a key.
