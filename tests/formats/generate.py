@@ -301,8 +301,8 @@ def fill(cluster: Cluster) -> Json:
     cluster.create(f"{CORE}/secrets", "late", "n2", stringData={"password": "written with encryption"})
     create_widget(cluster, "late", "n2")
     # From feature level 6 on, the log has this update as ranges.
-    cluster.create(f"{CORE}/configmaps", "large", data={"numbers": str(list(range(12_000)))})
-    cluster.ask("PATCH", f"{CORE}/configmaps/large", {"data": {"added": "1"}}, "n2")
+    cluster.create(f"{CORE}/configmaps", "updated", data={"numbers": str(list(range(12_000)))})
+    cluster.ask("PATCH", f"{CORE}/configmaps/updated", {"data": {"added": "1"}}, "n2")
     history = write_history(cluster)
     late = cluster.record()
     keep_scheduled_snapshot(cluster, late["revision"])
