@@ -52,6 +52,7 @@ fn find<'v>(request: &Request, view: &'v View) -> Option<Excerpt<'v>> {
     if is_enough { Excerpt::of(&record.value, unread) } else { None }
 }
 
+/// It is in the working version already. It gets no defaults, which would stand for a spec that the object doesn't have.
 pub(super) fn decode(request: &Request, excerpt: &Excerpt<'_>) -> Result<Value> {
     let mut object: Value =
         serde_json::from_str(&excerpt.text).map_err(|error| ApiError::internal(error.to_string()))?;

@@ -97,8 +97,10 @@ pub(super) fn plan(
         input::forget_system_fields(&mut object);
         return create::decide(request, view, options, object);
     };
-    let stored = excerpt.map_or_else(|| decode_stored(record), |excerpt| excerpts::decode(request, excerpt))?;
-    let mut old = convert::from_stored(request, stored)?;
+    let mut old = match excerpt {
+        Some(excerpt) => excerpts::decode(request, excerpt)?,
+        None => convert::from_stored(request, decode_stored(record)?)?,
+    };
     if resource.custom().is_none() && record.modified < release::since(view) {
         // The fields and defaults of another release would look like changes by the client.
         if resource.is_stored_version() {

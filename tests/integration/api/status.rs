@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::logged::metric;
 use crate::support::single::{create, get, send, serve};
-use crate::support::{assert_has, eventually, wait_until};
+use crate::support::{assert_has, eventually, free_port, wait_until};
 
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -52,7 +52,8 @@ fn add_policy(server: &Kubeconfig, expression: &str) {
 }
 
 fn versions(spec: Value, rules: Value) -> Value {
-    let status = json!({"type": "object", "properties": {"count": {"type": "integer", "minimum": 0}, "phase": {"type": "string", "default": "New"}}});
+    let status = json!({"type": "object", "properties": {"count": {"type": "integer", "minimum": 0},
+        "phase": {"type": "string", "default": "New"}, "tags": tags(json!([]))}});
     let schema =
         json!({"type": "object", "properties": {"spec": spec, "status": status}, "x-kubernetes-validations": rules});
     json!([{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": {"openAPIV3Schema": schema}}])
@@ -60,6 +61,10 @@ fn versions(spec: Value, rules: Value) -> Value {
 
 fn spec_schema() -> Value {
     json!({"type": "object", "required": ["text"], "properties": {"text": {"type": "string"}, "size": {"type": "integer", "default": 3}}})
+}
+
+fn tags(default: Value) -> Value {
+    json!({"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}, "default": default})
 }
 
 fn define(server: &Kubeconfig) {
@@ -195,7 +200,7 @@ fn skipping_the_spec_changes_no_outcome() {
 }
 
 #[test]
-fn rules_and_policies_see_the_spec_and_a_new_schema_reaches_it() {
+fn rules_webhooks_and_policies_see_the_spec_and_a_new_schema_reaches_it() {
     let dir = tempfile::tempdir().unwrap();
     let (_running, server) = serve(dir.path(), &[]);
     define(&server);
@@ -215,6 +220,27 @@ fn rules_and_policies_see_the_spec_and_a_new_schema_reaches_it() {
     count(2).unwrap();
     redefine(spec_schema(), json!([]));
     assert_eq!(count(3).unwrap().0["spec"], json!({"text": "locked", "size": 3}), "the size 5 was pruned");
+
+    // Duplicates are allowed if the old object has some, but not if only a default has.
+    let mut spec = spec_schema();
+    spec["properties"]["tags"] = tags(json!(["a", "a"]));
+    redefine(spec, json!([]));
+    send(&server, Method::PATCH, &format!("{WIDGETS}/twin-b"), &json!({"spec": {"tags": ["b"]}})).unwrap();
+    let twice = write(&server, &format!("{WIDGETS}/twin-b/status"), MERGE, &json!({"status": {"tags": ["x", "x"]}}));
+    assert_has(&twice.unwrap_err(), &["Duplicate value"]);
+
+    // Its condition holds only with the spec, and then the call fails.
+    let rule =
+        json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["UPDATE"], "resources": ["widgets/status"]});
+    let hook = json!({"name": "a.example.com", "rules": [rule], "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        "clientConfig": {"url": format!("https://127.0.0.1:{}", free_port())},
+        "matchConditions": [{"name": "c", "expression": "has(oldObject.spec.text)"}]});
+    for phase in ["mutating", "validating"] {
+        let path = format!("{ADMISSION}/{phase}webhookconfigurations");
+        create(&server, &path, &json!({"metadata": {"name": "h"}, "webhooks": [hook]}));
+        assert_has(&count(4).unwrap_err(), &["failed calling webhook"]);
+        send(&server, Method::DELETE, &format!("{path}/h"), &json!({})).unwrap();
+    }
 
     add_policy(&server, "!has(object.spec.text)");
     assert_has(&count(4).unwrap_err(), &["denied request"]);
