@@ -2,11 +2,14 @@
 //! else writes. Events are sent in the background.
 
 use std::collections::VecDeque;
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use kontiki_base::metrics::gauge;
 use kontiki_limits::Owner;
 use kontiki_storage::{Condition, Key, Transaction, Write};
 use parking_lot::Mutex;
+use prometheus::IntGauge;
 use tokio::time::Instant;
 
 const LEASES: &str = "leases.coordination.k8s.io";
@@ -20,6 +23,11 @@ const ROW_WITHIN: Duration = Duration::from_millis(50);
 const MAX_WAITS_IN_A_ROW: u32 = 4;
 /// The number of users whose rows are counted. With more, syncs follow each other so closely that waiting costs no time.
 const MAX_ROWS: usize = 256;
+
+static ROWS: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge("kontiki_event_senders", "Number of users whose latest events are counted to notice a backlog.")
+});
+kontiki_base::catalog_metrics!(ROWS);
 
 /// A transaction that writes nothing but this.
 pub(super) enum Patient {
@@ -80,6 +88,7 @@ impl Patience {
                     rows.pop_front();
                 }
                 rows.push_back(Row { owner, events: before.saturating_add(1), last: Instant::now() });
+                ROWS.set(rows.len() as i64);
             }
         }
     }
