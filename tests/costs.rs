@@ -23,6 +23,8 @@ const LIMITS: &[(&str, f64, f64)] = &[
     ("update-lease", 300.0, 7.0),
     ("create-pod", 1120.0, 9.0),
     ("patch-pod-status", 1410.0, 9.0),
+    // Its spec alone would take several thousand.
+    ("patch-custom-status", 1000.0, 30.0),
 ];
 
 /// The difference between two runs leaves out what a scenario needs to begin and end.
