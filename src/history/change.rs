@@ -174,11 +174,19 @@ fn is_heartbeat(old: &Record, new: &Record) -> Option<bool> {
     Some(between_times(old)?.eq(between_times(new)?))
 }
 
+const STATUS: &str = r#","status":"#;
+
 /// Compares bytes, because parsing would cost each replica a tenth of the write. Stored objects have sorted fields. No
 /// built-in kind has one after `status`, and a change of any other field of a custom object raises its generation.
 fn changes_only_status(old: &Record, new: &Record) -> Option<bool> {
     let ((old_head, old_tail), (new_head, new_tail)) = (around_managed_fields(old)?, around_managed_fields(new)?);
-    Some(old_head == new_head && new_tail.starts_with(&old_tail[..status_at(old_tail.as_bytes())?]))
+    // A custom object begins without a status.
+    let (with, other, at) = [(old_tail, new_tail), (new_tail, old_tail)]
+        .into_iter()
+        .filter(|(with, _)| with.contains(STATUS))
+        .find_map(|(with, other)| Some((with, other, status_at(with.as_bytes())?)))?;
+    let rest = other.strip_prefix(&with[..at]);
+    Some(old_head == new_head && rest.is_some_and(|rest| rest == "}" || rest.starts_with(STATUS)))
 }
 
 /// The metadata between the revision and `managedFields`, and everything from the name on. Without `managedFields`, all after
@@ -191,9 +199,8 @@ fn around_managed_fields(record: &Record) -> Option<(&str, &str)> {
     Some((head, &rest[rest.find(r#"],"name":""#)? + 1..]))
 }
 
-/// The offset of the value of the object's `status`, in the end of its JSON. Reads backwards, so not the spec.
+/// The offset of the object's [`STATUS`], in the end of its JSON. Reads backwards, so not the spec.
 fn status_at(json: &[u8]) -> Option<usize> {
-    const STATUS: &[u8] = br#","status":"#;
     let is_escaped = |at: usize| json[..at].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1;
     let (mut depth, mut in_string) = (0_i32, false);
     for (at, byte) in json.iter().enumerate().rev() {
@@ -202,7 +209,7 @@ fn status_at(json: &[u8]) -> Option<usize> {
             _ if in_string => {}
             b'}' | b']' => depth += 1,
             b'{' | b'[' => depth -= 1,
-            b',' if depth == 1 && json[at..].starts_with(STATUS) => return Some(at + STATUS.len()),
+            b',' if depth == 1 && json[at..].starts_with(STATUS.as_bytes()) => return Some(at),
             _ => {}
         }
     }
@@ -233,13 +240,17 @@ mod tests {
         }
         let without = OBJECT.replace(r#","status":{"phase":"P"}"#, "");
         assert_eq!(changes_only_status(&record(&without, 9), &record(&without, 10)), None);
+        for (without, expected) in [(without.replace("\"S\"", "1"), false), (without, true)] {
+            assert_eq!(changes_only_status(&record(&without, 9), &record(OBJECT, 10)), Some(expected));
+            assert_eq!(changes_only_status(&record(OBJECT, 9), &record(&without, 10)), Some(expected));
+        }
     }
 
     #[test]
     fn status_is_found_whatever_it_and_later_fields_contain() {
         for rest in [r#"{"a":"\\","status":"\\\"{"}}"#, r#""\",\"status\":"}"#, r#"1,"z":[{"a":"]","status":2}]}"#] {
             let json = format!(r#","name":"n"}},"status":{rest}"#);
-            assert_eq!(status_at(json.as_bytes()).map(|at| &json[at..]), Some(rest));
+            assert_eq!(status_at(json.as_bytes()).map(|at| &json[at + STATUS.len()..]), Some(rest));
         }
     }
 
