@@ -2,6 +2,7 @@
 
 mod admission;
 pub mod cluster;
+mod kind;
 pub(crate) mod memory;
 mod mix;
 mod objects;
@@ -25,7 +26,8 @@ use crate::authority::Authority;
 use crate::client::{Access, Answer, Client};
 use crate::output::OutputFlag;
 use crate::process::{Usage, usage};
-use objects::{DEFINITIONS, Kind, definition, definition_path};
+use kind::Kind;
+use objects::{DEFINITIONS, definition, definition_path};
 pub use report::{Report, quantile};
 pub use scenario::{Operation, Scenario};
 
@@ -145,9 +147,9 @@ impl Target {
             Scenario::CreateWithPolicies => admission::add_policies(&admin, namespace).await?,
             Scenario::CreateWithWebhook => admission::add_webhook(&admin, namespace).await?,
             Scenario::PatchCustomStatus => {
-                let mut bundles = mix::custom::definition(objects::BUNDLES_GROUP);
+                let mut bundles = mix::custom::definition(kind::BUNDLES_GROUP);
                 bundles["metadata"]["labels"] = json!({"kontiki-load": "true"});
-                admin.apply(&format!("{DEFINITIONS}/bundles.{}", objects::BUNDLES_GROUP), &bundles).await?.ok()?;
+                admin.apply(&format!("{DEFINITIONS}/bundles.{}", kind::BUNDLES_GROUP), &bundles).await?.ok()?;
                 wait_until_served(&self.endpoints, &Kind::Bundle.collection(namespace)).await?;
             }
             _ => {}

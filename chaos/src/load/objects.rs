@@ -2,46 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::mix::custom::bundle;
-use super::mix::dice::Dice;
-
-pub const BUNDLES_GROUP: &str = "load.example.com";
-
-/// The kinds of objects that are created, read and watched.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// 1.4 KB with its managed fields.
-    ConfigMap,
-    /// A custom resource of the same size.
-    Widget,
-    /// 4 KB.
-    Pod,
-    /// A custom resource of 100 KB.
-    Bundle,
-}
-
-impl Kind {
-    /// The path of the collection in a namespace.
-    pub fn collection(self, namespace: &str) -> String {
-        match self {
-            Kind::ConfigMap => format!("/api/v1/namespaces/{namespace}/configmaps"),
-            Kind::Widget => format!("/apis/widgets0.example.com/v1/namespaces/{namespace}/widgets"),
-            Kind::Pod => format!("/api/v1/namespaces/{namespace}/pods"),
-            Kind::Bundle => format!("/apis/{BUNDLES_GROUP}/v1/namespaces/{namespace}/bundles"),
-        }
-    }
-
-    pub fn object(self, name: &str) -> Value {
-        match self {
-            Kind::ConfigMap => config_map(name),
-            Kind::Widget => widget(0, name),
-            Kind::Pod => pod(name),
-            Kind::Bundle => bundle(BUNDLES_GROUP, name, 100_000, 0, &mut Dice::new(0)),
-        }
-    }
-}
-
-fn config_map(name: &str) -> Value {
+pub fn config_map(name: &str) -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -51,7 +12,7 @@ fn config_map(name: &str) -> Value {
 }
 
 /// A pod of about 4 KB.
-fn pod(name: &str) -> Value {
+pub fn pod(name: &str) -> Value {
     let env: Vec<Value> = (0..24)
         .map(|i| json!({"name": format!("SETTING_{i}"), "value": format!("value-{i}-of-a-setting-that-is-not-short")}))
         .collect();

@@ -10,7 +10,8 @@ use http::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::objects::{Kind, definition, definition_path, lease};
+use super::kind::Kind;
+use super::objects::{definition, definition_path, lease};
 use super::wire::{Format, MERGE_PATCH, STRATEGIC_MERGE_PATCH};
 use super::{Length, Operation, Report, Size, Target, resource_version};
 use crate::client::{Answer, Client};

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-use super::objects::Kind;
+use super::kind::Kind;
 use super::wire::Format;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::objects::Kind;
+use super::kind::Kind;
 use super::wire::{self, Events, Format};
 use super::{Length, Report, Size, Target};
 use crate::client::Client;
