@@ -22,9 +22,9 @@ const LIMITS: &[(&str, f64, f64)] = &[
     ("create-config-map", 260.0, 7.0),
     ("update-lease", 300.0, 7.0),
     ("create-pod", 1120.0, 9.0),
-    ("patch-pod-status", 1410.0, 9.0),
+    ("patch-pod-status", 720.0, 9.0),
     // Its spec alone would take several thousand.
-    ("patch-custom-status", 1000.0, 30.0),
+    ("patch-custom-status", 820.0, 20.0),
 ];
 
 /// The difference between two runs leaves out what a scenario needs to begin and end.
