@@ -1,4 +1,5 @@
-//! Decides when an update of a status works on an [`Excerpt`] of its object. The outcome is that of the whole object.
+//! Decides when an update of a status works on an [`Excerpt`] of its object. The outcome is that of the whole object, with
+//! the two exceptions in docs/design/updates.md.
 
 use kontiki_api::codec::canonicalize;
 use kontiki_api::codec::excerpt::{Excerpt, spares_spec};
