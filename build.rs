@@ -1,9 +1,16 @@
 //! Finds the commit that `kontiki version` names. `KONTIKI_COMMIT` overrides git, for a source archive.
+//!
+//! Each run of this script recompiles the whole crate, so only a release watches git. The quick build gets the commit from
+//! the environment (`with_commit` in deploy/lib.sh). Only `main.rs` reads it, so a new commit costs one link.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    if std::env::var("PROFILE").is_ok_and(|profile| profile != "release") {
+        return;
+    }
     println!("cargo::rerun-if-env-changed=KONTIKI_COMMIT");
     let given = std::env::var("KONTIKI_COMMIT").ok().filter(|commit| !commit.is_empty());
     if given.as_ref().is_some_and(|commit| !commit.bytes().all(|byte| byte.is_ascii_graphic())) {

@@ -5,6 +5,7 @@
 use std::alloc::System;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use clap::{Args, FromArgMatches};
 use kontiki::cli::{ServeFlags, configure};
@@ -32,8 +33,8 @@ const OPERATIONS: [usize; 2] = [100, 600];
 /// Cold caches and periodic tasks only add to a count, so each run is made several times, and the lowest counts.
 const RUNS: usize = 3;
 
-const QUIET: std::time::Duration = std::time::Duration::from_secs(2);
-const MAX_QUIET_ALLOCATIONS: usize = 5000;
+const QUIET: Duration = Duration::from_secs(2);
+const MAX_IDLE_ALLOCATIONS_PER_SECOND: f64 = 2500.0;
 
 /// The waits of all threads of three replicas for a lone write, except for those of the logs: how often a sync waits depends on
 /// the device.
@@ -49,12 +50,28 @@ fn writes() -> usize {
     counters.filter_map(|text| text.lines().find_map(|line| line.strip_prefix("syscw: ")?.parse::<usize>().ok())).sum()
 }
 
-fn cost(kubeconfig: &Path, scenario: &str, operations: usize, run: usize) -> [f64; 2] {
-    let counts = || [ALLOCATOR.stats().allocations + ALLOCATOR.stats().reallocations, writes()].map(|n| n as f64);
-    let before = counts();
-    load(kubeconfig, scenario, operations, run);
-    let after = counts();
-    [after[0] - before[0], after[1] - before[1]]
+fn counts() -> [f64; 2] {
+    [ALLOCATOR.stats().allocations + ALLOCATOR.stats().reallocations, writes()].map(|n| n as f64)
+}
+
+/// What `count` grows by during some work, and the seconds that this took.
+fn growth<const N: usize>(count: impl Fn() -> [f64; N], work: impl FnOnce()) -> ([f64; N], f64) {
+    let (before, began) = (count(), Instant::now());
+    work();
+    let after = count();
+    (std::array::from_fn(|at| after[at] - before[at]), began.elapsed().as_secs_f64())
+}
+
+/// What timers add to the counts in a second. A busy machine stretches a run, and so collects more of it.
+fn idle_rates<const N: usize>(count: impl Fn() -> [f64; N]) -> [f64; N] {
+    let (grown, seconds) = growth(count, || std::thread::sleep(QUIET));
+    grown.map(|grown| grown / seconds)
+}
+
+/// What the work itself adds to the counts.
+fn cost<const N: usize>(count: impl Fn() -> [f64; N], idle: [f64; N], work: impl FnOnce()) -> [f64; N] {
+    let (grown, seconds) = growth(count, work);
+    std::array::from_fn(|at| grown[at] - idle[at] * seconds)
 }
 
 fn load(kubeconfig: &Path, scenario: &str, operations: usize, run: usize) {
@@ -82,21 +99,21 @@ fn requests_need_no_more_allocations_and_writes_than_before() {
     status.args(["status", "--kubeconfig"]).arg(&kubeconfig);
     while !status.output().expect("kontiki").status.success() {
         assert!(!replica.is_finished(), "the replica has ended");
-        std::thread::sleep(std::time::Duration::from_millis(20));
+        std::thread::sleep(Duration::from_millis(20));
     }
     // Background tasks finish the start in the next seconds.
-    loop {
-        let before = ALLOCATOR.stats().allocations;
-        std::thread::sleep(QUIET);
-        if ALLOCATOR.stats().allocations - before <= MAX_QUIET_ALLOCATIONS {
-            break;
+    let idle = loop {
+        let idle = idle_rates(counts);
+        if idle[0] <= MAX_IDLE_ALLOCATIONS_PER_SECOND {
+            break idle;
         }
-    }
+    };
+    println!("an idle second: {idle:.0?} allocations and writes");
 
     let mut exceeded = Vec::new();
     for (scenario, max_allocations, max_writes) in LIMITS {
         let [few, many] = OPERATIONS.map(|operations| {
-            let costs = (0..RUNS).map(|run| cost(&kubeconfig, scenario, operations, run));
+            let costs = (0..RUNS).map(|run| cost(counts, idle, || load(&kubeconfig, scenario, operations, run)));
             costs.fold([f64::MAX; 2], |least, cost| [0, 1].map(|at| least[at].min(cost[at])))
         });
         let [allocations, writes] = [0, 1].map(|at| (many[at] - few[at]) / (OPERATIONS[1] - OPERATIONS[0]) as f64);
@@ -149,13 +166,12 @@ fn lone_write_wakes_few_threads_of_three_replicas() {
     });
     while !succeeds("status --check --kubeconfig=pki/admin.kubeconfig") {
         assert!(replicas.iter_mut().all(|replica| matches!(replica.0.try_wait(), Ok(None))), "a replica has ended");
-        std::thread::sleep(std::time::Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(100));
     }
-    let count = || replicas.iter().map(Process::switches).sum::<f64>();
+    let count = || [replicas.iter().map(Process::switches).sum::<f64>()];
+    let (idle, kubeconfig) = (idle_rates(count), dir.path().join("pki/admin.kubeconfig"));
     let mut runs: [f64; RUNS] = std::array::from_fn(|run| {
-        let before = count();
-        load(&dir.path().join("pki/admin.kubeconfig"), "create-config-map", OPERATIONS[1], run);
-        (count() - before) / OPERATIONS[1] as f64
+        cost(count, idle, || load(&kubeconfig, "create-config-map", OPERATIONS[1], run))[0] / OPERATIONS[1] as f64
     });
     // The median, because a thread that ends takes its count along.
     runs.sort_by(f64::total_cmp);

@@ -15,7 +15,7 @@
 //! | `fencing` | the evidence on which a replica with an old, copied or diverged data directory stops |
 //! | `log` | the Raft log and the vote on disk |
 //! | `model` | shared types, stored formats, configuration and timeouts |
-//! | `runtime` | tasks, channels, metrics and traces |
+//! | `runtime` | tasks, channels and metrics |
 //!
 //! `simulation` tests whole clusters with simulated time, disks and network, and checks the rules exhaustively.
 //!
@@ -76,7 +76,11 @@ mod upkeep;
 pub use consensus::barrier::BarrierError;
 pub use consensus::proposer::ProposeError;
 pub use fencing::divergence::Divergence;
-pub use model::config::{Config, Limits, PeerTls, Reads, StartError, Timing};
+pub use kontiki_raft_types::member::{
+    MEMBER_DNS_NAME, MEMBER_ORGANIZATION, PeerTls, WITNESS_ORGANIZATION, member_common_name, witness_common_name,
+};
+pub use kontiki_raft_types::trace::{Step, Trace, report_steps};
+pub use model::config::{Config, Limits, Reads, StartError, Timing};
 #[doc(hidden)]
 pub use model::health::Problem;
 pub use model::identity::Invitation;
@@ -90,11 +94,7 @@ pub use offline::recover::Survivor;
 pub use offline::resident::{Resident, resident};
 pub use offline::restore::{Created, FirstReplica, RestoreError, create_from, reserve, restore, unseen_revision};
 pub use offline::verify::{Verified, verify, verify_with_progress};
-pub use peer::{
-    MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, WITNESS_ORGANIZATION, member_common_name, member_name,
-    witness_common_name,
-};
+pub use peer::{NotMember, member_name};
 pub use replica::Replica;
 pub use runtime::metrics::metrics_collector;
-pub use runtime::trace::{Step, Trace, report_steps};
 pub use runtime::watch;

@@ -12,7 +12,7 @@ use arc_swap::ArcSwapOption;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use kontiki_api::field::{self, Errors, aggregate};
 
-pub use kontiki_raft::Trace;
+pub use kontiki_raft_types::trace::Trace;
 use opentelemetry::trace::{Link, SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState};
 use opentelemetry::{InstrumentationScope, KeyValue};
 use opentelemetry_otlp::{SpanExporter, WithTonicConfig};
@@ -135,7 +135,7 @@ pub fn start(configuration: &Configuration, instance: &str) -> Result<(), String
         scope: InstrumentationScope::builder("kontiki").build(),
         exporting: Mutex::new(Some(tokio::spawn(export(exporter, waiting)))),
     })));
-    kontiki_raft::report_steps(|trace, step| {
+    kontiki_raft_types::trace::report_steps(|trace, step| {
         let mut span = Span::begin_at(Some(trace), step.name, step.began.into());
         if let Some(peer) = step.peer {
             span.set("peer", peer);

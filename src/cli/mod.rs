@@ -46,6 +46,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 pub use configure::configure;
 pub use serve::ServeFlags;
+#[doc(hidden)]
+pub use version::set_commit;
 
 use crate::console::{describe, terminal};
 use crate::server::config::{is_address, is_name};

@@ -1,6 +1,6 @@
 //! `kontiki version`.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use clap::Args;
 use kontiki_api::discovery::documents;
@@ -16,11 +16,16 @@ pub struct VersionFlags {
     output: Option<Output>,
 }
 
-/// Empty if the build had neither git nor `KONTIKI_COMMIT`.
-const COMMIT: &str = env!("KONTIKI_BUILT_FROM");
+static COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// Names the commit of this build, or none if it is empty. The program knows it and the library doesn't, because a commit
+/// would otherwise recompile the library.
+pub fn set_commit(commit: &'static str) {
+    COMMIT.get_or_init(|| commit);
+}
 
 fn commit() -> Option<&'static str> {
-    Some(COMMIT).filter(|commit| !commit.is_empty())
+    COMMIT.get().copied().filter(|commit| !commit.is_empty())
 }
 
 /// The version line of `kontiki version` and `kontiki --version`.

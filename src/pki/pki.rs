@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use kontiki_api::kinds::certificates::subject;
 use kontiki_api::time::Time;
-use kontiki_raft::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, member_common_name};
+use kontiki_raft_types::member::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, member_common_name};
 use kontiki_storage::create_private_dir;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,

@@ -36,6 +36,10 @@ use crate::resources::respond::Body;
 use crate::server::Server;
 use crate::server::config::{is_address, is_name, is_wildcard};
 
+/// How long a join waits for the membership to get the address of the first replica, and how often it looks.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
 pub const MEMBERS: &str = "/kontiki/members";
 pub const LEADER: &str = "/kontiki/leader";
 pub const TOKENS: &str = "/kontiki/tokens";
@@ -283,7 +287,7 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
         return json(&Offer { cluster, voters: voters(server), settings, files });
     }
     let request = parse(&body)?;
-    check_request(server, &request)?;
+    check_request(server, &request).await?;
     let Request { name, peer_address: address, incarnation, memory_limit, .. } = request;
     // A join that will be refused must not cost the history.
     let is_taken = |info: &MemberInfo| info.voter && (info.member.name == name || info.member.address == address);
@@ -295,13 +299,23 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     json(&Welcome { invitation: server.context.replica.invite(incarnation), files })
 }
 
-pub(super) fn check_request(server: &Server, request: &Request) -> Result<()> {
+pub(super) async fn check_request(server: &Server, request: &Request) -> Result<()> {
     let Request { name, peer_address: address, .. } = request;
     // `kontiki serve` has validated both. Another client could add a member that is unreachable or can't be removed.
     if !is_name(name) || !is_address(address) || is_wildcard(address) {
         return Err(ApiError::bad_request(format!("invalid replica name {name:?} or address {address:?}")));
     }
-    if let Some(info) = server.context.replica.members().iter().find(|info| info.member.address.is_empty()) {
+    let replica = &server.context.replica;
+    let without_address = || replica.members().into_iter().find(|info| info.member.address.is_empty());
+    // A replica that has just got the flag is ready a moment before the membership has its address.
+    let end = Instant::now() + ADDRESS_TIMEOUT;
+    while without_address().is_some() && !replica.status().announced.address.is_empty() {
+        if Instant::now() >= end {
+            return Err(ApiError::unavailable("the membership doesn't have the peer address of this replica yet"));
+        }
+        tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
+    }
+    if let Some(info) = without_address() {
         let name = &info.member.name;
         let text = format!(
             "{name} was started without --peer-address: restart it with this flag, so that others can reach it"

@@ -85,7 +85,7 @@ pub(super) async fn admit(server: &Server, token: &Token, method: &Method, body:
 }
 
 async fn add(server: &Server, token: &Token, request: WitnessRequest) -> Result<WitnessWelcome> {
-    check_request(server, &request.member)?;
+    check_request(server, &request.member).await?;
     let Request { name, peer_address: address, incarnation, .. } = request.member;
     refuse_replica(server, &name)?;
     if server.context.replica.members().iter().any(|info| info.member.name == name && info.voter) {

@@ -1,9 +1,11 @@
-//! The checks of `tests/run` can fail: skipped tests and linters.
+//! The scripts that build and test say what they lack, and their checks can fail.
 
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Command;
 
-use crate::support::{repository, skip};
+use crate::support::logged::run;
+use crate::support::{assert_has, repository, skip};
 
 #[test]
 fn skipped_test_is_listed_and_fails_in_ci() {
@@ -11,17 +13,17 @@ fn skipped_test_is_listed_and_fails_in_ci() {
     let list = dir.path().join("skipped");
     let passes = |ci: &str| {
         let mut test = Command::new(std::env::current_exe().unwrap());
-        test.args(["--exact", "harness::faults_of_new_scripts_are_found"]).env_remove("LINTERS");
+        test.args(["--include-ignored", "--exact", "harness::faults_of_new_scripts_are_found"]).env_remove("LINTERS");
         test.env("CI", ci).env("KONTIKI_SKIPPED", &list).output().unwrap().status.success()
     };
     assert!(passes(""));
-    let expected =
-        "integration::harness::faults_of_new_scripts_are_found: $LINTERS is not set (tests/tools.sh sets it)\n";
+    let expected = "harness::faults_of_new_scripts_are_found: $LINTERS is not set (tests/tools.sh sets it)\n";
     assert_eq!(std::fs::read_to_string(&list).unwrap(), expected);
     assert!(!passes("true"));
 }
 
 #[test]
+#[ignore = "tests/system: needs the linters"]
 fn faults_of_new_scripts_are_found() {
     let Some(_) = skip::tool("LINTERS") else { return };
     const UNTYPED: &str = "def double(x):\n    return 2 * x\n";
@@ -53,4 +55,97 @@ fn faults_of_new_scripts_are_found() {
         "shellcheck: deploy/unquoted",
     ];
     assert_eq!((output.status.code(), failed), (Some(1), expected.to_vec()), "{errors}");
+}
+
+/// A shell in the repository, whose cache is in `dir`.
+fn shell(dir: &Path, script: &str) -> Command {
+    let mut shell = Command::new("/bin/bash");
+    shell.args(["-c", script]).current_dir(repository()).env("KONTIKI_CACHE", dir.join("the cache"));
+    shell.env_remove("CARGO_TARGET_DIR").env("CDPATH", ".");
+    shell
+}
+
+#[test]
+fn all_that_is_missing_is_named_at_once_and_the_shell_stays_open() {
+    let dir = tempfile::tempdir().unwrap();
+    run(&mut shell(dir.path(), r#"ln -s $(type -P bash dirname id realpath) "${KONTIKI_CACHE%/*}""#)).unwrap();
+    let bare = |script: &str| {
+        let mut command = shell(dir.path(), &format!("{script} 2>&1; echo status $?"));
+        run(command.env("PATH", dir.path()).env_remove("MAMBA_EXE")).unwrap()
+    };
+    let build = ["Rust: install it with rustup", "compilers for C and C++, make", "install g++ make", "status 1"];
+    let tests = ["cargo-nextest, kubectl 1.33 or newer, kube-apiserver", "etcd", "Python 3.11", "status 1"];
+    assert_has(&bare(". deploy/env.sh"), &build);
+    assert_has(&bare("deploy/start"), &build);
+    assert_has(&bare(". tests/tools.sh"), &tests);
+    assert_has(&bare("tests/run"), &[build, tests].concat());
+    assert_has(&bare("tests/system"), &["root on Debian", "status 1"]);
+    assert!(!dir.path().join("the cache").exists());
+}
+
+#[test]
+fn crates_of_another_checkout_are_compiled_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = dir.path().join("the cache/target");
+    let [ours, dependency] = ["kontiki-raft-1", "tokio-1"].map(|name| target.join("debug/.fingerprint").join(name));
+    let prepare = || {
+        [&ours, &dependency].iter().for_each(|path| std::fs::create_dir_all(path).unwrap());
+        let mut command = shell(dir.path(), r#". deploy/env.sh && echo "$CARGO_TARGET_DIR $ROCKSDB_LIB_DIR""#);
+        let printed = run(command.env("ROCKSDB_LIB_DIR", "/own/library")).unwrap();
+        assert_eq!(printed, format!("{} /own/library\n", target.display()));
+        (ours.exists(), dependency.exists())
+    };
+    assert_eq!(prepare(), (false, true));
+    assert_eq!(prepare(), (true, true));
+    std::fs::write(target.join("checkout"), "/another/checkout\n").unwrap();
+    assert_eq!(prepare(), (false, true));
+}
+
+#[test]
+fn long_jobs_are_listed_and_unknown_ones_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let list = run(&mut shell(dir.path(), "tests/nightly")).unwrap();
+    let mut listed: Vec<_> = list.lines().skip(1).filter_map(|row| row.split(' ').next()).collect();
+    let script = std::fs::read_to_string(repository().join("tests/nightly")).unwrap();
+    let mut defined: Vec<_> = script.lines().filter_map(|line| line.strip_prefix("job_")?.split('(').next()).collect();
+    listed.sort_unstable();
+    defined.sort_unstable();
+    assert!(listed == defined && listed.contains(&"upgrade"), "{listed:?} are listed, and {defined:?} defined");
+    assert_has(&run(&mut shell(dir.path(), "tests/nightly upgrade typo")).unwrap_err(), &["there is no job typo"]);
+}
+
+#[test]
+fn breaks_of_the_public_surface_are_found_and_moves_are_not() {
+    let facts = |source: &str, flags: &str| {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("kontiki.rs"), source).unwrap();
+        let rustdoc = "RUSTC_BOOTSTRAP=1 rustdoc --edition 2024 -Z unstable-options -w json --document-hidden-items";
+        let script = format!(r#"{rustdoc} "$DIR/kontiki.rs" -o "$DIR" && tests/surface {flags} "$DIR""#);
+        run(shell(dir.path(), &script).env("DIR", dir.path())).unwrap()
+    };
+    const RELEASED: &str = "
+        pub struct Request { pub path: String }
+        pub enum Verb { Get }
+        pub fn send(request: &Request) -> u16 { 0 }
+        pub trait Kind { fn name(&self); }
+        #[doc(hidden)] pub fn internal() {}";
+    let released = facts(RELEASED, "");
+    let broken = |source: &str| {
+        let now = facts(source, "--hidden");
+        released.lines().filter(|fact| !now.lines().any(|held| held == *fact)).collect::<Vec<_>>().join("\n")
+    };
+    let moved = RELEASED.replace("internal", "other").replace("request:", "renamed:");
+    assert_eq!(broken(&format!("pub mod new {{ {moved} }} #[doc(hidden)] pub use new::*; pub fn added() {{}}")), "");
+    for (from, to, expected) in [
+        ("pub path: String", "pub path: String, pub query: String", "kontiki::Request has only path"),
+        ("pub path: String", "pub path: String, private: u8", "kontiki::Request has only path"),
+        ("pub path: String", "pub path: u8", "kontiki::Request::path has the type String"),
+        ("Get", "Get, List", "kontiki::Verb has only Get"),
+        ("&Request", "&mut Request", "kontiki::send is fn"),
+        ("-> u16", "-> u32", "kontiki::send is fn"),
+        ("pub fn send", "fn send", "kontiki::send exists"),
+        ("fn name(&self);", "fn name(&self); fn group(&self);", "kontiki::Kind requires"),
+    ] {
+        assert_has(&broken(&RELEASED.replace(from, to)), &[expected]);
+    }
 }

@@ -18,6 +18,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::changes::Changes;
 use super::leader::Term;
 use super::membership::Manager;
 use super::route::Route;
@@ -84,11 +85,11 @@ impl Elections {
 
     /// Runs until Raft stops. Errors of Raft below mean just that, and are ignored.
     pub(crate) async fn run(self) {
-        let mut changes = self.route.raft.server_metrics();
+        let mut changes = Changes::of(&self.route.raft);
         self.detector().expect_winner(Duration::ZERO);
         loop {
             let (state, vote, membership) = {
-                let server = changes.borrow_and_update();
+                let server = changes.current();
                 (server.state, server.vote, server.membership_config.membership().clone())
             };
             if state != ServerState::Leader && self.detector().leader() == Some(self.id()) {
@@ -278,9 +279,11 @@ impl Elections {
         mut request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
         let (ballot, began) = (self.detector().ballot(request.vote.leader_id), Instant::now());
-        // The flag skips openraft's lease and nothing else. Without a ballot that lease, which outlasts every promise,
-        // refuses the vote. A leader that transfers its leadership has given up its own lease.
-        request.leadership_transfer |= ballot.is_some();
+        // A transfer from the voter's own vote skips openraft's lease and nothing else. Without a ballot that lease, which
+        // outlasts every promise, refuses the vote. A leader that transfers its leadership has given up its own lease.
+        if ballot.is_some() || request.leadership_transfer_from.is_some() {
+            request.leadership_transfer_from = self.route.log.vote();
+        }
         #[cfg(test)]
         if self.ignores_its_log() {
             request.last_log_id = request.last_log_id.max(self.route.log.last());

@@ -212,7 +212,12 @@ impl Term<'_> {
         // Later than every entry of this term, because the log may still grow.
         let last_log_id = Some(LogId { leader_id: next.leader_id, index: 0 });
         // An error means that Raft has stopped.
-        drop(self.route.raft.vote(VoteRequest { vote: next, last_log_id, leadership_transfer: true }).await);
+        drop(
+            self.route
+                .raft
+                .vote(VoteRequest { vote: next, last_log_id, leadership_transfer_from: Some(self.vote) })
+                .await,
+        );
     }
 
     /// Ends the term of a witness: it sends its entries, and transfers the leadership to the first replica that has them

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
+use kontiki_raft_types::trace::Trace;
 use kontiki_storage::codec::CodecError;
 use kontiki_storage::{Export, Fatal, Proposal, Store};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
@@ -16,15 +17,14 @@ use openraft::{OptionalSend, RaftSnapshotBuilder};
 use crate::fencing::divergence::DivergenceRecord;
 use crate::fencing::former::Former;
 use crate::fencing::terms::Terms;
-use crate::log::{Log, MEMBERS};
+use crate::log::{Log, MEMBERS, READ_BYTES};
 use crate::model::format::{decode_membership, encode_membership};
 use crate::model::types::{
-    Batch, Image, LogId, Payload, RaftSnapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
+    Batch, Entry, Image, LogId, Payload, RaftSnapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
 };
 use crate::peer::Local;
 use crate::runtime::host;
 use crate::runtime::metrics::Metrics;
-use crate::runtime::trace::Trace;
 use crate::runtime::watch;
 
 /// Consecutive entries are applied as one batch, up to this uncompressed size.
@@ -142,8 +142,18 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         let mut run = Run::default();
         let mut next = self.applied.borrow().map_or(0, |applied| applied + 1);
+        let mut read = Vec::new().into_iter();
         while let Some(item) = entries.next().await {
-            let (entry, responder) = item?;
+            let (mut entry, responder) = item?;
+            // It may stand for one with proposals (`Log::entries_stream`).
+            if matches!(entry.payload, Payload::Blank) {
+                let id = entry.log_id;
+                if read.as_slice().last().is_none_or(|last: &Entry| last.log_id.index < id.index) {
+                    read = self.log.read(id.index, u64::MAX, READ_BYTES)?.into_iter();
+                }
+                let missing = || io::Error::other(format!("the committed log entry {id} is missing"));
+                entry = read.find(|whole| whole.log_id == id).ok_or_else(missing)?;
+            }
             assert_eq!(entry.log_id.index, next, "entries are applied without a gap");
             next += 1;
             self.terms.note(&entry, self.is_witness);

@@ -9,6 +9,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::changes::Changes;
 use super::machine::Raft;
 use super::route::Route;
 use crate::model::health::DiskFault;
@@ -40,13 +41,13 @@ const MAX_UNSYNCED_BYTES: u64 = 64 << 20;
 /// report this leader forever. Therefore a leader that has been suspected for a while is considered gone.
 pub(crate) async fn watch_leadership(route: Route, lead: watch::Sender<Leadership>) {
     let Route { raft, log, peers, metrics, tasks, .. } = route;
-    let mut changes = raft.server_metrics();
+    let mut changes = Changes::of(&raft);
     let mut silent_leader = None;
     let mut logged: Option<(String, u64)> = None;
     let mut without_since = None;
     loop {
         let (now, vote) = {
-            let server = changes.borrow_watched();
+            let server = changes.current();
             peers.update(server.membership_config.nodes());
             peers.local().measurements.set_voters(server.membership_config.voter_ids());
             let name = |id: NodeId| match server.membership_config.get_node(&id) {

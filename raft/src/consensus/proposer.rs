@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use kontiki_raft_types::trace::Trace;
 use kontiki_storage::{Command, Outcome, Proposal, Write};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -20,7 +21,6 @@ use crate::model::types::Batch;
 use crate::peer::message::ProposeAnswer;
 use crate::runtime::host;
 use crate::runtime::metrics::Metrics;
-use crate::runtime::trace::Trace;
 
 /// The number of batches in flight. The second one is encoded and sent during the first one's sync.
 const MAX_BATCHES_IN_FLIGHT: usize = 2;

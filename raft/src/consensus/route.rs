@@ -26,8 +26,6 @@ use crate::runtime::metrics::Metrics;
 use crate::runtime::task_group::TaskGroup;
 use crate::runtime::tasks::Tasks;
 use crate::runtime::watch;
-#[cfg(test)]
-use crate::simulation::{Bug, Host};
 
 /// How long to wait before the same leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -194,8 +192,7 @@ impl Route {
         }
     }
 
-    /// openraft determines the index and sends the heartbeats. Its confirmation alone is not enough
-    /// (`peer::confirmations`).
+    /// openraft determines the index and sends the heartbeats, and `peer::confirmations` checks the answers again.
     async fn confirm_by_quorum(&self) -> Option<u64> {
         let confirmations = &self.peers.local().confirmations;
         let members = || self.raft.server_metrics().borrow_watched().membership_config.clone();
@@ -212,10 +209,6 @@ impl Route {
         }
         let round = confirmations.begin_round();
         let read = ask(ReadPolicy::ReadIndex.into()).await?;
-        #[cfg(test)]
-        if Host::has_bug(Bug::TrustsLateAnswers) {
-            return Some(read.index);
-        }
         // A member that is removed meanwhile never answers.
         let mut metrics = self.raft.server_metrics();
         loop {

@@ -9,7 +9,6 @@ mod writer;
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
-use std::future::ready;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
@@ -50,7 +49,7 @@ use crate::runtime::{host, watch};
 /// read from the disk too.
 const CACHE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 4 << 20 };
 /// The size of one read for replication, beyond its first entry.
-const READ_BYTES: usize = 1 << 20;
+pub(crate) const READ_BYTES: usize = 1 << 20;
 /// The resolution at which the log's size is known.
 const MARK_INTERVAL_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 256 << 10 };
 /// How long to wait for a flush of the state before the log is checked again.
@@ -483,26 +482,32 @@ impl RaftLogReader<TypeConfig> for Log {
         self.read(start, end, usize::MAX)
     }
 
+    /// Yields blank entries in the place of those with proposals, which `Machine::apply` reads when it gets to them. openraft
+    /// collects this whole stream before it applies any of it, so a replica that lags would hold its backlog in memory.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds_of(&range);
         let log = self.clone();
-        let chunks = stream::try_unfold(start, move |start| {
-            let chunk = if start < end { log.read(start, end, READ_BYTES) } else { Ok(Vec::new()) };
-            ready(chunk.map(|chunk| {
-                let next = chunk.last()?.log_id.index + 1;
-                Some((stream::iter(chunk.into_iter().map(Ok)), next))
-            }))
+        let blank = |entry: Entry| match entry.payload {
+            Payload::Normal(_) => Ok(Entry::new(entry.log_id, Payload::Blank)),
+            _ => Ok(entry),
+        };
+        let chunks = stream::try_unfold((log, start), move |(log, next)| async move {
+            if next > start && next < end {
+                // Raft's core shares this task.
+                tokio::task::yield_now().await;
+            }
+            let chunk = log.read(next, end, READ_BYTES)?;
+            let next = chunk.last().map(|last| last.log_id.index + 1);
+            io::Result::Ok(next.map(|next| (stream::iter(chunk.into_iter().map(blank)), (log, next))))
         });
         chunks.try_flatten()
     }
 
-    /// If the whole range was purged, returns the first remaining entry. openraft would treat an empty result as a
-    /// heartbeat and continue with the stream.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start, end.max(self.bounds().0.saturating_add(1)), READ_BYTES)
+        self.read(start, end, READ_BYTES)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -621,7 +626,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 mod tests {
     use super::rows::READ_ONLY_MEMORY;
     use super::*;
-    use crate::model::types::LeaderId;
+    use crate::model::types::{Batch, LeaderId};
 
     /// Streams of a former leader may continue for a moment after another leader was elected.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -680,7 +685,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn purged_range_returns_next_entry_and_gaps_are_refused() {
+    async fn backlog_for_the_state_holds_no_proposals() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = Log::open(dir.path(), READ_ONLY_MEMORY, Encryption::default(), Metrics::new().unwrap()).unwrap();
+        let id = |index| LogId { leader_id: LeaderId { term: 1 + index / 10_000, node_id: 7 }, index };
+        let batch = Batch::new(Vec::new(), None).unwrap();
+        let count = 3 * (READ_BYTES / size(&Entry::new(id(0), Payload::Normal(batch.clone())))) as u64;
+        let entries = (0..count).map(|index| Entry::new(id(index), Payload::Normal(batch.clone())));
+        log.append(entries, IOFlushed::noop()).await.unwrap();
+        let backlog: Vec<_> = log.entries_stream(1..count - 1).await.try_collect().await.unwrap();
+        assert!(backlog.iter().map(|entry| entry.log_id).eq((1..count - 1).map(id)));
+        assert!(backlog.iter().all(|entry| matches!(entry.payload, Payload::Blank)));
+    }
+
+    #[tokio::test]
+    async fn purged_entries_are_left_out_and_gaps_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = Log::open(dir.path(), READ_ONLY_MEMORY, Encryption::default(), Metrics::new().unwrap()).unwrap();
         let id = |index| LogId { leader_id: LeaderId { term: 1, node_id: 7 }, index };
@@ -689,7 +708,7 @@ mod tests {
         log.checkpointed(999);
         log.purge(id(899)).await.unwrap();
         for (start, end, expected) in
-            [(1, 301, 900..901), (850, 902, 900..902), (900, 903, 900..903), (990, 1200, 990..1000)]
+            [(1, 301, 0..0), (850, 902, 900..902), (900, 903, 900..903), (990, 1200, 990..1000)]
         {
             let read = log.limited_get_log_entries(start, end).await.unwrap();
             assert_eq!(read.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), expected.collect::<Vec<_>>());

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 #[cfg(test)]
 use futures_util::FutureExt;
+use kontiki_raft_types::trace::Trace;
 use kontiki_storage::{Content, Encryption, codec};
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex};
@@ -27,7 +28,6 @@ use crate::model::timing::SyncTimer;
 use crate::model::types::{Entry, LogId, TypeConfig, position, trace_of};
 use crate::runtime::metrics::Metrics;
 use crate::runtime::tasks::message_of;
-use crate::runtime::trace::Trace;
 use crate::runtime::watch;
 #[cfg(test)]
 use crate::simulation::{self, Bug};

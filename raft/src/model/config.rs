@@ -1,11 +1,11 @@
 //! The configuration of a replica, and the errors on start.
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kontiki_raft_types::member::PeerTls;
 use kontiki_storage::codec::{CodecError, FORMAT};
 
 use super::identity::Invitation;
@@ -45,23 +45,6 @@ pub struct Config {
     pub timing: Timing,
     pub limits: Limits,
     pub reads: Reads,
-}
-
-/// The certificates that a replica uses for connections to its peers.
-#[derive(Clone, PartialEq, Eq)]
-pub struct PeerTls {
-    /// The member's certificate followed by intermediate certificates, as PEM; or one certificate as DER.
-    pub chain: Vec<u8>,
-    /// The private key, as PEM or DER.
-    pub key: Vec<u8>,
-    /// The cluster's CA certificate, or several during a rotation, as PEM; or one certificate as DER.
-    pub ca: Vec<u8>,
-}
-
-impl fmt::Debug for PeerTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("certificates of a member")
-    }
 }
 
 /// How a leader confirms its leadership before a linearizable read.

@@ -90,6 +90,9 @@ impl MembershipForm {
     }
 
     fn restore(self) -> Result<Membership, CodecError> {
+        if self.configs.iter().any(BTreeSet::is_empty) {
+            return Err(CodecError::Malformed("a membership has no voters".into()));
+        }
         Membership::new(self.configs, self.nodes).map_err(|error| CodecError::Malformed(error.to_string()))
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kontiki_raft_types::trace::Trace;
 use kontiki_storage::codec::{self, CodecError};
 use kontiki_storage::{Export, LogPosition, Outcome, Proposal, Ready};
 use openraft::entry::{RaftEntry, RaftPayload};
@@ -12,7 +13,6 @@ use openraft::vote::leader_id_adv;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::host;
-use crate::runtime::trace::Trace;
 
 pub type NodeId = u64;
 /// The newest feature level that this build supports. Commands that need a level are proposed only once all members
@@ -23,11 +23,11 @@ pub const LEVEL: u32 = kontiki_storage::level::RANGES;
 pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 pub(crate) type LogId = openraft::LogId<LeaderId>;
 pub(crate) type Vote = openraft::impls::Vote<LeaderId>;
-pub(crate) type Payload = openraft::EntryPayload<Batch, NodeId, Member>;
+pub(crate) type Payload = openraft::EntryPayload<Batch, Membership>;
 pub(crate) type Membership = openraft::Membership<NodeId, Member>;
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, Member>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, Member>;
-pub(crate) type RaftSnapshot = openraft::storage::Snapshot<LeaderId, NodeId, Member, Image>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
+pub(crate) type RaftSnapshot = openraft::storage::Snapshot<LeaderId, Membership, Image>;
 
 openraft::declare_raft_types!(
     pub(crate) TypeConfig:
@@ -65,10 +65,6 @@ impl RaftEntry for Entry {
 
     fn log_id_parts(&self) -> (&LeaderId, u64) {
         (&self.log_id.leader_id, self.log_id.index)
-    }
-
-    fn set_log_id(&mut self, new: LogId) {
-        self.log_id = new;
     }
 
     fn get_membership(&self) -> Option<Membership> {

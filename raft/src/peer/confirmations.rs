@@ -1,8 +1,7 @@
 //! Which peers have accepted this leader since a read began, or within its lease.
 //!
-//! openraft keeps such a record too, but matches answers to appends by their last entry. An append without entries
-//! therefore counts as answered with the append before it. A late answer could then confirm a leader that was deposed
-//! meanwhile. Here, an answer confirms only the request that it belongs to.
+//! openraft keeps such a record too, but by the monotonic clock, which stands still while a machine is suspended. Here, a
+//! lease is measured by the time since the boot, and an answer confirms only the request that it belongs to.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -15,6 +15,8 @@ use hyper::client::conn::http2::SendRequest;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kontiki_raft_types::member::PeerTls;
+use kontiki_raft_types::trace::Trace;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
@@ -29,9 +31,8 @@ use super::group::Group;
 use super::slots::{Slot, Slots};
 use super::tls;
 use super::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Subject, Transport};
-use crate::model::config::{Config, PeerTls, StartError};
+use crate::model::config::{Config, StartError};
 use crate::runtime::metrics::Metrics;
-use crate::runtime::trace::Trace;
 
 /// How often a peer that owes an answer is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(1);

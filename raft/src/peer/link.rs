@@ -9,6 +9,7 @@ use futures_util::Stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use hyper::{Response, StatusCode};
+use kontiki_raft_types::trace::Trace;
 use kontiki_storage::codec;
 use rand::Rng;
 use serde::Serialize;
@@ -22,7 +23,6 @@ use super::message::Hello;
 use super::transport::{Body, Connection, Dialed, Ended, PeerError, collect, full};
 use crate::model::types::{Member, NodeId};
 use crate::runtime::host;
-use crate::runtime::trace::Trace;
 
 /// How long a peer may take to answer a ping before the connection is closed.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,8 +10,7 @@ use kontiki_storage::codec::{self, CodecError};
 use kontiki_storage::{Basis, LogPosition, Outcome};
 use openraft::raft::TransferLeaderResponse;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderError, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize};
 
@@ -193,6 +192,7 @@ pub(crate) struct AppendCall<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum AppendAnswer {
     Success,
+    /// No release sends it. It keeps the numbers of the others.
     Partial(Option<LogPosition>),
     Conflict,
     HigherVote(VoteForm),
@@ -236,7 +236,7 @@ impl From<&VoteRequest<TypeConfig>> for VoteCall {
         VoteCall {
             vote: (&request.vote).into(),
             last: positions(&request.last_log_id),
-            transfer: request.leadership_transfer,
+            transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
@@ -244,7 +244,8 @@ impl From<&VoteRequest<TypeConfig>> for VoteCall {
 impl From<VoteCall> for VoteRequest<TypeConfig> {
     fn from(call: VoteCall) -> VoteRequest<TypeConfig> {
         let mut request = VoteRequest::new(call.vote.into(), call.last.map(log_id));
-        request.leadership_transfer = call.transfer;
+        // The message doesn't name the old leader. `Elections::vote` fills it in.
+        request.leadership_transfer_from = call.transfer.then_some(request.vote);
         request
     }
 }
@@ -289,7 +290,7 @@ impl<'a> AppendCall<'a> {
 }
 
 /// Whether the entries don't follow `prev_log_id` or each other without a gap.
-pub(crate) fn has_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+fn has_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
     let mut before = request.prev_log_id.map(|id| id.index);
     request.entries.iter().any(|entry| {
         let index = entry.log_id.index;
@@ -297,36 +298,36 @@ pub(crate) fn has_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
     })
 }
 
-impl From<AppendEntriesResponse<TypeConfig>> for AppendAnswer {
-    fn from(response: AppendEntriesResponse<TypeConfig>) -> AppendAnswer {
-        match response {
-            AppendEntriesResponse::Success => AppendAnswer::Success,
-            AppendEntriesResponse::PartialSuccess(matching) => AppendAnswer::Partial(positions(&matching)),
-            AppendEntriesResponse::Conflict => AppendAnswer::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendAnswer::HigherVote((&vote).into()),
+impl From<StreamResult> for AppendAnswer {
+    fn from(result: StreamResult) -> AppendAnswer {
+        match result {
+            Ok(_) => AppendAnswer::Success,
+            Err(AppendError::Conflict { .. }) => AppendAnswer::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendAnswer::HigherVote((&vote).into()),
         }
     }
 }
 
-impl From<AppendAnswer> for AppendEntriesResponse<TypeConfig> {
-    fn from(answer: AppendAnswer) -> AppendEntriesResponse<TypeConfig> {
-        match answer {
-            AppendAnswer::Success => AppendEntriesResponse::Success,
-            AppendAnswer::Partial(matching) => AppendEntriesResponse::PartialSuccess(matching.map(log_id)),
-            AppendAnswer::Conflict => AppendEntriesResponse::Conflict,
-            AppendAnswer::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
-        }
+impl AppendAnswer {
+    /// None if this can't be the answer to that request.
+    pub(crate) fn to(self, request: &AppendEntriesRequest<TypeConfig>) -> Option<StreamResult> {
+        Some(match self {
+            AppendAnswer::Success => Ok(request.last_log_id()),
+            AppendAnswer::Partial(_) => return None,
+            AppendAnswer::Conflict => Err(AppendError::Conflict { log_id: request.prev_log_id?, hint: None }),
+            AppendAnswer::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
+        })
     }
 }
 
-pub(crate) type StreamResult = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
+pub(crate) type StreamResult = Result<Option<LogId>, AppendError<TypeConfig>>;
 
 impl From<StreamResult> for StreamAnswer {
     fn from(result: StreamResult) -> StreamAnswer {
         match result {
             Ok(matching) => StreamAnswer::Matching(positions(&matching)),
-            Err(StreamAppendError::Conflict(id)) => StreamAnswer::Conflict(position(&id)),
-            Err(StreamAppendError::HigherVote(vote)) => StreamAnswer::HigherVote((&vote).into()),
+            Err(AppendError::Conflict { log_id: id, .. }) => StreamAnswer::Conflict(position(&id)),
+            Err(AppendError::HigherVote(vote)) => StreamAnswer::HigherVote((&vote).into()),
         }
     }
 }
@@ -335,8 +336,8 @@ impl From<StreamAnswer> for StreamResult {
     fn from(answer: StreamAnswer) -> StreamResult {
         match answer {
             StreamAnswer::Matching(matching) => Ok(matching.map(log_id)),
-            StreamAnswer::Conflict(id) => Err(StreamAppendError::Conflict(log_id(id))),
-            StreamAnswer::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+            StreamAnswer::Conflict(id) => Err(AppendError::Conflict { log_id: log_id(id), hint: None }),
+            StreamAnswer::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
     }
 }

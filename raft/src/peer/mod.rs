@@ -33,7 +33,4 @@ pub(crate) use self::http::Http;
 pub(crate) use self::local::{Local, Refusal};
 pub(crate) use self::network::{Network, export_for};
 pub(crate) use self::peers::Peers;
-pub use self::tls::{
-    MEMBER_DNS_NAME, MEMBER_ORGANIZATION, NotMember, WITNESS_ORGANIZATION, member_common_name, member_name,
-    witness_common_name,
-};
+pub use self::tls::{NotMember, member_name};

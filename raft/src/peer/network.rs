@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::future::ready;
 use std::io;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -14,12 +14,13 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use hyper::StatusCode;
+use kontiki_raft_types::trace::Trace;
 use kontiki_storage::{Basis, Export, codec, level};
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
-use openraft::raft::{StreamAppendError, TransferLeaderRequest, TransferLeaderResponse};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendError, TransferLeaderRequest, TransferLeaderResponse};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -29,7 +30,7 @@ use super::confirmations::Stamp;
 use super::local::Local;
 use super::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, Frames, SNAPSHOT, SNAPSHOT_BASIS, StreamAnswer, StreamResult,
-    TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, frame, has_gap,
+    TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, frame,
 };
 use super::peers::{Peer, Peers};
 use super::piggyback::piggyback;
@@ -37,7 +38,6 @@ use super::transport::PeerError;
 use crate::model::format::VoteForm;
 use crate::model::identity::is_witness;
 use crate::model::types::{Image, Member, NodeId, RaftSnapshot, TypeConfig, Vote, trace_of};
-use crate::runtime::trace::Trace;
 use crate::runtime::watch;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
@@ -113,15 +113,11 @@ impl Client {
 
     async fn pipeline<'s>(
         &'s self,
-        input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+        mut input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     ) -> Result<BoxStream<'s, Result<StreamResult, RPCError<TypeConfig>>>, RPCError<TypeConfig>> {
-        let (mut input, cut_off) = until_cut(input);
-        // openraft inserts its pause after a failure into the stream of requests, so nothing is sent before the first
-        // request. There is another pause before the second request, until openraft has seen the first answer. Without
-        // waiting for it, the peer would see an idle stream.
-        let Some(first) = input.next().await else {
-            return cut_off().map_or_else(|| Ok(stream::empty().boxed()), Err);
-        };
+        let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
+        // After a failure, openraft pauses before the second request, until it has seen the first answer. Without waiting
+        // for it, the peer would see an idle stream.
         let (proceed, proceeds) = oneshot::channel();
         let rest = stream::once(async { proceeds.await.ok().map(|()| input) }).filter_map(ready).flatten();
         let (peer, local) = (self.peer(), self.peers.local());
@@ -158,7 +154,7 @@ impl Client {
         let response = response?;
         let connection = peer.bulk.current().as_ref().map_or_else(Weak::new, Arc::downgrade);
         let answers = stream::unfold(Some((Frames::new(response), false, Some(proceed))), move |state| {
-            let (unanswered, cut_off, mut restarts) = (unanswered.clone(), cut_off.clone(), restarts.clone());
+            let (unanswered, mut restarts) = (unanswered.clone(), restarts.clone());
             let mut ended = ended.clone();
             let (peer, connection) = (peer.clone(), connection.clone());
             async move {
@@ -182,7 +178,7 @@ impl Client {
                     };
                     match answer {
                         Ok(Ok(Some(bytes))) => break bytes,
-                        Ok(Ok(None)) => return cut_off().map(|error| (Err(error), None)),
+                        Ok(Ok(None)) => return None,
                         Ok(Err(error)) => return Some((Err(PeerError::Lost(error.to_string()).into()), None)),
                         Err(_) if unanswered.lock().is_empty() => {}
                         Err(_) if waited < SLOW_APPEND_TIMEOUT && is_open() => waited += patience,
@@ -197,7 +193,7 @@ impl Client {
                 }
                 Some(match codec::decode::<StreamAnswer>(&bytes) {
                     Ok(StreamAnswer::HigherVote(vote)) => {
-                        (self.checked(vote.into()).map(|vote| Err(StreamAppendError::HigherVote(vote))), None)
+                        (self.checked(vote.into()).map(|vote| Err(AppendError::HigherVote(vote))), None)
                     }
                     Ok(answer) => {
                         local.confirmations.record(self.id, stamp);
@@ -220,7 +216,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         mut rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<StreamResult, RPCError<TypeConfig>> {
         let (local, start) = (self.peers.local(), Instant::now());
         adapt_for(self.id, local, &mut rpc)?;
         let stamp = local.confirmations.stamp(rpc.vote.leader_id);
@@ -229,9 +225,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
             .control
             .request(APPEND, &AppendCall::of(&rpc), local.allow_for(self.id, HEARTBEAT_TIMEOUT))
             .await?;
-        let mut answer = AppendEntriesResponse::from(answer);
+        let mut answer = answer.to(&rpc).ok_or_else(|| PeerError::Lost("the answer doesn't fit the append".into()))?;
         match &mut answer {
-            AppendEntriesResponse::HigherVote(vote) => *vote = self.checked(*vote)?,
+            Err(AppendError::HigherVote(vote)) => *vote = self.checked(*vote)?,
             _ => local.confirmations.record(self.id, stamp),
         }
         local.measurements.acknowledged(self.id);
@@ -340,30 +336,6 @@ pub(crate) fn export_for(id: NodeId, export: Export) -> Export {
     if is_witness(id) { export.emptied() } else { export }
 }
 
-/// The requests before the first one with a gap, and the error for the caller that waits for its answer. openraft may
-/// purge the log while a stream still reads it: a report of an earlier stream counts for the current one
-/// (`ReplicationHandler::update_progress`), which then seems idle. After an error, openraft decides again what the peer
-/// needs.
-fn until_cut(
-    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-) -> (
-    impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-    impl Fn() -> Option<RPCError<TypeConfig>> + Clone + Send + 'static,
-) {
-    let cut = Arc::new(AtomicBool::new(false));
-    let seen = cut.clone();
-    let whole = requests.take_while(move |request| {
-        let gap = has_gap(request);
-        cut.fetch_or(gap, Ordering::AcqRel);
-        ready(!gap)
-    });
-    let error = move || {
-        let missing = "the log was purged before it was sent";
-        seen.load(Ordering::Acquire).then(|| NetworkError::from_string(missing).into())
-    };
-    (whole, error)
-}
-
 /// Sends the vote and then the chunks, as fast as `pace` allows. Fails if there was no progress for `patience`.
 async fn send_snapshot(
     peer: &Peer,
@@ -402,31 +374,6 @@ async fn send_snapshot(
         match count.load(Ordering::Relaxed) {
             now if now == before => return Err(PeerError::Timeout),
             now => before = now,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::types::{Entry, LeaderId, LogId, Payload};
-
-    #[tokio::test]
-    async fn stream_ends_at_a_purged_range() {
-        let at = |index| LogId { leader_id: LeaderId { term: 1, node_id: 7 }, index };
-        let request = |before: Option<u64>, entries: std::ops::Range<u64>| AppendEntriesRequest::<TypeConfig> {
-            vote: Vote::new_committed(1, 7),
-            prev_log_id: before.map(at),
-            entries: entries.map(|index| Entry::new(at(index), Payload::Blank)).collect(),
-            leader_commit: None,
-        };
-        let log = [request(None, 0..2), request(Some(1), 2..2), request(Some(1), 2..5)];
-        let (whole, error) = until_cut(stream::iter(log.clone()));
-        assert_eq!((whole.count().await, error().is_none()), (3, true));
-        for gap in [request(Some(4), 9..12), request(None, 1..2), request(None, 5..6)] {
-            let (whole, error) =
-                until_cut(stream::iter(log.clone().into_iter().chain([gap, request(Some(11), 12..13)])));
-            assert_eq!((whole.count().await, error().is_some()), (3, true));
         }
     }
 }

@@ -1,12 +1,15 @@
 //! Mutual TLS between replicas. A peer must present a certificate signed by the cluster's CA with the organization
-//! [`MEMBER_ORGANIZATION`], the common name [`member_common_name`], and the DNS name [`MEMBER_DNS_NAME`], valid for
-//! server and client authentication. A witness has [`WITNESS_ORGANIZATION`] and [`witness_common_name`] instead,
+//! [`MEMBER_ORGANIZATION`], the common name `member_common_name`, and the DNS name [`MEMBER_DNS_NAME`], valid for
+//! server and client authentication. A witness has [`WITNESS_ORGANIZATION`] and `witness_common_name` instead,
 //! so that it can't pose as a replica, also not to an earlier release. Other certificates of this CA are refused.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_raft_types::member::{
+    COMMON_NAME_PREFIX, MEMBER_DNS_NAME, MEMBER_ORGANIZATION, PeerTls, WITNESS_NAME_PREFIX, WITNESS_ORGANIZATION,
+};
 use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -24,27 +27,11 @@ use tokio::time::Instant;
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 use super::transport::Subject;
-use crate::model::config::{PeerTls, StartError};
+use crate::model::config::StartError;
 
-pub const MEMBER_ORGANIZATION: &str = "kontiki:members";
-pub const WITNESS_ORGANIZATION: &str = "kontiki:witnesses";
-/// All members share this DNS name, because their addresses may change. The common name identifies the member.
-pub const MEMBER_DNS_NAME: &str = "member.kontiki";
-const COMMON_NAME_PREFIX: &str = "kontiki:member:";
-const WITNESS_NAME_PREFIX: &str = "kontiki:witness:";
 const PROTOCOL: &[u8] = b"h2";
 /// The minimum time between warnings about the dates of certificates. Peers connect again several times a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The common name in the certificate of a member.
-pub fn member_common_name(name: &str) -> String {
-    format!("{COMMON_NAME_PREFIX}{name}")
-}
-
-/// The common name in the certificate of a witness.
-pub fn witness_common_name(name: &str) -> String {
-    format!("{WITNESS_NAME_PREFIX}{name}")
-}
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the certificate is not a member's: {0}")]

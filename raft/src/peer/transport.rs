@@ -11,12 +11,13 @@ use futures_util::future::BoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Response, StatusCode};
+use kontiki_raft_types::member::PeerTls;
+use kontiki_raft_types::trace::Trace;
 use tokio::time::Instant;
 
-use crate::model::config::{PeerTls, StartError};
+use crate::model::config::StartError;
 use crate::model::types::NodeId;
 use crate::runtime::metrics::Metrics;
-use crate::runtime::trace::Trace;
 
 /// The maximum size of a message. An append holds a few entries, each of a bounded batch. Chunks of snapshots are
 /// smaller.

@@ -12,9 +12,10 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body as _, Frame};
 use hyper::{Response, StatusCode};
+use kontiki_raft_types::trace::Trace;
 use kontiki_storage::{Basis, Fingerprint, Ready, Revision, Staged, Store, codec};
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -46,7 +47,6 @@ use crate::peer::transport::{Body, Caller, Handler, MAX_MESSAGE_BYTES, SMALL_BYT
 use crate::peer::{Local, Peers, Refusal, chunks, export_for};
 use crate::runtime::host;
 use crate::runtime::tasks::{Tasks, message_of};
-use crate::runtime::trace::Trace;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 use crate::upkeep::space::Space;
@@ -287,7 +287,7 @@ impl Service {
                 self.check_append(&append, process)?;
                 let answer = self.raft.append_entries(append).await.map_err(stopped)?;
                 // A heartbeat refers to the last entry that this replica has acknowledged.
-                if let AppendEntriesResponse::Conflict = answer {
+                if let Err(AppendError::Conflict { .. }) = answer {
                     tracing::error!(
                         "the log lacks entries that this replica had acknowledged: its data directory was replaced with an \
                          older copy, or its disk loses synced data. It receives them again"

@@ -377,6 +377,7 @@ fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
         // `election` sends heartbeats and starts elections. The three times only limit requests and leases, and must
         // outlast what it waits for.
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: 2 * longest,
         election_timeout_min: 2 * longest + 1,
         election_timeout_max: 2 * longest + 2,
@@ -390,7 +391,7 @@ fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
-        backoff: "20ms 40ms 80ms ..500ms".into(),
+        backoff: Some("20ms 40ms 80ms ..500ms".into()),
         // Raft's core blocks when this channel is full. This size bridges a few minutes in which the disk of the state
         // hangs.
         state_machine_channel_size: Some(1 << 18),

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kontiki_raft_types::member::PeerTls;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -41,7 +42,7 @@ use super::host::Host;
 use super::invariants::Invariants;
 use super::network::{Network, Weather};
 use super::{Bug, MISHAP_BUGS, WITNESS_BUGS};
-use crate::model::config::{Config, PeerTls, Reads, StartError};
+use crate::model::config::{Config, Reads, StartError};
 use crate::model::identity::Invitation;
 use crate::model::operation::Operation;
 use crate::model::status::Role;

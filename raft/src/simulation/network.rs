@@ -16,6 +16,7 @@ use futures_util::{FutureExt, stream};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::Response;
 use hyper::body::Frame;
+use kontiki_raft_types::trace::Trace;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -30,7 +31,6 @@ use crate::model::types::Batch;
 use crate::peer::message::{APPEND_STREAM, PROPOSE, SNAPSHOT, STATE, STATUS};
 use crate::peer::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Subject, Transport, full};
 use crate::runtime::metrics::Metrics;
-use crate::runtime::trace::Trace;
 use crate::runtime::watch;
 
 type Action = Box<dyn FnOnce() + Send>;

@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use crate::consensus::changes::Changes;
 use crate::consensus::machine::Raft;
 use crate::consensus::membership::Manager;
 use crate::consensus::monitor::stop;
@@ -24,6 +25,8 @@ const MEETING_INTERVAL: Duration = Duration::from_secs(5);
 const ADVICE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a changed address is announced until the membership has it.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+/// The pauses begin with this, because a new leader changes no membership until it has committed its first entry.
+const FIRST_ANNOUNCE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whom a replica tries to meet.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,15 +112,15 @@ pub(crate) async fn watch_for_exclusion(route: Route) {
 
 /// Keeps this replica's peer address in the membership, where restarted members look for it first.
 pub(crate) async fn announce_address(raft: Raft, manager: Manager, peers: Peers, address: String) {
-    let (mut changes, mut was_refused) = (raft.server_metrics(), false);
+    let (mut changes, mut was_refused, mut retry) = (Changes::of(&raft), false, FIRST_ANNOUNCE_INTERVAL);
     loop {
         let known = {
-            let server = changes.borrow_and_update();
+            let server = changes.current();
             server.membership_config.get_node(&server.id).map(|member| (server.id, member.address.clone()))
         };
         let mut pause = Duration::MAX;
         if let Some((id, known)) = known.filter(|(_, known)| *known != address) {
-            pause = ANNOUNCE_INTERVAL;
+            (pause, retry) = (retry, ANNOUNCE_INTERVAL.min(2 * retry));
             let operation = Operation::Move { id, address: address.clone() };
             // An earlier release can't reach this replica, which then doesn't know the leader. All peers are asked.
             let step = match manager.here(&operation).await {
@@ -132,8 +135,10 @@ pub(crate) async fn announce_address(raft: Raft, manager: Manager, peers: Peers,
                 Step::Refused(_) | Step::Again | Step::Unclear => {}
             }
         }
-        if timeout(pause, changes.changed()).await.is_ok_and(|changed| changed.is_err()) {
-            return;
+        match timeout(pause, changes.changed()).await {
+            Ok(Ok(())) => retry = FIRST_ANNOUNCE_INTERVAL,
+            Ok(Err(_)) => return,
+            Err(_) => {}
         }
     }
 }

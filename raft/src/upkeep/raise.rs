@@ -8,6 +8,7 @@ use kontiki_storage::{Command, Store};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::consensus::changes::Changes;
 use crate::consensus::machine::Raft;
 use crate::consensus::proposer::Proposer;
 use crate::model::types::NodeId;
@@ -33,7 +34,7 @@ pub(crate) struct Raise {
 impl Raise {
     /// A new leader checks at once, so that a new cluster has its level before the first clients write.
     pub(crate) async fn run(self) {
-        let mut changes = self.raft.server_metrics();
+        let mut changes = Changes::of(&self.raft);
         let mut known = self.store.level();
         while known < self.level {
             let supported = self.lowest();

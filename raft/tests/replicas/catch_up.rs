@@ -131,7 +131,7 @@ async fn slow_follower_retains_the_log_only_within_the_budget() {
     let slow = cluster
         .join_as("n2", |config| {
             let address = config.peer_listen.unwrap();
-            let own = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+            let own = crate::common::free_address();
             config.peer_listen = Some(own);
             tokio::spawn(pass_on(address, own, is_slow.clone()));
         })

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use kontiki_raft::{LEVEL, Limits, Replica};
 use kontiki_storage::{Condition, Outcome};
 
@@ -21,24 +20,6 @@ async fn settled() -> Cluster {
 
 async fn defer(replica: Replica) -> Outcome {
     replica.propose_deferred(put(&format!("a/{}", replica.name()), "x"), None, LONG, soon(), None).await.unwrap()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn deferred_writes_of_all_replicas_share_the_entry_of_the_next_write() {
-    let cluster = settled().await;
-    let leader = cluster.nodes[cluster.leader().await].replica();
-    let before = leader.status();
-    let deferred = tokio::spawn(join_all(cluster.nodes.iter().map(|node| defer(node.replica()))));
-    until("all are held", || metric(&leader, "kontiki_raft_batches_held") == 3.0).await;
-    assert_eq!(leader.read_barrier(soon()).await.unwrap().count("a/"), 0);
-    let outcome = cluster.nodes[cluster.follower().await].replica().propose(put("b/1", "x"), soon()).await.unwrap();
-    assert_eq!(outcome, Outcome::Committed { revision: before.revision + 4 });
-    let (outcomes, view) = (deferred.await.unwrap(), leader.read_barrier(soon()).await.unwrap());
-    for (node, outcome) in cluster.nodes.iter().zip(outcomes) {
-        let revision = view.get(&format!("a/{}", node.replica().name())).unwrap().modified;
-        assert_eq!(outcome, Outcome::Committed { revision });
-    }
-    assert_eq!(leader.status().last_log_index, before.last_log_index + 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -238,18 +238,17 @@ async fn torn_write_is_dropped_and_damage_is_refused() {
     }
 }
 
-impl Mount {
-    /// Fills the disk except for this many bytes.
-    fn fill(&self, left: u64) -> PathBuf {
-        let path = self.0.join("other-peoples-data");
-        let mut file = std::fs::File::create(&path).unwrap();
-        let available = || rustix::fs::statvfs(&self.0).map(|stat| stat.f_bavail * stat.f_frsize).unwrap();
-        while available() > left && std::io::Write::write_all(&mut file, &[0; 64 << 10]).is_ok() {}
-        path
-    }
+/// Fills the disk except for this many bytes.
+fn fill(mount: &Mount, left: u64) -> PathBuf {
+    let path = mount.0.join("other-peoples-data");
+    let mut file = std::fs::File::create(&path).unwrap();
+    let available = || rustix::fs::statvfs(&mount.0).map(|stat| stat.f_bavail * stat.f_frsize).unwrap();
+    while available() > left && std::io::Write::write_all(&mut file, &[0; 64 << 10]).is_ok() {}
+    path
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tests/system: needs root"]
 async fn state_is_written_when_a_full_disk_has_space_again() {
     let dir = tempfile::tempdir().unwrap();
     let Some(mount) = Mount::new(dir.path(), 128) else { return };
@@ -260,7 +259,7 @@ async fn state_is_written_when_a_full_disk_has_space_again() {
     for n in 0..50 {
         replica.propose(put(&format!("a/{n}"), &"x".repeat(20_000)), soon()).await.unwrap();
     }
-    let filled = mount.fill(0);
+    let filled = fill(&mount, 0);
     for n in 0..100 {
         replica.propose(put(&format!("b/{n}"), "x"), soon()).await.unwrap();
     }
@@ -331,6 +330,7 @@ async fn writes_need_a_quorum_with_free_disk_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tests/system: needs root"]
 async fn leader_with_full_disk_transfers_leadership() {
     let dir = tempfile::tempdir().unwrap();
     let Some(mount) = Mount::new(dir.path(), 192) else { return };
@@ -346,7 +346,7 @@ async fn leader_with_full_disk_transfers_leadership() {
     assert_eq!(cluster.leader().await, 0);
     small.propose(put("a/1", "x"), soon()).await.unwrap();
 
-    let filled = mount.fill(32 << 20);
+    let filled = fill(&mount, 32 << 20);
     let end = soon();
     loop {
         match small.propose(put("a/2", "x"), soon()).await {

@@ -6,8 +6,6 @@
 
 mod architecture;
 mod audit;
-#[path = "../../../tests/integration/support/benchmark.rs"]
-mod benchmark;
 mod catch_up;
 mod certificates;
 mod cluster;
@@ -17,15 +15,12 @@ mod disk;
 mod files;
 mod install;
 mod membership;
-#[path = "../../../tests/integration/support/mount.rs"]
-mod mount;
 mod pressure;
 mod recover;
 mod repair;
 mod single;
-#[expect(dead_code, reason = "the rest is for tests/integration")]
-#[path = "../../../tests/integration/support/skip.rs"]
-mod skip;
 mod strangers;
 mod upgrade;
 mod witness;
+
+use kontiki_test_support::{benchmark, mount};

@@ -223,7 +223,7 @@ async fn learner_serves_reads_and_watches() {
     cluster.agree().await;
     // With another address.
     cluster.nodes[learner].crash();
-    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let address = crate::common::free_address();
     cluster.nodes[learner].config.peer_listen = Some(address);
     cluster.nodes[learner].config.peer_address = address.to_string();
     cluster.nodes[learner].start().await;

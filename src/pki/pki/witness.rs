@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use kontiki_raft::{MEMBER_DNS_NAME, PeerTls, WITNESS_ORGANIZATION, witness_common_name};
+use kontiki_raft_types::member::{MEMBER_DNS_NAME, PeerTls, WITNESS_ORGANIZATION, witness_common_name};
 use kontiki_storage::create_private_dir;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{KeyPair, SubjectPublicKeyInfo};

@@ -10,11 +10,12 @@ use kontiki_fuzz::{TARGETS, Target, mutate};
 use peak_alloc::PeakAlloc;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use rustix::time::{ClockId, clock_gettime};
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// Limits on memory and time for an input of about a kilobyte.
+/// Limits on memory and CPU time for an input of about a kilobyte.
 const MAX_BYTES: usize = 64 << 20;
 const MAX_DURATION: Duration = Duration::from_secs(5);
 
@@ -49,12 +50,18 @@ fn mutate_bytes(mut bytes: Vec<u8>, rng: &mut StdRng) -> Vec<u8> {
     bytes
 }
 
+/// That of all threads. Unlike the time on the clock, it doesn't depend on what else the machine does.
+fn cpu_time() -> Duration {
+    let now = clock_gettime(ClockId::ProcessCPUTime);
+    Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
+}
+
 /// Runs the target and describes the problem, if there is one.
 fn problem(target: &Target, bytes: &[u8]) -> Option<String> {
-    let (begun, before) = (Instant::now(), MEMORY.current_usage());
+    let (begun, before) = (cpu_time(), MEMORY.current_usage());
     MEMORY.reset_peak_usage();
     let outcome = catch_unwind(|| (target.run)(bytes));
-    let took = begun.elapsed();
+    let took = cpu_time() - begun;
     let used = MEMORY.peak_usage().saturating_sub(before);
     match outcome {
         Err(_) => Some("panicked".into()),

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, program, signal};
+use crate::support::{Cluster, program};
 
 const CONFIGURATION: &str = r#"
 apiVersion: apiserver.config.k8s.io/v1
@@ -215,11 +215,10 @@ fn authors_of_policies_must_be_allowed_to_read_the_parameters() {
 #[test]
 fn lagging_replica_applies_new_policies_and_serves_new_types() {
     let cluster = Cluster::start(3, &[]);
-    let lagging = cluster.pids[2];
-    let servers = cluster.replicas();
+    let servers = cluster.urls();
     let kubectl = |args: &[&str]| cluster.kubectl(&[args, &["--server", &servers[0]]].concat());
     for round in 0..5 {
-        signal(lagging, "-STOP");
+        cluster.signal(2, "-STOP");
         let denied = format!("denied-{round}");
         let policy = json!({
             "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicy", "metadata": {"name": denied},
@@ -260,7 +259,7 @@ fn lagging_replica_applies_new_policies_and_serves_new_types() {
         };
         let created = ask(&["create", "configmap", &denied]);
         let listed = ask(&["get", "--raw", &format!("/apis/example.com/v1/{plural}")]);
-        signal(lagging, "-CONT");
+        cluster.signal(2, "-CONT");
         let created = created.wait_with_output().unwrap();
         assert!(!created.status.success(), "round {round}: the policy was not applied");
         let why = String::from_utf8_lossy(&created.stderr).into_owned();

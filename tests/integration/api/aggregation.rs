@@ -50,7 +50,7 @@ fn until(cluster: &Cluster, args: &[&str], wanted: &str) {
 #[test]
 fn types_of_another_cluster_are_used_like_own_ones() {
     let cluster = Cluster::start(3, &[]);
-    let authority = cluster.kubeconfig.with_file_name("pki").join("front-proxy-ca.crt");
+    let authority = cluster.pki().join("front-proxy-ca.crt");
     let trust = format!("--requestheader-client-ca-file={}", authority.display());
     let headers = [
         "--requestheader-allowed-names=front-proxy-client",
@@ -79,7 +79,7 @@ fn types_of_another_cluster_are_used_like_own_ones() {
     let bucket = json!({"kind": "Bucket", "apiVersion": format!("{GROUP}/v1"), "metadata": {"name": "a"}, "size": 3});
     let file = cluster.file("bucket.json", &bucket.to_string());
     until(&cluster, &["apply", "-f", file.to_str().unwrap()], "bucket.example.com/a ");
-    for replica in cluster.replicas() {
+    for replica in cluster.urls() {
         until(&cluster, &["get", "buckets", "-o=jsonpath={.items[*].size} litres", "--server", &replica], "3 litres");
         until(&cluster, &["get", "bkt", "-o=name", "--server", &replica], "bucket.example.com/a");
         until(&cluster, &["explain", "buckets.size", "--server", &replica], "In litres.");

@@ -2,20 +2,18 @@
 
 use std::process::Command;
 
-use http::Method;
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use kontiki_api::codec::base64;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use crate::support::logged::run;
-use crate::support::single::{create, send, serve};
-use crate::support::{Running, assert_has, eventually, https, kubectl_program};
+use crate::support::single::serve;
+use crate::support::{Client, Running, assert_has, eventually, https, kubectl_program};
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
 
-fn start(flags: &[&str]) -> (TempDir, Running, Kubeconfig) {
+fn start(flags: &[&str]) -> (TempDir, Running, Client) {
     let dir = tempfile::tempdir().unwrap();
     let (running, server) = serve(&dir.path().join("data"), flags);
     (dir, running, server)
@@ -32,7 +30,7 @@ fn tls_secret_has_a_warning_unless_its_key_fits_its_certificate() {
     let warnings = |certificate: &str, key: &str| {
         let data = json!({"tls.crt": certificate, "tls.key": key});
         let secret = json!({"metadata": {"name": "s"}, "type": "kubernetes.io/tls", "stringData": data});
-        send(&server, Method::POST, &format!("{DEFAULT}/secrets?dryRun=All"), &secret).unwrap().1.join("\n")
+        server.post(&format!("{DEFAULT}/secrets?dryRun=All"), &secret).result().unwrap().warnings()
     };
     let pair = |kind: &str| {
         (openssl(&format!("req -x509 -nodes -subj /CN=a -keyout key -newkey {kind}")), openssl("pkey -in key"))
@@ -68,7 +66,7 @@ fn repeated_table_shows_the_own_metadata_of_objects_that_share_their_bytes() {
     let text: String = (0..900).map(|n| format!("{},", n * 7919)).collect();
     for (name, label) in [("m1", "short"), ("m2", "a-longer-one"), ("m3", "")] {
         let map = json!({"metadata": {"name": name, "labels": {"own": label}}, "data": {"a": text}});
-        create(&server, &format!("{DEFAULT}/configmaps"), &map);
+        server.post(&format!("{DEFAULT}/configmaps"), &map).json();
     }
     let table = || {
         let mut kubectl = kubectl_program();
@@ -82,7 +80,7 @@ fn repeated_table_shows_the_own_metadata_of_objects_that_share_their_bytes() {
         assert_eq!(table(), ["m1 1 own=short", "m2 1 own=a-longer-one", "m3 1 own="]);
     }
     let change = json!({"metadata": {"labels": {"own": "new"}}, "data": {"b": ""}});
-    send(&server, Method::PATCH, &format!("{DEFAULT}/configmaps/m2"), &change).unwrap();
+    server.patch(&format!("{DEFAULT}/configmaps/m2"), &change).ok();
     for _ in 0..2 {
         assert_eq!(table(), ["m1 1 own=short", "m2 2 own=new", "m3 1 own="]);
     }
@@ -93,11 +91,11 @@ fn range_of_node_ports_may_begin_with_zero() {
     let (_dir, _running, server) = start(&["--service-node-port-range=0-2"]);
     let port = |name: &str| {
         let service = json!({"metadata": {"name": name}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
-        let created = send(&server, Method::POST, &format!("{DEFAULT}/services"), &service);
-        created.map(|(service, _)| service["spec"]["ports"][0]["nodePort"].as_u64().unwrap())
+        let created = server.post(&format!("{DEFAULT}/services"), &service).result();
+        created.map(|service| service.json()["spec"]["ports"][0]["nodePort"].as_u64().unwrap())
     };
     assert!(matches!([port("a"), port("b")], [Ok(1), Ok(2)] | [Ok(2), Ok(1)]));
-    assert_has(&port("c").unwrap_err(), &["range is full"]);
+    assert_has(&port("c").unwrap_err().refusal(), &["range is full"]);
 }
 
 #[test]
@@ -109,22 +107,22 @@ fn empty_managed_fields_of_a_custom_object_keep_its_managers() {
         "group": "example.com", "scope": "Cluster", "names": {"plural": "lamps", "kind": "Lamp"},
         "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
     }});
-    create(&server, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition);
+    server.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).json();
     let lamp = json!({"apiVersion": "example.com/v1", "kind": "Lamp", "metadata": {"name": "a"}, "size": 1});
-    let (mut lamp, _) = eventually(|| send(&server, Method::POST, LAMPS, &lamp));
+    let mut lamp = eventually(|| server.post(LAMPS, &lamp).result()).json();
     let managers = std::mem::replace(&mut lamp["metadata"]["managedFields"], json!([]));
     assert!(managers.is_array());
-    let after = |method: Method, body: &Value| {
-        send(&server, method, &format!("{LAMPS}/a"), body).unwrap().0["metadata"]["managedFields"].take()
+    let after = |method: &str, body: &Value| {
+        server.ask(method, &format!("{LAMPS}/a"), body).json()["metadata"]["managedFields"].take()
     };
-    assert_eq!(after(Method::PUT, &lamp), managers);
-    assert_eq!(after(Method::PATCH, &json!({"metadata": {"managedFields": []}})), managers);
-    assert_eq!(after(Method::PATCH, &json!({"metadata": {"managedFields": [{}]}})), Value::Null);
+    assert_eq!(after("PUT", &lamp), managers);
+    assert_eq!(after("PATCH", &json!({"metadata": {"managedFields": []}})), managers);
+    assert_eq!(after("PATCH", &json!({"metadata": {"managedFields": [{}]}})), Value::Null);
 }
 
 /// Registers a webhook for creates, whose response has the `patch` that a function gives for the object. It runs as long as
 /// the returned runtime.
-fn mutate(server: &Kubeconfig, resource: &str, patch: fn(&Value) -> Value) -> Runtime {
+fn mutate(server: &Client, resource: &str, patch: fn(&Value) -> Value) -> Runtime {
     let runtime = Runtime::new().unwrap();
     let webhook = runtime.block_on(https::Server::start(move |request| {
         let request = &request.body()["request"];
@@ -137,7 +135,7 @@ fn mutate(server: &Kubeconfig, resource: &str, patch: fn(&Value) -> Value) -> Ru
         "clientConfig": {"url": webhook.url(), "caBundle": base64::encode(webhook.authority.as_bytes())},
         "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": [resource]}],
     }]});
-    create(server, "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", &configuration);
+    server.post("/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", &configuration).json();
     runtime
 }
 
@@ -153,19 +151,15 @@ fn patch_of_a_webhook_is_decoded_as_by_go() {
             _ => format!("\n {text}").into(),
         }
     });
-    let data = |name: &str| {
-        let created =
-            send(&server, Method::POST, &format!("{DEFAULT}/configmaps"), &json!({"metadata": {"name": name}}));
-        created.map(|(object, _)| object["data"].to_string())
-    };
-    assert_eq!([data("lines").unwrap(), data("numbers").unwrap()], [r#"{"a":"b"}"#; 2]);
-    assert_has(&data("space").unwrap_err(), &["illegal base64 data at input byte 1"]);
+    let create = |name: &str| server.post(&format!("{DEFAULT}/configmaps"), &json!({"metadata": {"name": name}}));
+    assert_eq!(["lines", "numbers"].map(|name| create(name).json()["data"].to_string()), [r#"{"a":"b"}"#; 2]);
+    assert_has(&create("space").refusal(), &["illegal base64 data at input byte 1"]);
 }
 
 #[test]
 fn pod_is_refused_if_a_reinvoked_webhook_removes_its_service_account() {
     let (_dir, _running, server) = start(&[]);
-    create(&server, &format!("{DEFAULT}/serviceaccounts"), &json!({"metadata": {"name": "default"}}));
+    server.post(&format!("{DEFAULT}/serviceaccounts"), &json!({"metadata": {"name": "default"}})).json();
     let _webhook = mutate(&server, "pods", |_| {
         let empty = |field: &str| json!({"op": "add", "path": format!("/spec/{field}"), "value": ""});
         base64::encode(json!([empty("serviceAccountName"), empty("serviceAccount")]).to_string().as_bytes()).into()
@@ -173,7 +167,7 @@ fn pod_is_refused_if_a_reinvoked_webhook_removes_its_service_account() {
     // With the volume for a token, the pod would be invalid.
     let spec = json!({"containers": [{"name": "c", "image": "i"}], "automountServiceAccountToken": false});
     let pod = json!({"metadata": {"name": "p"}, "spec": spec});
-    let error = send(&server, Method::POST, &format!("{DEFAULT}/pods"), &pod).unwrap_err();
+    let error = server.post(&format!("{DEFAULT}/pods"), &pod).refusal();
     assert_has(&error, &["pods \"p\" is forbidden: no service account specified for pod default/p"]);
 }
 
@@ -184,13 +178,14 @@ fn missing_roles_leave_a_rules_review_complete() {
         let subjects = json!([{"kind": "Group", "name": "system:authenticated"}]);
         let binding =
             json!({"metadata": {"name": name}, "roleRef": {"kind": "Role", "name": role}, "subjects": subjects});
-        create(&server, "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings", &binding);
+        server.post("/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings", &binding).json();
     }
     let missing = |role: &str| format!("role.rbac.authorization.k8s.io \"{role}\" not found");
     let expected = format!("[{}, {}]", missing("x"), missing("y"));
     let review = json!({"spec": {"namespace": "default"}});
     let status = eventually(|| {
-        let status = create(&server, "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &review)["status"].take();
+        let status =
+            server.post("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &review).json()["status"].take();
         if status["evaluationError"] == expected { Ok(status) } else { Err(status["evaluationError"].to_string()) }
     });
     assert_eq!(status["incomplete"], false);
@@ -207,12 +202,11 @@ fn audited_request_object_is_the_decoded_one() {
     let flags = [format!("--audit-policy-file={}", policy.display()), format!("--audit-log-path={}", log.display())];
     let (_running, server) = serve(&dir.path().join("data"), &flags.each_ref().map(String::as_str));
     let service = json!({"metadata": {"name": "a"}, "spec": {"ports": [{"port": 80}], "color": "red"}});
-    create(&server, &format!("{DEFAULT}/services"), &service);
-    create(&server, &format!("{DEFAULT}/secrets"), &json!({"metadata": {"name": "a"}, "stringData": {"a": "b"}}));
-    send(&server, Method::DELETE, &format!("{DEFAULT}/secrets/a"), &json!({"propagationPolicy": "Background"}))
-        .unwrap();
-    create(&server, &format!("{DEFAULT}/serviceaccounts"), &json!({"metadata": {"name": "a"}}));
-    create(&server, &format!("{DEFAULT}/serviceaccounts/a/token"), &json!({"spec": {}}));
+    server.post(&format!("{DEFAULT}/services"), &service).json();
+    server.post(&format!("{DEFAULT}/secrets"), &json!({"metadata": {"name": "a"}, "stringData": {"a": "b"}})).json();
+    server.ask("DELETE", &format!("{DEFAULT}/secrets/a"), &json!({"propagationPolicy": "Background"})).ok();
+    server.post(&format!("{DEFAULT}/serviceaccounts"), &json!({"metadata": {"name": "a"}})).json();
+    server.post(&format!("{DEFAULT}/serviceaccounts/a/token"), &json!({"spec": {}})).json();
     let objects = eventually(|| {
         let text = std::fs::read_to_string(&log).unwrap();
         let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -237,21 +231,19 @@ fn audited_request_object_is_the_decoded_one() {
 #[test]
 fn any_stable_api_can_be_switched_off() {
     let (dir, running, server) = start(&["--runtime-config=api/all=false,api/v1=true"]);
-    let status = |server: &Kubeconfig, path: &str| send(server, Method::GET, path, &Value::Null).map(drop);
-    assert_eq!(send(&server, Method::GET, "/apis", &Value::Null).unwrap().0["groups"], json!([]));
+    let status = |server: &Client, path: &str| server.get(path).result().map(drop);
+    assert_eq!(server.get("/apis").json()["groups"], json!([]));
     status(&server, "/apis/rbac.authorization.k8s.io/v1/clusterroles").unwrap_err();
     // The server's own writes and the plugins need none of the APIs.
     eventually(|| status(&server, &format!("{DEFAULT}/endpoints/kubernetes")));
-    create(
-        &server,
-        &format!("{DEFAULT}/services"),
-        &json!({"metadata": {"name": "a"}, "spec": {"ports": [{"port": 1}]}}),
-    );
-    create(&server, &format!("{DEFAULT}/serviceaccounts"), &json!({"metadata": {"name": "default"}}));
-    create(&server, &format!("{DEFAULT}/serviceaccounts/default/token"), &json!({"spec": {}}));
+    server
+        .post(&format!("{DEFAULT}/services"), &json!({"metadata": {"name": "a"}, "spec": {"ports": [{"port": 1}]}}))
+        .json();
+    server.post(&format!("{DEFAULT}/serviceaccounts"), &json!({"metadata": {"name": "default"}})).json();
+    server.post(&format!("{DEFAULT}/serviceaccounts/default/token"), &json!({"spec": {}})).json();
     let spec = json!({"containers": [{"name": "c", "image": "i"}], "priorityClassName": "system-node-critical"});
-    create(&server, &format!("{DEFAULT}/pods"), &json!({"metadata": {"name": "p"}, "spec": spec}));
-    create(&server, &format!("{DEFAULT}/pods/p/eviction"), &json!({"metadata": {"name": "p"}}));
+    server.post(&format!("{DEFAULT}/pods"), &json!({"metadata": {"name": "p"}, "spec": spec})).json();
+    server.post(&format!("{DEFAULT}/pods/p/eviction"), &json!({"metadata": {"name": "p"}})).json();
     for path in ["/api/v1", "/openapi/v2", "/openapi/v3", "/openapi/v3/api/v1"] {
         status(&server, path).unwrap();
     }
@@ -260,5 +252,5 @@ fn any_stable_api_can_be_switched_off() {
     let (_running, server) = serve(&dir.path().join("other"), &["--runtime-config=v1=false"]);
     status(&server, DEFAULT).unwrap_err();
     let lease = json!({"metadata": {"name": "a"}});
-    create(&server, "/apis/coordination.k8s.io/v1/namespaces/default/leases", &lease);
+    server.post("/apis/coordination.k8s.io/v1/namespaces/default/leases", &lease).json();
 }

@@ -5,13 +5,12 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use http::Method;
 use kontiki_api::codec::base64;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::support::single::{create, send, serve};
+use crate::support::single::serve;
 use crate::support::{KONTIKI, assert_has, free_port, https, wait_until};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -81,8 +80,8 @@ fn webhook_decides_about_images() {
     let mut good = pod("good");
     good["metadata"]["annotations"] = json!({"team.image-policy.k8s.io/ticket": "7", "other": "x"});
     good["spec"]["initContainers"] = json!([{"name": "i", "image": "first"}]);
-    create(&server, PODS, &good);
-    let mut good = create(&server, PODS, &good);
+    server.post(PODS, &good).json();
+    let mut good = server.post(PODS, &good).json();
     let expected = json!({
         "containers": [{"image": "good"}, {"image": "first"}],
         "annotations": {"team.image-policy.k8s.io/ticket": "7"},
@@ -92,19 +91,19 @@ fn webhook_decides_about_images() {
     wait_for_annotation(dir.path(), "scan\":\"clean");
 
     let denied = "is forbidden: image policy webhook backend denied one or more images: not signed";
-    let refusal = |method: Method, path: &str, pod: &Value| send(&server, method, path, pod).unwrap_err();
+    let refusal = |method: &str, path: &str, pod: &Value| server.ask(method, path, pod).refusal();
     for _ in 0..2 {
-        assert_has(&refusal(Method::POST, PODS, &pod("bad")), &[denied]);
+        assert_has(&refusal("POST", PODS, &pod("bad")), &[denied]);
     }
     assert_eq!(specs.lock().len(), 2, "denials are not cached");
-    assert_has(&refusal(Method::POST, PODS, &pod("silent")), &["one or more images rejected by webhook backend"]);
-    assert_has(&refusal(Method::POST, PODS, &pod("fails")), &["is forbidden", "could not find the requested resource"]);
+    assert_has(&refusal("POST", PODS, &pod("silent")), &["one or more images rejected by webhook backend"]);
+    assert_has(&refusal("POST", PODS, &pod("fails")), &["is forbidden", "could not find the requested resource"]);
 
     let path = format!("{PODS}/{}", good["metadata"]["name"].as_str().unwrap());
     let debugger = json!({"spec": {"ephemeralContainers": [{"name": "e", "image": "bad"}]}});
-    assert_has(&refusal(Method::PATCH, &format!("{path}/ephemeralcontainers"), &debugger), &[denied]);
+    assert_has(&refusal("PATCH", &format!("{path}/ephemeralcontainers"), &debugger), &[denied]);
     good["spec"]["containers"][0]["image"] = "bad".into();
-    assert_has(&refusal(Method::PUT, &path, &good), &[denied]);
+    assert_has(&refusal("PUT", &path, &good), &[denied]);
 }
 
 #[test]
@@ -112,9 +111,9 @@ fn default_allow_admits_pods_only_while_the_webhook_fails() {
     let (dir, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
     let flags = flags(dir.path(), &webhook(&runtime).0, json!({"defaultAllow": true}));
     let (_running, server) = serve(&dir.path().join("data"), &flags.iter().map(String::as_str).collect::<Vec<_>>());
-    create(&server, PODS, &pod("fails"));
+    server.post(PODS, &pod("fails")).json();
     wait_for_annotation(dir.path(), "failed-open\":\"true");
-    assert_has(&send(&server, Method::POST, PODS, &pod("bad")).unwrap_err(), &["not signed"]);
+    assert_has(&server.post(PODS, &pod("bad")).refusal(), &["not signed"]);
 }
 
 #[test]

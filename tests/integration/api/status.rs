@@ -1,15 +1,10 @@
 //! An update of a status skips the spec, and has the same outcome as one that decodes the whole object.
 
-use http::header::{CONTENT_TYPE, WARNING};
-use http::{HeaderMap, Method};
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::support::logged::metric;
-use crate::support::single::{create, get, send, serve};
-use crate::support::{assert_has, eventually, free_port, wait_until};
+use crate::support::single::serve;
+use crate::support::{Client, assert_has, eventually, free_port, wait_until};
 
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -21,20 +16,16 @@ const MERGE: &str = "application/merge-patch+json";
 const STRATEGIC: &str = "application/strategic-merge-patch+json";
 const APPLY: &str = "application/apply-patch+yaml";
 
-fn read(server: &Kubeconfig, path: &str) -> Value {
-    serde_json::from_str(&get(server, path)).unwrap()
+fn counter(server: &Client, series: &str) -> f64 {
+    server.metric(series).expect(series)
 }
 
-fn counter(server: &Kubeconfig, series: &str) -> f64 {
-    metric(&get(server, "/metrics"), series).expect(series)
-}
-
-fn whole_decisions(server: &Kubeconfig) -> f64 {
+fn whole_decisions(server: &Client) -> f64 {
     counter(server, r#"kontiki_status_decisions_total{decoded="whole"}"#)
 }
 
 /// Adds a policy for the status of all objects with the name `twin-b`.
-fn add_policy(server: &Kubeconfig, expression: &str) {
+fn add_policy(server: &Client, expression: &str) {
     let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["UPDATE"], "resources": ["*/status"], "resourceNames": ["twin-b"]});
     for (plural, spec) in [
         (
@@ -43,11 +34,12 @@ fn add_policy(server: &Kubeconfig, expression: &str) {
         ),
         ("policybindings", json!({"policyName": "p", "validationActions": ["Deny"]})),
     ] {
-        create(
-            server,
-            &format!("{ADMISSION}/validatingadmission{plural}"),
-            &json!({"metadata": {"name": "p"}, "spec": spec}),
-        );
+        server
+            .post(
+                &format!("{ADMISSION}/validatingadmission{plural}"),
+                &json!({"metadata": {"name": "p"}, "spec": spec}),
+            )
+            .json();
     }
 }
 
@@ -67,11 +59,11 @@ fn tags(default: Value) -> Value {
     json!({"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}, "default": default})
 }
 
-fn define(server: &Kubeconfig) {
+fn define(server: &Client) {
     let spec = json!({"group": "example.com", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"},
         "versions": versions(spec_schema(), json!([]))});
-    create(server, DEFINITIONS, &json!({"metadata": {"name": "widgets.example.com"}, "spec": spec}));
-    eventually(|| send(server, Method::POST, &format!("{WIDGETS}?dryRun=All"), &widget("")));
+    server.post(DEFINITIONS, &json!({"metadata": {"name": "widgets.example.com"}, "spec": spec})).json();
+    eventually(|| server.post(&format!("{WIDGETS}?dryRun=All"), &widget("")).result());
 }
 
 fn widget(text: &str) -> Value {
@@ -79,19 +71,14 @@ fn widget(text: &str) -> Value {
 }
 
 /// Returns the warnings or the error.
-#[tokio::main(flavor = "current_thread")]
-async fn write(server: &Kubeconfig, path: &str, media: &str, body: &Value) -> Result<String, String> {
-    let method = if media == PUT { Method::PUT } else { Method::PATCH };
-    let headers = HeaderMap::from_iter([(CONTENT_TYPE, media.parse().unwrap())]);
-    let mut connection = client::Connection::open(server).await.unwrap();
-    let response = connection.send(method, path, headers, body.to_string().into()).await;
-    let response = response.map_err(|error| format!("{error:#}"))?;
-    Ok(format!("{:?}", response.headers().get_all(WARNING).iter().collect::<Vec<_>>()))
+fn write(server: &Client, path: &str, media: &str, body: &Value) -> Result<String, String> {
+    let answer = server.with_header("content-type", media).ask(if media == PUT { "PUT" } else { "PATCH" }, path, body);
+    if answer.is_ok() { Ok(answer.warnings()) } else { Err(answer.refusal()) }
 }
 
 /// Two equal objects. A policy sees the updates of the second, so these decode all of it.
 struct Twins<'s> {
-    server: &'s Kubeconfig,
+    server: &'s Client,
     collection: String,
     /// Entries of managers are sorted by time and then by name. With rising names, the time doesn't matter.
     managers: u32,
@@ -99,10 +86,10 @@ struct Twins<'s> {
 }
 
 impl Twins<'_> {
-    fn create<'s>(server: &'s Kubeconfig, collection: &str, mut object: Value) -> Twins<'s> {
+    fn create<'s>(server: &'s Client, collection: &str, mut object: Value) -> Twins<'s> {
         for name in ["twin-a", "twin-b"] {
             object["metadata"]["name"] = name.into();
-            create(server, &format!("{collection}?fieldManager=creator"), &object);
+            server.post(&format!("{collection}?fieldManager=creator"), &object).json();
         }
         let varying = Regex::new(r#"twin-[ab]|[0-9a-f-]{36}|\d{4}-[0-9T:-]+Z|resourceVersion[\\":]+\d+"#).unwrap();
         Twins { server, collection: collection.to_owned(), managers: 0, varying }
@@ -122,7 +109,7 @@ impl Twins<'_> {
     /// The response, the stored text, and whether that was written.
     fn outcome(&self, name: &str, media: &str, change: &Value) -> (Result<String, String>, String, bool) {
         let path = format!("{}/{name}", self.collection);
-        let before = read(self.server, &path);
+        let before = self.server.get(&path).json();
         let mut body = match media {
             PUT => before.clone(),
             APPLY => json!({"apiVersion": before["apiVersion"], "kind": before["kind"], "metadata": {"name": name}}),
@@ -135,7 +122,7 @@ impl Twins<'_> {
         let answer =
             write(self.server, &format!("{path}/status?fieldManager=m{:03}{force}", self.managers), media, &body);
         let plain = |text: String| self.varying.replace_all(&text, "*").into_owned();
-        (answer.map_err(plain), plain(get(self.server, &path)), read(self.server, &path) != before)
+        (answer.map_err(plain), plain(self.server.get(&path).ok()), self.server.get(&path).json() != before)
     }
 
     /// What holds for all kinds. `counter` is a field of the status that must not be negative.
@@ -196,7 +183,7 @@ fn skipping_the_spec_changes_no_outcome() {
         let condition = json!({"type": format!("T{n}"), "status": "True"});
         pods.change(STRATEGIC, &json!({"status": {"conditions": [condition]}})).unwrap();
     }
-    assert_has(&get(&server, &format!("{PODS}/twin-a")), &["ancient-changes", "f:volumeMounts"]);
+    assert_has(&server.get(&format!("{PODS}/twin-a")).ok(), &["ancient-changes", "f:volumeMounts"]);
 }
 
 #[test]
@@ -204,28 +191,28 @@ fn rules_webhooks_and_policies_see_the_spec_and_a_new_schema_reaches_it() {
     let dir = tempfile::tempdir().unwrap();
     let (_running, server) = serve(dir.path(), &[]);
     define(&server);
-    create(&server, WIDGETS, &widget("locked"));
-    let count = |n| send(&server, Method::PATCH, &format!("{WIDGETS}/twin-b/status"), &json!({"status": {"count": n}}));
+    server.post(WIDGETS, &widget("locked")).json();
+    let count = |n| server.patch(&format!("{WIDGETS}/twin-b/status"), &json!({"status": {"count": n}}));
     let redefine = |spec, rules| {
         let patch = json!({"spec": {"versions": versions(spec, rules)}});
-        send(&server, Method::PATCH, &format!("{DEFINITIONS}/widgets.example.com"), &patch).unwrap();
+        server.patch(&format!("{DEFINITIONS}/widgets.example.com"), &patch).ok();
     };
 
     // Without the spec, this rule and the policy below would allow everything.
     redefine(spec_schema(), json!([{"rule": "!has(self.spec.text) || self.status.count < 5", "message": "too many"}]));
-    count(1).unwrap();
-    assert_has(&count(5).unwrap_err(), &["too many"]);
+    count(1).ok();
+    assert_has(&count(5).refusal(), &["too many"]);
 
     redefine(json!({"type": "object", "properties": {"text": {"type": "string"}}}), json!([]));
-    count(2).unwrap();
+    count(2).ok();
     redefine(spec_schema(), json!([]));
-    assert_eq!(count(3).unwrap().0["spec"], json!({"text": "locked", "size": 3}), "the size 5 was pruned");
+    assert_eq!(count(3).json()["spec"], json!({"text": "locked", "size": 3}), "the size 5 was pruned");
 
     // Duplicates are allowed if the old object has some, but not if only a default has.
     let mut spec = spec_schema();
     spec["properties"]["tags"] = tags(json!(["a", "a"]));
     redefine(spec, json!([]));
-    send(&server, Method::PATCH, &format!("{WIDGETS}/twin-b"), &json!({"spec": {"tags": ["b"]}})).unwrap();
+    server.patch(&format!("{WIDGETS}/twin-b"), &json!({"spec": {"tags": ["b"]}})).ok();
     let twice = write(&server, &format!("{WIDGETS}/twin-b/status"), MERGE, &json!({"status": {"tags": ["x", "x"]}}));
     assert_has(&twice.unwrap_err(), &["Duplicate value"]);
 
@@ -237,13 +224,13 @@ fn rules_webhooks_and_policies_see_the_spec_and_a_new_schema_reaches_it() {
         "matchConditions": [{"name": "c", "expression": "has(oldObject.spec.text)"}]});
     for phase in ["mutating", "validating"] {
         let path = format!("{ADMISSION}/{phase}webhookconfigurations");
-        create(&server, &path, &json!({"metadata": {"name": "h"}, "webhooks": [hook]}));
-        assert_has(&count(4).unwrap_err(), &["failed calling webhook"]);
-        send(&server, Method::DELETE, &format!("{path}/h"), &json!({})).unwrap();
+        server.post(&path, &json!({"metadata": {"name": "h"}, "webhooks": [hook]})).json();
+        assert_has(&count(4).refusal(), &["failed calling webhook"]);
+        server.ask("DELETE", &format!("{path}/h"), &json!({})).ok();
     }
 
     add_policy(&server, "!has(object.spec.text)");
-    assert_has(&count(4).unwrap_err(), &["denied request"]);
+    assert_has(&count(4).refusal(), &["denied request"]);
 }
 
 #[test]
@@ -253,16 +240,16 @@ fn status_of_a_large_object_adds_little_to_the_log_and_survives_a_crash() {
     wait_until("the level", || counter(&server, "kontiki_raft_feature_level") == f64::from(kontiki_raft::LEVEL));
     define(&server);
     let text: String = (0..30_000_u32).map(|n| format!("{:08x}", n.wrapping_mul(0x9e37_79b9))).collect();
-    create(&server, WIDGETS, &widget(&text));
+    server.post(WIDGETS, &widget(&text)).json();
     let logged = || counter(&server, "kontiki_raft_append_bytes_total");
     let (before, path) = (logged(), format!("{WIDGETS}/twin-b/status"));
     for count in 1..=20 {
-        send(&server, Method::PATCH, &path, &json!({"status": {"count": count}})).unwrap();
+        server.patch(&path, &json!({"status": {"count": count}})).ok();
     }
     // The replica may still be writing its own objects.
     assert!(logged() - before < text.len() as f64, "{} bytes for 20 updates", logged() - before);
     drop(running);
     let (_running, server) = serve(dir.path(), &[]);
-    let stored = read(&server, &path);
+    let stored = server.get(&path).json();
     assert!(stored["spec"]["text"] == text && stored["status"]["count"] == 20);
 }

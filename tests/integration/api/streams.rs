@@ -29,7 +29,7 @@ impl Nodes {
         let authority = certificates(files.path());
         let flag = format!("--kubelet-certificate-authority={}", authority.display());
         let cluster = Cluster::start(replicas, &[&flag, &format!("--feature-gates={gates}")]);
-        let client_authority = cluster.kubeconfig.with_file_name("pki").join("ca.crt");
+        let client_authority = cluster.pki().join("ca.crt");
         fs::copy(client_authority, files.path().join("client-ca.crt")).unwrap();
         cluster.kubectl(&["create", "serviceaccount", "default"]);
         let kubelets = [("new", None), ("old", Some("--old"))];

@@ -98,7 +98,7 @@ async fn webhook_is_in_force_on_every_replica() {
     tokio::task::spawn_blocking(move || {
         const REPLICAS: usize = 3;
         let cluster = Cluster::start(REPLICAS, &[]);
-        let replicas = cluster.replicas();
+        let replicas = cluster.urls();
         let file = cluster.file("webhook.json", &configuration(&webhook).to_string());
         cluster.kubectl(&["create", "-f", file.to_str().unwrap()]);
         let host = webhook.url().split('/').nth(2).unwrap().to_owned();

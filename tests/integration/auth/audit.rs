@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::https::Server;
-use crate::support::{Cluster, command_line, eventually, program, tls, wait_until};
+use crate::support::{Cluster, eventually, program, wait_until};
 
 const POLICY: &str = r#"apiVersion: audit.k8s.io/v1
 kind: Policy
@@ -25,10 +24,11 @@ fn kontiki(arguments: &[&str], files: &[PathBuf]) -> Output {
     Command::new(program("kontiki")).args(arguments).args(files).output().unwrap()
 }
 
-/// The events of all logs.
+/// The events of all logs, except those that are being written.
 fn events(logs: &[PathBuf]) -> Vec<Value> {
     let texts = logs.iter().map(|log| fs::read_to_string(log).unwrap_or_default());
-    let lines = texts.flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>());
+    let lines =
+        texts.flat_map(|text| text[..text.rfind('\n').unwrap_or(0)].lines().map(str::to_owned).collect::<Vec<_>>());
     lines.map(|line| serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line}"))).collect()
 }
 
@@ -67,7 +67,7 @@ async fn requests_are_recorded_at_the_level_of_the_policy() {
         "clusters": [{ "name": "c", "cluster": { "server": server, "insecure-skip-tls-verify": true } }],
     });
     let policy = file("policy.yaml", POLICY);
-    let cluster = Cluster::start(
+    let mut cluster = Cluster::start(
         3,
         &[
             &format!("--audit-policy-file={policy}"),
@@ -115,10 +115,7 @@ async fn requests_are_recorded_at_the_level_of_the_policy() {
         (&refused["responseStatus"]["reason"], &refused["level"]),
         (&json!("Forbidden"), &json!("RequestResponse"))
     );
-    let mut stream = tls::connect(cluster.server.trim_start_matches("https://")).await;
-    let request = "GET /api/v1/pods HTTP/1.0\r\nAuthorization: Bearer wrong\r\nAudit-ID: mine\r\n\r\n";
-    stream.write_all(request.as_bytes()).await.unwrap();
-    stream.read_to_end(&mut Vec::new()).await.unwrap_or_default();
+    cluster.admin().with_token("wrong").with_header("audit-id", "mine").get("/api/v1/pods");
     let unknown = find(&logs, &[("/auditID", json!("mine"))]);
     assert_eq!((&unknown["stage"], &unknown["user"]), (&json!("ResponseStarted"), &json!({})));
     assert_eq!(unknown["responseStatus"]["reason"], "Unauthorized");
@@ -139,17 +136,15 @@ async fn requests_are_recorded_at_the_level_of_the_policy() {
     });
 
     // A restarted replica continues its log, with the current policy.
-    let process = cluster.pids[0];
-    let command = command_line(process);
-    assert!(Command::new("kill").args(["-9", &process.to_string()]).status().unwrap().success());
-    let before = fs::read_to_string(&logs[0]).unwrap().lines().count();
-    let mut restarted = tokio::process::Command::new(&command[0]);
-    restarted.args(&command[1..]).stdout(Stdio::null()).kill_on_drop(true);
-    let mut restarted = restarted.spawn().unwrap();
-    wait_until("events of the restarted replica", || {
-        let _ = cluster.kubectl_command().args(["get", "configmap", "c"]).output();
-        fs::read_to_string(&logs[0]).unwrap().lines().count() > before
-    });
+    cluster.kill(0);
+    cluster.spawn(0);
+    cluster.wait_until_ready(0);
+    // Only the next record proves a record, so that of eve must not be the last one in its log.
+    for (index, log) in logs.iter().enumerate() {
+        cluster.client(index).with_header("audit-id", "closing").get("/api/v1/namespaces/default/configmaps/c").ok();
+        wait_until("the closing event", || fs::read_to_string(log).unwrap().matches("\"closing\"").count() == 2);
+    }
+    cluster.stop();
     let verified = kontiki(&["audit", "verify"], &logs);
     assert!(verified.status.success(), "{verified:?}");
 
@@ -159,7 +154,6 @@ async fn requests_are_recorded_at_the_level_of_the_policy() {
     assert_eq!(rows[1][1..], ["kubernetes-admin", "as", "eve", "list", "pods", "default", "-", "403"], "{found}");
 
     // Any change is found.
-    restarted.kill().await.unwrap();
     let log = logs.iter().find(|log| fs::read_to_string(log).unwrap().contains("\"eve\"")).unwrap();
     let changed = dir.path().join("changed.log");
     fs::write(&changed, fs::read_to_string(log).unwrap().replacen("\"eve\"", "\"bob\"", 1)).unwrap();
@@ -196,8 +190,7 @@ fn strict_mode_refuses_requests_that_cannot_be_recorded() {
 
     // An invalid policy is ignored, and a valid one applies without a restart.
     fs::write(&policy, "kind: Policy").unwrap();
-    let log = cluster.dir.path().join("cluster/n1.log");
-    wait_until("the refusal", || fs::read_to_string(&log).unwrap().contains("failed to reload the configuration"));
+    wait_until("the refusal", || cluster.log(0).contains("failed to reload the configuration"));
     let why = String::from_utf8(create().stderr).unwrap();
     assert!(why.contains("failed to store audit event"), "{why}");
     fs::write(&policy, rule("None")).unwrap();

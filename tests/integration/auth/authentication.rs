@@ -11,10 +11,9 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use kontiki_api::codec::protobuf::{self, Item};
 use rcgen::PublicKeyData;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use crate::support::https::Server;
-use crate::support::{Cluster, eventually, grpc, tls, wait_until};
+use crate::support::{Cluster, eventually, grpc, wait_until};
 
 const REPLICAS: usize = 3;
 const RELOADS: &str = "apiserver_authentication_config_controller_automatic_reloads_total{";
@@ -106,7 +105,7 @@ fn configuration(authenticators: &[Value]) -> String {
 /// Asks each replica for the user of a token until all give the expected answer.
 fn wait_for(cluster: &Cluster, token: &str, expected: Result<&str, ()>) {
     eventually(|| {
-        cluster.replicas().iter().try_for_each(|replica| match (whoami(cluster, replica, token), expected) {
+        cluster.urls().iter().try_for_each(|replica| match (whoami(cluster, replica, token), expected) {
             (Ok(name), Ok(expected)) if name == expected => Ok(()),
             (Err(error), Err(())) if error.contains("Unauthorized") || error.contains("must be logged in") => Ok(()),
             (found, _) => Err(format!("{found:?}, expected {expected:?}")),
@@ -133,19 +132,9 @@ fn run(cluster: &Cluster, server: &str, kubeconfig: &Path) -> Result<String, Str
     }
 }
 
-/// The status code of an anonymous request.
-async fn status(address: &str, path: &str) -> String {
-    let mut stream = BufReader::new(tls::connect(address).await);
-    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut line = String::new();
-    stream.read_line(&mut line).await.unwrap();
-    line.split(' ').nth(1).unwrap().to_owned()
-}
-
 /// Those of each replica.
 fn metrics(cluster: &Cluster) -> Vec<String> {
-    cluster.replicas().iter().map(|replica| cluster.kubectl(&["get", "--raw=/metrics", "--server", replica])).collect()
+    cluster.all().map(|index| cluster.client(index).get("/metrics").ok()).collect()
 }
 
 fn review(cluster: &Cluster, token: &str) -> Value {
@@ -244,9 +233,7 @@ async fn tokens_of_issuers_and_the_webhook_are_accepted_by_every_replica() {
         }
 
         // Only one path is open to anonymous requests.
-        let address = cluster.server.trim_start_matches("https://").to_owned();
-        let anonymous = |path| tokio::runtime::Handle::current().block_on(status(&address, path));
-        assert_eq!((anonymous("/livez"), anonymous("/version")), ("200".into(), "401".into()));
+        assert_eq!(["/livez", "/version"].map(|path| cluster.admin().anonymous().get(path).code), [200, 401]);
     })
     .await
     .unwrap();

@@ -108,7 +108,7 @@ async fn webhook_decides_before_rbac_and_the_chain_is_reloaded() {
             "authorizers": [{"type": "RBAC", "name": "rbac"}],
         });
         std::fs::write(&configured, plain.to_string()).unwrap();
-        for replica in cluster.replicas() {
+        for replica in cluster.urls() {
             wait_until("the reload of the chain", || {
                 let answer = kubectl_as(&cluster, "ann", &["get", "configmap", "a", "--server", &replica]);
                 answer.is_err_and(|error| error.contains("User \"ann\" cannot get resource \"configmaps\""))

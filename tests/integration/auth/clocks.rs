@@ -5,9 +5,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kontiki::credentials::kubeconfig::Kubeconfig;
-use kontiki::credentials::pki;
 use kontiki_api::time::Time;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::pki;
 
 use crate::support::logged::{Logged, Replica, kontiki, run};
 use crate::support::{assert_has, free_port, kubectl_program, wait_until};

@@ -1,60 +1,40 @@
 //! A node joins as with kubeadm: it requests a certificate with a bootstrap token, and can then only access objects
 //! that concern it.
 
-use std::path::PathBuf;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, Issuer, KeyPair};
 use serde_json::{Value, json};
 
 use crate::support::Cluster;
+use crate::support::logged::run;
 
 const TOKEN: &str = "abcdef.0123456789abcdef";
 
-/// A client with its own credentials.
-struct Client<'a> {
-    cluster: &'a Cluster,
-    credentials: Vec<String>,
+/// Runs kubectl with the flags in `user` as its credentials. Returns its output or its error.
+fn kubectl(cluster: &Cluster, user: &[String], args: &[&str]) -> Result<String, String> {
+    let mut command = cluster.kubectl_command();
+    command.env("KUBECONFIG", "/dev/null").args(["--server", &cluster.server, "--certificate-authority"]);
+    run(command.arg(cluster.pki().join("ca.crt")).args(user).args(args))
 }
 
-impl Client<'_> {
-    /// Returns the output of kubectl, or its error.
-    fn kubectl(&self, args: &[&str]) -> Result<String, String> {
-        let mut command = self.cluster.kubectl_command();
-        command.env("KUBECONFIG", "/dev/null").args(["--server", &self.cluster.server, "--certificate-authority"]);
-        command.arg(pki(self.cluster, "ca.crt")).args(&self.credentials).args(args);
-        let output = command.output().unwrap();
-        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-    }
+fn create(cluster: &Cluster, user: &[String], object: &Value) -> Result<String, String> {
+    let file = cluster.file("object.json", &object.to_string());
+    kubectl(cluster, user, &["create", "--validate=false", "-f", file.to_str().unwrap()])
+}
 
-    fn create(&self, object: &Value) -> Result<String, String> {
-        let file = self.cluster.file("object.json", &object.to_string());
-        self.kubectl(&["create", "--validate=false", "-f", file.to_str().unwrap()])
-    }
-
-    /// Writes a status like a kubelet, which may not read the status subresource.
-    fn set_status(&self, path: &str, status: &Value) -> Result<String, String> {
-        let mut object: Value = serde_json::from_str(&self.cluster.kubectl(&["get", "--raw", path])).unwrap();
-        object["status"] = status.clone();
-        let file = self.cluster.file("status.json", &object.to_string());
-        self.kubectl(&["replace", "--raw", &format!("{path}/status"), "-f", file.to_str().unwrap()])
-    }
-
-    fn patch(&self, what: &[&str], patch: &Value) -> Result<String, String> {
-        self.kubectl(&[&["patch", "--type=merge", "-p", &patch.to_string()], what].concat())
-    }
+/// Writes a status like a kubelet, which may not read the status subresource.
+fn set_status(cluster: &Cluster, user: &[String], path: &str, status: &Value) -> Result<String, String> {
+    let mut object = cluster.admin().get(path).json();
+    object["status"] = status.clone();
+    let file = cluster.file("status.json", &object.to_string());
+    kubectl(cluster, user, &["replace", "--raw", &format!("{path}/status"), "-f", file.to_str().unwrap()])
 }
 
 #[track_caller]
 fn refused(answer: Result<String, String>, why: &str) {
     let error = answer.expect_err("it was allowed");
     assert!(error.contains(why), "{error}");
-}
-
-fn pki(cluster: &Cluster, file: &str) -> PathBuf {
-    cluster.dir.path().join("cluster/pki").join(file)
 }
 
 fn signing_request(name: &str, node: &str, key: &KeyPair) -> Value {
@@ -75,7 +55,8 @@ fn signing_request(name: &str, node: &str, key: &KeyPair) -> Value {
 
 /// Signs a request with the cluster's CA, like kube-controller-manager, and returns the certificate.
 fn sign(cluster: &Cluster, request: &Value) -> String {
-    let [certificate, key] = ["ca.crt", "ca.key"].map(|file| std::fs::read_to_string(pki(cluster, file)).unwrap());
+    let [certificate, key] =
+        ["ca.crt", "ca.key"].map(|file| std::fs::read_to_string(cluster.pki().join(file)).unwrap());
     let issuer = Issuer::from_ca_cert_pem(&certificate, KeyPair::from_pem(&key).unwrap()).unwrap();
     let request = STANDARD.decode(request["spec"]["request"].as_str().unwrap()).unwrap();
     let request = CertificateSigningRequestParams::from_pem(std::str::from_utf8(&request).unwrap()).unwrap();
@@ -108,40 +89,46 @@ fn node_joins_and_accesses_only_its_own_objects() {
         "--from-literal=usage-bootstrap-authentication=true".to_owned(),
     ];
     let token_secret = format!("bootstrap-token-{id}");
-    let create =
+    let generic =
         ["create", "secret", "generic", "-n=kube-system", "--type=bootstrap.kubernetes.io/token", &token_secret];
-    cluster.kubectl(&[&create[..], &data.each_ref().map(String::as_str)].concat());
+    cluster.kubectl(&[&generic[..], &data.each_ref().map(String::as_str)].concat());
     let role = "--clusterrole=system:node-bootstrapper";
     cluster.kubectl(&["create", "clusterrolebinding", "kubelet-bootstrap", role, "--group=system:bootstrappers"]);
 
     let key = KeyPair::generate().unwrap();
     let request = signing_request("node-csr-a", "a", &key);
-    let newcomer = Client { cluster: &cluster, credentials: vec![format!("--token={TOKEN}")] };
-    newcomer.create(&request).unwrap();
-    refused(newcomer.kubectl(&["get", "nodes"]), "User \"system:bootstrap:abcdef\" cannot list resource \"nodes\"");
+    let newcomer = [format!("--token={TOKEN}")];
+    create(&cluster, &newcomer, &request).unwrap();
+    refused(
+        kubectl(&cluster, &newcomer, &["get", "nodes"]),
+        "User \"system:bootstrap:abcdef\" cannot list resource \"nodes\"",
+    );
     cluster.kubectl(&["certificate", "approve", "node-csr-a"]);
     let certificate = sign(&cluster, &request);
     let signed = json!({"status": {"certificate": STANDARD.encode(&certificate)}}).to_string();
     cluster.kubectl(&["patch", "csr", "node-csr-a", "--subresource=status", "--type=merge", "-p", &signed]);
-    let issued = newcomer.kubectl(&["get", "csr", "node-csr-a", "-o=jsonpath={.status.certificate}"]).unwrap();
+    let issued =
+        kubectl(&cluster, &newcomer, &["get", "csr", "node-csr-a", "-o=jsonpath={.status.certificate}"]).unwrap();
     let files = [("a.crt", STANDARD.decode(issued).unwrap()), ("a.key", key.serialize_pem().into())]
         .map(|(name, text)| cluster.file(name, std::str::from_utf8(&text).unwrap()).display().to_string());
     let [certificate, key_file] = files;
-    let credentials = vec![format!("--client-certificate={certificate}"), format!("--client-key={key_file}")];
-    let node = Client { cluster: &cluster, credentials };
+    let node = [format!("--client-certificate={certificate}"), format!("--client-key={key_file}")];
+    let as_node = |args: &[&str]| kubectl(&cluster, &node, args);
+    let patch =
+        |what: &[&str], patch: &Value| as_node(&[&["patch", "--type=merge", "-p", &patch.to_string()], what].concat());
 
     let object = |name: &str| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}});
-    node.create(&object("a")).unwrap();
-    refused(node.create(&object("b")), "node \"a\" is not allowed to modify node \"b\"");
+    create(&cluster, &node, &object("a")).unwrap();
+    refused(create(&cluster, &node, &object("b")), "node \"a\" is not allowed to modify node \"b\"");
     cluster.kubectl(&["create", "-f", cluster.file("b.json", &object("b").to_string()).to_str().unwrap()]);
-    node.kubectl(&["get", "node", "a"]).unwrap();
-    refused(node.kubectl(&["get", "node", "b"]), "node 'a' cannot read 'b', only its own Node object");
+    as_node(&["get", "node", "a"]).unwrap();
+    refused(as_node(&["get", "node", "b"]), "node 'a' cannot read 'b', only its own Node object");
     let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
-    node.set_status("/api/v1/nodes/a", &ready).unwrap();
-    refused(node.set_status("/api/v1/nodes/b", &ready), "is not allowed to modify node \"b\"");
+    set_status(&cluster, &node, "/api/v1/nodes/a", &ready).unwrap();
+    refused(set_status(&cluster, &node, "/api/v1/nodes/b", &ready), "is not allowed to modify node \"b\"");
     let labels = json!({"metadata": {"labels": {"node-restriction.kubernetes.io/tier": "x"}}});
-    refused(node.patch(&["node", "a"], &labels), "is not allowed to modify labels");
-    refused(node.patch(&["node", "a"], &json!({"spec": {"taints": []}})), "is not allowed to modify taints");
+    refused(patch(&["node", "a"], &labels), "is not allowed to modify labels");
+    refused(patch(&["node", "a"], &json!({"spec": {"taints": []}})), "is not allowed to modify taints");
 
     let lease = |name: &str| {
         json!({
@@ -149,9 +136,12 @@ fn node_joins_and_accesses_only_its_own_objects() {
             "metadata": {"name": name, "namespace": "kube-node-lease"}, "spec": {"holderIdentity": name},
         })
     };
-    node.create(&lease("a")).unwrap();
-    node.patch(&["lease", "a", "-n=kube-node-lease"], &json!({"spec": {"leaseDurationSeconds": 40}})).unwrap();
-    refused(node.create(&lease("b")), "can only access node lease with the same name as the requesting node");
+    create(&cluster, &node, &lease("a")).unwrap();
+    patch(&["lease", "a", "-n=kube-node-lease"], &json!({"spec": {"leaseDurationSeconds": 40}})).unwrap();
+    refused(
+        create(&cluster, &node, &lease("b")),
+        "can only access node lease with the same name as the requesting node",
+    );
 
     // A replica must not refuse the node because it is behind the replica that wrote the pod.
     cluster.kubectl(&["create", "serviceaccount", "default"]);
@@ -162,28 +152,28 @@ fn node_joins_and_accesses_only_its_own_objects() {
             "-f",
             cluster.file("pod.json", &pod(name, bound_to).to_string()).to_str().unwrap(),
         ]);
-        let answer = node.kubectl(&["get", "secret", &format!("of-{name}")]);
+        let answer = as_node(&["get", "secret", &format!("of-{name}")]);
         match bound_to {
             "a" => drop(answer.unwrap()),
             _ => refused(answer, "no relationship found between node 'a' and this object"),
         }
     }
-    let seen = node.kubectl(&["get", "pods", "-A", "-o=name", "--field-selector=spec.nodeName=a"]).unwrap();
+    let seen = as_node(&["get", "pods", "-A", "-o=name", "--field-selector=spec.nodeName=a"]).unwrap();
     assert_eq!(seen, "pod/mine\n");
-    refused(node.kubectl(&["get", "pods", "-A"]), "can only list/watch pods with spec.nodeName field selector");
+    refused(as_node(&["get", "pods", "-A"]), "can only list/watch pods with spec.nodeName field selector");
     let watch = "/api/v1/pods?watch=true&timeoutSeconds=1&fieldSelector=spec.nodeName%3D";
-    assert!(node.kubectl(&["get", "--raw", &format!("{watch}a")]).unwrap().contains("\"name\":\"mine\""));
-    refused(node.kubectl(&["get", "--raw", &format!("{watch}b")]), "orbidden");
+    assert!(as_node(&["get", "--raw", &format!("{watch}a")]).unwrap().contains("\"name\":\"mine\""));
+    refused(as_node(&["get", "--raw", &format!("{watch}b")]), "orbidden");
     let slices = "/apis/resource.k8s.io/v1/resourceslices?fieldSelector=spec.nodeName%3D";
-    node.kubectl(&["get", "--raw", &format!("{slices}a")]).unwrap();
-    refused(node.kubectl(&["get", "--raw", &format!("{slices}b")]), "orbidden");
+    as_node(&["get", "--raw", &format!("{slices}a")]).unwrap();
+    refused(as_node(&["get", "--raw", &format!("{slices}b")]), "orbidden");
     let running = json!({"phase": "Running"});
-    node.set_status("/api/v1/namespaces/default/pods/mine", &running).unwrap();
-    refused(node.set_status("/api/v1/namespaces/default/pods/other", &running), "orbidden");
+    set_status(&cluster, &node, "/api/v1/namespaces/default/pods/mine", &running).unwrap();
+    refused(set_status(&cluster, &node, "/api/v1/namespaces/default/pods/other", &running), "orbidden");
     let uid = |pod: &str| cluster.kubectl(&["get", "pod", pod, "-o=jsonpath={.metadata.uid}"]);
     let token = |pod: &str| {
         let uid = uid(pod);
-        node.kubectl(&[
+        as_node(&[
             "create",
             "token",
             "default",
@@ -198,8 +188,11 @@ fn node_joins_and_accesses_only_its_own_objects() {
     refused(token("other"), "orbidden");
 
     // The node can renew its own certificate, but not request one for another node.
-    node.create(&signing_request("renewal", "a", &key)).unwrap();
-    refused(node.create(&signing_request("theft", "b", &key)), "can only create a node CSR with CN=system:node:a");
+    create(&cluster, &node, &signing_request("renewal", "a", &key)).unwrap();
+    refused(
+        create(&cluster, &node, &signing_request("theft", "b", &key)),
+        "can only create a node CSR with CN=system:node:a",
+    );
 }
 
 #[test]
@@ -214,11 +207,10 @@ fn signer_issues_a_certificate_for_the_pod_of_a_node() {
         let key = KeyPair::generate().unwrap();
         let certificate = cluster.file(&format!("{name}.crt"), &sign(&cluster, &signing_request(name, name, &key)));
         let key = cluster.file(&format!("{name}.key"), &key.serialize_pem());
-        let credentials =
-            vec![format!("--client-certificate={}", certificate.display()), format!("--client-key={}", key.display())];
-        let client = Client { cluster: &cluster, credentials };
-        client.create(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})).unwrap();
-        client
+        let user =
+            [format!("--client-certificate={}", certificate.display()), format!("--client-key={}", key.display())];
+        create(&cluster, &user, &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})).unwrap();
+        user
     };
     let (own, other) = (node("a"), node("b"));
     cluster.kubectl(&["create", "serviceaccount", "default"]);
@@ -238,9 +230,9 @@ fn signer_issues_a_certificate_for_the_pod_of_a_node() {
             },
         })
     };
-    refused(other.create(&request("a")), "which is not the requesting node \"b\"");
-    refused(other.create(&request("b")), "pod \"default/mine\" is not running on node \"b\"");
-    own.create(&request("a")).unwrap();
+    refused(create(&cluster, &other, &request("a")), "which is not the requesting node \"b\"");
+    refused(create(&cluster, &other, &request("b")), "pod \"default/mine\" is not running on node \"b\"");
+    create(&cluster, &own, &request("a")).unwrap();
 
     let now = kontiki_api::time::unix_now();
     let at = |hours: u64| rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(now + hours * 3600);
@@ -252,10 +244,10 @@ fn signer_issues_a_certificate_for_the_pod_of_a_node() {
         "certificateChain": chain, "notBefore": text(0), "beginRefreshAt": text(1), "notAfter": text(2),
     });
     let path = "/apis/certificates.k8s.io/v1beta1/namespaces/default/podcertificaterequests/r";
-    refused(own.set_status(path, &status), "nodes may not access the status subresource");
+    refused(set_status(&cluster, &own, path, &status), "nodes may not access the status subresource");
     let patch = json!({"status": status}).to_string();
     cluster.kubectl(&["patch", "podcertificaterequest/r", "--subresource=status", "--type=merge", "-p", &patch]);
     let get = ["get", "podcertificaterequest/r", "-o=jsonpath={.status.certificateChain}"];
-    assert_eq!(own.kubectl(&get).unwrap(), chain);
-    refused(other.kubectl(&get), "no relationship found between node 'b' and this object");
+    assert_eq!(kubectl(&cluster, &own, &get).unwrap(), chain);
+    refused(kubectl(&cluster, &other, &get), "no relationship found between node 'b' and this object");
 }

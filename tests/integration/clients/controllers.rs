@@ -30,7 +30,7 @@ fn workloads_run_and_end() {
     // The release of the installed controllers.
     let cluster = Cluster::start(3, &["--emulated-version=1.34"]);
     let kubeconfig = format!("--kubeconfig={}", cluster.kubeconfig.display());
-    let pki = cluster.dir.path().join("cluster/pki");
+    let pki = cluster.pki();
     let _manager = start(
         MANAGER,
         &[

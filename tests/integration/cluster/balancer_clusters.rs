@@ -9,12 +9,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::Method;
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::client;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
 
+use crate::support::client::plain;
 use crate::support::logged::{Logged, Replica, kontiki, metric, run};
 use crate::support::{free_port, wait_until};
 
@@ -54,14 +55,12 @@ impl Balancer {
     }
 
     fn metric(&self, name: &str) -> f64 {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.metrics_port)).unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-        let mut text = String::new();
-        stream.read_to_string(&mut text).unwrap();
+        let text = plain(self.metrics_port, "GET /metrics").unwrap().ok();
         metric(&text, &format!("kontiki_balancer_{name}")).unwrap_or_default()
     }
 }
 
+/// Uses the client of the commands, because the stand-in for the previous release speaks only HTTP/1.
 #[tokio::main(flavor = "current_thread")]
 async fn cluster_at(access: &Kubeconfig) -> Option<String> {
     let asked = client::send(access, Method::GET, "/readyz", Default::default());

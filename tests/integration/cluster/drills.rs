@@ -85,6 +85,7 @@ fn has_kube_apiserver() -> bool {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn documented_drills_pass_on_a_test_cluster() {
     let dir = tempfile::tempdir().unwrap();
     for command in blocks("sh test") {
@@ -93,6 +94,7 @@ fn documented_drills_pass_on_a_test_cluster() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn documented_comparison_measures_etcd() {
     if !has_kube_apiserver() {
         return;
@@ -108,6 +110,7 @@ fn documented_comparison_measures_etcd() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn documented_drills_pass_on_a_running_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, content: &str| {
@@ -120,7 +123,7 @@ fn documented_drills_pass_on_a_running_cluster() {
         format!("--audit-policy-file={}", file("policy.yaml", policy)),
         format!("--audit-log-path={}/audit-{{name}}.log", dir.path().display()),
     ];
-    let cluster = Cluster::launch(3, &flags.each_ref().map(String::as_str), &[], &["--restart"]);
+    let cluster = Cluster::supervised(3, &flags.each_ref().map(String::as_str), &["--restart"]);
 
     // A user with the wildcards of cluster-admin.
     cluster.kubectl(&["create", "serviceaccount", "operator"]);
@@ -179,9 +182,10 @@ fn documented_drills_pass_on_a_running_cluster() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn faults_end_by_themselves_and_never_cost_the_quorum() {
     let cluster = Cluster::start(3, &[ALLOW_ALL]);
-    let servers = cluster.replicas();
+    let servers = cluster.urls();
     for (request, message) in [
         ("pause?duration=61s", "is not a duration from 1ms to 60s"),
         ("isolate?duration=-1s", "is not a duration"),
@@ -211,7 +215,7 @@ fn faults_end_by_themselves_and_never_cost_the_quorum() {
     assert!(!is_stopped(victim));
 
     wait_healthy(&cluster, 3);
-    signal(cluster.pids[2], "-KILL");
+    cluster.signal(2, "-KILL");
     wait_until("a leader", || ask(&cluster, &servers[0], "transfer?dryRun=All").is_ok());
     for fault in ["crash", "pause", "isolate"] {
         let error = ask(&cluster, &servers[0], &format!("{fault}?replica=n2")).unwrap_err();
@@ -232,14 +236,15 @@ fn started_by(dir: &Path, line: &str) -> Cluster {
     let others = r#"[ "$1" = serve ] || exec "$kontiki" "$@""#;
     std::fs::write(&script, format!("#!/bin/sh\nkontiki='{}'\n{others}\n{line}\n", kontiki.display())).unwrap();
     std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
-    Cluster::launch(3, &[], &[], &["--restart", "--binary", script.to_str().unwrap()])
+    Cluster::supervised(3, &[], &["--restart", "--binary", script.to_str().unwrap()])
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn both_the_asked_replica_and_the_victim_need_the_flag() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = started_by(dir.path(), r#"[ "$3" != n1 ] || set -- "$@" --allow-faults=crash; exec "$kontiki" "$@""#);
-    let servers = cluster.replicas();
+    let servers = cluster.urls();
     wait_healthy(&cluster, 3);
     for (server, request, message) in [
         (0, "crash?replica=n2", "n2 doesn't allow the fault crash"),
@@ -255,6 +260,7 @@ fn both_the_asked_replica_and_the_victim_need_the_flag() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn process_1_crashes_but_refuses_to_pause() {
     if !rustix::process::geteuid().is_root() {
         return skip::skip("PID namespaces need root");
@@ -283,6 +289,7 @@ fn watch(kubeconfig: &Path, fault: impl FnOnce()) -> Value {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn external_fault_is_watched_until_an_interrupt() {
     let cluster = Cluster::start(3, &[]);
     let report = watch(&cluster.kubeconfig, || {
@@ -294,6 +301,7 @@ fn external_fault_is_watched_until_an_interrupt() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn drill_that_ends_early_fails_and_cleans_up() {
     let cluster = Cluster::start(1, &[]);
     for (ending, closes_output) in [("-TERM", false), ("-HUP", true)] {
@@ -333,6 +341,7 @@ fn drill_that_ends_early_fails_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn external_fault_is_watched_on_kube_apiserver() {
     if !has_kube_apiserver() {
         return;
@@ -389,8 +398,9 @@ fn external_fault_is_watched_on_kube_apiserver() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn witness_is_no_victim() {
-    let cluster = Cluster::launch(2, &[ALLOW_ALL], &[], &["--witness"]);
+    let cluster = Cluster::supervised(2, &[ALLOW_ALL], &["--witness"]);
     wait_healthy(&cluster, 3);
     assert!(ask(&cluster, &cluster.server, "pause?replica=w3").unwrap_err().contains("w3 is a witness"));
     let output = drill(&cluster.kubeconfig, "isolate-follower transfer --hold 500 --calm 300").output().unwrap();

@@ -58,6 +58,7 @@ fn failing(dir: &Path, args: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn bad_input_fails_before_a_cluster_starts() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let missing = dir.path().join("missing/file").display().to_string();
@@ -72,6 +73,7 @@ fn bad_input_fails_before_a_cluster_starts() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn failed_drill_keeps_its_logs_and_writes_its_report() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let report = dir.path().join("report.html");
@@ -90,6 +92,7 @@ fn failed_drill_keeps_its_logs_and_writes_its_report() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn silent_and_stopped_leaders_are_replaced() {
     let Some(report) = measure(&["silent-leader", "stop-leader"], 4, &[]) else { return };
     let rounds = report["rounds"].as_array().expect("rounds");
@@ -111,6 +114,7 @@ fn silent_and_stopped_leaders_are_replaced() {
 
 /// No write can be faster than the conditions allow, on any machine.
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn conditions_slow_writes_down() {
     for conditions in [&["--delay", "40", "--jitter", "10", "--loss", "0.1"][..], &["--sync-delay", "30"]] {
         let Some(report) = measure(&["none", "kill-leader"], 2, conditions) else { continue };
@@ -119,17 +123,20 @@ fn conditions_slow_writes_down() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn stalling_disks_and_starved_cpus_lose_no_write() {
     drill(&["none", "kill-follower"], 2, &["--sync-stalls", "400", "--starve-cpu=1"]);
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn writes_resume_after_stalls() {
     let Some(report) = measure(&["stall-disk", "stall-all-disks"], 2, &[]) else { return };
     assert!(report["faults"]["stall-all-disks"]["gapMillisecondsMax"].as_u64() > Some(2500), "{report:#}");
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn usage_error_is_not_taken_for_an_unsupported_fault() {
     // Without PATH there is no C compiler, which this fault needs.
     let run = |fault: &str| {
@@ -143,6 +150,7 @@ fn usage_error_is_not_taken_for_an_unsupported_fault() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn killed_leader_loses_no_write() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let report = dir.path().join("report.html");
@@ -212,17 +220,20 @@ fn check_report(path: &Path) {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn killed_and_suspended_replicas_lose_no_write() {
     drill(&["kill-follower", "restart-all", "pause"], 3, &[]);
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn planned_changes_cause_no_errors() {
     drill(&["rolling-restart", "transfer", "churn"], 3, &[]);
 }
 
 /// `tests/nightly` runs this with an earlier release. Here, the new binary is a script that records its starts.
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn replicas_are_upgraded_one_by_one() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let new = dir.path().join("new");
@@ -238,22 +249,26 @@ fn replicas_are_upgraded_one_by_one() {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn lost_replica_is_replaced() {
     drill(&["replace"], 1, &[]);
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn partitions_lose_no_write() {
     drill(&["isolate-leader", "isolate-follower", "one-way", "cut-link"], 4, &[]);
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn disk_and_clock_faults_lose_no_write() {
     drill(&["slow-disk", "failed-sync", "full-disk", "power-cut", "clock-jump"], 5, &[]);
 }
 
 /// `tests/nightly` runs all faults with a witness.
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn killed_members_lose_no_write_with_a_witness() {
     drill(&["lagging-follower", "kill-leader", "restart-all", "replace"], 4, &["--witness"]);
 }

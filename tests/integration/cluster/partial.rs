@@ -49,6 +49,7 @@ fn path() -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn writes_resume_while_each_fault_stays() {
     let command = blocks("sh partial")[0].strip_prefix("kontiki-chaos ").unwrap();
     let Some((messages, rounds)) = drill(command, &path()) else { return };
@@ -63,6 +64,7 @@ fn writes_resume_while_each_fault_stays() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn proxies_and_the_shim_stand_in_for_the_kernel() {
     let mut path = path();
     path.retain(|dir| !dir.join("nft").exists() && !dir.join("fsfreeze").exists());
@@ -86,6 +88,7 @@ fn processes(words: [&str; 2]) -> usize {
 
 /// A process that writes to a frozen file system can't be killed, so the drill would never end without the thaw.
 #[test]
+#[ignore = "tests/system: needs root"]
 fn hangup_thaws_and_removes_everything() {
     if !rustix::process::geteuid().is_root() || !Path::new("/dev/loop-control").exists() {
         return skip::skip("frozen file systems need root and loop devices");
@@ -114,6 +117,7 @@ fn hangup_thaws_and_removes_everything() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn cluster_without_a_majority_beside_the_victim_is_refused() {
     let output = Command::new(program("kontiki-chaos")).args(["drill", "partial", "--replicas=2"]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));

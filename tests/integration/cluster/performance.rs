@@ -103,7 +103,7 @@ fn simulated_cluster_runs_on_given_servers_and_is_removed() {
     let cluster = Cluster::start(3, &[]);
     let pids: Vec<String> = cluster.pids.iter().map(u32::to_string).collect();
     let mut load = documented("load", "--output json", &cluster.dir.path().join("cluster"));
-    load.env("KUBECONFIG", &cluster.kubeconfig).env("URLS", cluster.replicas().join(","));
+    load.env("KUBECONFIG", &cluster.kubeconfig).env("URLS", cluster.urls().join(","));
     load.env("PIDS", pids.join(",")).env("PID", &pids[0]);
     let report: Value = serde_json::from_str(&output_of(&mut load)).unwrap();
     assert!(report["errors"] == 0 && report["undeliveredWrites"] == 0 && report["watchLag"]["count"] != 0, "{report}");

@@ -280,6 +280,7 @@ fn stop_holder(lan: &Lan, replicas: &[Logged; 3]) -> u8 {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn address_follows_a_ready_replica_and_idle_clients_notice() {
     let Some(lan) = Lan::new("a", "192.168.10.") else { return };
     let mut replicas = lan.start_all();
@@ -346,6 +347,7 @@ fn address_follows_a_ready_replica_and_idle_clients_notice() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn planned_stop_cuts_off_what_does_not_end() {
     let Some(lan) = Lan::new("g", "192.168.10.") else { return };
     let mut replicas = lan.start_all();
@@ -367,6 +369,7 @@ fn planned_stop_cuts_off_what_does_not_end() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn address_moves_in_ipv6() {
     let Some(lan) = Lan::new("b", "fd00:10::") else { return };
     let replicas = lan.start_all();
@@ -381,6 +384,7 @@ fn address_moves_in_ipv6() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn two_replicas_with_a_witness_lose_either_machine() {
     let Some(lan) = Lan::new("e", "192.168.10.") else { return };
     let mut replicas = [1, 2].map(|host| lan.start_among(host, &[1, 2], &[]));
@@ -411,6 +415,7 @@ fn two_replicas_with_a_witness_lose_either_machine() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn replica_with_another_port_is_reported() {
     let Some(lan) = Lan::new("f", "192.168.10.") else { return };
     let mut replicas = [lan.start_among(1, &[1, 2], &[]), lan.start_among(2, &[1, 2], &["--secure-port=7443"])];
@@ -422,6 +427,7 @@ fn replica_with_another_port_is_reported() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn address_leaves_a_closed_port_and_the_service_falls_back() {
     let Some(lan) = Lan::new("h", "192.168.10.") else { return };
     let _replicas = lan.start_all();
@@ -452,6 +458,7 @@ fn address_leaves_a_closed_port_and_the_service_falls_back() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn holder_follows_its_interface_and_notices_a_rival() {
     for (name, prefix) in [("i", "192.168.10."), ("j", "fd00:10::")] {
         let Some(lan) = Lan::new(name, prefix) else { return };
@@ -488,6 +495,7 @@ fn lose_holder_of_a_crowd(lan: &Lan) {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn connections_made_just_before_the_loss_are_reset() {
     let Some(lan) = Lan::new("k", "192.168.10.") else { return };
     let _replicas = lan.start_all();
@@ -495,6 +503,7 @@ fn connections_made_just_before_the_loss_are_reset() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn address_leaves_a_holder_that_receives_nothing() {
     let Some(lan) = Lan::new("z", "192.168.10.") else { return };
     let _replicas = lan.start_all();
@@ -508,6 +517,7 @@ fn address_leaves_a_holder_that_receives_nothing() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn resets_pass_a_strict_firewall() {
     let Some(lan) = Lan::new("l", "192.168.10.") else { return };
     for host in [1, 2, 3] {
@@ -519,6 +529,7 @@ fn resets_pass_a_strict_firewall() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn address_that_cannot_work_is_an_error() {
     let Some(lan) = Lan::new("c", "192.168.10.") else { return };
     lan.shell(WORKER, "ip address add fd00:10::9/64 dev eth0 nodad");
@@ -553,6 +564,7 @@ fn address_that_cannot_work_is_an_error() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn balancer_closes_idle_connections_to_a_silent_machine() {
     let Some(lan) = Lan::new("d", "192.168.10.") else { return };
     let _replicas = lan.start_all();
@@ -573,6 +585,7 @@ fn balancer_closes_idle_connections_to_a_silent_machine() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn own_address_survives_a_stop_after_it_was_renewed() {
     let Some(lan) = Lan::new("own", "192.168.10.") else { return };
     let replicas = lan.start_all();

@@ -7,9 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use http::{HeaderMap, Method};
-use kontiki::credentials::client::{self, Connection};
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use kontiki_api::codec::{base64, from_yaml};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -19,7 +16,7 @@ use tokio::runtime::Runtime;
 use super::*;
 use crate::support::https::Server;
 use crate::support::skip::tool;
-use crate::support::{eventually, repository, wait_until};
+use crate::support::{Answer, Client, eventually, repository, wait_until};
 
 const DEFAULT_SEEDS: &str = "0..6";
 /// Every run also has this seed, whose accident can't be undone.
@@ -46,60 +43,26 @@ const CLUSTER_SCOPED: &[&str] = &[
 ];
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// A client with one connection. Thousands of kubectl processes would take most of the time.
-struct Api<'k> {
-    runtime: &'k Runtime,
-    kubeconfig: &'k Kubeconfig,
-    connection: std::cell::RefCell<Option<Connection<'k>>>,
+/// Sends a request as a member of `system:masters`. Thousands of kubectl processes would take most of the time.
+fn send(api: &Client, user: &str, method: &str, path: &str, body: Value) -> Answer {
+    api.with_header("impersonate-user", user)
+        .with_header("impersonate-group", "system:masters")
+        .ask(method, path, &body)
 }
 
-impl Api<'_> {
-    fn send(&self, user: &str, method: Method, path: &str, body: Value) -> Result<Value, String> {
-        let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let mut headers = HeaderMap::new();
-        for (name, value) in
-            [("content-type", content_type), ("impersonate-user", user), ("impersonate-group", "system:masters")]
-        {
-            headers.insert(name, value.parse().expect("a header"));
-        }
-        let body = if body.is_null() { String::new() } else { body.to_string() };
-        let idle = self.connection.take();
-        let (connection, answer) = self.runtime.block_on(async {
-            let mut connection = match idle {
-                Some(mut idle) => {
-                    if idle.is_ready().await {
-                        Ok(idle)
-                    } else {
-                        Connection::open(self.kubeconfig).await
-                    }
-                }
-                None => Connection::open(self.kubeconfig).await,
-            }
-            .expect("a connection");
-            let answer = async { client::body(connection.send(method, path, headers, body.into()).await?).await }.await;
-            (connection, answer)
-        });
-        self.connection.replace(Some(connection));
-        answer.map(|bytes| serde_json::from_slice(&bytes).expect("JSON")).map_err(|error| error.to_string())
-    }
-
-    /// `None` if it doesn't exist.
-    fn get(&self, path: &str) -> Option<Value> {
-        self.send("reader", Method::GET, path, Value::Null).inspect_err(|error| assert_is_absent(error)).ok()
-    }
-
-    fn list(&self, path: &str) -> Vec<Value> {
-        self.get(path).unwrap_or_default().list_at(&["items"]).to_vec()
-    }
-
-    fn delete(&self, user: &str, path: &str) {
-        let deleted = self.send(user, Method::DELETE, path, json!({"propagationPolicy": "Background"}));
-        deleted.err().iter().for_each(|error| assert_is_absent(error));
-    }
+/// `None` if it doesn't exist.
+fn find(api: &Client, path: &str) -> Option<Value> {
+    let answer = send(api, "reader", "GET", path, Value::Null);
+    (answer.code != 404).then(|| answer.json())
 }
 
-fn assert_is_absent(error: &str) {
-    assert!(["not found", "could not find", "404"].iter().any(|text| error.contains(text)), "{error}");
+fn list(api: &Client, path: &str) -> Vec<Value> {
+    find(api, path).unwrap_or_default().list_at(&["items"]).to_vec()
+}
+
+fn delete(api: &Client, user: &str, path: &str) {
+    let answer = send(api, user, "DELETE", path, json!({"propagationPolicy": "Background"}));
+    assert!(answer.is_ok() || answer.code == 404, "{answer}");
 }
 
 fn name(object: &Value) -> &str {
@@ -111,44 +74,45 @@ fn is_terminating(object: &Value) -> bool {
 }
 
 /// Does for each pod what the scheduler and a kubelet would. A write that a controller has overtaken is due in the next round.
-fn run_pods(api: &Api<'_>) {
-    for pod in api.list("/api/v1/pods") {
+fn run_pods(api: &Client) {
+    for pod in list(api, "/api/v1/pods") {
         let namespace = format!("/api/v1/namespaces/{}", pod.text_at(&["metadata", "namespace"]));
         let path = format!("{namespace}/pods/{}", name(&pod));
-        let write = |method, rest: &str, body| drop(api.send("system:node:n1", method, &format!("{path}{rest}"), body));
+        let write =
+            |method: &str, rest: &str, body| drop(send(api, "system:node:n1", method, &format!("{path}{rest}"), body));
         let (uid, phase) = (&pod["metadata"]["uid"], pod.text_at(&["status", "phase"]));
         let is_bound = |volume: &Value| {
             let Some(claim) = volume["persistentVolumeClaim"]["claimName"].as_str() else { return true };
-            let claim = api.get(&format!("{namespace}/persistentvolumeclaims/{claim}")).unwrap_or_default();
+            let claim = find(api, &format!("{namespace}/persistentvolumeclaims/{claim}")).unwrap_or_default();
             claim["status"]["phase"] == "Bound" && !is_terminating(&claim)
         };
         if is_terminating(&pod) {
-            write(Method::PATCH, "/status", json!({"metadata": {"uid": uid}, "status": {"phase": "Failed"}}));
-            write(Method::DELETE, "", json!({"gracePeriodSeconds": 0, "preconditions": {"uid": uid}}));
+            write("PATCH", "/status", json!({"metadata": {"uid": uid}, "status": {"phase": "Failed"}}));
+            write("DELETE", "", json!({"gracePeriodSeconds": 0, "preconditions": {"uid": uid}}));
         } else if pod["spec"]["nodeName"].is_null() {
             if pod.list_at(&["spec", "volumes"]).iter().all(is_bound) {
                 write(
-                    Method::POST,
+                    "POST",
                     "/binding",
                     json!({"metadata": {"name": name(&pod), "uid": uid}, "target": {"name": "n1"}}),
                 );
             }
         } else if phase == "Pending" {
             let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
-            write(Method::PATCH, "/status", json!({"metadata": {"uid": uid}, "status": status}));
+            write("PATCH", "/status", json!({"metadata": {"uid": uid}, "status": status}));
         }
     }
 }
 
-struct Application<'a, 'k> {
+struct Application<'a> {
     cluster: &'a Cluster,
-    api: &'a Api<'k>,
+    api: &'a Client,
     helm: &'a str,
     /// The name of its namespace, its API group and its objects outside the namespace.
     space: String,
 }
 
-impl Application<'_, '_> {
+impl Application<'_> {
     fn helm(&self, user: &str, line: &str) -> Result<String, String> {
         let line =
             line.replace("CHART", &format!("{} -f values.yaml", repository().join("tests/clients/accident").display()));
@@ -165,10 +129,10 @@ impl Application<'_, '_> {
         let mut definition = from_yaml(text.as_bytes()).expect("YAML").value;
         definition.set(&["metadata", "labels", "application"], self.space.as_str());
         let path = format!("{DEFINITIONS}/{}", name(&definition));
-        if self.api.get(&path).is_none() {
-            self.api.send(user, Method::POST, DEFINITIONS, definition).expect("a definition");
+        if find(self.api, &path).is_none() {
+            send(self.api, user, "POST", DEFINITIONS, definition).ok();
         }
-        wait_until("the definition", || self.api.get(&self.widgets()).is_some());
+        wait_until("the definition", || find(self.api, &self.widgets()).is_some());
     }
 
     fn widgets(&self) -> String {
@@ -179,9 +143,9 @@ impl Application<'_, '_> {
         let user = &format!("installer-{}", self.space);
         self.define(user);
         self.helm(user, "install app CHART --create-namespace").expect("the installation");
-        let widget = self.api.get(&format!("{}/top", self.widgets())).expect("the widget");
+        let widget = find(self.api, &format!("{}/top", self.widgets())).expect("the widget");
         let leaf = json!({"metadata": parse(owned_by(&widget, "leaf").trim_start_matches("metadata:"))});
-        self.api.send(user, Method::POST, &self.within("/api/v1/*/configmaps"), leaf).expect("a dependent");
+        send(self.api, user, "POST", &self.within("/api/v1/*/configmaps"), leaf).ok();
     }
 
     /// The objects by their paths, except for those that controllers make from others.
@@ -194,9 +158,7 @@ impl Application<'_, '_> {
         let namespace = ("/api/v1/namespaces".to_owned(), format!("?fieldSelector=metadata.name%3D{}", self.space));
         let mut objects = BTreeMap::new();
         for (path, query) in namespaced.chain(others).chain([namespace]) {
-            let found = self
-                .api
-                .list(&format!("{path}{query}"))
+            let found = list(self.api, &format!("{path}{query}"))
                 .into_iter()
                 .filter(|object| name(object) != "kube-root-ca.crt");
             objects.extend(found.map(|object| (format!("{path}/{}", name(&object)), object)));
@@ -208,7 +170,7 @@ impl Application<'_, '_> {
     fn state(&self) -> BTreeMap<String, Value> {
         let objects = self.objects();
         let uids: BTreeSet<&str> = objects.values().map(|object| object.text_at(&["metadata", "uid"])).collect();
-        let pods = self.api.list(&self.within("/api/v1/*/pods"));
+        let pods = list(self.api, &self.within("/api/v1/*/pods"));
         let describe = |(path, object): (&String, &Value)| {
             let mut shown = object.clone();
             let mut works = json!({"phase": object["status"]["phase"], "failed": object["status"]["failed"]});
@@ -248,8 +210,7 @@ impl Application<'_, '_> {
     fn meet_accident(&self, user: &str, random: &mut StdRng) -> (String, bool) {
         let mut paths: Vec<String> = self.objects().into_keys().collect();
         paths.shuffle(random);
-        let patch =
-            |path: &str, body| self.api.send(user, Method::PATCH, &self.within(path), body).map(drop).expect(path);
+        let patch = |path: &str, body| send(self.api, user, "PATCH", &self.within(path), body).ok();
         let kind = *["prune", "prune", "stop and prune", "uninstall", "bad upgrade", "bad apply"]
             .choose(random)
             .expect("a kind");
@@ -266,7 +227,7 @@ impl Application<'_, '_> {
                 patch("/api/v1/*/configmaps/settings", json!({"data": null, "immutable": random.random_bool(0.5)}));
                 patch("/api/v1/*/services/web", json!({"spec": {"selector": {"app": "other"}}}));
                 let surplus = json!({"metadata": {"name": "surplus"}});
-                self.api.send(user, Method::POST, &self.within("/api/v1/*/secrets"), surplus).expect("a secret");
+                send(self.api, user, "POST", &self.within("/api/v1/*/secrets"), surplus).ok();
             }
             _ => {
                 if kind == "stop and prune" {
@@ -275,7 +236,7 @@ impl Application<'_, '_> {
                 }
                 let count = if random.random_bool(0.3) { paths.len() } else { random.random_range(1..paths.len()) };
                 for path in &paths[..count] {
-                    self.api.delete(user, path);
+                    delete(self.api, user, path);
                     description += &format!(" {}", path.rsplitn(3, '/').take(2).collect::<Vec<_>>().join(":"));
                 }
             }
@@ -287,7 +248,7 @@ impl Application<'_, '_> {
                 format!("{DEFINITIONS}/widgets.{}.example.com", self.space),
             ];
             wait_until("the end of the deletion", || {
-                !containers.iter().filter_map(|path| self.api.get(path)).any(|it| is_terminating(&it))
+                !containers.iter().filter_map(|path| find(self.api, path)).any(|it| is_terminating(&it))
             });
             self.define(user);
             // It may fail halfway, as it would for a person.
@@ -353,7 +314,7 @@ impl Application<'_, '_> {
         self.objects()
             .keys()
             .filter(|path| !path.contains(&self.within("/*/")))
-            .for_each(|path| self.api.delete("cleaner", path));
+            .for_each(|path| delete(self.api, "cleaner", path));
         result.is_ok()
     }
 }
@@ -369,7 +330,7 @@ fn application_is_as_before_or_the_differences_are_named() {
     let flags = ["--kube-api-qps=500", "--kube-api-burst=500", "--controllers=*,-node-lifecycle-controller"];
     let Some(_manager) = controller_manager(cluster, &flags) else { return };
     apply(cluster, "apiVersion: v1\nkind: Node\nmetadata: {name: n1}");
-    let (runtime, kubeconfig) = (&Runtime::new().unwrap(), &Kubeconfig::read(&cluster.kubeconfig).unwrap());
+    let runtime = Runtime::new().unwrap();
     // The webhook of the bad revision refuses to take back its config map.
     let webhook = runtime.block_on(Server::start(|request| {
         let review = &request.body()["request"];
@@ -383,9 +344,9 @@ fn application_is_as_before_or_the_differences_are_named() {
     cluster.file("values.yaml", &values.to_string());
 
     let (next, has_ended) = (AtomicU64::new(first), AtomicBool::new(false));
-    let connect = || Api { runtime, kubeconfig, connection: None.into() };
     let run = |seed| {
-        let run = || Application { cluster, api: &connect(), helm: &helm, space: format!("s{seed}") }.survives(seed);
+        let run =
+            || Application { cluster, api: &cluster.admin(), helm: &helm, space: format!("s{seed}") }.survives(seed);
         (seed, std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).ok())
     };
     let run_seeds = || {
@@ -394,7 +355,7 @@ fn application_is_as_before_or_the_differences_are_named() {
     };
     let (outcomes, beyond_repair): (Vec<_>, _) = std::thread::scope(|scope| {
         scope.spawn(|| {
-            let api = connect();
+            let api = cluster.admin();
             while !has_ended.load(Ordering::Relaxed) {
                 run_pods(&api);
                 std::thread::sleep(Duration::from_millis(200));

@@ -213,7 +213,7 @@ fn other_replicas_answer_for_one_that_lacks_the_period() {
     std::fs::remove_dir_all(cluster.dir.path().join("cluster/n1/history")).unwrap();
     cluster.restart(0);
     let cluster = &cluster;
-    let direct = cluster.replicas().remove(0);
+    let direct = cluster.replicas[0].url();
     cluster.file("n1", &std::fs::read_to_string(&cluster.kubeconfig).unwrap().replace(&cluster.server, &direct));
     let refusal = try_kubectl(cluster, &format!("get --raw /kontiki/history/objects?at={first} --server {direct}"));
     assert_has(&refusal.unwrap_err(), &["begins at"]);

@@ -1,12 +1,9 @@
 //! The commands of `docs/history.md`: snapshots of the past, purges, teams, usage, and the policy against deletion.
 
-use http::Method;
-use kontiki::credentials::kubeconfig::Kubeconfig;
-
-use super::routes::{Api, SHOP, column};
+use super::routes::{SHOP, changes, column, last, objects};
 use super::*;
 use crate::support::logged::Replica;
-use crate::support::{assert_has, eventually, repository, single};
+use crate::support::{Client, assert_has, eventually, repository, single};
 
 const DOCUMENT: &str = include_str!("../../../docs/history.md");
 /// `low` in base64.
@@ -17,13 +14,13 @@ fn blocks(language: &str) -> Vec<&'static str> {
 }
 
 /// The namespace `shop`, whose secret has two versions. Returns a time of the first.
-fn shop(api: &Api) -> String {
+fn shop(api: &Client) -> String {
     api.create("/api/v1/namespaces", "shop", json!({}));
     let mut secret = api.create(&format!("{SHOP}/secrets"), "password", json!({"data": {"level": LEAKED}}));
     api.create(&format!("{SHOP}/configmaps"), "settings", json!({}));
-    let first = api.last().text_at(&["time"]).to_owned();
+    let first = last(api).text_at(&["time"]).to_owned();
     secret["data"]["level"] = "aGlnaA==".into();
-    api.write(Method::PUT, &format!("{SHOP}/secrets/password"), secret);
+    api.put(&format!("{SHOP}/secrets/password"), &secret).json();
     first
 }
 
@@ -31,7 +28,7 @@ fn shop(api: &Api) -> String {
 fn documented_commands_work() {
     let cluster = &Cluster::start(1, &[]);
     apply(cluster, WIDGETS);
-    let first = shop(&Api(Kubeconfig::read(&cluster.kubeconfig).unwrap()));
+    let first = shop(&cluster.admin());
     let mut lines = blocks("sh").into_iter().flat_map(str::lines);
     let mut next = |expected: &[&str]| {
         let line = lines.next().expect("a command").replace("--at 10m", &format!("--at {first}"));
@@ -46,7 +43,7 @@ fn documented_commands_work() {
     next(&["earlier.snapshot: "]);
     kontiki(cluster, "snapshot restore earlier.snapshot --data-dir restored");
     let (_restored, access) = single::serve(&cluster.dir.path().join("restored"), &[]);
-    assert_eq!(Api(access).get(&format!("{SHOP}/secrets/password"))["data"]["level"], LEAKED);
+    assert_eq!(access.get(&format!("{SHOP}/secrets/password")).json()["data"]["level"], LEAKED);
 
     next(&["purged the earlier versions of secrets/password in shop on n1"]);
     assert!(!kontiki(cluster, "history secret/password -n shop --diff --show-secrets").contains(LEAKED));
@@ -75,14 +72,14 @@ fn purge_succeeds_only_if_every_replica_has_removed_something_or_had_nothing() {
     let [n1, n2, n3] = ["n1", "n2", "n3"].map(|name| Replica::new(dir.path(), name));
     let off = ["--history-retention=0"];
     let (_n1, _n2, third) = (n1.start(&[]), n2.join(&n1, &off), n3.join(&n1, &[]));
-    let api = Api::of(&n1);
+    let api = n1.client();
     shop(&api);
     // The replica without an archive learns from the others what there was.
     let purge =
         |what: &str| n2.admin(&[&["history", "--purge", "--yes"], &what.split(' ').collect::<Vec<_>>()[..]].concat());
     let is_readable = |replica: &Replica| {
         let path = "/kontiki/history-secrets?resource=secrets&namespace=shop&name=password&objects=true";
-        eventually(|| Api::of(replica).send(Method::GET, path, &Value::Null).map_err(|(_, why)| why)).contains(LEAKED)
+        eventually(|| replica.client().get(path).result()).text().contains(LEAKED)
     };
     let error = n1.admin(&["history", "secret/password", "--purge", "--yes"]).unwrap_err();
     assert_has(&error, &["nothing was purged", "secrets/password in default", "have changed in: shop", "(-n)"]);
@@ -98,7 +95,7 @@ fn purge_succeeds_only_if_every_replica_has_removed_something_or_had_nothing() {
     assert!(!is_readable(&n3));
     assert_has(&purge("secret/password -n shop").unwrap(), &["purged the earlier versions", "n1", "n2", "n3"]);
 
-    let changes = api.changes("namespace=shop");
+    let changes = changes(&api, "namespace=shop");
     assert_eq!(
         column(&changes[3..], &["type", "verb", "name"]),
         ["MODIFIED update password", "PURGED purge password", "PURGED purge password"]
@@ -109,10 +106,10 @@ fn purge_succeeds_only_if_every_replica_has_removed_something_or_had_nothing() {
 #[test]
 fn team_sees_only_what_it_may_read_in_its_namespace() {
     let cluster = &Cluster::start(1, &[]);
-    let admin = Api(Kubeconfig::read(&cluster.kubeconfig).unwrap());
+    let admin = cluster.admin();
     // An earlier namespace of the same name.
     let earlier = shop(&admin);
-    let earlier_revision = admin.last()["revision"].clone();
+    let earlier_revision = last(&admin)["revision"].clone();
     delete_namespace(cluster, "shop", &["configmaps", "secrets"]);
     shop(&admin);
     admin.create("/api/v1/namespaces/default/configmaps", "settings", json!({}));
@@ -123,19 +120,19 @@ fn team_sees_only_what_it_may_read_in_its_namespace() {
         cluster,
         &format!("kubeconfig user bob --group shop-team --pki-dir cluster/pki --server {}", cluster.server),
     );
-    let team = Api(Kubeconfig::read(&cluster.file("bob", &issued)).unwrap());
-    let at = format!("at={}", admin.last().text_at(&["time"]));
+    let team = Client::of(&cluster.file("bob", &issued));
+    let at = format!("at={}", last(&admin).text_at(&["time"]));
 
-    let page = team.get("/kontiki/history?namespace=shop");
+    let page = team.get("/kontiki/history?namespace=shop").json();
     assert_eq!(column(page.list_at(&["changes"]), &["type", "resource", "name"]), ["ADDED configmaps settings"]);
     assert_eq!(page["restricted"], true);
     for query in ["", "&name=settings", "&resource=configmaps"] {
         assert_eq!(
-            column(&team.objects(&format!("namespace=shop&{at}{query}")), &["resource", "namespace"]),
+            column(&objects(&team, &format!("namespace=shop&{at}{query}")), &["resource", "namespace"]),
             ["configmaps shop"]
         );
     }
-    assert!(team.changes("namespace=shop&name=password").is_empty());
+    assert!(changes(&team, "namespace=shop&name=password").is_empty());
     for (path, code) in [
         ("history".to_owned(), 403),
         ("history?namespace=default".into(), 403),
@@ -150,20 +147,20 @@ fn team_sees_only_what_it_may_read_in_its_namespace() {
         (format!("history/objects?namespace=shop&at={earlier}"), 410),
         (format!("history/objects?namespace=shop&revision={earlier_revision}"), 410),
     ] {
-        assert_eq!(team.refusal(&format!("/kontiki/{path}")).0, code, "{path}");
+        assert_eq!(team.get(&format!("/kontiki/{path}")).code, code, "{path}");
     }
-    let purge =
-        team.send(Method::DELETE, "/kontiki/history?resource=configmaps&namespace=shop&name=settings", &Value::Null);
-    assert_eq!(purge.unwrap_err().0, 403);
+    let purge = team.delete("/kontiki/history?resource=configmaps&namespace=shop&name=settings");
+    assert_eq!(purge.code, 403);
 
     kubectl(cluster, "create rolebinding edit -n shop --clusterrole cluster-admin --group shop-team");
-    assert_eq!(column(&team.changes("resource=namespaces&name=shop"), &["type"]), ["ADDED"]);
-    let secrets = team.get("/kontiki/history-secrets?namespace=shop&resource=secrets&name=password&objects=true");
+    assert_eq!(column(&changes(&team, "resource=namespaces&name=shop"), &["type"]), ["ADDED"]);
+    let secrets =
+        team.get("/kontiki/history-secrets?namespace=shop&resource=secrets&name=password&objects=true").json();
     assert_eq!(secrets.list_at(&["changes"]).len(), 2);
     assert_eq!(secrets["changes"][1]["before"]["data"]["level"], LEAKED);
 
-    let uid = admin.get(&format!("{SHOP}/configmaps/settings"))["metadata"]["uid"].clone();
-    admin.delete(&format!("{SHOP}/configmaps/settings"));
+    let uid = admin.get(&format!("{SHOP}/configmaps/settings")).json()["metadata"]["uid"].clone();
+    admin.delete(&format!("{SHOP}/configmaps/settings")).ok();
     kontiki(cluster, "undo configmap/settings -n shop --yes --kubeconfig bob");
-    assert_eq!(admin.get(&format!("{SHOP}/configmaps/settings"))["metadata"]["uid"], uid);
+    assert_eq!(admin.get(&format!("{SHOP}/configmaps/settings")).json()["metadata"]["uid"], uid);
 }

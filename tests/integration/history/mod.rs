@@ -6,7 +6,7 @@ mod commands;
 mod consequences;
 mod documented;
 mod incidents;
-pub mod routes;
+mod routes;
 mod undo;
 
 use std::collections::BTreeMap;

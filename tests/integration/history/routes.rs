@@ -1,76 +1,24 @@
 //! The routes of the history: what is recorded, pages, earlier states, and wrong questions.
 
-use http::Method;
-use kontiki::credentials::client::{self, Failed};
-use kontiki::credentials::kubeconfig::Kubeconfig;
-
 use super::*;
 use crate::support::logged::Replica;
-use crate::support::{assert_has, single};
+use crate::support::{Client, assert_has, single};
 
 pub const SHOP: &str = "/api/v1/namespaces/shop";
 
-/// Sends requests without the cost of a process.
-pub struct Api(pub Kubeconfig);
+#[track_caller]
+pub fn changes(api: &Client, query: &str) -> Vec<Value> {
+    api.get(&format!("/kontiki/history?{query}")).json().list_at(&["changes"]).to_vec()
+}
 
-impl Api {
-    pub fn of(replica: &Replica) -> Api {
-        Api(Kubeconfig::read(&replica.kubeconfig()).unwrap())
-    }
+#[track_caller]
+pub fn objects(api: &Client, query: &str) -> Vec<Value> {
+    api.get(&format!("/kontiki/history/objects?{query}")).ok().lines().map(parse).collect()
+}
 
-    /// The response, or the code and the message of a refusal.
-    #[tokio::main(flavor = "current_thread")]
-    pub async fn send(&self, method: Method, path: &str, body: &Value) -> Result<String, (u16, String)> {
-        let body = if body.is_null() { Default::default() } else { body.to_string().into() };
-        match client::send(&self.0, method, path, body).await {
-            Ok(response) => Ok(String::from_utf8(client::body(response).await.unwrap().to_vec()).unwrap()),
-            Err(error) => {
-                Err((error.downcast_ref::<Failed>().expect("a response").code.as_u16(), format!("{error:#}")))
-            }
-        }
-    }
-
-    #[track_caller]
-    pub fn write(&self, method: Method, path: &str, body: Value) -> Value {
-        parse(&self.send(method, path, &body).unwrap())
-    }
-
-    #[track_caller]
-    pub fn create(&self, path: &str, name: &str, mut object: Value) -> Value {
-        object["metadata"]["name"] = name.into();
-        self.write(Method::POST, path, object)
-    }
-
-    #[track_caller]
-    pub fn delete(&self, path: &str) {
-        self.write(Method::DELETE, path, Value::Null);
-    }
-
-    #[track_caller]
-    pub fn get(&self, path: &str) -> Value {
-        self.write(Method::GET, path, Value::Null)
-    }
-
-    #[track_caller]
-    pub fn refusal(&self, path: &str) -> (u16, String) {
-        self.send(Method::GET, path, &Value::Null).expect_err(path)
-    }
-
-    #[track_caller]
-    pub fn changes(&self, query: &str) -> Vec<Value> {
-        self.get(&format!("/kontiki/history?{query}")).list_at(&["changes"]).to_vec()
-    }
-
-    #[track_caller]
-    pub fn objects(&self, query: &str) -> Vec<Value> {
-        let lines = self.send(Method::GET, &format!("/kontiki/history/objects?{query}"), &Value::Null).unwrap();
-        lines.lines().map(parse).collect()
-    }
-
-    /// The newest change.
-    pub fn last(&self) -> Value {
-        self.changes("limit=1&status=true").remove(0)
-    }
+/// The newest change.
+pub fn last(api: &Client) -> Value {
+    changes(api, "limit=1&status=true").remove(0)
 }
 
 /// Some fields of each row, as text.
@@ -78,9 +26,9 @@ pub fn column(rows: &[Value], fields: &[&str]) -> Vec<String> {
     rows.iter().map(|row| fields.iter().map(|field| row.text_at(&[field])).collect::<Vec<_>>().join(" ")).collect()
 }
 
-fn start() -> (Cluster, Api) {
+fn start() -> (Cluster, Client) {
     let cluster = Cluster::start(1, &[]);
-    let api = Api(Kubeconfig::read(&cluster.kubeconfig).unwrap());
+    let api = cluster.admin();
     api.create("/api/v1/namespaces", "shop", json!({}));
     (cluster, api)
 }
@@ -89,24 +37,24 @@ fn start() -> (Cluster, Api) {
 fn earlier_state_has_the_status_of_its_time_but_no_heartbeats() {
     let (_cluster, api) = start();
     let set_status = |path: &str, status: Value| {
-        let mut object = api.get(path);
+        let mut object = api.get(path).json();
         object["status"] = status;
-        api.write(Method::PUT, &format!("{path}/status"), object);
+        api.put(&format!("{path}/status"), &object).json();
     };
     let (jobs, job) = ("/apis/batch/v1/namespaces/shop/jobs", "resource=jobs.batch&namespace=shop&name=migrate");
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
     api.create(jobs, "migrate", json!({"spec": {"template": {"spec": pod}}}));
     set_status(&format!("{jobs}/migrate"), json!({"active": 1}));
-    let running = api.last();
+    let running = last(&api);
     set_status(&format!("{jobs}/migrate"), json!({"failed": 1}));
-    api.delete(&format!("{jobs}/migrate?propagationPolicy=Background"));
+    api.delete(&format!("{jobs}/migrate?propagationPolicy=Background")).ok();
     for when in [format!("at={}", running.text_at(&["time"])), format!("revision={}", running["revision"])] {
-        assert_eq!(api.objects(&format!("{job}&{when}"))[0]["object"]["status"], json!({"active": 1}));
+        assert_eq!(objects(&api, &format!("{job}&{when}"))[0]["object"]["status"], json!({"active": 1}));
     }
-    let listed = api.changes(&format!("{job}&objects=true"));
+    let listed = changes(&api, &format!("{job}&objects=true"));
     assert_eq!(column(&listed, &["type"]), ["ADDED", "DELETED"]);
     assert_eq!([&listed[0]["after"]["status"], &listed[1]["before"]["status"]], [&json!({}), &json!({"failed": 1})]);
-    let all = api.changes(&format!("{job}&status=true"));
+    let all = changes(&api, &format!("{job}&status=true"));
     assert_eq!(column(&all, &["verb"]), ["create", "update/status", "update/status", "delete"]);
     assert_eq!(all.iter().map(|change| change["statusOnly"] == true).collect::<Vec<_>>(), [false, true, true, false]);
 
@@ -116,9 +64,9 @@ fn earlier_state_has_the_status_of_its_time_but_no_heartbeats() {
             json!({"type": "Ready", "status": ready, "lastHeartbeatTime": format!("2026-01-01T00:0{minute}:00Z")});
         set_status("/api/v1/nodes/n", json!({"conditions": [condition]}));
     }
-    let changes = api.changes("resource=nodes&status=true");
+    let changes = changes(&api, "resource=nodes&status=true");
     assert_eq!(column(&changes, &["type"]), ["ADDED", "MODIFIED", "MODIFIED"]);
-    let node = &api.objects(&format!("resource=nodes&revision={}", changes[1]["revision"]))[0]["object"];
+    let node = &objects(&api, &format!("resource=nodes&revision={}", changes[1]["revision"]))[0]["object"];
     assert_eq!(node["status"]["conditions"][0]["status"], "True");
 }
 
@@ -131,12 +79,12 @@ fn changes_name_their_sender_and_come_in_pages() {
     let owned = api.create(&format!("{SHOP}/configmaps"), "owned", metadata);
     // One revision has the service and its address.
     api.create(&format!("{SHOP}/services"), "web", json!({"spec": {"ports": [{"port": 80}]}}));
-    let before = api.last();
-    api.delete(&format!("{SHOP}/configmaps/owned"));
+    let before = last(&api);
+    api.delete(&format!("{SHOP}/configmaps/owned")).ok();
     api.create(&format!("{SHOP}/configmaps"), "owned", json!({}));
     kubectl(&cluster, "delete namespace shop --wait=false --as colleague --as-group system:masters");
 
-    let all = api.changes("namespace=shop");
+    let all = changes(&api, "namespace=shop");
     let names =
         ["ADDED shop", "ADDED owner", "ADDED owned", "ADDED web", "DELETED owned", "ADDED owned", "MODIFIED shop"];
     assert_eq!(column(&all, &["type", "name"]), names);
@@ -151,22 +99,22 @@ fn changes_name_their_sender_and_come_in_pages() {
         [&all[6]["user"], &all[6]["impersonator"], &all[5]["impersonator"]],
         [&json!("colleague"), &all[5]["user"], &Value::Null]
     );
-    assert_eq!(api.changes("namespace=shop&user=colleague"), all[6..]);
-    assert_eq!(api.changes(&format!("namespace=shop&user={}", all[5].text_at(&["user"]))), all);
-    assert_eq!(api.changes(&format!("namespace=shop&until={}", before.text_at(&["time"]))), all[..4]);
+    assert_eq!(changes(&api, "namespace=shop&user=colleague"), all[6..]);
+    assert_eq!(changes(&api, &format!("namespace=shop&user={}", all[5].text_at(&["user"]))), all);
+    assert_eq!(changes(&api, &format!("namespace=shop&until={}", before.text_at(&["time"]))), all[..4]);
 
     let since = format!("since={}&user={}", all[0].text_at(&["time"]), all[0].text_at(&["user"]));
     for limit in 1..=3 {
         let (mut paged, mut next) = (Vec::new(), Some(String::new()));
         while let Some(token) = next {
-            let page = api.get(&format!("/kontiki/history?{since}&limit={limit}&continue={token}"));
+            let page = api.get(&format!("/kontiki/history?{since}&limit={limit}&continue={token}")).json();
             paged.splice(0..0, page.list_at(&["changes"]).iter().cloned());
             next = page["continue"].as_str().map(str::to_owned);
         }
-        assert_eq!(paged, api.changes(&since));
+        assert_eq!(paged, changes(&api, &since));
     }
 
-    let state = |query: &str| api.objects(&format!("namespace=shop&revision={}&{query}", before["revision"]));
+    let state = |query: &str| objects(&api, &format!("namespace=shop&revision={}&{query}", before["revision"]));
     assert_eq!(column(&state(""), &["name"]), ["owned", "owner", "web"]);
     for query in ["labelSelector=app%3Dweb", "changed=true"] {
         assert_eq!(
@@ -182,7 +130,7 @@ fn changes_name_their_sender_and_come_in_pages() {
 #[test]
 fn questions_without_an_answer_are_refused() {
     let (cluster, api) = start();
-    let (future, past, last) = ("9000-01-01T00:00:00Z", "2000-01-01T00:00:00Z", api.last());
+    let (future, past, last) = ("9000-01-01T00:00:00Z", "2000-01-01T00:00:00Z", last(&api));
     for (path, code, message) in [
         (format!("history/objects?at={future}"), 400, "is in the future"),
         (format!("history-secrets/snapshot?at={future}"), 400, "is in the future"),
@@ -199,8 +147,8 @@ fn questions_without_an_answer_are_refused() {
         ("history?continue=next".into(), 400, "continue must be"),
         ("history/objects?revision=1&labelSelector=%3D".into(), 400, "labelSelector"),
     ] {
-        let refusal = api.refusal(&format!("/kontiki/{path}"));
-        assert!(refusal.0 == code && refusal.1.contains(message), "{path}: {refusal:?}");
+        let answer = api.get(&format!("/kontiki/{path}"));
+        assert!(answer.code == code && answer.refusal().contains(message), "{path}: {answer}");
     }
     for (time, message) in [(future, "future"), (past, "begins at")] {
         assert_has(&try_kontiki(&cluster, &format!("snapshot save earlier --at {time}")).unwrap_err(), &[message]);
@@ -214,20 +162,20 @@ fn states_larger_than_the_memory_of_a_question_are_streamed() {
     const COUNT: usize = 14;
     let dir = tempfile::tempdir().unwrap();
     let replica = Replica::new(dir.path(), "n1");
-    let (_process, api) = (replica.start(&["--memory-limit=100Mi"]), Api::of(&replica));
+    let (_process, api) = (replica.start(&["--memory-limit=100Mi"]), replica.client());
     api.create("/api/v1/namespaces", "shop", json!({}));
     let maps = format!("{SHOP}/configmaps");
     api.create(&maps, "small", json!({}));
     for number in 0..COUNT {
         api.create(&maps, &format!("large{number:02}"), json!({"data": {"a": "x".repeat(1_000_000)}}));
     }
-    let full = api.last();
-    api.delete(&maps);
+    let full = last(&api);
+    api.delete(&maps).ok();
     api.create(&maps, "later", json!({}));
 
     let at = format!("at={}", full.text_at(&["time"]));
-    assert_eq!(api.objects(&format!("resource=configmaps&namespace=shop&name=small&{at}")).len(), 1);
-    let objects = api.objects(&format!("namespace=shop&{at}"));
+    assert_eq!(objects(&api, &format!("resource=configmaps&namespace=shop&name=small&{at}")).len(), 1);
+    let objects = objects(&api, &format!("namespace=shop&{at}"));
     let sizes = objects.iter().map(|line| (line.text_at(&["name"]), line.text_at(&["object", "data", "a"]).len()));
     let sizes: BTreeMap<_, _> = sizes.collect();
     assert_eq!((objects.len(), sizes.len(), sizes.values().sum()), (COUNT + 1, COUNT + 1, COUNT * 1_000_000));
@@ -239,15 +187,14 @@ fn states_larger_than_the_memory_of_a_question_are_streamed() {
             "save",
             file.to_str().unwrap(),
             "--at",
-            api.changes("namespace=shop")[COUNT + 2].text_at(&["time"]),
+            changes(&api, "namespace=shop")[COUNT + 2].text_at(&["time"]),
         ])
         .unwrap();
     outcome(Command::new(KONTIKI).args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(&restored)).unwrap();
-    let (_restored, access) = single::serve(&restored, &[]);
-    let restored = Api(access);
+    let (_restored, restored) = single::serve(&restored, &[]);
     assert_eq!(
-        restored.get(&format!("{maps}/large13"))["data"],
+        restored.get(&format!("{maps}/large13")).json()["data"],
         objects.iter().find(|line| line["name"] == "large13").unwrap()["object"]["data"]
     );
-    assert_eq!(restored.refusal(&format!("{maps}/later")).0, 404);
+    assert_eq!(restored.get(&format!("{maps}/later")).code, 404);
 }

@@ -2,10 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use kontiki::credentials::client::{self, Connection};
-use kontiki::credentials::kubeconfig::Kubeconfig;
-
 use super::*;
 use crate::support::{benchmark, eventually, free_port, wait_until};
 
@@ -175,26 +171,6 @@ fn interrupted_undo_of_a_definition_is_completed() {
     assert!(!leases().contains("kontiki-undo"));
 }
 
-/// Sends the requests over one connection, and returns the responses or the errors.
-#[tokio::main(flavor = "current_thread")]
-async fn send(cluster: &Cluster, restore: &'static str, requests: Vec<(Method, &str, Value)>) -> Vec<String> {
-    let kubeconfig = Kubeconfig::read(&cluster.kubeconfig).expect("a kubeconfig");
-    let mut connection = Connection::open(&kubeconfig).await.expect("a connection");
-    let headers = [("content-type", "application/json"), ("kontiki-restore", restore)].into_iter();
-    let headers = headers.filter(|(_, value)| !value.is_empty());
-    let headers: HeaderMap =
-        headers.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect();
-    let mut answers = Vec::new();
-    for (method, path, body) in requests {
-        assert!(connection.is_ready().await);
-        answers.push(match connection.send(method, path, headers.clone(), body.to_string().into()).await {
-            Ok(response) => String::from_utf8_lossy(&client::body(response).await.expect("a body")).into_owned(),
-            Err(error) => error.to_string(),
-        });
-    }
-    answers
-}
-
 #[test]
 fn header_keeps_the_uid_and_is_never_ignored() {
     let cluster = &Cluster::start(1, &[]);
@@ -208,17 +184,18 @@ fn header_keeps_the_uid_and_is_never_ignored() {
     let mut namespace = earlier("ending");
     namespace["status"] = json!({"phase": "Terminating"});
     for (header, method, path, body, expected) in [
-        ("true", Method::POST, maps, earlier("kept"), r#""uid":"earlier""#),
-        ("true", Method::POST, maps, earlier("Invalid"), "is invalid"),
-        ("true", Method::POST, jobs, job, "status.succeeded: Invalid value"),
-        ("true", Method::POST, maps, json!({"metadata": {"name": "new"}}), "are required"),
-        ("true", Method::POST, "/api/v1/namespaces", namespace, "can have a status"),
-        ("yes", Method::POST, maps, earlier("other"), "must be true"),
-        ("true", Method::DELETE, maps, json!({}), "applies only to"),
+        ("true", "POST", maps, earlier("kept"), r#""uid":"earlier""#),
+        ("true", "POST", maps, earlier("Invalid"), "is invalid"),
+        ("true", "POST", jobs, job, "status.succeeded: Invalid value"),
+        ("true", "POST", maps, json!({"metadata": {"name": "new"}}), "are required"),
+        ("true", "POST", "/api/v1/namespaces", namespace, "can have a status"),
+        ("yes", "POST", maps, earlier("other"), "must be true"),
+        ("true", "DELETE", maps, json!({}), "applies only to"),
     ] {
-        assert_has(&send(cluster, header, vec![(method, path, body)])[0], &[expected]);
+        let answer = cluster.admin().with_header("kontiki-restore", header).ask(method, path, &body);
+        assert_has(&if answer.is_ok() { answer.text() } else { answer.refusal() }, &[expected]);
     }
-    let ordinary = parse(&send(cluster, "", vec![(Method::POST, maps, earlier("ordinary"))])[0]);
+    let ordinary = cluster.admin().post(maps, &earlier("ordinary")).json();
     assert_eq!(ordinary.text_at(&["metadata", "uid"]).len(), 36);
 }
 
@@ -227,7 +204,8 @@ fn period_before_the_history_is_an_error_unless_nothing_can_be_missed() {
     let cluster = &Cluster::start(1, &[]);
     // For its team, the history begins now, and the namespace is older.
     let old = json!({"metadata": {"name": "shop", "uid": "earlier", "creationTimestamp": "2020-01-02T03:04:05Z"}});
-    assert_has(&send(cluster, "true", vec![(Method::POST, "/api/v1/namespaces", old)])[0], &["2020-01-02"]);
+    let restored = cluster.admin().with_header("kontiki-restore", "true").post("/api/v1/namespaces", &old);
+    assert_has(&restored.ok(), &["2020-01-02"]);
     let role = "rules: [{apiGroups: [kontiki, ''], resources: [history, namespaces], verbs: [get]}]";
     apply(
         cluster,
@@ -248,17 +226,22 @@ fn period_before_the_history_is_an_error_unless_nothing_can_be_missed() {
     assert_has(&kontiki(cluster, line), &["create 1"]);
 }
 
+fn create_many(cluster: &Cluster, path: &str, count: usize, object: &Value) {
+    const WRITERS: usize = 20;
+    std::thread::scope(|scope| {
+        for _ in 0..WRITERS {
+            let api = cluster.admin();
+            scope.spawn(move || (0..count / WRITERS).for_each(|_| drop(api.post(path, object).ok())));
+        }
+    });
+}
+
 #[test]
 fn incident_with_more_changes_than_a_page_is_read_whole() {
     let (cluster, maps) = (&Cluster::start(1, &[]), "/api/v1/namespaces/default/configmaps");
     kubectl(cluster, "create configmap first");
     kubectl_as(cluster, "mallory", "delete configmap first");
-    std::thread::scope(|scope| {
-        for _ in 0..20 {
-            let create = (Method::POST, maps, json!({"metadata": {"generateName": "c-"}}));
-            scope.spawn(move || send(cluster, "", vec![create; 251]));
-        }
-    });
+    create_many(cluster, maps, 20 * 251, &json!({"metadata": {"generateName": "c-"}}));
     kubectl(cluster, &format!("delete --raw {maps}"));
     let listed = parse(&kontiki(cluster, "history cm -n default --limit 20000 -o json"));
     assert_eq!((listed.list_at(&["changes"]).len(), &listed["more"]), (2 + 2 * 5020, &json!(false)));
@@ -270,13 +253,8 @@ fn large_namespace_returns() {
     let count = if benchmark::is_on() { 5000 } else { 300 };
     let cluster = &Cluster::start(3, &[]);
     kubectl(cluster, "create namespace shop");
-    std::thread::scope(|scope| {
-        for _ in 0..20 {
-            let object = json!({"metadata": {"generateName": "c-"}, "data": {"text": "x".repeat(1000)}});
-            let create = (Method::POST, "/api/v1/namespaces/shop/configmaps", object);
-            scope.spawn(move || send(cluster, "", vec![create; count / 20]));
-        }
-    });
+    let object = json!({"metadata": {"generateName": "c-"}, "data": {"text": "x".repeat(1000)}});
+    create_many(cluster, "/api/v1/namespaces/shop/configmaps", count, &object);
     let before = contents(cluster, "configmaps -n shop");
     assert_eq!(before.len(), count);
     delete_namespace(cluster, "shop", &["configmaps"]);

@@ -5,16 +5,13 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use http::Method;
-use kontiki::credentials::kubeconfig::Kubeconfig;
-use kontiki::credentials::pki::{ClusterPki, ReplicaPki};
-use kontiki::credentials::tls::Trust;
 use kontiki::etcd::client::{Access, Etcd};
+use kontiki_outgoing::credentials::pki::{ClusterPki, ReplicaPki};
+use kontiki_outgoing::credentials::tls::Trust;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::single::{create, get, send};
-use crate::support::{KONTIKI, Running, assert_has, eventually_async, free_port, skip};
+use crate::support::{Client, KONTIKI, Running, assert_has, eventually_async, free_port, skip};
 
 /// The flags that all of them have.
 const COMMON: &str = "--client-ca-file=pki/ca.crt --tls-cert-file=pki/apiserver.crt --tls-private-key-file=pki/apiserver.key \
@@ -90,7 +87,7 @@ impl Machine {
     }
 
     /// Starts the server of a new cluster, and checks that it takes a write.
-    fn start(&self, flags: &str) -> (Running, Kubeconfig) {
+    fn start(&self, flags: &str) -> (Running, Client) {
         let data = self.dir.path().join("data");
         fs::create_dir(&data).unwrap();
         // The certificates have the names of kubeadm's.
@@ -101,9 +98,9 @@ impl Machine {
         let mut running = Running(command.args(format!("{COMMON} {flags} {own}").split(' ')).spawn().unwrap());
         let output = BufReader::new(running.0.stdout.take().unwrap());
         assert_eq!(output.lines().take(3).count(), 3, "it doesn't start");
-        let server = Kubeconfig::read(&data.join("admin.kubeconfig")).unwrap();
-        assert_eq!(get(&server, "/readyz"), "ok");
-        create(&server, "/api/v1/namespaces/default/secrets", &json!({"metadata": {"name": "a"}}));
+        let server = Client::of(&data.join("admin.kubeconfig"));
+        assert_eq!(server.get("/readyz").ok(), "ok");
+        server.post("/api/v1/namespaces/default/secrets", &json!({"metadata": {"name": "a"}})).json();
         (running, server)
     }
 
@@ -189,7 +186,7 @@ fn gardener() {
         machine.encryption(),
         machine.file("apiserver.config.k8s.io/v1", "AuthorizationConfiguration", authorizers)
     ));
-    let is_served = |path: &str| send(&server, Method::GET, &format!("/apis/{path}"), &Value::Null).is_ok();
+    let is_served = |path: &str| server.get(&format!("/apis/{path}")).is_ok();
     let paths = ["policy/v1/poddisruptionbudgets", "storage.k8s.io/v1/csinodes", "storage.k8s.io/v1/csidrivers"];
     assert_eq!(paths.map(is_served), [false, false, true]);
 }

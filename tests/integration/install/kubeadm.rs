@@ -7,11 +7,10 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use kontiki::credentials::kubeconfig::Kubeconfig;
-use kontiki::credentials::pki::{ClusterPki, ReplicaPki};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::pki::{ClusterPki, ReplicaPki};
 
-use crate::support::single::get;
-use crate::support::{KONTIKI, Running, free_port, repository, skip, wait_until};
+use crate::support::{Client, KONTIKI, Running, free_port, repository, skip, wait_until};
 
 /// Runs in `dir`, on a free port unless the flags name one.
 fn kube_apiserver(dir: &Path, flags: &str) -> Command {
@@ -68,7 +67,7 @@ fn cert_dir_has_the_certificate_and_the_data() {
     let verifies = |certs: &str| {
         let mut client = admin(&dir.path().join(certs).join("kontiki"));
         client.certificate_authority = Some(fs::read_to_string(dir.path().join(certs).join("apiserver.crt")).unwrap());
-        get(&client, "/api/v1/namespaces/default")
+        Client::new(client).get("/api/v1/namespaces/default").ok()
     };
     let server = start(kube_apiserver(dir.path(), "--cert-dir=created"));
     let before = verifies("created");
@@ -85,7 +84,7 @@ fn cert_dir_has_the_certificate_and_the_data() {
     let _server = start(kube_apiserver(dir.path(), "--cert-dir=given"));
     let mut client = admin(&given.join("kontiki"));
     client.certificate_authority = Some(cluster.authority.certificate);
-    assert_eq!(get(&client, "/readyz"), "ok");
+    assert_eq!(Client::new(client.clone()).get("/readyz").ok(), "ok");
     assert_eq!(fs::read_to_string(given.join("apiserver.crt")).unwrap(), own.serving.certificate);
 
     // Also if the replica has the same CA.
@@ -144,11 +143,12 @@ fn placeholder_names_the_data_directory() {
     });
     for (flags, data) in [("", "named"), ("--cert-dir=certs", "named"), ("--data-dir=told", "told")] {
         let _server = start(kube_apiserver(dir.path(), &format!("{flag} {flags}")));
-        assert_eq!(get(&admin(&dir.path().join(data)), "/readyz"), "ok");
+        assert_eq!(Client::new(admin(&dir.path().join(data))).get("/readyz").ok(), "ok");
     }
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn data_in_the_file_system_of_a_container_is_refused() {
     if !rustix::process::geteuid().is_root() {
         return skip::skip("namespaces need root");
@@ -233,7 +233,9 @@ fn only_the_first_machine_founds_a_cluster_and_only_once() {
     // A second machine that is marked by mistake joins, too.
     plane.mark_as_first("n3");
     let others = ["n2", "n3"].map(|name| start(plane.machine(name)));
-    wait_until("three voters", || get(&admin(&plane.data("n3")), "/kontiki/members").matches("Voter").count() >= 3);
+    wait_until("three voters", || {
+        Client::new(admin(&plane.data("n3"))).get("/kontiki/members").ok().matches("Voter").count() >= 3
+    });
 
     for line in
         ["snapshot save backup --kubeconfig n1/admin.kubeconfig", "snapshot restore backup --data-dir n4 --name n4"]
@@ -258,6 +260,7 @@ fn only_the_first_machine_founds_a_cluster_and_only_once() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn kubeadm_creates_a_control_plane_that_runs_pods() {
     if skip::tool("NODE_ROOT").is_none() {
         return;

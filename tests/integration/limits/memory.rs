@@ -5,10 +5,6 @@ use std::path::Path;
 use std::process::Command;
 
 use bytes::Bytes;
-use http::header::ACCEPT;
-use http::{HeaderMap, Method, StatusCode};
-use kontiki::credentials::client::{self, Connection, Failed};
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use kontiki_api::codec::protobuf;
 use kontiki_api::schema::builtin;
 use serde_json::{Value, json};
@@ -16,8 +12,7 @@ use tempfile::TempDir;
 
 use crate::support::cgroup::Cgroup;
 use crate::support::logged::{Replica, run};
-use crate::support::single::get;
-use crate::support::{KONTIKI, assert_has, eventually, kubectl_program, program, wait_until};
+use crate::support::{Answer, Client, KONTIKI, assert_has, eventually, kubectl_program, program, wait_until};
 
 const LIMIT_BYTES: u64 = 96_000_000;
 const LARGE_BYTES: usize = 500_000;
@@ -41,22 +36,8 @@ fn confined(dir: &Path, name: &str, cgroup: &Cgroup) -> Replica {
     Replica { command: cgroup.command(&copy), ..Replica::new(dir, name) }
 }
 
-fn access(replica: &Replica) -> Kubeconfig {
-    Kubeconfig::read(&replica.kubeconfig()).unwrap()
-}
-
-/// Returns the response, or the code and the message of a refusal.
-#[tokio::main(flavor = "current_thread")]
-async fn send(server: &Kubeconfig, method: Method, path: &str, body: Value) -> Result<Value, (StatusCode, String)> {
-    let body = if body.is_null() { Default::default() } else { body.to_string().into() };
-    match client::send(server, method, path, body).await {
-        Ok(response) => Ok(serde_json::from_slice(&client::body(response).await.unwrap()).unwrap()),
-        Err(error) => Err((error.downcast_ref::<Failed>().expect("a response").code, format!("{error:#}"))),
-    }
-}
-
-fn create(server: &Kubeconfig, name: &str, bytes: usize) -> Result<Value, (StatusCode, String)> {
-    send(server, Method::POST, CONFIG_MAPS, config_map(name, bytes))
+fn create(server: &Client, name: &str, bytes: usize) -> Answer {
+    server.post(CONFIG_MAPS, &config_map(name, bytes))
 }
 
 fn config_map(name: &str, bytes: usize) -> Value {
@@ -69,35 +50,36 @@ fn status(replica: &Replica) -> Value {
 
 /// Lists in JSON and as a table, and gets the documents whose generation takes most memory. Returns the number of objects.
 fn read(replica: &Replica, resource: &str) -> usize {
-    let server = access(replica);
+    let server = replica.client();
     for path in ["/openapi/v3", "/openapi/v2"] {
-        get(&server, path);
+        server.get(path).ok();
     }
     let mut kubectl = kubectl_program();
     kubectl.args(["get", resource, "--all-namespaces", "--no-headers", "--cache-dir="]);
     let table = run(kubectl.arg("--kubeconfig").arg(replica.kubeconfig())).unwrap();
-    let list: Value = serde_json::from_str(&get(&server, &format!("/api/v1/{resource}"))).unwrap();
+    let list = server.get(&format!("/api/v1/{resource}")).json();
     assert_eq!(list["items"].as_array().unwrap().len(), table.lines().count());
     table.lines().count()
 }
 
 /// Creates config maps until one is refused.
-fn fill(server: &Kubeconfig, writer: usize) -> (StatusCode, String) {
+fn fill(server: &Client, writer: usize) -> Answer {
     const BYTES: usize = 20_000;
     let mut numbers = 0..LIMIT_BYTES as usize / BYTES;
-    numbers.find_map(|number| create(server, &format!("c{writer}-{number}"), BYTES).err()).expect("a refusal")
+    numbers.find_map(|number| create(server, &format!("c{writer}-{number}"), BYTES).result().err()).expect("a refusal")
 }
 
 /// Replaces one object until its versions are larger than the limit.
-fn rewrite(server: &Kubeconfig) {
+fn rewrite(server: &Client) {
     for number in 0..LIMIT_BYTES as usize / LARGE_BYTES {
         let mut object = config_map("rewritten", LARGE_BYTES);
         object["data"]["number"] = format!("{number:06}").into();
-        send(server, Method::PUT, &format!("{CONFIG_MAPS}/rewritten"), object).unwrap();
+        server.put(&format!("{CONFIG_MAPS}/rewritten"), &object).ok();
     }
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn ten_nodes_with_300_pods_lists_and_a_join_fit_into_96_mb() {
     let Some((first, second)) = Cgroup::new("first", LIMIT_BYTES).zip(Cgroup::new("second", LIMIT_BYTES)) else {
         return;
@@ -125,16 +107,17 @@ fn ten_nodes_with_300_pods_lists_and_a_join_fit_into_96_mb() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn state_beyond_the_limit_of_the_smallest_replica_is_refused_by_all() {
     let Some(cgroup) = Cgroup::new("small", LIMIT_BYTES) else { return };
     let dir = directory();
     let (large, small) = (Replica::new(dir.path(), "large"), confined(dir.path(), "small", &cgroup));
     let mut large_process = large.start(&["--memory-limit=4Gi"]);
-    let server = access(&large);
+    let server = large.client();
     let mut held = config_map("held", 0);
     held["metadata"]["finalizers"] = json!(["example.com/hold"]);
-    send(&server, Method::POST, CONFIG_MAPS, held).unwrap();
-    create(&server, "rewritten", LARGE_BYTES).unwrap();
+    server.post(CONFIG_MAPS, &held).ok();
+    create(&server, "rewritten", LARGE_BYTES).ok();
 
     // The history is too large for the replica that joins.
     rewrite(&server);
@@ -143,7 +126,7 @@ fn state_beyond_the_limit_of_the_smallest_replica_is_refused_by_all() {
     wait_until("the limit is known", || status(&large)["memory"]["member"] == "small");
 
     for number in 0..18 {
-        create(&server, &format!("large{number}"), LARGE_BYTES).unwrap();
+        create(&server, &format!("large{number}"), LARGE_BYTES).ok();
     }
     large_process.wait_for(&["WARN", "memory is running short", "replica small"]);
     assert_has(&large.admin(&["status"]).unwrap(), &["Warning: memory is running short"]);
@@ -151,31 +134,34 @@ fn state_beyond_the_limit_of_the_smallest_replica_is_refused_by_all() {
     std::thread::scope(|scope| {
         let server = &server;
         for writer in [0, 1, 2, 3].map(|writer| scope.spawn(move || fill(server, writer))) {
-            let (code, error) = writer.join().unwrap();
-            assert_eq!(code, StatusCode::INSUFFICIENT_STORAGE, "{error}");
-            assert_has(&error, &["out of memory for objects", "limit of 92 MiB", "Delete objects, or restart small"]);
+            let answer = writer.join().unwrap();
+            assert_eq!(answer.code, 507, "{answer}");
+            assert_has(
+                &answer.refusal(),
+                &["out of memory for objects", "limit of 92 MiB", "Delete objects, or restart small"],
+            );
         }
     });
     large_process.wait_for(&["ERROR", "out of memory for objects"]);
     assert_eq!(large.metric("kontiki_memory_refused_writes_total"), Some(4.0));
     assert!(large.metric("kontiki_memory_objects_bytes") >= large.metric("kontiki_memory_objects_budget_bytes"));
-    let grown = send(&server, Method::PUT, &format!("{CONFIG_MAPS}/held"), config_map("held", LARGE_BYTES));
-    assert_eq!(grown.unwrap_err().0, StatusCode::INSUFFICIENT_STORAGE);
+    let grown = server.put(&format!("{CONFIG_MAPS}/held"), &config_map("held", LARGE_BYTES));
+    assert_eq!(grown.code, 507);
 
     // Other updates, leases and reads continue, and so does a restart.
     rewrite(&server);
-    let mut lease = send(&server, Method::POST, LEASES, json!({"metadata": {"name": "a"}})).unwrap();
+    let mut lease = server.post(LEASES, &json!({"metadata": {"name": "a"}})).json();
     lease["spec"]["holderIdentity"] = "a controller".into();
-    send(&server, Method::PUT, &format!("{LEASES}/a"), lease).unwrap();
+    server.put(&format!("{LEASES}/a"), &lease).ok();
     let count = read(&small, "configmaps");
     drop(small_process);
     let _small_process = small.start(&[]);
     assert_eq!(read(&small, "configmaps"), count);
 
     for name in ["held", "large0"] {
-        send(&server, Method::DELETE, &format!("{CONFIG_MAPS}/{name}"), Value::Null).unwrap();
+        server.delete(&format!("{CONFIG_MAPS}/{name}")).ok();
     }
-    create(&server, "again", 100).unwrap();
+    create(&server, "again", 100).ok();
     eventually(|| {
         let status = status(&large);
         let [first, second] = [0, 1].map(|index| &status["replicas"][index]["stateHash"]);
@@ -189,9 +175,9 @@ fn replica_that_is_too_small_for_the_objects_is_not_added() {
     let dir = directory();
     let (large, small) = (Replica::new(dir.path(), "large"), Replica::new(dir.path(), "small"));
     let _large = large.start(&["--memory-limit=128Mi"]);
-    let server = access(&large);
+    let server = large.client();
     for number in 0..15 {
-        create(&server, &format!("c{number}"), 1_000_000).unwrap();
+        create(&server, &format!("c{number}"), 1_000_000).ok();
     }
     let mut refused = small.spawn(&["--memory-limit=96M", "--join", &large.url(), "--token", &large.token()]);
     refused.wait_for(&["too little memory to join", "replica small", "higher memory limit"]);
@@ -205,17 +191,14 @@ fn write_that_is_too_large_to_decode_is_refused() {
     let _process = replica.start(&["--memory-limit=96Mi"]);
     let mut wide = config_map("wide", 0);
     wide["unknown"] = vec![json!({"a": 0}); 90_000].into();
-    let (code, error) = send(&access(&replica), Method::POST, CONFIG_MAPS, wide).unwrap_err();
-    assert_eq!(code, StatusCode::PAYLOAD_TOO_LARGE);
-    assert_has(&error, &["replica n1 has 24 MiB", "higher memory limit"]);
+    let answer = replica.client().post(CONFIG_MAPS, &wide);
+    assert_eq!(answer.code, 413);
+    assert_has(&answer.refusal(), &["replica n1 has 24 MiB", "higher memory limit"]);
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn in_protobuf(server: &Kubeconfig, path: &str, parameters: &str) -> Bytes {
+fn in_protobuf(server: &Client, path: &str, parameters: &str) -> Bytes {
     let accept = format!("application/vnd.kubernetes.protobuf{parameters}");
-    let (headers, mut connection) =
-        (HeaderMap::from_iter([(ACCEPT, accept.parse().unwrap())]), Connection::open(server).await.unwrap());
-    client::body(connection.send(Method::GET, path, headers, Bytes::new()).await.unwrap()).await.unwrap()
+    server.with_header("accept", &accept).get(path).result().unwrap().body
 }
 
 fn decoded(version: &str, body: &[u8]) -> Value {
@@ -229,14 +212,14 @@ fn decoded(version: &str, body: &[u8]) -> Value {
 fn protobuf_lists_beyond_the_cache_equal_those_in_json() {
     let dir = directory();
     let replica = Replica::new(dir.path(), "n1");
-    let (_process, server) = (replica.start(&["--memory-limit=96Mi"]), access(&replica));
+    let (_process, server) = (replica.start(&["--memory-limit=96Mi"]), replica.client());
     for number in 0..240 {
         let mut object = config_map(&format!("c{number:03}"), if number % 80 == 0 { 100_000 } else { 40_000 });
         object["data"]["group"] = (number / 3).to_string().into();
         object["metadata"]["labels"] = json!({"group": (number / 7).to_string()});
-        send(&server, Method::POST, CONFIG_MAPS, object).unwrap();
+        server.post(CONFIG_MAPS, &object).ok();
     }
-    let expected = send(&server, Method::GET, CONFIG_MAPS, Value::Null).unwrap()["items"].take();
+    let expected = server.get(CONFIG_MAPS).json()["items"].take();
     let metadata =
         |items: &Value| items.as_array().unwrap().iter().map(|item| item["metadata"].clone()).collect::<Vec<_>>();
     for list in ["first", "second"] {

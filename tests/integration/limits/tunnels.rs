@@ -121,6 +121,7 @@ async fn resident(pid: u32) -> f64 {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn tunnels_have_little_overhead() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
     let (data, tokens, address) = (dir.path().join("data"), dir.path().join("tokens.csv"), format!("127.0.0.1:{port}"));

@@ -5,29 +5,17 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::Method;
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
-use crate::support::single::{get, serve};
-use crate::support::{KONTIKI, Running, free_port, repository};
+use crate::support::single::serve;
+use crate::support::{Client, KONTIKI, Running, free_port, repository};
 
 const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
 
-#[tokio::main(flavor = "current_thread")]
-async fn post(server: &Kubeconfig, path: &str, body: Value) -> Value {
-    let response = client::send(server, Method::POST, path, body.to_string().into()).await.unwrap();
-    serde_json::from_slice(&client::body(response).await.unwrap()).unwrap()
-}
-
-fn assert_flags(server: &Kubeconfig, expected: &[(&str, &str)]) {
-    let page = get(server, "/flagz");
+fn assert_flags(server: &Client, expected: &[(&str, &str)]) {
+    let page = server.get("/flagz").ok();
     for (name, value) in expected {
         let shown = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix([' ', '=', ':']));
         assert_eq!(shown.map(str::trim), Some(*value), "--{name}");
@@ -81,15 +69,17 @@ fn flags_are_spelled_as_for_pflag() {
             ("bind-address", "127.0.0.1"),
         ],
     );
-    assert!(get(&server, "/.well-known/openid-configuration").contains("https://api.example.com:443/openid/v1/jwks"));
+    assert!(
+        server.get("/.well-known/openid-configuration").ok().contains("https://api.example.com:443/openid/v1/jwks")
+    );
     assert_eq!(audiences(&server), json!(["a,\"b", "c", "d"]));
-    assert!(get(&server, "/api/v1/namespaces/default/services/kubernetes").contains("10.2.0.1"));
+    assert!(server.get("/api/v1/namespaces/default/services/kubernetes").ok().contains("10.2.0.1"));
 }
 
-fn audiences(server: &Kubeconfig) -> Value {
+fn audiences(server: &Client) -> Value {
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
-    post(server, accounts, json!({"metadata": {"name": "a"}}));
-    post(server, &format!("{accounts}/a/token"), json!({"spec": {}}))["spec"]["audiences"].take()
+    server.post(accounts, &json!({"metadata": {"name": "a"}})).json();
+    server.post(&format!("{accounts}/a/token"), &json!({"spec": {}})).json()["spec"]["audiences"].take()
 }
 
 #[test]
@@ -115,16 +105,16 @@ fn empty_and_zero_values_mean_the_default_or_no_limit() {
     assert_eq!(audiences(&server), json!(["https://kubernetes.default.svc"]));
 
     let events = "/api/v1/namespaces/default/events";
-    post(&server, events, json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}}));
+    server.post(events, &json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}})).json();
     // An event that expired at once would be deleted within this watch.
-    let watched = get(&server, &format!("{events}?watch&timeoutSeconds=3"));
+    let watched = server.get(&format!("{events}?watch&timeoutSeconds=3")).ok();
     assert!(watched.contains("ADDED") && !watched.contains("DELETED"), "{watched}");
 
-    let mut watch = BufReader::new(connect(dir.path(), &server));
+    let mut watch = BufReader::new(server.http1());
     write!(watch.get_mut(), "GET {events}?watch HTTP/1.0\r\n\r\n").unwrap();
     let mut lines = watch.lines().map(Result::unwrap);
     assert!(lines.any(|line| line.contains("ADDED")));
-    post(&server, events, json!({"metadata": {"name": "later"}, "involvedObject": {"namespace": "default"}}));
+    server.post(events, &json!({"metadata": {"name": "later"}, "involvedObject": {"namespace": "default"}})).json();
     assert!(lines.any(|line| line.contains("later")), "the watch has timed out");
 }
 
@@ -134,7 +124,7 @@ fn watches_end_in_order_during_their_grace_period() {
     let dir = tempfile::tempdir().unwrap();
     let (mut running, server) = serve(dir.path(), &["--shutdown-watch-termination-grace-period=1h"]);
     let watch = |_| {
-        let mut watch = BufReader::new(connect(dir.path(), &server));
+        let mut watch = BufReader::new(server.http1());
         write!(watch.get_mut(), "GET /api/v1/namespaces?watch HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
         let mut lines = watch.lines().map(Result::unwrap);
         assert!(lines.any(|line| line.contains("ADDED")));
@@ -272,8 +262,8 @@ fn old_and_loose_forms_of_configuration_files_are_accepted() {
     ];
     let (_running, server) = serve(&dir.join("data"), &flags.each_ref().map(String::as_str));
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
-    assert_eq!(post(&server, "/api/v1/namespaces/default/pods", pod)["spec"]["nodeSelector"], json!({"a": "b"}));
-    post(&server, "/api/v1/namespaces/default/secrets", json!({"metadata": {"name": "s"}}));
+    assert_eq!(server.post("/api/v1/namespaces/default/pods", &pod).json()["spec"]["nodeSelector"], json!({"a": "b"}));
+    server.post("/api/v1/namespaces/default/secrets", &json!({"metadata": {"name": "s"}})).json();
     let log = fs::read_to_string(dir.join("audit-log-path")).unwrap();
     assert!(log.contains("/secrets") && !log.contains("/pods"), "{log}");
 }
@@ -289,34 +279,16 @@ fn wildcard_address_accepts_both_ip_families() {
     assert_eq!(TcpStream::connect((Ipv6Addr::LOCALHOST, port)).is_ok(), has_ipv6);
 }
 
-/// Opens a connection of HTTP/1 as the administrator.
-fn connect(data: &Path, server: &Kubeconfig) -> impl Read + Write + use<> {
-    let text = fs::read(data.join("admin.kubeconfig")).unwrap();
-    let file = kontiki_api::codec::from_yaml(&text).unwrap().value;
-    let pem = |value: &Value| kontiki_api::codec::base64::decode(value.as_str().unwrap()).unwrap();
-    let certificate = |value: &Value| CertificateDer::from_pem_slice(&pem(value)).unwrap();
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(certificate(&file["clusters"][0]["cluster"]["certificate-authority-data"])).unwrap();
-    let user = &file["users"][0]["user"];
-    let key = PemObject::from_pem_slice(&pem(&user["client-key-data"])).unwrap();
-    let tls = rustls::ClientConfig::builder().with_root_certificates(roots);
-    let tls = tls.with_client_auth_cert(vec![certificate(&user["client-certificate-data"])], key).unwrap();
-    let session = rustls::ClientConnection::new(Arc::new(tls), "127.0.0.1".try_into().unwrap()).unwrap();
-    let socket = TcpStream::connect(server.server.trim_start_matches("https://")).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    rustls::StreamOwned::new(session, socket)
-}
-
 #[test]
 fn queries_may_be_long_and_unescaped() {
     let dir = tempfile::tempdir().unwrap();
     let (_running, server) = serve(dir.path(), &[]);
     let maps = "/api/v1/namespaces/default/configmaps";
     for (name, rank) in [("low", "1"), ("high", "2")] {
-        post(&server, maps, json!({"metadata": {"name": name, "labels": {"rank": rank}}}));
+        server.post(maps, &json!({"metadata": {"name": name, "labels": {"rank": rank}}})).json();
     }
     let ask = |targets: &[String]| {
-        let mut stream = connect(dir.path(), &server);
+        let mut stream = server.http1();
         let requests = targets.iter().map(|target| format!("GET {target} HTTP/1.1\r\nHost: a\r\n\r\n"));
         let requests = requests.collect::<String>() + "GET /livez HTTP/1.0\r\n\r\n";
         let mut answers = Vec::new();
@@ -331,7 +303,7 @@ fn queries_may_be_long_and_unescaped() {
     let answers = ask(&[format!("{maps}?labelSelector=rank>1"), among(40), among(80), among(250)]);
     assert_eq!((answers.matches("\"high\"").count(), answers.matches("\"low\"").count()), (4, 0), "{answers}");
     assert!(!ask(&[among(260)]).contains("200 OK"));
-    assert!(get(&server, "/metrics").contains("\nkontiki_long_request_lines_exceeded_total 1\n"));
+    assert!(server.get("/metrics").ok().contains("\nkontiki_long_request_lines_exceeded_total 1\n"));
 }
 
 #[test]
@@ -341,12 +313,12 @@ fn output_survives_hostile_names_and_closed_pipes() {
     let name = "a\u{1b}[31m\u{9b}\u{202e}\nforged";
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
     let rule = json!({"verbs": ["poke"], "apiGroups": [""], "resources": ["pods"]});
-    post(&server, &format!("{rbac}/clusterroles"), json!({"metadata": {"name": name}, "rules": [rule]}));
+    server.post(&format!("{rbac}/clusterroles"), &json!({"metadata": {"name": name}, "rules": [rule]})).json();
     let binding = json!({
         "metadata": {"name": name}, "roleRef": {"kind": "ClusterRole", "name": name},
         "subjects": [{"kind": "User", "name": "alice"}],
     });
-    post(&server, &format!("{rbac}/clusterrolebindings"), binding);
+    server.post(&format!("{rbac}/clusterrolebindings"), &binding).json();
     let kontiki = |line: &str| {
         let mut command = Command::new(KONTIKI);
         command.args(line.split(' ')).env("KUBECONFIG", dir.path().join("admin.kubeconfig"));

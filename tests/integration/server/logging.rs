@@ -4,22 +4,14 @@ use std::io::{BufRead, BufReader, PipeReader, Write};
 use std::path::Path;
 use std::process::Command;
 
-use http::Method;
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use serde_json::json;
 
 use crate::support::logged::{kontiki, metric, run};
-use crate::support::single::get;
-use crate::support::{Running, eventually, free_port, wait_until};
-
-#[tokio::main(flavor = "current_thread")]
-async fn ask(server: &Kubeconfig, method: Method, path: &str, body: &'static str) -> anyhow::Result<()> {
-    let sent = client::send(server, method, path, body.into());
-    tokio::time::timeout(std::time::Duration::from_secs(60), sent).await?.map(drop)
-}
+use crate::support::{Client, Running, eventually, free_port, wait_until};
 
 /// Starts a replica that logs requests. Its stdout and stderr are a pipe that is full from the start.
-fn start(dir: &Path) -> (Running, Kubeconfig, PipeReader) {
+fn start(dir: &Path) -> (Running, Client, PipeReader) {
     let (reader, mut writer) = std::io::pipe().unwrap();
     rustix::fs::fcntl_setfl(&writer, rustix::fs::OFlags::NONBLOCK).unwrap();
     while writer.write(b"\n").is_ok() {}
@@ -29,8 +21,10 @@ fn start(dir: &Path) -> (Running, Kubeconfig, PipeReader) {
     command.arg("--data-dir").arg(dir).env_remove("RUST_LOG").stdout(writer.try_clone().unwrap()).stderr(writer);
     let replica = Running(command.spawn().unwrap());
     let server = eventually(|| {
-        let server = Kubeconfig::read(&dir.join("admin.kubeconfig"))?;
-        ask(&server, Method::GET, "/readyz", "").map(|()| server)
+        let server = Client::new(Kubeconfig::read(&dir.join("admin.kubeconfig"))?);
+        let answer = server.try_get("/readyz")?;
+        anyhow::ensure!(answer.is_ok(), "{answer}");
+        anyhow::Ok(server)
     });
     (replica, server, reader)
 }
@@ -41,10 +35,10 @@ fn lines_are_dropped_counted_and_reported() {
     let (_replica, server, reader) = start(dir.path());
     // Together they are twice as long as the queue.
     for number in 0..70 {
-        get(&server, &format!("/version?request-{number}-{}", "x".repeat(30_000)));
+        server.get(&format!("/version?request-{number}-{}", "x".repeat(30_000))).ok();
     }
-    ask(&server, Method::POST, "/api/v1/namespaces", r#"{"metadata":{"name":"written"}}"#).unwrap();
-    let metrics = get(&server, "/metrics");
+    server.create("/api/v1/namespaces", "written", json!({}));
+    let metrics = server.get("/metrics").ok();
     assert!(metric(&metrics, "kontiki_log_lines_dropped_total").unwrap() >= 35.0);
     assert!(metric(&metrics, "kontiki_log_queue_bytes").unwrap() <= f64::from(1 << 20));
 

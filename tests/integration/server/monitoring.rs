@@ -11,8 +11,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::support::logged::run;
-use crate::support::single::{get, serve};
-use crate::support::{Cluster, Running, command_line, free_port, program, repository, wait_until};
+use crate::support::single::serve;
+use crate::support::{Cluster, Running, free_port, repository, wait_until};
 
 /// Metrics of proxies exist only if there is one.
 const EGRESS: &str = "{apiVersion: apiserver.k8s.io/v1beta1, kind: EgressSelectorConfiguration, egressSelections: [{name: cluster, \
@@ -74,7 +74,7 @@ fn configure(cluster: &Cluster, targets: &[String]) -> PathBuf {
     let rules = read("deploy/monitoring/rules.yml");
     let rules: Vec<&str> = rules.lines().filter(|line| !line.trim_start().starts_with("for: ")).collect();
     cluster.file("rules.yml", &rules.join("\n"));
-    std::fs::copy(dir.join("cluster/pki/ca.crt"), dir.join("ca.crt")).expect("the CA");
+    std::fs::copy(cluster.pki().join("ca.crt"), dir.join("ca.crt")).expect("the CA");
     // The commands of docs/monitoring.md.
     cluster.kubectl(&["create", "serviceaccount", "prometheus", "-n", "kube-system"]);
     let role = ["create", "clusterrolebinding", "prometheus", "--clusterrole", "system:monitoring"];
@@ -121,6 +121,7 @@ fn is_defined(metric: &str) -> bool {
 }
 
 #[test]
+#[ignore = "tests/system: needs Prometheus"]
 fn rules_pass_their_unit_tests() {
     let promtool = |args: &[&str]| {
         let output = Command::new("promtool").args(args).current_dir(repository().join("deploy/monitoring")).output();
@@ -133,6 +134,7 @@ fn rules_pass_their_unit_tests() {
 }
 
 #[test]
+#[ignore = "tests/system: needs Prometheus"]
 fn loss_of_the_leader_fires_alerts_that_resolve() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let egress = dir.path().join("egress.yaml");
@@ -141,17 +143,8 @@ fn loss_of_the_leader_fires_alerts_that_resolve() {
         format!("--snapshot-dir={}", dir.path().display()),
         format!("--egress-selector-config-file={}", egress.display()),
     ];
-    let cluster = Cluster::start(3, &flags.each_ref().map(String::as_str));
-    let status = Command::new(program("kontiki"))
-        .args(["status", "-o", "json", "--kubeconfig"])
-        .arg(&cluster.kubeconfig)
-        .output()
-        .expect("kontiki status");
-    let status: Value = serde_json::from_slice(&status.stdout).expect("JSON");
-    let replicas = status["replicas"].as_array().expect("replicas");
-    let address = |replica: &Value| replica["clientURL"].as_str().unwrap_or_default().replace("https://", "");
-    let targets: Vec<String> = replicas.iter().map(address).collect();
-    let leader = replicas.iter().position(|replica| replica["role"] == "Leader").expect("a leader");
+    let mut cluster = Cluster::start(3, &flags.each_ref().map(String::as_str));
+    let targets: Vec<String> = cluster.replicas.iter().map(|replica| format!("127.0.0.1:{}", replica.port)).collect();
     let prometheus = Prometheus::start(&configure(&cluster, &targets));
     let watch = cluster.kubectl_command().args(["get", "configmaps", "--watch"]).stdout(Stdio::null()).spawn();
     let _watch = Running(watch.expect("kubectl"));
@@ -203,17 +196,11 @@ fn loss_of_the_leader_fires_alerts_that_resolve() {
     let expected = BTreeSet::from(expected);
     assert!(firing().is_disjoint(&expected), "{:?} in a healthy cluster", firing());
     // Without the leader and another replica, there is no quorum.
-    let victims = [cluster.pids[leader], cluster.pids[(leader + 1) % 3]];
-    let commands = victims.map(command_line);
-    for pid in victims {
-        let killed = Command::new("kill").args(["-9", &pid.to_string()]).status();
-        assert!(killed.is_ok_and(|status| status.success()));
-    }
+    let leader = cluster.leader();
+    let victims = [leader, (leader + 1) % 3];
+    victims.into_iter().for_each(|index| cluster.kill(index));
     wait_until("the alerts fire", || firing().is_superset(&expected));
-    let _restarted = commands.map(|command| {
-        let mut replica = Command::new(&command[0]);
-        Running(replica.args(&command[1..]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("a replica"))
-    });
+    victims.into_iter().for_each(|index| cluster.spawn(index));
     // No data would also mean no alerts.
     wait_until("the alerts end", || prometheus.query("up == 1").len() == 3 && firing().is_disjoint(&expected));
 }
@@ -226,15 +213,15 @@ fn scrapes_are_compressed_and_no_reads_of_the_api() {
     let (_replica, server) = serve(&dir.path().join("data"), &[&format!("--token-auth-file={}", tokens.display())]);
     let unnamed = ["/version", "/apis/apps/v1", "/livez/ping", "/kontiki/status"];
     for path in unnamed.iter().chain(&["/livez"]) {
-        get(&server, path);
+        server.get(path).ok();
     }
-    assert!(get(&server, "/metrics").starts_with("# HELP"));
+    assert!(server.get("/metrics").ok().starts_with("# HELP"));
     let scrape = "import gzip, ssl, sys, urllib.request as web
 request = web.Request(sys.argv[1] + '/metrics', headers={'Authorization': 'Bearer secret', 'Accept-Encoding': 'gzip'})
 response = web.build_opener(web.ProxyHandler({}), web.HTTPSHandler(context=ssl._create_unverified_context())).open(request)
 assert response.headers['Content-Encoding'] == 'gzip'
 print(gzip.decompress(response.read()).decode())";
-    let text = run(Command::new("python3").args(["-c", scrape, &server.server])).expect("a scrape");
+    let text = run(Command::new("python3").args(["-c", scrape, &server.access.server])).expect("a scrape");
     let counts = |metric: &str, path: &str| {
         text.lines().any(|line| line.starts_with(metric) && line.contains(&format!("subresource=\"{path}\"")))
     };

@@ -5,23 +5,16 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::Request;
-use http_body_util::Full;
-use hyper_util::rt::TokioIo;
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value as Attribute};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use parking_lot::Mutex;
 use prost::Message;
-use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsConnector;
+use tokio::net::TcpListener;
 
 use crate::support::https::Server;
-use crate::support::{Cluster, eventually_async, grpc, port_of};
+use crate::support::{Cluster, eventually_async, grpc};
 
 const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 /// The span of the client.
@@ -83,22 +76,6 @@ async fn admit(traces: Arc<Mutex<Vec<String>>>) -> Value {
     })
 }
 
-/// Creates a config map as an administrator who traces the request.
-async fn create(admin: &Kubeconfig, port: u16, name: &str, trace: &str) {
-    let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    let tls = TlsConnector::from(Arc::new(client::tls(admin).unwrap()));
-    let stream = tls.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
-    tokio::spawn(connection);
-    let request = Request::post("/api/v1/namespaces/default/configmaps")
-        .header("host", "localhost")
-        .header("content-type", "application/json")
-        .header("user-agent", "tester")
-        .header("traceparent", format!("00-{trace}-{CLIENT_SPAN}-01"))
-        .body(Full::new(bytes::Bytes::from(json!({"metadata": {"name": name}}).to_string())));
-    assert_eq!(sender.send_request(request.unwrap()).await.unwrap().status(), 201);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn write_through_a_follower_is_one_trace_of_both_replicas() {
     let (spans, traced_calls) = (Spans::default(), Arc::<Mutex<Vec<String>>>::default());
@@ -117,10 +94,11 @@ async fn write_through_a_follower_is_one_trace_of_both_replicas() {
         cluster
     });
     let cluster = cluster.await.unwrap();
-    let admin = Kubeconfig::read(&cluster.kubeconfig).unwrap();
     let trace_of = |index: usize| format!("{:032x}", index + 1);
-    for (index, pid) in cluster.pids.iter().enumerate() {
-        create(&admin, port_of(*pid), &format!("traced-{index}"), &trace_of(index)).await;
+    for index in cluster.all() {
+        let parent = format!("00-{}-{CLIENT_SPAN}-01", trace_of(index));
+        let client = cluster.client(index).with_header("user-agent", "tester").with_header("traceparent", &parent);
+        client.create("/api/v1/namespaces/default/configmaps", &format!("traced-{index}"), json!({}));
     }
 
     // At least two of the three replicas are followers.

@@ -5,10 +5,9 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
-use crate::support::single::{create, get, serve};
+use crate::support::single::serve;
 use crate::support::{KONTIKI, Running, eventually, free_port, repository, wait_until};
 
 fn kontiki(line: &str) -> Command {
@@ -22,10 +21,6 @@ fn run(line: &str) -> String {
     let output = kontiki(line).output().unwrap();
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
-}
-
-fn object(server: &Kubeconfig, path: &str) -> Value {
-    serde_json::from_str(&get(server, path)).unwrap()
 }
 
 /// An etcd that requires client certificates, with those of a cluster.
@@ -65,7 +60,7 @@ fn objects_are_unchanged_after_import_and_export() {
     let mut changed = Vec::new();
     for line in &expected {
         let path = line["path"].as_str().unwrap();
-        let found = object(&server, path);
+        let found = server.get(path).json();
         assert_eq!(found["metadata"]["uid"], line["object"]["metadata"]["uid"], "{path}");
         if found["metadata"]["resourceVersion"] != line["object"]["metadata"]["resourceVersion"] {
             changed.push(path);
@@ -83,13 +78,13 @@ fn objects_are_unchanged_after_import_and_export() {
     assert!(changed.iter().all(|path| path.ends_with("/kubernetes") || path.contains("/apiservices/")), "{changed:?}");
 
     // A later write is newer than everything that clients of the old cluster have seen.
-    let list = object(&server, "/api/v1/configmaps");
+    let list = server.get("/api/v1/configmaps").json();
     let revision = |object: &Value| object["metadata"]["resourceVersion"].as_str().unwrap().parse::<u64>().unwrap();
     assert!(revision(&list) > 1_000_000_000);
     let file = dir.join("snapshot");
     let admin = first.join("admin.kubeconfig");
     run(&format!("snapshot save {} --kubeconfig {}", file.display(), admin.display()));
-    let before: Vec<Value> = expected.iter().map(|line| object(&server, line["path"].as_str().unwrap())).collect();
+    let before: Vec<Value> = expected.iter().map(|line| server.get(line["path"].as_str().unwrap()).json()).collect();
     drop(running);
 
     let pki = first.join("pki");
@@ -109,10 +104,10 @@ fn objects_are_unchanged_after_import_and_export() {
     run(&format!("import {access} --data-dir {}", second.display()));
     let (_running, server) = serve(&second, &[]);
     // Clients of the first cluster may know all of its revisions.
-    assert!(revision(&object(&server, "/api/v1/configmaps")) > revision(&list));
+    assert!(revision(&server.get("/api/v1/configmaps").json()) > revision(&list));
     for (line, mut before) in expected.iter().zip(before) {
         let path = line["path"].as_str().unwrap();
-        let mut after = object(&server, path);
+        let mut after = server.get(path).json();
         if changed.contains(&path) {
             continue;
         }
@@ -131,7 +126,7 @@ fn export_has_the_versions_of_the_release_of_the_cluster() {
     let (_running, server) =
         serve(&data, &["--emulated-version=1.34", "--feature-gates=MutatingAdmissionPolicy=true", &api]);
     let binding = json!({"metadata": {"name": "a"}, "spec": {"policyName": "b"}});
-    create(&server, &format!("/apis/{version}/mutatingadmissionpolicybindings"), &binding);
+    server.post(&format!("/apis/{version}/mutatingadmissionpolicybindings"), &binding).json();
     let (_etcd, endpoint) = etcd(dir.path(), &data.join("pki"));
     let data = data.display();
     run(&format!("snapshot save {data}.snapshot --kubeconfig {data}/admin.kubeconfig"));

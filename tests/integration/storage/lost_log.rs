@@ -3,15 +3,14 @@
 use std::fs;
 use std::process::Command;
 
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
 
-use crate::support::single::{get, serve};
-use crate::support::{KONTIKI, free_port};
+use crate::support::single::serve;
+use crate::support::{Client, KONTIKI, free_port};
 
 /// The revision of the cluster, and the uid of a namespace.
-fn state(server: &Kubeconfig) -> (u64, Value) {
-    let list: Value = serde_json::from_str(&get(server, "/api/v1/namespaces")).unwrap();
+fn state(server: &Client) -> (u64, Value) {
+    let list = server.get("/api/v1/namespaces").json();
     let revision = list["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
     (revision, list["items"][0]["metadata"]["uid"].clone())
 }

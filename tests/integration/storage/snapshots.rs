@@ -1,20 +1,17 @@
 //! Snapshots that a cluster takes by itself, and clusters that are restored from them.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
-use kontiki::credentials::kubeconfig::Kubeconfig;
-use serde_json::Value;
-
 use crate::support::s3::{CREDENTIALS, S3};
-use crate::support::single::{get, serve};
-use crate::support::{Cluster, KONTIKI, eventually, wait_until};
+use crate::support::single::serve;
+use crate::support::{Client, Cluster, KONTIKI, eventually, wait_until};
 
-const LAST_SUCCESS: &str = "kontiki_snapshot_last_success_timestamp_seconds ";
+const LAST_SUCCESS: &str = "kontiki_snapshot_last_success_timestamp_seconds";
 
-fn last_success(replica: &Kubeconfig) -> u64 {
-    let metrics = get(replica, "/metrics");
-    metrics.lines().find_map(|line| line.strip_prefix(LAST_SUCCESS)).unwrap_or("0").parse().unwrap()
+fn last_success(replica: &Client) -> u64 {
+    replica.metric(LAST_SUCCESS).unwrap_or_default() as u64
 }
 
 fn kontiki(arguments: &[&str]) -> String {
@@ -37,33 +34,16 @@ fn another_replica_continues_with_encrypted_snapshots_in_s3() {
         &format!("--snapshot-encryption-key-file={key}"),
         &format!("--snapshot-s3-endpoint={endpoint}"),
     ];
-    let cluster = Cluster::start_with(3, &flags, &CREDENTIALS);
+    let environment = CREDENTIALS.map(|(name, value)| (name, PathBuf::from(value)));
+    let mut cluster = Cluster::new(3, &flags).with(|_, replica| replica.environment = environment.to_vec()).launch();
     cluster.kubectl(&["create", "configmap", "kept", "--from-literal=a=b"]);
-    let status = get(&Kubeconfig::read(&cluster.kubeconfig).unwrap(), "/kontiki/status");
-    let status: Value = serde_json::from_str(&status).unwrap();
-    let admin = fs::read_to_string(&cluster.kubeconfig).unwrap();
-    let replicas: Vec<(String, Kubeconfig)> = status["replicas"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|replica| {
-            let name = replica["name"].as_str().unwrap();
-            let url = replica["clientURL"].as_str().unwrap();
-            let own = cluster.file(name, &admin.replace(&cluster.server, url));
-            (name.to_owned(), Kubeconfig::read(&own).unwrap())
-        })
-        .collect();
     // Every replica knows of the last snapshot, whoever took it.
-    wait_until("a snapshot", || replicas.iter().all(|(_, replica)| last_success(replica) > 0));
+    wait_until("a snapshot", || cluster.all().all(|index| last_success(&cluster.client(index)) > 0));
 
-    let took = |name: &str| {
-        let log = fs::read_to_string(cluster.dir.path().join(format!("cluster/{name}.log"))).unwrap();
-        log.contains("took a scheduled snapshot")
-    };
-    let (index, _) = replicas.iter().enumerate().find(|(_, (name, _))| took(name)).expect("one has taken it");
-    let killed = Command::new("kill").args(["-KILL", &cluster.pids[index].to_string()]).status().unwrap();
-    assert!(killed.success());
-    let (_, other) = &replicas[(index + 1) % 3];
+    let took = |index: &usize| cluster.log(*index).contains("took a scheduled snapshot");
+    let index = eventually(|| cluster.all().find(took).ok_or("one has taken it"));
+    cluster.kill(index);
+    let other = &cluster.client((index + 1) % 3);
     let before = last_success(other);
     wait_until("the next snapshot", || last_success(other) > before + 1);
 
@@ -79,7 +59,7 @@ fn another_replica_continues_with_encrypted_snapshots_in_s3() {
     let data = scratch.path().join("restored");
     kontiki(&[&["snapshot", "restore", "--data-dir", data.to_str().unwrap()], &source[..]].concat());
     let (_running, server) = serve(&data, &[]);
-    assert!(get(&server, "/api/v1/namespaces/default/configmaps/kept").contains(r#""a":"b""#));
+    assert!(server.get("/api/v1/namespaces/default/configmaps/kept").ok().contains(r#""a":"b""#));
 }
 
 #[test]
@@ -109,5 +89,5 @@ fn newest_snapshots_in_a_directory_are_kept() {
     let newest = backups.join(&complete[complete.len() - 1]);
     kontiki(&["snapshot", "restore", newest.to_str().unwrap(), "--data-dir", restored.to_str().unwrap()]);
     let (_running, server) = serve(&restored, &[]);
-    assert!(get(&server, "/api/v1/namespaces/kube-system").contains("kube-system"));
+    assert!(server.get("/api/v1/namespaces/kube-system").ok().contains("kube-system"));
 }

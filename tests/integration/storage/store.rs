@@ -1,121 +1,19 @@
 //! The store of a replica: restarts, backups, corruption, and disks that are full, slow or hanging.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use kontiki_chaos::shim::Shim;
 use kontiki_storage::{LogPosition, Options, Proposal, Store, Transaction};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 
+use crate::support::logged::metric;
 use crate::support::mount::Mount;
-use crate::support::{Cluster, KONTIKI, Running, benchmark, free_port, signal, single, wait_until};
-
-/// A cluster of one replica, and its API.
-struct SingleCluster {
-    process: Running,
-    dir: PathBuf,
-    port: u16,
-}
-
-impl SingleCluster {
-    fn start(dir: &Path) -> SingleCluster {
-        SingleCluster::start_with(dir, &[])
-    }
-
-    fn start_with(dir: &Path, flags: &[&str]) -> SingleCluster {
-        SingleCluster::start_in(dir, flags, Vec::new())
-    }
-
-    fn start_in(dir: &Path, flags: &[&str], environment: Vec<(String, String)>) -> SingleCluster {
-        let port = free_port();
-        let mut process = single::spawn(Command::new(KONTIKI).envs(environment), dir, port, flags);
-        process.ready();
-        SingleCluster { process, dir: dir.to_owned(), port }
-    }
-
-    fn kill(mut self) {
-        self.process.0.kill().unwrap();
-        self.process.0.wait().unwrap();
-    }
-
-    fn api(&self) -> Api {
-        Api { kubeconfig: self.dir.join("admin.kubeconfig"), port: self.port }
-    }
-
-    fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> (u16, Value) {
-        self.api().ask(method, path, body)
-    }
-
-    fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Stream {
-        self.api().send(method, path, body)
-    }
-
-    fn create(&self, name: &str, data: &str) -> (u16, Value) {
-        self.api().create(name, data, "")
-    }
-}
-
-/// Access to an API server on this machine.
-#[derive(Clone)]
-struct Api {
-    kubeconfig: PathBuf,
-    port: u16,
-}
-
-impl Api {
-    fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> (u16, Value) {
-        let mut stream = self.send(method, path, body);
-        let mut answer = Vec::new();
-        // The server closes the connection, possibly without a TLS close_notify.
-        let _ = stream.read_to_end(&mut answer);
-        let text = String::from_utf8_lossy(&answer).into_owned();
-        let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
-        let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
-        (code, serde_json::from_str(body).unwrap_or(Value::String(body.to_owned())))
-    }
-
-    fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Stream {
-        let kubeconfig = Kubeconfig::read(&self.kubeconfig).unwrap();
-        let mut roots = RootCertStore::empty();
-        let authority = kubeconfig.certificate_authority.unwrap();
-        roots.add(CertificateDer::from_pem_slice(authority.as_bytes()).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-        let (certificate, key) = kubeconfig.client.unwrap();
-        let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()];
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
-        let config = builder.with_root_certificates(roots).with_client_auth_cert(chain, key).unwrap();
-        let session = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
-        let socket = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-        let mut stream = StreamOwned::new(session, socket);
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n\
-             Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        stream.write_all(request.as_bytes()).unwrap();
-        stream
-    }
-
-    /// `query` is empty or starts with a question mark.
-    fn create(&self, name: &str, data: &str, query: &str) -> (u16, Value) {
-        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"k": data}});
-        self.ask("POST", &format!("{MAPS}{query}"), Some(&object))
-    }
-}
-
-type Stream = StreamOwned<ClientConnection, TcpStream>;
+use crate::support::single::{serve, spawn};
+use crate::support::{Answer, Client, Cluster, KONTIKI, benchmark, eventually, free_port, wait_until};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -132,71 +30,44 @@ fn revision(object: &Value) -> u64 {
     object["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
 }
 
-/// The events of a watch.
-fn events(stream: Stream) -> impl Iterator<Item = Value> {
-    let mut reader = BufReader::new(stream);
-    let mut line = String::from(" ");
-    while !line.trim().is_empty() {
-        line.clear();
-        reader.read_line(&mut line).unwrap();
-    }
-    let lines = BufReader::new(Chunks { reader, left: 0 }).lines().map_while(Result::ok);
-    lines.map(|line| serde_json::from_str(&line).unwrap())
+fn config_map(name: &str, data: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"k": data}})
 }
 
-/// Decodes chunked transfer encoding. An event may be split into several chunks.
-struct Chunks {
-    reader: BufReader<Stream>,
-    left: usize,
+fn create(api: &Client, name: &str, data: &str) -> Answer {
+    api.post(MAPS, &config_map(name, data))
 }
 
-impl Read for Chunks {
-    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let mut line = String::new();
-        while self.left == 0 {
-            line.clear();
-            if self.reader.read_line(&mut line)? == 0 || line.trim() == "0" {
-                return Ok(0);
-            }
-            // A chunk ends with an empty line, which is not a length.
-            self.left = usize::from_str_radix(line.trim(), 16).unwrap_or(0);
-        }
-        let length = buffer.len().min(self.left);
-        let read = self.reader.read(&mut buffer[..length])?;
-        self.left -= read;
-        Ok(read)
-    }
+fn create_within(api: &Client, name: &str, timeout: &str) -> Answer {
+    api.post(&format!("{MAPS}?timeout={timeout}"), &config_map(name, "x"))
 }
 
 /// The names in up to `count` events of a watch.
-fn watched(replica: &SingleCluster, after: u64, count: usize) -> Vec<String> {
-    let path = format!("{MAPS}?watch=true&resourceVersion={after}&timeoutSeconds=20");
-    let events = events(replica.send("GET", &path, None));
+fn watched(api: &Client, after: u64, count: usize) -> Vec<String> {
+    let events = api.watch(&format!("{MAPS}?watch=true&resourceVersion={after}&timeoutSeconds=20"));
     events.map(|event| event["object"]["metadata"]["name"].as_str().unwrap_or("?").to_owned()).take(count).collect()
 }
 
 #[test]
 fn watches_and_paged_lists_continue_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
-    let replica = SingleCluster::start(dir.path());
-    let first = revision(&replica.create("m0", "").1);
+    let (replica, api) = serve(dir.path(), &[]);
+    let first = revision(&create(&api, "m0", "").json());
     for n in 1..6 {
-        assert_eq!(replica.create(&format!("m{n}"), "").0, 201);
+        assert_eq!(create(&api, &format!("m{n}"), "").code, 201);
     }
-    let (_, page) = replica.ask("GET", &format!("{MAPS}?limit=2"), None);
+    let page = api.get(&format!("{MAPS}?limit=2")).json();
     let token = page["metadata"]["continue"].as_str().unwrap().to_owned();
-    assert_eq!(replica.ask("DELETE", &format!("{MAPS}/m4"), None).0, 200);
-    replica.kill();
+    assert_eq!(api.delete(&format!("{MAPS}/m4")).code, 200);
+    drop(replica);
 
-    let replica = SingleCluster::start(dir.path());
-    assert_eq!(watched(&replica, first, 6), ["m1", "m2", "m3", "m4", "m5", "m4"]);
+    let (_replica, api) = serve(dir.path(), &[]);
+    assert_eq!(watched(&api, first, 6), ["m1", "m2", "m3", "m4", "m5", "m4"]);
     // The list continues at the revision of the first page, so it contains objects that were deleted since.
-    let (code, rest) = replica.ask("GET", &format!("{MAPS}?limit=500&continue={token}"), None);
+    let rest = api.get(&format!("{MAPS}?limit=500&continue={token}")).json();
     let names: Vec<_> = rest["items"].as_array().unwrap().iter().map(|item| item["metadata"]["name"].clone()).collect();
-    assert_eq!((code, names.contains(&json!("m4")), names.len() >= 4), (200, true, true), "{rest}");
-    let (code, _) =
-        replica.ask("GET", &format!("{MAPS}?resourceVersion={first}&resourceVersionMatch=Exact&limit=50"), None);
-    assert_eq!(code, 200);
+    assert_eq!((names.contains(&json!("m4")), names.len() >= 4), (true, true), "{rest}");
+    assert_eq!(api.get(&format!("{MAPS}?resourceVersion={first}&resourceVersionMatch=Exact&limit=50")).code, 200);
 }
 
 #[test]
@@ -204,19 +75,19 @@ fn backup_is_restored_into_a_new_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     let file = dir.path().join("backup");
-    let replica = SingleCluster::start(&old);
-    let before = revision(&replica.create("kept", "data").1);
+    let (replica, api) = serve(&old, &[]);
+    let before = revision(&create(&api, "kept", "data").json());
     let saved = kontiki(&["snapshot", "save", file.to_str().unwrap()], &old);
     assert!(saved.status.success(), "{}", text(&saved.stderr));
     assert!(!dir.path().join("backup.partial").exists());
-    let after = revision(&replica.create("later", "").1);
+    let after = revision(&create(&api, "later", "").json());
     let status = kontiki(&["snapshot", "status", file.to_str().unwrap(), "-o", "json"], &old);
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     assert!(status["revision"].as_u64().is_some_and(|revision| (before..after).contains(&revision)), "{status}");
     let running = kontiki(&["verify", "--data-dir", old.to_str().unwrap()], &old);
     assert_eq!(running.status.code(), Some(1));
     assert!(text(&running.stderr).contains("stop it first"), "{}", text(&running.stderr));
-    replica.kill();
+    drop(replica);
     let verified = kontiki(&["verify", "--data-dir", old.to_str().unwrap()], &old);
     assert!(verified.status.success(), "{}", text(&verified.stderr));
     assert!(text(&verified.stdout).contains("no defects"), "{}", text(&verified.stdout));
@@ -230,14 +101,14 @@ fn backup_is_restored_into_a_new_cluster() {
     std::fs::write(&file, &bytes).unwrap();
     let restored = kontiki(&restore, &old);
     assert!(restored.status.success(), "{}", text(&restored.stderr));
-    let replica = SingleCluster::start(&new);
-    let (_, kept) = replica.ask("GET", &format!("{MAPS}/kept"), None);
+    let (_replica, api) = serve(&new, &[]);
+    let kept = api.get(&format!("{MAPS}/kept")).json();
     assert_eq!(kept["data"]["k"], "data");
     assert!(revision(&kept) > after, "newer than all that a controller remembers, not {before}");
-    assert_eq!(replica.ask("GET", &format!("{MAPS}/later"), None).0, 404);
-    assert!(revision(&replica.create("new", "").1) > after);
-    let (_, gone) = replica.ask("GET", &format!("{MAPS}?watch=true&resourceVersion={after}"), None);
-    assert!(gone.to_string().contains("too old resource version"), "{gone}");
+    assert_eq!(api.get(&format!("{MAPS}/later")).code, 404);
+    assert!(revision(&create(&api, "new", "").json()) > after);
+    let gone = api.get(&format!("{MAPS}?watch=true&resourceVersion={after}"));
+    assert!(gone.text().contains("too old resource version"), "{gone}");
 }
 
 /// Writes a backup with objects that no write would store. They are given by key, with an empty `resourceVersion`.
@@ -273,32 +144,29 @@ fn undecodable_object_is_skipped_in_lists_and_can_be_deleted() {
     let restore = ["snapshot", "restore", file.to_str().unwrap(), "--data-dir", data.to_str().unwrap()];
     let restored = kontiki(&restore, dir.path());
     assert!(restored.status.success(), "{}", text(&restored.stderr));
-    let replica = SingleCluster::start(&data);
-    assert_eq!(replica.create("good", "").0, 201);
+    let (_replica, api) = serve(&data, &[]);
+    assert_eq!(create(&api, "good", "").code, 201);
     // Indentation requires decoding.
-    let (code, list) =
-        replica.ask("GET", &format!("{MAPS}?pretty=true&fieldSelector=metadata.name!=kube-root-ca.crt"), None);
+    let list = api.get(&format!("{MAPS}?pretty=true&fieldSelector=metadata.name!=kube-root-ca.crt")).json();
     let names = list["items"].as_array().unwrap().iter().map(|item| item["metadata"]["name"].as_str().unwrap());
-    assert_eq!((code, names.collect::<Vec<_>>()), (200, vec!["good"]), "{list}");
+    assert_eq!(names.collect::<Vec<_>>(), ["good"], "{list}");
     let deep = format!("{MAPS}/deep");
-    let (code, error) = replica.ask("DELETE", &deep, None);
-    assert_eq!((code, error.to_string().contains("can't be decoded")), (500, true), "{error}");
-    let (_, metrics) = replica.ask("GET", "/metrics", None);
+    let error = api.delete(&deep);
+    assert_eq!((error.code, error.refusal().contains("can't be decoded")), (500, true), "{error}");
     let counted = r#"apiserver_storage_decode_errors_total{group="",resource="configmaps"}"#;
-    assert!(metrics.as_str().unwrap().contains(counted));
+    assert!(api.metric(counted).is_some());
     let ignoring = format!("{deep}?ignoreStoreReadErrorWithClusterBreakingPotential=true");
-    assert_eq!(replica.ask("DELETE", &ignoring, None).0, 200);
-    assert_eq!(replica.ask("GET", &deep, None).0, 404);
+    assert_eq!(api.delete(&ignoring).code, 200);
+    assert_eq!(api.get(&deep).code, 404);
     // Other objects are deleted as usual.
     let good = format!("{MAPS}/good?ignoreStoreReadErrorWithClusterBreakingPotential=true");
-    assert_eq!(replica.ask("DELETE", &good, None).0, 200);
+    assert_eq!(api.delete(&good).code, 200);
 }
 
 #[test]
 fn every_replica_can_be_backed_up_and_verified() {
     let mut cluster = Cluster::start(3, &[]);
-    let (dir, pki) = (cluster.dir.path().join("cluster"), cluster.dir.path().join("cluster/pki"));
-    let admin = std::fs::read_to_string(&cluster.kubeconfig).unwrap();
+    let (dir, pki) = (cluster.dir.path().join("cluster"), cluster.pki());
     let run = |args: &[&str], kubeconfig: &Path| {
         Command::new(KONTIKI).args(args).env("KUBECONFIG", kubeconfig).output().unwrap()
     };
@@ -307,7 +175,7 @@ fn every_replica_can_be_backed_up_and_verified() {
     let mut hashes = Vec::new();
     for replica in status["replicas"].as_array().unwrap() {
         let name = replica["name"].as_str().unwrap();
-        let own = cluster.file(name, &admin.replace(&cluster.server, replica["clientURL"].as_str().unwrap()));
+        let own = cluster.kubeconfig_at(cluster.replicas.iter().find(|one| one.name == name).unwrap().port);
         let file = cluster.dir.path().join(format!("{name}.snapshot"));
         let saved = run(&["snapshot", "save", file.to_str().unwrap()], &own);
         assert!(saved.status.success(), "{}", text(&saved.stderr));
@@ -332,36 +200,32 @@ fn every_replica_can_be_backed_up_and_verified() {
 }
 
 /// The values of several metrics from one scrape.
-fn metrics<const N: usize>(replica: &SingleCluster, names: [&str; N]) -> [f64; N] {
-    let (_, text) = replica.ask("GET", "/metrics", None);
-    let text = text.as_str().unwrap_or_default();
-    names.map(|name| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.and_then(|value| value.trim().parse().ok()).unwrap_or_else(|| panic!("there is no {name}"))
-    })
+fn metrics<const N: usize>(api: &Client, names: [&str; N]) -> [f64; N] {
+    let text = api.get("/metrics").ok();
+    names.map(|name| metric(&text, name).expect(name))
 }
 
 #[test]
 fn disk_writes_are_counted_in_metrics() {
     let dir = tempfile::tempdir().unwrap();
-    let replica = SingleCluster::start_with(dir.path(), &["--storage-memory-budget", "8Mi"]);
+    let (_replica, api) = serve(dir.path(), &["--storage-memory-budget", "8Mi"]);
     let names = ["kontiki_rocksdb_wal_bytes_total{database=\"log\"}", "kontiki_raft_append_bytes_total"];
-    let before = metrics(&replica, names);
+    let before = metrics(&api, names);
     for n in 0..40u64 {
         // Hashes don't compress, so this data dominates the other writes.
         let text: String =
             (0..1_250u64).map(|at| format!("{:016x}", (n * 1_250 + at).wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect();
-        assert_eq!(replica.create(&format!("m{n}"), &text).0, 201);
+        assert_eq!(create(&api, &format!("m{n}"), &text).code, 201);
     }
-    let after = metrics(&replica, names);
+    let after = metrics(&api, names);
     let (written, given) = (after[0] - before[0], after[1] - before[1]);
     // A scrape reads the counters one after the other, so a small background write may be in only one of them.
     assert!(written >= given * 0.99 && written < given * 1.3 && given > 0.0, "{written} for {given}");
-    assert_eq!(metrics(&replica, ["kontiki_rocksdb_wal_bytes_total{database=\"state\"}"]), [0.0]);
+    assert_eq!(metrics(&api, ["kontiki_rocksdb_wal_bytes_total{database=\"state\"}"]), [0.0]);
     for database in ["log", "state"] {
         let names =
             ["memtable", "block_cache"].map(|of| format!("kontiki_rocksdb_{of}_bytes{{database=\"{database}\"}}"));
-        let bytes: f64 = metrics(&replica, names.each_ref().map(String::as_str)).iter().sum();
+        let bytes: f64 = metrics(&api, names.each_ref().map(String::as_str)).iter().sum();
         assert!(bytes <= 9.0 * 1024.0 * 1024.0, "{database}: {bytes}");
     }
 }
@@ -371,12 +235,12 @@ fn disk_writes_are_counted_in_metrics() {
 fn small_write_writes_little_to_the_disk() {
     // The usual directory may be in memory, where nothing is counted.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let replica = SingleCluster::start(dir.path());
-    let written = || metrics(&replica, ["kontiki_raft_disk_written_bytes_total"])[0] as u64;
-    assert_eq!(replica.create("m", "x").0, 201);
+    let (_replica, api) = serve(dir.path(), &[]);
+    let written = || metrics(&api, ["kontiki_raft_disk_written_bytes_total"])[0] as u64;
+    assert_eq!(create(&api, "m", "x").code, 201);
     let before = written();
     for n in 0..100 {
-        assert_eq!(replica.create(&format!("m{n}"), "x").0, 201);
+        assert_eq!(create(&api, &format!("m{n}"), "x").code, 201);
     }
     let each = (written() - before) / 100;
     eprintln!("{each} bytes for each");
@@ -389,52 +253,48 @@ fn renewals_of_leases_share_syncs_and_survive_a_crash() {
     const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     const RENEWALS: usize = 20;
     let dir = tempfile::tempdir().unwrap();
-    let replica = SingleCluster::start(dir.path());
+    let (replica, api) = serve(dir.path(), &[]);
     let renew = |name: &str| {
+        let api = Client::new(api.access.clone());
         let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}});
-        let (mut code, mut lease) = replica.ask("POST", LEASES, Some(&lease));
+        let mut lease = api.post(LEASES, &lease).json();
         for n in 1..=RENEWALS {
-            assert!(code < 300, "{lease}");
             lease["spec"] = json!({"leaseTransitions": n});
-            (code, lease) = replica.ask("PUT", &format!("{LEASES}/{name}"), Some(&lease));
+            lease = api.put(&format!("{LEASES}/{name}"), &lease).json();
         }
     };
     let names = ["kontiki_raft_append_entries_count", "kontiki_raft_applied_proposals_total"];
-    let before = metrics(&replica, names);
+    let before = metrics(&api, names);
     std::thread::scope(|scope| {
         scope.spawn(|| renew("a"));
         renew("b");
     });
-    let after = metrics(&replica, names);
+    let after = metrics(&api, names);
     let (syncs, writes) = (after[0] - before[0], after[1] - before[1]);
     assert!(syncs < writes, "{syncs} syncs for {writes} writes");
-    replica.kill();
-    let replica = SingleCluster::start(dir.path());
+    drop(replica);
+    let (_replica, api) = serve(dir.path(), &[]);
     for name in ["a", "b"] {
-        assert_eq!(replica.ask("GET", &format!("{LEASES}/{name}"), None).1["spec"]["leaseTransitions"], RENEWALS);
+        assert_eq!(api.get(&format!("{LEASES}/{name}")).json()["spec"]["leaseTransitions"], RENEWALS);
     }
 }
 
 #[test]
 fn events_expire_even_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let replica = SingleCluster::start_with(dir.path(), &["--event-ttl", "3s"]);
+    let (replica, api) = serve(dir.path(), &["--event-ttl", "3s"]);
     let path = "/api/v1/namespaces/default/events";
     let event = |name: &str| {
         json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": name}, "reason": "Test", "type": "Normal",
             "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"}})
     };
-    let (code, made) = replica.ask("POST", path, Some(&event("e1")));
-    assert_eq!(code, 201, "{made}");
-    let stream =
-        replica.send("GET", &format!("{path}?watch=true&resourceVersion={}&timeoutSeconds=15", revision(&made)), None);
-    assert_eq!(events(stream).next().unwrap()["type"], "DELETED");
-    assert_eq!(replica.ask("POST", path, Some(&event("e2"))).0, 201);
-    replica.kill();
-    let replica = SingleCluster::start_with(dir.path(), &["--event-ttl", "1h"]);
-    wait_until("the end of an event that was to live for 3 s", || {
-        replica.ask("GET", &format!("{path}/e2"), None).0 == 404
-    });
+    let made = api.create(path, "e1", event("e1"));
+    let mut watch = api.watch(&format!("{path}?watch=true&resourceVersion={}&timeoutSeconds=15", revision(&made)));
+    assert_eq!(watch.next().unwrap()["type"], "DELETED");
+    assert_eq!(api.post(path, &event("e2")).code, 201);
+    drop(replica);
+    let (_replica, api) = serve(dir.path(), &["--event-ttl", "1h"]);
+    wait_until("the end of an event that was to live for 3 s", || api.get(&format!("{path}/e2")).code == 404);
 }
 
 fn resident_megabytes(pid: u32) -> u64 {
@@ -447,55 +307,43 @@ fn resident_megabytes(pid: u32) -> u64 {
 #[test]
 fn slow_follower_is_harmless_and_slow_quorum_is_reported() {
     let cluster = Cluster::start(3, &[]);
-    let status =
-        Command::new(KONTIKI).args(["status", "-o", "json"]).env("KUBECONFIG", &cluster.kubeconfig).output().unwrap();
-    let status: Value = serde_json::from_slice(&status.stdout).unwrap();
-    let place = |role: &str| -> Vec<(usize, Api)> {
-        let all = status["replicas"].as_array().unwrap().iter().filter(|replica| replica["role"] == role);
-        let of = |replica: &Value| {
-            let place = replica["name"].as_str().unwrap()[1..].parse::<usize>().unwrap() - 1;
-            let port = replica["clientURL"].as_str().unwrap().rsplit(':').next().unwrap().parse().unwrap();
-            (place, Api { kubeconfig: cluster.kubeconfig.clone(), port })
-        };
-        all.map(of).collect()
-    };
-    let (leader, api) = place("Leader").remove(0);
-    let followers: Vec<u32> = place("Follower").iter().map(|(place, _)| cluster.pids[*place]).collect();
+    let leader = cluster.leader();
+    let (api, followers) = (cluster.client(leader), [(leader + 1) % 3, (leader + 2) % 3]);
 
-    signal(followers[0], "-STOP");
+    cluster.signal(followers[0], "-STOP");
     let before = resident_megabytes(cluster.pids[leader]);
     for n in 0..150 {
         let began = Instant::now();
-        assert_eq!(api.create(&format!("m{n}"), &"x".repeat(50_000), "").0, 201);
+        assert_eq!(create(&api, &format!("m{n}"), &"x".repeat(50_000)).code, 201);
         benchmark::limit("a write", began.elapsed(), Duration::from_secs(2));
     }
     let grown = resident_megabytes(cluster.pids[leader]).saturating_sub(before);
     assert!(grown < 120, "{grown} MB for 8 MB of objects");
 
-    signal(followers[1], "-STOP");
+    cluster.signal(followers[1], "-STOP");
     let writers = (0..20).map(|n| {
-        let api = api.clone();
-        std::thread::spawn(move || api.create(&format!("late{n}"), "x", "?timeout=3s"))
+        let api = cluster.client(leader);
+        std::thread::spawn(move || create_within(&api, &format!("late{n}"), "3s"))
     });
     let writers: Vec<_> = writers.collect();
-    let (code, told) = api.ask("GET", &format!("{MAPS}/m1?timeout=1s"), None);
-    assert_eq!((code, told["reason"].as_str()), (504, Some("Timeout")), "{told}");
+    let answer = api.get(&format!("{MAPS}/m1?timeout=1s"));
+    assert_eq!((answer.code, answer.value()["reason"].as_str()), (504, Some("Timeout")), "{answer}");
     for writer in writers {
-        let (code, told) = writer.join().unwrap();
-        let message = told["message"].as_str().unwrap_or_default();
+        let answer = writer.join().unwrap();
         let timeout = "Timeout: request did not complete within the allotted timeout, and ";
-        assert!(code == 504 && told["reason"] == "Timeout" && message.starts_with(timeout), "{told}");
+        assert!(
+            answer.code == 504 && answer.value()["reason"] == "Timeout" && answer.refusal().starts_with(timeout),
+            "{answer}"
+        );
     }
     // Reads that accept outdated data still work.
-    assert_eq!(api.ask("GET", &format!("{MAPS}/m1?resourceVersion=0"), None).0, 200);
+    assert_eq!(api.get(&format!("{MAPS}/m1?resourceVersion=0")).code, 200);
 
-    followers.iter().for_each(|pid| signal(*pid, "-CONT"));
+    followers.iter().for_each(|index| cluster.signal(*index, "-CONT"));
     // A create that has timed out may have been applied.
-    wait_until("writes resume", || matches!(api.create("again", "x", "?timeout=3s").0, 201 | 409));
-    for (_, follower) in place("Follower") {
-        wait_until("the write on a follower", || {
-            follower.ask("GET", &format!("{MAPS}/again?resourceVersion=0"), None).0 == 200
-        });
+    wait_until("writes resume", || matches!(create_within(&api, "again", "3s").code, 201 | 409));
+    for follower in followers.map(|index| cluster.client(index)) {
+        wait_until("the write on a follower", || follower.get(&format!("{MAPS}/again?resourceVersion=0")).code == 200);
     }
 }
 
@@ -505,58 +353,59 @@ fn hanging_disk_blocks_writes_only() {
     let dir = tempfile::tempdir().unwrap();
     let shim = Shim::build(dir.path()).unwrap();
     let faults = shim.faults("n1").unwrap();
-    let replica = SingleCluster::start_in(&dir.path().join("data"), &[], shim.environment(&faults));
-    let first = revision(&replica.create("first", "x").1);
+    let data = dir.path().join("data");
+    let mut replica = spawn(Command::new(KONTIKI).envs(shim.environment(&faults)), &data, free_port(), &[]);
+    replica.ready();
+    let api = Client::of(&data.join("admin.kubeconfig"));
+    let first = revision(&create(&api, "first", "x").json());
     for round in 0..5 {
         // The replica only uses this path after fast syncs.
         for n in 0..20 {
-            assert_eq!(replica.create(&format!("quick-{round}-{n}"), "x").0, 201);
+            assert_eq!(create(&api, &format!("quick-{round}-{n}"), "x").code, 201);
         }
         faults.delay_syncs(Duration::from_secs(3600)).unwrap();
-        let api = replica.api();
+        let own = Client::new(api.access.clone());
         let name = format!("hung-{round}");
-        let writer = std::thread::spawn(move || (Instant::now(), api.create(&name, "x", "?timeout=2s")));
+        let writer = std::thread::spawn(move || (Instant::now(), create_within(&own, &name, "2s")));
         // The disk still hangs after the write has timed out, so the last read can't have waited for it.
         let mut has_timed_out = false;
         while !has_timed_out {
             has_timed_out = writer.is_finished();
             let asked = Instant::now();
-            assert_eq!(replica.ask("GET", &format!("{MAPS}/first"), None).0, 200);
+            assert_eq!(api.get(&format!("{MAPS}/first")).code, 200);
             benchmark::limit("a read", asked.elapsed(), Duration::from_millis(500));
         }
-        assert_eq!(watched(&replica, first, 20).len(), 20);
-        let (since, (code, told)) = writer.join().unwrap();
-        assert_eq!(code, 504, "{told}");
+        assert_eq!(watched(&api, first, 20).len(), 20);
+        let (since, answer) = writer.join().unwrap();
+        assert_eq!(answer.code, 504, "{answer}");
         benchmark::limit("a write with a timeout of 2 s", since.elapsed(), Duration::from_secs(4));
         faults.delay_syncs(Duration::ZERO).unwrap();
-        wait_until("writes resume", || replica.create(&format!("after-{round}"), "x").0 == 201);
+        wait_until("writes resume", || create(&api, &format!("after-{round}"), "x").code == 201);
         // The client got no error, so the write must be present.
-        assert_eq!(replica.ask("GET", &format!("{MAPS}/hung-{round}"), None).0, 200);
+        assert_eq!(api.get(&format!("{MAPS}/hung-{round}")).code, 200);
     }
 }
 
 #[test]
 fn slow_watcher_delays_nobody_and_misses_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let replica = SingleCluster::start(dir.path());
-    let first = revision(&replica.create("m", "x").1);
+    let (replica, api) = serve(dir.path(), &[]);
+    let first = revision(&create(&api, "m", "x").json());
     let path = format!("{MAPS}?watch=true&resourceVersion={first}&timeoutSeconds=60");
-    let slow: Vec<_> = (0..20).map(|_| replica.send("GET", &path, None)).collect();
-    let before = resident_megabytes(replica.process.0.id());
+    let slow: Vec<_> = (0..20).map(|_| Client::new(api.access.clone()).watch(&path)).collect();
+    let before = resident_megabytes(replica.0.id());
     for n in 0..150 {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"},
             "data": {"k": "x".repeat(100_000), "n": n.to_string()}});
         let began = Instant::now();
-        assert_eq!(replica.ask("PUT", &format!("{MAPS}/m"), Some(&object)).0, 200);
+        assert_eq!(api.put(&format!("{MAPS}/m"), &object).code, 200);
         benchmark::limit("a write", began.elapsed(), Duration::from_secs(2));
     }
     // The history exists once, not once per watcher.
-    let grown = resident_megabytes(replica.process.0.id()).saturating_sub(before);
+    let grown = resident_megabytes(replica.0.id()).saturating_sub(before);
     assert!(grown < 200, "{grown} MB for 15 MB of history and 20 watchers");
-    for stream in slow {
-        let seen = events(stream)
-            .take(150)
-            .map(|event| event["object"]["data"]["n"].as_str().unwrap().parse::<u32>().unwrap());
+    for watch in slow {
+        let seen = watch.take(150).map(|event| event["object"]["data"]["n"].as_str().unwrap().parse::<u32>().unwrap());
         assert_eq!(seen.collect::<Vec<_>>(), (0..150).collect::<Vec<_>>());
     }
 }
@@ -564,9 +413,9 @@ fn slow_watcher_delays_nobody_and_misses_nothing() {
 #[test]
 fn corruption_is_reported_and_prevents_the_start() {
     let dir = tempfile::tempdir().unwrap();
-    let replica = SingleCluster::start(dir.path());
-    replica.create("m1", &"x".repeat(100_000));
-    replica.kill();
+    let (replica, api) = serve(dir.path(), &[]);
+    create(&api, "m1", &"x".repeat(100_000));
+    drop(replica);
     let log = std::fs::read_dir(dir.path().join("log")).unwrap().map(|entry| entry.unwrap().path());
     let log = log.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
     let log = log.max_by_key(|path| std::fs::metadata(path).unwrap().len()).unwrap();
@@ -583,12 +432,13 @@ fn corruption_is_reported_and_prevents_the_start() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn full_disk_refuses_writes_until_space_is_free() {
     let dir = tempfile::tempdir().unwrap();
     let Some(mount) = Mount::new(dir.path(), 320) else { return };
     let data = mount.0.join("data");
-    let replica = SingleCluster::start(&data);
-    let first = revision(&replica.create("m0", "x").1);
+    let (replica, api) = serve(&data, &[]);
+    let first = revision(&create(&api, "m0", "x").json());
     // Fills the disk at once.
     let ballast = mount.0.join("other-peoples-data");
     let filled = std::fs::File::create(&ballast).and_then(|mut file| {
@@ -598,24 +448,23 @@ fn full_disk_refuses_writes_until_space_is_free() {
     });
     let filled: Result<(), std::io::Error> = filled;
     assert!(filled.is_err());
-    let (mut told, mut tries) = (Value::Null, 0);
-    wait_until("a refused write", || {
+    let mut tries = 0;
+    let refused = eventually(|| {
         // The first write may succeed before the replica has checked the disk.
         tries += 1;
-        let (code, status) = replica.create(&format!("refused-{tries}"), "x");
-        told = status;
-        code == 503
+        let answer = create(&api, &format!("refused-{tries}"), "x");
+        if answer.code == 503 { Ok(answer) } else { Err(answer) }
     });
-    let message = told["message"].as_str().unwrap_or_default();
-    assert!(message.contains("the disks of the replicas are full") && told["reason"] == "ServiceUnavailable", "{told}");
-    assert_eq!(replica.ask("GET", &format!("{MAPS}/m0"), None).0, 200);
-    assert_eq!(replica.ask("GET", "/readyz", None).0, 200);
-    let (_, list) = replica.ask("GET", MAPS, None);
+    assert!(refused.refusal().contains("the disks of the replicas are full"), "{refused}");
+    assert_eq!(refused.value()["reason"], "ServiceUnavailable");
+    assert_eq!(api.get(&format!("{MAPS}/m0")).code, 200);
+    assert_eq!(api.get("/readyz").code, 200);
+    let list = api.get(MAPS).json();
     assert!(revision(&list) >= first);
     std::fs::remove_file(&ballast).unwrap();
-    wait_until("writes resume", || replica.create("m2", "x").0 == 201);
-    assert_eq!(watched(&replica, first, 1).len(), 1);
-    replica.kill();
-    let replica = SingleCluster::start(&data);
-    assert_eq!(replica.ask("GET", &format!("{MAPS}/m2"), None).0, 200);
+    wait_until("writes resume", || create(&api, "m2", "x").code == 201);
+    assert_eq!(watched(&api, first, 1).len(), 1);
+    drop(replica);
+    let (_replica, api) = serve(&data, &[]);
+    assert_eq!(api.get(&format!("{MAPS}/m2")).code, 200);
 }

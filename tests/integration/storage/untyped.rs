@@ -2,23 +2,19 @@
 
 use std::path::Path;
 
-use http::header::{ACCEPT, HeaderValue};
-use http::{HeaderMap, Method};
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use kontiki_api::codec::protobuf;
 use kontiki_api::schema::builtin;
 use serde_json::{Value, json};
 
 use super::store::backup_of;
 use crate::support::logged::{kontiki, run};
-use crate::support::single::{get, serve};
-use crate::support::{Running, eventually, kubectl_program};
+use crate::support::single::serve;
+use crate::support::{Client, Running, eventually, kubectl_program};
 
 const GONE: [&str; 3] = ["", r#""kind":"ConfigMap","#, r#""apiVersion":"v1","#];
 
 /// Starts a replica whose table has an object for each of these beginnings, with the names `0`, `1` and so on.
-fn start(dir: &Path, table: &str, beginnings: &[&str], spec: &str) -> (Running, Kubeconfig) {
+fn start(dir: &Path, table: &str, beginnings: &[&str], spec: &str) -> (Running, Client) {
     let object = |(name, beginning): (usize, &&str)| {
         let finalizers = if name == 0 { r#""finalizers":["example.com/hold"],"# } else { "" };
         let metadata = format!(
@@ -32,30 +28,21 @@ fn start(dir: &Path, table: &str, beginnings: &[&str], spec: &str) -> (Running, 
     serve(&data, &[])
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn ask(server: &Kubeconfig, method: Method, path: &str, body: &Value) -> Result<Value, String> {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
-    client::json(server, method, path, body.into()).await.map_err(|error| format!("{path}: {error:#}"))
-}
-
 /// Reads an object of the core group in protobuf, as the kind that its envelope names.
-#[tokio::main(flavor = "current_thread")]
-async fn get_protobuf(server: &Kubeconfig, path: &str) -> Value {
-    let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/vnd.kubernetes.protobuf"))]);
-    let mut connection = client::Connection::open(server).await.unwrap();
-    let response = connection.send(Method::GET, path, headers, Default::default()).await.unwrap();
-    let envelope = protobuf::unwrap(&client::body(response).await.unwrap()).unwrap();
+fn get_protobuf(server: &Client, path: &str) -> Value {
+    let answer = server.with_header("accept", "application/vnd.kubernetes.protobuf").get(path).result().unwrap();
+    let envelope = protobuf::unwrap(&answer.body).unwrap();
     protobuf::decode(builtin().kind("", &envelope.api_version, &envelope.kind).unwrap(), &envelope.raw).unwrap()
 }
 
 /// Reads, changes and deletes three objects.
-fn assert_served(dir: &Path, server: &Kubeconfig, path: &str, resource: &str, [kind, api_version]: [&str; 2]) {
-    let ask = |method, rest: &str, body: &Value| ask(server, method, &format!("{path}{rest}"), body).unwrap();
-    let read = |rest: &str| ask(Method::GET, rest, &Value::Null);
+fn assert_served(dir: &Path, server: &Client, path: &str, resource: &str, [kind, api_version]: [&str; 2]) {
+    let ask = |method: &str, rest: &str, body: &Value| server.ask(method, &format!("{path}{rest}"), body).json();
+    let read = |rest: &str| ask("GET", rest, &Value::Null);
     let assert_typed = |object: &Value| assert_eq!([&object["kind"], &object["apiVersion"]], [kind, api_version]);
     let assert_events = |query: &str, expected: &[&str]| {
-        let text = get(server, &format!("{path}?labelSelector=old&watch=1&timeoutSeconds=1&{query}"));
-        let events: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let events: Vec<Value> =
+            server.watch(&format!("{path}?labelSelector=old&watch=1&timeoutSeconds=1&{query}")).collect();
         assert_eq!(events.iter().map(|event| event["type"].as_str().unwrap()).collect::<Vec<_>>(), expected);
         events.iter().for_each(|event| assert_typed(&event["object"]));
     };
@@ -74,9 +61,9 @@ fn assert_served(dir: &Path, server: &Kubeconfig, path: &str, resource: &str, [k
     assert_eq!(kubectl(&format!("get {resource} -l old --no-headers --sort-by=.metadata.name")).lines().count(), 3);
 
     kubectl(&format!("annotate {resource} 1 a=b"));
-    assert_typed(&ask(Method::PUT, "/1", &read("/1")));
-    assert_typed(&ask(Method::DELETE, "/0", &Value::Null));
-    ask(Method::DELETE, "/2", &Value::Null);
+    assert_typed(&ask("PUT", "/1", &read("/1")));
+    assert_typed(&ask("DELETE", "/0", &Value::Null));
+    ask("DELETE", "/2", &Value::Null);
     let after = format!("resourceVersion={}", list["metadata"]["resourceVersion"].as_str().unwrap());
     assert_events(&after, &["MODIFIED", "MODIFIED", "DELETED"]);
 }
@@ -112,8 +99,8 @@ fn custom_objects_are_served_with_their_kind() {
     let definition = json!({"metadata": {"name": "widgets.a.io"}, "spec": {
         "group": "a.io", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"}, "versions": [version],
     }});
-    ask(&server, Method::POST, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).unwrap();
+    server.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).ok();
     let path = "/apis/a.io/v1/namespaces/default/widgets";
-    eventually(|| ask(&server, Method::GET, path, &Value::Null));
+    eventually(|| server.get(path).result());
     assert_served(dir.path(), &server, path, "widgets", ["Widget", "a.io/v1"]);
 }

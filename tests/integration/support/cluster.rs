@@ -1,94 +1,168 @@
-//! A cluster behind a load balancer, run by `kontiki-chaos`, and kubectl commands for it. `tests/operators` includes this
-//! file and `wait.rs`.
+//! Replicas behind a load balancer. A test can address, stop, freeze and restart each of them by its index.
 
-use std::io::{BufRead, BufReader};
+use std::fs;
+use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use super::wait::wait_until;
+use super::logged::{Logged, Replica, kontiki, metric, run};
+use super::network::Network;
+use super::supervisor::Supervisor;
+use super::{Client, eventually, free_port, kubectl_program, signal, wait_until};
 
 pub struct Cluster {
-    chaos: Child,
-    pub kubeconfig: PathBuf,
+    /// n1, n2 and so on. Changes apply from the next start of a replica.
+    pub replicas: Vec<Replica>,
+    /// Those of each replica. Changes apply from its next start.
+    pub flags: Vec<Vec<String>>,
+    /// The id of the latest process of each replica.
+    pub pids: Vec<u32>,
     /// The URL of the load balancer, which may send a connection to any replica.
     pub server: String,
-    /// The process ids of the replicas n1, n2 and so on.
-    pub pids: Vec<u32>,
-    restarted: Vec<Child>,
+    /// That of the administrator, for the load balancer.
+    pub kubeconfig: PathBuf,
+    processes: Vec<Option<Logged>>,
+    balancer: Option<Logged>,
+    supervisor: Option<Supervisor>,
+    network: Option<Network>,
+    /// For the files of a test. Those of the cluster are in its folder `cluster`: `pki`, `n1`, `n1.log` and so on.
     pub dir: tempfile::TempDir,
 }
 
-/// The path of a binary of this workspace, which is built beside the server.
-pub fn program(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("a path");
-    let path = test.ancestors().nth(2).expect("PROFILE/deps/TEST").join(name);
-    assert!(path.exists(), "{} is missing: build the workspace first (tests/run does)", path.display());
-    path
-}
-
-/// The program and the arguments of a running process.
-pub fn command_line(pid: u32) -> Vec<String> {
-    let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("a running process");
-    line.split_terminator('\0').map(str::to_owned).collect()
-}
-
-/// The port at which a replica itself serves clients.
-pub fn port_of(pid: u32) -> u16 {
-    let mut words = command_line(pid).into_iter().skip_while(|word| word != "--secure-port");
-    words.nth(1).and_then(|port| port.parse().ok()).expect("the flag --secure-port")
-}
-
 impl Cluster {
-    pub fn start(replicas: usize, serve_flags: &[&str]) -> Cluster {
-        Cluster::start_with(replicas, serve_flags, &[])
+    /// In the flags, `{name}` is the name of the replica.
+    pub fn start(size: usize, flags: &[&str]) -> Cluster {
+        Cluster::new(size, flags).launch()
     }
 
-    /// Also sets environment variables of the replicas.
-    pub fn start_with(replicas: usize, serve_flags: &[&str], environment: &[(&str, &str)]) -> Cluster {
-        Cluster::launch(replicas, serve_flags, environment, &[])
-    }
-
-    /// Also passes flags to `kontiki-chaos cluster`.
-    pub fn launch(replicas: usize, serve_flags: &[&str], environment: &[(&str, &str)], flags: &[&str]) -> Cluster {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut command = Command::new(program("kontiki-chaos"));
-        command.args(["cluster", "--replicas", &replicas.to_string(), "--dir"]).arg(dir.path().join("cluster"));
-        for flag in serve_flags {
-            command.args(["--serve-flag", flag]);
-        }
-        command.args(flags).envs(environment.iter().copied());
-        let mut chaos = command.stdout(Stdio::piped()).spawn().expect("kontiki-chaos");
-        let mut lines = BufReader::new(chaos.stdout.take().expect("its output")).lines();
-        let (mut server, mut pids) = (String::new(), Vec::new());
-        let kubeconfig = loop {
-            let line = lines.next().expect("the cluster did not start").expect("text");
-            if let Some((_, address)) = line.split_once(" behind ") {
-                server = address.to_owned();
-            }
-            if let Some(ids) = line.strip_prefix("process ids: ") {
-                pids = ids.split(' ').filter_map(|id| id.parse().ok()).collect();
-            }
-            if let Some(path) = line.strip_prefix("export KUBECONFIG=") {
-                break PathBuf::from(path);
-            }
+    /// A cluster that can be adjusted before [`Cluster::launch`].
+    pub fn new(size: usize, flags: &[&str]) -> Cluster {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("cluster");
+        fs::create_dir(&root).unwrap();
+        let replicas: Vec<_> = (1..=size).map(|number| Replica::new(&root, &format!("n{number}"))).collect();
+        let members: Vec<_> = replicas.iter().map(|one| format!("{}={}", one.name, one.peer_address)).collect();
+        let founding =
+            [format!("--pki-dir={}", root.join("pki").display()), format!("--initial-cluster={}", members.join(","))];
+        let flags_of = |replica: &Replica| -> Vec<String> {
+            founding.iter().cloned().chain(flags.iter().map(|flag| flag.replace("{name}", &replica.name))).collect()
         };
-        Cluster { chaos, kubeconfig, server, pids, restarted: Vec::new(), dir }
+        Cluster {
+            flags: replicas.iter().map(flags_of).collect(),
+            replicas,
+            pids: vec![0; size],
+            server: String::new(),
+            kubeconfig: root.join("balancer.kubeconfig"),
+            processes: (0..size).map(|_| None).collect(),
+            balancer: None,
+            supervisor: None,
+            network: None,
+            dir,
+        }
     }
 
-    /// The URLs of the replicas n1, n2 and so on, for checks of what each one has by itself, such as metrics.
-    pub fn replicas(&self) -> Vec<String> {
-        self.pids.iter().map(|pid| format!("https://127.0.0.1:{}", port_of(*pid))).collect()
+    /// Calls `prepare` for each replica with its index.
+    pub fn with(mut self, prepare: impl Fn(usize, &mut Replica)) -> Cluster {
+        self.replicas.iter_mut().enumerate().for_each(|(index, replica)| prepare(index, replica));
+        self
+    }
+
+    /// Lets the replicas reach each other through [`Cluster::network`].
+    pub fn proxied(mut self) -> Cluster {
+        let network = Network::default();
+        for (index, replica) in self.replicas.iter().enumerate() {
+            let port = free_port();
+            network.forward(index, &replica.peer_address, port);
+            self.flags[index].push(format!("--peer-bind-address=127.0.0.1:{port}"));
+        }
+        self.network = Some(network);
+        self
+    }
+
+    /// Starts the replicas and the load balancer, and waits until they are ready.
+    pub fn launch(mut self) -> Cluster {
+        run(kontiki().args(["pki", "init", "--pki-dir"]).arg(self.pki())).unwrap();
+        let port = free_port();
+        let access = Client::of(&self.pki().join("admin.kubeconfig")).at(port).access;
+        fs::write(&self.kubeconfig, access.to_yaml("kubernetes-admin")).unwrap();
+        self.server = access.server;
+        self.all().for_each(|index| self.spawn(index));
+        self.all().for_each(|index| self.wait_until_ready(index));
+        let mut balancer = kontiki();
+        balancer.args(["balancer", &format!("--listen=127.0.0.1:{port}"), "--server", &self.urls().join(",")]);
+        balancer.arg("--kubeconfig").arg(self.pki().join("admin.kubeconfig"));
+        self.balancer = Some(Logged::start(&mut balancer, self.kubeconfig.with_extension("log")));
+        eventually(|| TcpStream::connect(("127.0.0.1", port)));
+        self
+    }
+
+    /// A cluster that `kontiki-chaos cluster` runs with these flags of its own. The test can send signals to the first
+    /// processes of its replicas, but it can't start or own any.
+    pub fn supervised(size: usize, serve_flags: &[&str], flags: &[&str]) -> Cluster {
+        let mut cluster = Cluster::new(size, &[]);
+        let count = format!("--replicas={size}");
+        let serve_flags = serve_flags.iter().flat_map(|flag| ["--serve-flag", *flag]);
+        let flags: Vec<&str> = serve_flags.chain([count.as_str()]).chain(flags.iter().copied()).collect();
+        let supervisor = Supervisor::start(&cluster.dir.path().join("cluster"), &flags);
+        for (replica, pid) in cluster.replicas.iter_mut().zip(&supervisor.pids) {
+            let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap();
+            let value = |flag: &str| line.split('\0').skip_while(|word| *word != flag).nth(1).unwrap().to_owned();
+            replica.port = value("--secure-port").parse().unwrap();
+            replica.peer_address = value("--peer-address");
+        }
+        cluster.kubeconfig.clone_from(&supervisor.kubeconfig);
+        cluster.pids.clone_from(&supervisor.pids);
+        cluster.server = cluster.admin().access.server;
+        cluster.supervisor = Some(supervisor);
+        cluster
+    }
+
+    /// The indexes of the replicas.
+    pub fn all(&self) -> std::ops::Range<usize> {
+        0..self.replicas.len()
+    }
+
+    /// Those of the replicas, for checks of what each one has by itself, such as metrics.
+    pub fn urls(&self) -> Vec<String> {
+        self.replicas.iter().map(Replica::url).collect()
+    }
+
+    pub fn pki(&self) -> PathBuf {
+        self.dir.path().join("cluster/pki")
     }
 
     /// Writes a file for use by a test.
     pub fn file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.dir.path().join(name);
-        std::fs::write(&path, text).expect("a file");
+        fs::write(&path, text).unwrap();
         path
     }
 
+    /// The administrator, with a new connection through the load balancer.
+    pub fn admin(&self) -> Client {
+        Client::of(&self.kubeconfig)
+    }
+
+    /// The administrator, with a new connection to a replica.
+    pub fn client(&self, index: usize) -> Client {
+        self.admin().at(self.replicas[index].port)
+    }
+
+    /// Writes a kubeconfig of the administrator for the server at this port.
+    pub fn kubeconfig_at(&self, port: u16) -> PathBuf {
+        self.file(&format!("{port}.kubeconfig"), &self.admin().at(port).access.to_yaml("kubernetes-admin"))
+    }
+
+    /// A command of the administrator against a replica.
+    pub fn kontiki(&self, index: usize, arguments: &[&str]) -> Command {
+        let mut command = kontiki();
+        command.env("XDG_CACHE_HOME", self.dir.path().join("cache")).args(arguments);
+        command.arg("--kubeconfig").arg(self.kubeconfig_at(self.replicas[index].port));
+        command
+    }
+
     pub fn kubectl_command(&self) -> Command {
-        let mut command = Command::new(std::env::var("KUBECTL").unwrap_or_else(|_| "kubectl".into()));
+        let mut command = kubectl_program();
         // `kubectl edit` leaves the file of a refused change in the directory for temporary files.
         command.env("HOME", self.dir.path()).env("TMPDIR", self.dir.path());
         command.env("KUBECONFIG", &self.kubeconfig).stdin(Stdio::null());
@@ -96,65 +170,91 @@ impl Cluster {
     }
 
     /// Runs kubectl and returns its output. Panics if kubectl fails.
+    #[track_caller]
     pub fn kubectl(&self, args: &[&str]) -> String {
         let output = self.kubectl_command().args(args).output().expect("kubectl");
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(
-            output.status.success(),
-            "kubectl {}: {}{text}",
-            args.join(" "),
-            String::from_utf8_lossy(&output.stderr)
-        );
+        let [text, errors] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        assert!(output.status.success(), "kubectl {}: {errors}{text}", args.join(" "));
         text
     }
 
-    /// Restarts a replica with the same flags, and waits until it is ready.
-    pub fn restart(&mut self, index: usize) {
-        const ENDED: [&str; 2] = ["Z", "X"];
-        let pid = self.pids[index];
-        let words = command_line(pid);
-        assert!(Command::new("kill").arg(pid.to_string()).status().expect("kill").success());
-        let is_running = || {
-            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            let state = stat.rsplit(") ").next().and_then(|rest| rest.split(' ').next()).unwrap_or_default();
-            !stat.is_empty() && !ENDED.contains(&state)
+    #[track_caller]
+    pub fn metric(&self, index: usize, series: &str) -> f64 {
+        self.client(index).metric(series).expect(series)
+    }
+
+    /// The output of the latest process of a replica.
+    pub fn log(&self, index: usize) -> String {
+        fs::read_to_string(self.replicas[index].dir.with_extension("log")).unwrap()
+    }
+
+    /// Waits until a replica says that it leads. Frozen ones are not asked.
+    pub fn leader(&self) -> usize {
+        let is_frozen = |index: usize| {
+            fs::read_to_string(format!("/proc/{}/stat", self.pids[index])).is_ok_and(|stat| stat.contains(") T "))
         };
-        wait_until("the end of the replica", || !is_running());
-        let mut replica = Command::new(&words[0]).args(&words[1..]).stdout(Stdio::piped()).spawn().expect("a replica");
-        // It prints these lines when it is ready.
-        let lines = BufReader::new(replica.stdout.take().expect("its output")).lines().take(3).count();
-        assert_eq!(lines, 3, "the replica did not start again");
-        self.pids[index] = replica.id();
-        self.restarted.push(replica);
+        let leads = |index: usize| {
+            let metrics = self.client(index).try_get("/metrics");
+            metrics.is_ok_and(|answer| metric(&answer.text(), "kontiki_raft_is_leader") == Some(1.0))
+        };
+        eventually(|| self.all().find(|index| !is_frozen(*index) && leads(*index)).ok_or("a leader"))
     }
 
-    /// Kills the leader with SIGKILL. It isn't started again.
-    pub fn kill_leader(&self) {
-        let mut command = Command::new(program("kontiki"));
-        let status = command.args(["status", "-o", "json", "--kubeconfig"]).arg(&self.kubeconfig).output();
-        let status: serde_json::Value =
-            serde_json::from_slice(&status.expect("kontiki status").stdout).expect("a status in JSON");
-        let mut replicas = status["replicas"].as_array().into_iter().flatten();
-        let leader = replicas.find(|replica| replica["role"] == "Leader").expect("a leader");
-        let number = leader["name"].as_str().and_then(|name| name.strip_prefix('n')?.parse::<usize>().ok());
-        let pid = self.pids[number.expect("the name n and a number") - 1];
-        assert!(Command::new("kill").args(["-9", &pid.to_string()]).status().expect("kill").success());
+    #[track_caller]
+    pub fn network(&self) -> &Network {
+        self.network.as_ref().expect("the cluster is not proxied")
     }
 
-    /// Stops the replicas. Their data stays in `dir`.
-    pub fn stop(&mut self) {
-        for mut replica in self.restarted.drain(..) {
-            let _ = replica.kill();
-            let _ = replica.wait();
+    #[track_caller]
+    pub fn process(&mut self, index: usize) -> &mut Logged {
+        self.processes[index].as_mut().expect("the replica has no process")
+    }
+
+    /// Starts a replica that has ended, and doesn't wait for it.
+    pub fn spawn(&mut self, index: usize) {
+        self.processes[index] = None;
+        let process = self.replicas[index].spawn(&self.flags[index].iter().map(String::as_str).collect::<Vec<_>>());
+        if let Some(network) = &self.network {
+            network.started(index, process.id());
         }
-        // On SIGINT, kontiki-chaos stops its replicas.
-        let _ = Command::new("kill").args(["-INT", &self.chaos.id().to_string()]).status();
-        let _ = self.chaos.wait();
+        self.pids[index] = process.id();
+        self.processes[index] = Some(process);
     }
-}
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.stop();
+    pub fn wait_until_ready(&mut self, index: usize) {
+        self.process(index).wait_for(&["is ready:"]);
+        let client = self.client(index);
+        wait_until("/readyz", || client.try_get("/readyz").is_ok_and(|answer| answer.is_ok()));
+    }
+
+    /// Sends a signal to a replica. `-STOP` freezes it, and `-CONT` resumes it.
+    #[track_caller]
+    pub fn signal(&self, index: usize, name: &str) {
+        signal(self.pids[index], name);
+    }
+
+    /// Kills a replica, and waits until its ports and files are free.
+    #[track_caller]
+    pub fn kill(&mut self, index: usize) {
+        self.processes[index].take().expect("the replica has no process");
+    }
+
+    /// Sends SIGKILL to the leader.
+    pub fn kill_leader(&self) {
+        self.signal(self.leader(), "-KILL");
+    }
+
+    /// Stops a replica with SIGTERM, starts it again, and waits until it is ready.
+    pub fn restart(&mut self, index: usize) {
+        self.signal(index, "-TERM");
+        self.process(index).process.wait();
+        self.spawn(index);
+        self.wait_until_ready(index);
+    }
+
+    /// Kills all processes. The data stays in `dir`.
+    pub fn stop(&mut self) {
+        self.processes.fill_with(|| None);
+        drop((self.balancer.take(), self.supervisor.take()));
     }
 }

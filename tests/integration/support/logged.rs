@@ -5,11 +5,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use http::Method;
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
-
-use super::{KONTIKI, Running, free_port, wait_until};
+use super::{Client, KONTIKI, Running, free_port, wait_until};
 
 pub fn kontiki() -> Command {
     Command::new(KONTIKI)
@@ -134,7 +130,7 @@ impl Replica {
 
     pub fn token(&self) -> String {
         let printed = self.admin(&["token", "create"]).unwrap();
-        let is_token = |word: &&str| word.parse::<kontiki::credentials::join_token::Token>().is_ok();
+        let is_token = |word: &&str| word.parse::<kontiki_outgoing::credentials::join_token::Token>().is_ok();
         printed.split([' ', '=', '\n']).find(is_token).unwrap().to_owned()
     }
 
@@ -143,10 +139,13 @@ impl Replica {
         run(kontiki().args(arguments).arg("--kubeconfig").arg(self.kubeconfig()))
     }
 
-    #[tokio::main(flavor = "current_thread")]
-    pub async fn metric(&self, series: &str) -> Option<f64> {
-        let kubeconfig = Kubeconfig::read(&self.kubeconfig()).unwrap();
-        let response = client::send(&kubeconfig, Method::GET, "/metrics", Default::default()).await.unwrap();
-        metric(&String::from_utf8_lossy(&client::body(response).await.unwrap()), series)
+    /// The administrator, with a new connection.
+    #[track_caller]
+    pub fn client(&self) -> Client {
+        Client::of(&self.kubeconfig())
+    }
+
+    pub fn metric(&self, series: &str) -> Option<f64> {
+        self.client().metric(series)
     }
 }

@@ -1,26 +1,28 @@
-//! What the tests share: processes, clusters, mock servers and waiting.
+//! What the tests share: processes, clusters, the client, mock servers and waiting.
 
-pub mod benchmark;
 pub mod browser;
 pub mod cgroup;
+pub mod client;
 mod cluster;
 pub mod https;
 pub mod logged;
-pub mod mount;
+mod network;
 pub mod s3;
 pub mod single;
-pub mod skip;
 pub mod steps;
+mod supervisor;
 pub mod tls;
-mod wait;
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command};
 
-pub use cluster::{Cluster, command_line, port_of, program};
+pub use client::{Answer, Client};
+pub use cluster::Cluster;
 pub use kontiki_outgoing::grpc::server as grpc;
-pub use wait::{eventually, eventually_async, wait_until};
+pub use kontiki_test_support::wait::{eventually, eventually_async, wait_until};
+pub use kontiki_test_support::{benchmark, mount, skip};
+pub use supervisor::program;
 
 pub const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
 

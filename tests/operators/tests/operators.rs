@@ -3,20 +3,16 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
-#[allow(dead_code, reason = "the rest is for tests/integration")]
-#[path = "../../integration/support/cluster.rs"]
-mod cluster;
-#[path = "../../integration/support/skip.rs"]
+#[path = "../../support/skip.rs"]
 mod skip;
-#[allow(dead_code, reason = "the rest is for tests/integration")]
-#[path = "../../integration/support/wait.rs"]
-mod wait;
+#[path = "../../integration/support/supervisor.rs"]
+mod supervisor;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::Cluster;
 use futures_util::{StreamExt, TryStreamExt};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::autoscaling::v1::ScaleSpec;
@@ -35,11 +31,12 @@ use kube::runtime::watcher::{self, watcher};
 use kube::runtime::{WatchStreamExt, reflector};
 use kube::{Api, Client, Discovery, Error, Resource, ResourceExt};
 use serde_json::json;
+use supervisor::{Supervisor, program};
 
 const SPACE: &str = "operators";
 const SOON: Duration = Duration::from_secs(30);
 
-async fn client(cluster: &Cluster) -> Client {
+async fn client(cluster: &Supervisor) -> Client {
     let kubeconfig = Kubeconfig::read_from(&cluster.kubeconfig).unwrap();
     let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.unwrap();
     Client::try_from(config).unwrap()
@@ -63,7 +60,8 @@ fn code<T: std::fmt::Debug>(result: Result<T, Error>) -> u16 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_work() {
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let cluster = Cluster::start(3, &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Supervisor::start(dir.path(), &["--replicas=3"]);
     let client = client(&cluster).await;
     let spaces: Api<Namespace> = Api::all(client.clone());
     spaces.create(&PostParams::default(), &object(json!({"metadata": {"name": SPACE}}))).await.unwrap();
@@ -292,7 +290,8 @@ async fn operators_of_a_custom_type_survive_the_loss_of_the_leader() {
     const WIDGETS: usize = 100;
     const WIDGETS_FOR_KOPF: usize = 20;
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let cluster = Cluster::start(3, &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Supervisor::start(dir.path(), &["--replicas=3"]);
     let client = client(&cluster).await;
     let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
     let schema = json!({
@@ -382,7 +381,7 @@ async fn operators_of_a_custom_type_survive_the_loss_of_the_leader() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             if number == WIDGETS / 3 {
-                cluster.kill_leader();
+                kill_leader(&cluster);
             }
         }
         ready(WIDGETS).await;
@@ -408,8 +407,17 @@ async fn operators_of_a_custom_type_survive_the_loss_of_the_leader() {
     assert_eq!(code(listed), 404);
 }
 
+fn kill_leader(cluster: &Supervisor) {
+    let mut command = Command::new(program("kontiki"));
+    let status = command.args(["status", "-o", "json", "--kubeconfig"]).arg(&cluster.kubeconfig).output().unwrap();
+    let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
+    let leader = status["replicas"].as_array().unwrap().iter().find(|replica| replica["role"] == "Leader").unwrap();
+    let number: usize = leader["name"].as_str().unwrap()[1..].parse().unwrap();
+    assert!(Command::new("kill").args(["-9", &cluster.pids[number - 1].to_string()]).status().unwrap().success());
+}
+
 /// Starts the operator in `widgets.py`, if `tests/tools.sh` has installed Kopf.
-fn start_kopf(cluster: &Cluster) -> Option<tokio::process::Child> {
+fn start_kopf(cluster: &Supervisor) -> Option<tokio::process::Child> {
     let python = skip::tool("KUBERNETES_PYTHON")?;
     let mut command = tokio::process::Command::new(python);
     command.args(["-m", "kopf", "run", "--quiet", "--namespace", "default", "widgets.py"]);

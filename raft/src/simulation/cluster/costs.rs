@@ -1,11 +1,14 @@
-//! What a write costs in messages and syncs. These counts don't depend on the machine.
+//! What a write costs in messages, syncs and log entries. These counts don't depend on the machine.
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use kontiki_storage::Outcome;
 use tokio::time::Instant;
 
 use super::failover::{check, play, put};
 use super::{Cluster, Plan, calm};
+use crate::model::config::Limits;
 
 const WRITES: u64 = 200;
 
@@ -54,4 +57,35 @@ fn write_to_the_leader_takes_four_messages() {
 #[test]
 fn write_to_a_follower_takes_ten_messages() {
     check(play(calm, None, |cluster| cluster.expect_costs((cluster.leader() + 1) % 3, (10, 3))));
+}
+
+#[test]
+fn deferred_writes_of_all_replicas_share_the_entry_of_the_next_write() {
+    let plan = || Plan { limits: Limits { batch: 4, ..calm().limits }, ..calm() };
+    check(play(plan, None, |cluster| {
+        let write = |cluster: &Cluster, at: usize, delay| {
+            let (replica, runtime) = cluster.doors.lock()[at].clone().expect("a running replica");
+            runtime.spawn(async move {
+                let deadline = Instant::now() + Duration::from_secs(60);
+                replica.propose_deferred(put(), None, delay, deadline, None).await.expect("no write fails")
+            })
+        };
+        let leader = cluster.leader();
+        let position = |cluster: &Cluster| {
+            let status = cluster.nodes[leader].replica().expect("a running replica").status();
+            (status.revision, status.last_log_index)
+        };
+        let (revision, index) = position(cluster);
+        let mut writes: Vec<_> = (0..3).map(|at| write(cluster, at, Duration::from_secs(5))).collect();
+        cluster.pass(1_000)?;
+        assert_eq!(position(cluster), (revision, index), "all are held");
+        writes.push(write(cluster, (leader + 1) % 3, Duration::ZERO));
+        cluster.pass(100)?;
+        assert_eq!(position(cluster), (revision + 4, index + 1));
+        let outcome = |write: tokio::task::JoinHandle<_>| write.now_or_never().expect("an answer").expect("no panic");
+        let outcomes: Vec<_> = writes.into_iter().map(outcome).collect();
+        assert!((1..=3).all(|n| outcomes.contains(&Outcome::Committed { revision: revision + n })), "{outcomes:?}");
+        assert_eq!(outcomes[3], Outcome::Committed { revision: revision + 4 });
+        Ok(())
+    }));
 }

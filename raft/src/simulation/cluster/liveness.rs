@@ -247,7 +247,13 @@ fn leader_that_has_given_way_does_not_win_again() {
         // The followers are late, so that it would be first.
         let until = cluster.network.now() + 500;
         cluster.others_than(leader).into_iter().for_each(|at| cluster.pause(at, until));
-        cluster.pass(1_500)?;
+        // It would give way again within this time.
+        for _ in 0..1_500 {
+            cluster.pass(1)?;
+            if cluster.ask(leader, Replica::is_leader) {
+                return Err("it leads again".into());
+            }
+        }
         if cluster.leader() == leader { Err("it leads again".into()) } else { Ok(()) }
     };
     detects(Bug::NeverStandsBack, scenario, "it leads again");
@@ -311,7 +317,8 @@ fn slow_follower_neither_deposes_a_leader_nor_lengthens_timeouts() {
         let id = |at: &usize| cluster.ask(*at, Replica::id);
         // Among candidates of one term, the highest id wins.
         let slow = cluster.others_than(cluster.leader()).into_iter().max_by_key(id).expect("a follower");
-        let sound = cluster.others_than(slow);
+        // It may have lost the first election.
+        let (sound, elections) = (cluster.others_than(slow), cluster.elections(slow)?);
         cluster.afflict(slow, DiskIsSlow, &[]);
         cluster.pass(10_000)?;
         let slack = cluster.ask(sound[0], Replica::slack);
@@ -323,7 +330,7 @@ fn slow_follower_neither_deposes_a_leader_nor_lengthens_timeouts() {
         cluster.pass(700)?;
         let writer = cluster.write_through(&sound);
         cluster.expect_gaps(&writer, 5_000, 800)?;
-        if cluster.elections(slow)? > 0.0 { Err("the slow replica has campaigned".into()) } else { Ok(()) }
+        if cluster.elections(slow)? > elections { Err("the slow replica has campaigned".into()) } else { Ok(()) }
     };
     assert!(play(calm, Some(Bug::NeverStandsBack), scenario).is_err());
     detects(Bug::WaitsForTheSlowest, scenario, "timeouts grow");

@@ -1,7 +1,7 @@
 //! Clusters in one process, over loopback and TLS. Each replica has a runtime of its own, so that one can be crashed: its
 //! tasks end wherever they are.
 
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +24,11 @@ use tokio::time::Instant;
 
 pub fn soon() -> Instant {
     Instant::now() + Duration::from_secs(20)
+}
+
+/// An address that no other test or outgoing connection takes while its replica is stopped.
+pub fn free_address() -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, kontiki_chaos::ports::reserve().expect("a free port")).into()
 }
 
 /// Waits for what comes by itself.
@@ -180,9 +185,7 @@ impl Cluster {
 
     pub async fn found(names: &[&str], limits: Limits) -> Cluster {
         let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new());
-        let sockets: Vec<_> = names.iter().map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let addresses: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap()).collect();
-        drop(sockets);
+        let addresses: Vec<_> = names.iter().map(|_| free_address()).collect();
         let initial_cluster: Vec<_> =
             names.iter().zip(&addresses).map(|(name, address)| (name.to_string(), address.to_string())).collect();
         let node = |(name, address): (&&str, _)| Node {
@@ -219,7 +222,7 @@ impl Cluster {
     pub async fn open(name: &str, data_dir: &Path) -> Cluster {
         let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new());
         copy_dir(data_dir, &dir.path().join(name));
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = free_address();
         let config = Config {
             peer_listen: Some(address),
             peer_address: address.to_string(),
@@ -237,7 +240,7 @@ impl Cluster {
     }
 
     pub async fn join_as(&mut self, name: &str, with: impl FnOnce(&mut Config)) -> Result<usize, ManageError> {
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = free_address();
         let member = self.nodes[self.leader().await].replica();
         let incarnation = rand::random();
         let mut node = Node {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use kontiki::auth::certificates::Authorities;
-use kontiki::auth::jwt::keys::{Key, PrivateKey};
-use kontiki::auth::tokens;
-use kontiki::credentials::issuers::{Issuers, unix};
-use kontiki::credentials::pki::Pair;
-use kontiki::credentials::{pem, proxy, tls};
 use kontiki_api::object::Fields;
+use kontiki_auth::certificates::Authorities;
+use kontiki_auth::jwt::keys::{Key, PrivateKey};
+use kontiki_auth::tokens;
+use kontiki_outgoing::credentials::issuers::{Issuers, unix};
+use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::credentials::{pem, proxy, tls};
 use rustls::pki_types::CertificateDer;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -49,7 +49,7 @@ fn token_files_are_read_like_go() {
     compare("tokens", |case| {
         std::fs::write(file.path(), bytes(&case["text"])).unwrap();
         let users = tokens::read(file.path()).ok().map(|tokens| {
-            let columns = |(token, user): (String, std::sync::Arc<kontiki::auth::User>)| {
+            let columns = |(token, user): (String, std::sync::Arc<kontiki_auth::User>)| {
                 let groups = user.groups.strip_suffix(&["system:authenticated".to_owned()]).unwrap();
                 (token, [&[user.name.clone(), user.uid.clone()], groups].concat())
             };
@@ -63,7 +63,7 @@ fn token_files_are_read_like_go() {
 #[test]
 fn pem_files_are_read_like_go() {
     compare("pem", |case| {
-        let text = kontiki::credentials::text::decode(&bytes(&case["text"]));
+        let text = kontiki_outgoing::credentials::text::decode(&bytes(&case["text"]));
         let describe = |block: pem::Block<'_>| {
             let sum: String = Sha256::digest(&block.der)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
             format!("{} {sum}", block.label)

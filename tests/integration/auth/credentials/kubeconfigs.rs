@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use http::Method;
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::{Kubeconfig, Users};
+use kontiki_outgoing::credentials::client;
+use kontiki_outgoing::credentials::kubeconfig::{Kubeconfig, Users};
 use serde_json::json;
 
 use super::mocks::{Mock, pair};

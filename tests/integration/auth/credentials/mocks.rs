@@ -5,9 +5,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 
-use kontiki::auth::certificates::{Handshake, name};
-use kontiki::credentials::pki::Pair;
-use kontiki::credentials::tls::certified_key;
+use kontiki_auth::certificates::{Handshake, name};
+use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::credentials::tls::certified_key;
 use parking_lot::Mutex;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};

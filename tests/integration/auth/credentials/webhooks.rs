@@ -6,30 +6,21 @@ use std::process::{Command, Stdio};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use http::Method;
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 use super::kubeconfigs::{issue, plugin, write};
 use super::mocks::{Mock, pair};
 use crate::support::logged::{Replica, run};
-use crate::support::{free_port, wait_until};
-
-#[tokio::main(flavor = "current_thread")]
-async fn post(replica: &Replica, path: &str, object: Value) -> Result<Value, String> {
-    let admin = Kubeconfig::read(&replica.kubeconfig()).unwrap();
-    client::json(&admin, Method::POST, path, object.to_string().into()).await.map_err(|error| format!("{error:#}"))
-}
+use crate::support::{Answer, free_port, wait_until};
 
 /// Has the authentication webhook review a new token.
 fn review(replica: &Replica) -> Value {
     let review = json!({"spec": {"token": rand::random::<u64>().to_string()}});
-    post(replica, "/apis/authentication.k8s.io/v1/tokenreviews", review).unwrap()["status"].take()
+    replica.client().post("/apis/authentication.k8s.io/v1/tokenreviews", &review).json()["status"].take()
 }
 
 /// Creates a validating webhook, and a secret that only it receives.
-fn admit(replica: &Replica, name: &str, url: &str, bundle: &[u8]) -> Result<Value, String> {
+fn admit(replica: &Replica, name: &str, url: &str, bundle: &[u8]) -> Answer {
     let hook = json!({
         "name": "hook.example.test", "sideEffects": "None", "admissionReviewVersions": ["v1"],
         "clientConfig": {"url": url, "caBundle": BASE64_STANDARD.encode(bundle)},
@@ -37,8 +28,10 @@ fn admit(replica: &Replica, name: &str, url: &str, bundle: &[u8]) -> Result<Valu
         "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"]}],
     });
     let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
-    post(replica, path, json!({"metadata": {"name": name}, "webhooks": [hook]})).unwrap();
-    post(replica, "/api/v1/namespaces/default/secrets", json!({"metadata": {"name": name, "labels": {"hook": name}}}))
+    replica.client().post(path, &json!({"metadata": {"name": name}, "webhooks": [hook]})).ok();
+    replica
+        .client()
+        .post("/api/v1/namespaces/default/secrets", &json!({"metadata": {"name": name, "labels": {"hook": name}}}))
 }
 
 #[test]
@@ -103,12 +96,12 @@ fn admission_webhooks_get_the_credentials_for_their_name() {
 
     let certificate = own.certificate.as_bytes();
     let bundle = [b"# F\xf5tan\xfas\n", &certificate[..200], b"\n", certificate].concat();
-    admit(&replica, "known", &format!("https://localhost:{}/", known.port), &bundle).unwrap();
+    admit(&replica, "known", &format!("https://localhost:{}/", known.port), &bundle).ok();
     known.assert_last(&["Bearer from-plugin"]);
     fs::write(dir.join("token"), "new").unwrap();
-    admit(&replica, "rotated", &format!("https://localhost:{}/", rotated.port), &bundle).unwrap();
+    admit(&replica, "rotated", &format!("https://localhost:{}/", rotated.port), &bundle).ok();
     rotated.assert_last(&["Bearer new"]);
-    admit(&replica, "other", &format!("https://localhost:{}/", other.port), &bundle).unwrap();
+    admit(&replica, "other", &format!("https://localhost:{}/", other.port), &bundle).ok();
     assert!(other.last().starts_with("POST") && !other.last().contains("authorization"));
 }
 
@@ -150,5 +143,5 @@ fn short_rsa_keys_are_accepted_and_weak_ciphers_are_named() {
     let refused = admit(&replica, "weak", &format!("https://127.0.0.1:{port}/"), &fs::read(dir.join("crt")).unwrap());
     server.kill().unwrap();
     server.wait().unwrap();
-    assert!(refused.as_ref().is_err_and(|why| why.contains("refused on purpose")), "{refused:?}");
+    assert!(refused.refusal().contains("refused on purpose"), "{refused}");
 }

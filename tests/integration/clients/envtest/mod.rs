@@ -9,9 +9,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use regex::Regex;
-use rig::{Rig, connect, exchange, kontiki_assets, printed, real_assets};
+use rig::{Rig, kontiki_assets, printed, real_assets};
 use serde_json::{Value, json};
 
+use crate::support::client::plain;
 use crate::support::{KONTIKI, benchmark, skip, wait_until};
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
@@ -57,9 +58,8 @@ fn documented_directory_serves_the_command_line_of_envtest() {
 
     rig.create(&format!("{DEFAULT}/serviceaccounts"), json!({"metadata": {"name": "a"}}));
     let token = rig.create(&format!("{DEFAULT}/serviceaccounts/a/token"), json!({"spec": {}}));
-    let bearer = format!("Authorization: Bearer {}", token["status"]["token"].as_str().unwrap());
-    let refused = rig.send(false, "GET /api/v1/secrets", &[&bearer], "").unwrap();
-    assert!(refused.status == 403 && refused.body.contains("system:serviceaccount:default:a"), "{}", refused.body);
+    let refused = rig.admin().with_token(token["status"]["token"].as_str().unwrap()).get("/api/v1/secrets");
+    assert!(refused.code == 403 && refused.text().contains("system:serviceaccount:default:a"), "{refused}");
     rig.stop();
 }
 
@@ -101,10 +101,9 @@ fn placeholder_says_what_it_is_and_hides_no_data() {
     rig.start();
     let log = rig.log("etcd");
     assert!(log.contains("stores nothing") && log.contains("no effect: --advertise-client-urls"), "{log}");
-    let ask = |request, headers: &[&str]| exchange(connect(rig.etcd_port).unwrap(), request, headers, "").unwrap();
-    let identity: Value = serde_json::from_str(&ask("GET /version", &[]).body).unwrap();
+    let identity = plain(rig.etcd_port, "GET /version").unwrap().json();
     assert_eq!(identity, json!({"kontiki": "placeholder", "dataDir": rig.dir.path().join("etcd/kontiki")}));
-    assert_eq!(ask("POST /v3/kv/put", &[]).status, 404);
+    assert_eq!(plain(rig.etcd_port, "POST /v3/kv/put").unwrap().code, 404);
 
     let url = format!("http://127.0.0.1:{}", rig.etcd_port);
     let mut import = Command::new(KONTIKI);
@@ -155,12 +154,10 @@ fn time_to_first_request(name: &str, assets: &Path, rounds: usize) -> Duration {
 }
 
 #[test]
+#[ignore = "tests/nightly benchmarks: compares times"]
 fn start_is_faster_than_that_of_kube_apiserver_and_etcd() {
-    let own = time_to_first_request("Kontiki", kontiki_assets().path(), if benchmark::is_on() { 21 } else { 1 });
-    // Without the limits, `serving` has shown that the real programs start.
-    if benchmark::is_on()
-        && let Some(assets) = real_assets()
-    {
+    let own = time_to_first_request("Kontiki", kontiki_assets().path(), 21);
+    if let Some(assets) = real_assets() {
         let real = time_to_first_request("kube-apiserver and etcd", assets.path(), 5);
         println!("Kontiki is {:.1} times as fast", real.div_duration_f64(own));
         benchmark::limit("20 starts of Kontiki", 20 * own, real);

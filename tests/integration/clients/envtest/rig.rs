@@ -1,26 +1,23 @@
 //! Starts `etcd` and `kube-apiserver` with the command lines of envtest (controller-runtime 0.24) and kwokctl.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io;
 use std::net::TcpStream;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::{HeaderMap, HeaderName};
-use kontiki::credentials::kubeconfig::Kubeconfig;
-use kontiki::credentials::pki::Pair;
-use kontiki::credentials::tls::{Trust, client_config};
+use kontiki_outgoing::credentials::kubeconfig::{Kubeconfig, Options};
+use kontiki_outgoing::credentials::pki::Pair;
 use rcgen::ExtendedKeyUsagePurpose::{self, Any, ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
-use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{KONTIKI, Running, free_port, skip, wait_until};
+use crate::support::client::plain;
+use crate::support::{Answer, Client, KONTIKI, Running, free_port, skip, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -91,28 +88,6 @@ pub fn write_pair(dir: &Path, name: &str, pair: &Pair) -> [String; 2] {
         fs::write(&path, content).unwrap();
         path.display().to_string()
     })
-}
-
-pub struct Response {
-    pub status: u16,
-    pub headers: HeaderMap,
-    pub body: String,
-}
-
-/// Sends a request in HTTP/1.0, so that the body lasts until the connection ends.
-pub fn exchange(mut stream: impl Read + Write, request: &str, headers: &[&str], body: &str) -> io::Result<Response> {
-    let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
-    let text =
-        format!("{request} HTTP/1.0\r\nHost: localhost\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len());
-    stream.write_all(text.as_bytes())?;
-    let mut lines = BufReader::new(stream).lines();
-    let first = lines.next().ok_or(io::ErrorKind::UnexpectedEof)??;
-    let mut headers = HeaderMap::new();
-    while let Some((name, value)) = lines.next().ok_or(io::ErrorKind::UnexpectedEof)??.split_once(':') {
-        headers.append(name.parse::<HeaderName>().unwrap(), value.trim().parse().unwrap());
-    }
-    let body = lines.collect::<io::Result<Vec<_>>>()?.join("\n");
-    Ok(Response { status: first.split(' ').nth(1).unwrap().parse().unwrap(), headers, body })
 }
 
 pub fn connect(port: u16) -> io::Result<TcpStream> {
@@ -229,11 +204,11 @@ impl Rig {
         let begun = Instant::now();
         self.spawn("etcd", 0);
         if self.waits_for_etcd {
-            self.until(|rig| exchange(connect(rig.etcd_port)?, "GET /health", &[], ""));
+            self.until(|rig| Ok(plain(rig.etcd_port, "GET /health")?));
         }
         self.spawn("kube-apiserver", 1);
-        self.until(|rig| rig.send(false, "GET /healthz", &[], ""));
-        self.until(|rig| rig.send(true, "GET /api/v1/namespaces/default", &[], ""));
+        self.until(|rig| rig.admin().anonymous().try_get("/healthz"));
+        self.until(|rig| rig.admin().try_get("/api/v1/namespaces/default"));
         begun.elapsed()
     }
 
@@ -245,11 +220,11 @@ impl Rig {
     }
 
     /// Repeats a request until its status is 200.
-    fn until(&mut self, request: impl Fn(&Rig) -> io::Result<Response>) {
+    fn until(&mut self, request: impl Fn(&Rig) -> anyhow::Result<Answer>) {
         wait_until("the start", || {
             let has_ended = self.processes.iter_mut().any(|process| process.0.try_wait().unwrap().is_some());
             assert!(!has_ended, "{}{}", self.log("etcd"), self.log("kube-apiserver"));
-            request(self).is_ok_and(|response| response.status == 200)
+            request(self).is_ok_and(|answer| answer.code == 200)
         });
     }
 
@@ -266,36 +241,31 @@ impl Rig {
         }
     }
 
-    /// Sends a request as the administrator or anonymously, and verifies the server with the rig's CA.
-    pub fn send(&self, is_admin: bool, request: &str, headers: &[&str], body: &str) -> io::Result<Response> {
-        let socket = connect(self.port)?;
-        let tls = client_config(&Trust::Bundle(self.authority.clone()), is_admin.then_some(&self.admin)).unwrap();
-        let session = ClientConnection::new(Arc::new(tls), "localhost".try_into().unwrap()).unwrap();
-        exchange(StreamOwned::new(session, socket), request, headers, body)
+    /// The administrator, who verifies the server with the rig's CA.
+    pub fn admin(&self) -> Client {
+        Client::new(Kubeconfig {
+            server: format!("https://127.0.0.1:{}", self.port),
+            options: Options { server_name: Some("localhost".into()), ..Options::default() },
+            certificate_authority: Some(self.authority.clone()),
+            client: Some((self.admin.certificate.clone(), self.admin.key.clone())),
+            ..Kubeconfig::default()
+        })
     }
 
     pub fn status_of(&self, path: &str) -> u16 {
-        self.send(true, &format!("GET {path}"), &[], "").unwrap().status
+        self.admin().get(path).code
     }
 
     pub fn create(&self, path: &str, object: Value) -> Value {
-        let response =
-            self.send(true, &format!("POST {path}"), &["Content-Type: application/json"], &object.to_string());
-        let Response { status, body, .. } = response.unwrap();
-        assert_eq!(status, 201, "{body}");
-        serde_json::from_str(&body).unwrap()
+        let answer = self.admin().post(path, &object);
+        assert_eq!(answer.code, 201, "{answer}");
+        answer.json()
     }
 
     /// Writes a kubeconfig for the administrator.
     pub fn kubeconfig(&self) -> PathBuf {
-        let config = Kubeconfig {
-            server: format!("https://127.0.0.1:{}", self.port),
-            certificate_authority: Some(self.authority.clone()),
-            client: Some((self.admin.certificate.clone(), self.admin.key.clone())),
-            ..Kubeconfig::default()
-        };
         let path = self.dir.path().join("kubeconfig");
-        fs::write(&path, config.to_yaml("admin")).unwrap();
+        fs::write(&path, self.admin().access.to_yaml("admin")).unwrap();
         path
     }
 }

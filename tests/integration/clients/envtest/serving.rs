@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use kontiki::credentials::tls::{Trust, client_config};
-use kontiki::credentials::x509::Certificate;
+use kontiki_outgoing::credentials::tls::{Trust, client_config};
+use kontiki_outgoing::credentials::x509::Certificate;
 use rustix::process::{Pid, Signal, kill_process};
 use rustls::ClientConnection;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::rig::{Authority, Rig, connect, kontiki_assets, real_assets, write_pair};
 use crate::support::wait_until;
@@ -73,9 +73,10 @@ fn check_flags(assets: &Path) -> Rig {
         ("OPTIONS /api/v1/secrets", "https://a.test", 204, true),
         ("OPTIONS /api/v1/secrets", "https://other.test", 403, false),
     ] {
-        let response = rig.send(false, request, &[&format!("Origin: {origin}")], "").unwrap();
+        let (method, path) = request.split_once(' ').unwrap();
+        let response = rig.admin().anonymous().with_header("origin", origin).ask(method, path, &Value::Null);
         let header = |name: &str| response.headers.get(name).map(|value| value.to_str().unwrap());
-        assert_eq!(response.status, status, "{request} from {origin}");
+        assert_eq!(response.code, status, "{request} from {origin}");
         assert!(status != 204 || response.body.is_empty());
         assert_eq!(header("strict-transport-security"), Some("max-age=60; includeSubDomains; preload"));
         assert_eq!(header("cache-control"), Some("no-cache, private"));
@@ -97,8 +98,8 @@ fn check_flags(assets: &Path) -> Rig {
             );
         }
     }
-    let refused = rig.send(false, "GET /api", &["Origin: https://a.test", "Authorization: Bearer wrong"], "").unwrap();
-    assert_eq!((refused.status, refused.headers.contains_key("access-control-allow-origin")), (401, true));
+    let refused = rig.admin().with_token("wrong").with_header("origin", "https://a.test").get("/api");
+    assert_eq!((refused.code, refused.headers.contains_key("access-control-allow-origin")), (401, true));
 
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let toleration = |taint: &str, seconds: i64| {
@@ -112,8 +113,8 @@ fn check_flags(assets: &Path) -> Rig {
 
     wait_until("the service", || rig.status_of("/api/v1/namespaces/default/services/kubernetes") == 200);
     // Kontiki would create the endpoints within a second.
-    let watched = rig.send(true, "GET /api/v1/endpoints?watch=1&resourceVersion=0&timeoutSeconds=2", &[], "").unwrap();
-    assert_eq!((watched.status, watched.body.as_str()), (200, ""));
+    let watched = rig.admin().get("/api/v1/endpoints?watch=1&resourceVersion=0&timeoutSeconds=2");
+    assert_eq!((watched.code, watched.text().as_str()), (200, ""));
     assert_eq!(rig.status_of("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes"), 404);
     rig
 }

@@ -1,59 +1,67 @@
 //! Clients that connect to a replica itself.
 
-use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use std::io::{Read, Write};
 
-use super::client::{CONFIG_MAPS, block_on, dial, under_load};
-use super::cluster::{Cluster, DISMISSALS};
+use serde_json::Value;
+
+use super::{CONFIG_MAPS, create, move_apart, proxied, under_load};
+use crate::support::client::Watch;
 use crate::support::logged::{kontiki, run};
-use crate::support::wait_until;
+use crate::support::{Client, Cluster, wait_until};
+
+const DISMISSALS: &str = "kontiki_client_dismissals_total";
+
+/// Begins with the local state of the replica.
+fn watch_maps(client: &Client) -> Watch {
+    client.watch(&format!("{CONFIG_MAPS}?watch=1&resourceVersion=0"))
+}
 
 #[test]
 fn isolated_replica_sends_its_clients_away_and_serves_those_who_return() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = proxied(3, &[]);
     let isolated = cluster.leader();
     let other = (isolated + 1) % 3;
-    let (mut client, mut bystander) = (cluster.client(isolated), cluster.client(other));
-    client.create("before").ok();
-    let (mut watch, mut undisturbed) = (client.watch(), bystander.watch());
-    let mut http1 = block_on(dial(&cluster.access(cluster.replicas[isolated].port), "http/1.1")).unwrap();
-    block_on(http1.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n")).unwrap();
+    let (client, bystander) = (cluster.client(isolated), cluster.client(other));
+    create(&client, "before").ok();
+    let (mut watch, mut undisturbed) = (watch_maps(&client), watch_maps(&bystander));
+    let mut http1 = client.http1();
+    http1.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
 
-    cluster.network.isolate(Some(isolated));
+    cluster.network().isolate(Some(isolated));
     // Without an answer, this read would wait for 34 seconds and end with 504.
     let waiting = client.get(CONFIG_MAPS);
-    assert_eq!((waiting.code, waiting.headers["retry-after"].to_str().unwrap()), (503, "1"), "{waiting:?}");
-    bystander.create("after").ok();
+    assert_eq!((waiting.code, waiting.headers["retry-after"].to_str().unwrap()), (503, "1"), "{waiting}");
+    create(&bystander, "after").ok();
     assert!(!watch.sees("after"));
     let mut text = String::new();
-    block_on(http1.read_to_string(&mut text)).unwrap();
+    http1.read_to_string(&mut text).unwrap();
     assert!(text.starts_with("HTTP/1.1 200"), "{text}");
 
     // The client has nowhere else to go. It is served, and sent away again later.
     assert!(client.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).ok().contains("before"));
-    assert!(client.connections > 1);
-    let mut watch = client.watch();
+    assert!(client.connections() > 1);
+    let mut watch = watch_maps(&client);
     assert!(watch.sees("before") && !watch.sees("after"));
 
-    cluster.network.isolate(None);
+    cluster.network().isolate(None);
     wait_until("the end of the isolation", || client.get(&format!("{CONFIG_MAPS}/after")).code == 200);
     assert!(undisturbed.sees("after"));
-    assert_eq!((bystander.connections, cluster.metric(other, DISMISSALS)), (1, 0.0));
+    assert_eq!((bystander.connections(), cluster.metric(other, DISMISSALS)), (1, 0.0));
 }
 
 #[test]
 fn clients_stay_if_no_other_replica_can_have_a_quorum() {
     let mut cluster = Cluster::start(4, &[]);
-    let mut client = cluster.client(0);
-    client.create("before").ok();
-    let mut watch = client.watch();
+    let client = cluster.client(0);
+    create(&client, "before").ok();
+    let mut watch = watch_maps(&client);
     cluster.kill(2);
     cluster.kill(3);
     // This takes longer than an isolated replica keeps its clients.
     wait_until("immediate refusals", || client.get(&format!("{CONFIG_MAPS}?timeout=1s")).code == 503);
     assert!(client.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).ok().contains("before"));
     assert!(watch.sees("before"));
-    assert_eq!((client.connections, cluster.metric(0, DISMISSALS)), (1, 0.0));
+    assert_eq!((client.connections(), cluster.metric(0, DISMISSALS)), (1, 0.0));
 }
 
 #[test]
@@ -63,32 +71,32 @@ fn failover_disturbs_no_client_of_a_surviving_replica() {
 
 #[test]
 fn slow_failover_between_distant_replicas_disturbs_none_either() {
-    let cluster = Cluster::start(3, &[]);
-    cluster.move_apart();
-    lose_the_leader(cluster, |cluster, leader| cluster.network.isolate(Some(leader)));
+    let cluster = proxied(3, &[]);
+    move_apart(&cluster);
+    lose_the_leader(cluster, |cluster, leader| cluster.network().isolate(Some(leader)));
 }
 
 #[test]
 fn request_waits_for_a_distant_replica_that_catches_up() {
-    let mut cluster = Cluster::start(3, &[]);
-    cluster.move_apart();
+    let mut cluster = proxied(3, &[]);
+    move_apart(&cluster);
     let old = cluster.leader();
     cluster.kill(old);
-    cluster.client((old + 1) % 3).create("missed").ok();
+    create(&cluster.client((old + 1) % 3), "missed").ok();
     cluster.spawn(old);
-    cluster.processes[old].as_mut().unwrap().wait_for(&["serving", "address"]);
+    cluster.process(old).wait_for(&["serving", "address"]);
     cluster.client(old).get(&format!("{CONFIG_MAPS}/missed")).ok();
 }
 
 fn lose_the_leader(mut cluster: Cluster, fault: fn(&mut Cluster, usize)) {
     let leader = cluster.leader();
     let survivors = [(leader + 1) % 3, (leader + 2) % 3];
-    let mut client = cluster.client(survivors[0]);
-    let mut watch = client.watch();
-    under_load(&survivors.map(|index| cluster.access(cluster.replicas[index].port)), || fault(&mut cluster, leader));
-    client.create("after").ok();
+    let client = cluster.client(survivors[0]);
+    let mut watch = watch_maps(&client);
+    under_load(&client, &survivors.map(|index| cluster.replicas[index].port), || fault(&mut cluster, leader));
+    create(&client, "after").ok();
     assert!(watch.sees("after"));
-    assert_eq!((client.connections, survivors.map(|index| cluster.metric(index, DISMISSALS))), (1, [0.0; 2]));
+    assert_eq!((client.connections(), survivors.map(|index| cluster.metric(index, DISMISSALS))), (1, [0.0; 2]));
 }
 
 #[test]
@@ -97,15 +105,17 @@ fn stopping_replica_gives_up_the_leadership_and_the_endpoints_when_the_delay_beg
     let stopping = cluster.leader();
     let other = (stopping + 1) % 3;
     let ports = |path: &str, list: &str| -> Vec<Value> {
-        let found: Value = serde_json::from_str(&cluster.client(other).get(path).text).unwrap();
+        let found = cluster.client(other).get(path).value();
         found[list].as_array().into_iter().flatten().map(|item| item["ports"][0]["port"].clone()).collect()
     };
     let endpoints = || ports("/api/v1/namespaces/default/endpoints/kubernetes", "subsets");
     let slices = || ports("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", "items");
-    let leases = || cluster.json(other, "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases")["items"].take();
+    let leases = || {
+        cluster.client(other).get("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases").json()["items"].take()
+    };
     wait_until("three endpoints", || endpoints().len() == 3 && slices().len() == 3);
 
-    cluster.terminate(stopping);
+    cluster.signal(stopping, "-TERM");
     wait_until("the release of the lease", || leases().as_array().unwrap().len() == 2);
     assert_ne!(cluster.leader(), stopping);
     // Meanwhile, the stopping replica would have renewed its lease too.
@@ -117,25 +127,25 @@ fn stopping_replica_gives_up_the_leadership_and_the_endpoints_when_the_delay_beg
         wait_until("a renewal", || leases()[0] != before[0]);
     }
     assert_eq!(leases().as_array().unwrap().len(), 2);
-    let mut client = cluster.client(stopping);
+    let client = cluster.client(stopping);
     assert_eq!(client.get("/readyz").code, 500);
-    client.create("during-the-delay").ok();
+    create(&client, "during-the-delay").ok();
 }
 
 #[test]
 fn goaway_chance_renews_connections_and_fails_no_request() {
     let cluster = Cluster::start(1, &["--goaway-chance=0.02"]);
-    let mut client = cluster.client(0);
-    let mut watch = client.watch();
+    let client = cluster.client(0);
+    let mut watch = watch_maps(&client);
     // Limited by time and not by requests, because a new connection gets no GOAWAY in its first moments.
     wait_until("two GOAWAYs", || {
         (0..100).any(|_| {
             client.get("/version").ok();
-            client.connections >= 3
+            client.connections() >= 3
         })
     });
-    assert_eq!(client.connections, 3);
-    client.create("after").ok();
+    assert_eq!(client.connections(), 3);
+    create(&client, "after").ok();
     assert!(watch.sees("after"));
 }
 

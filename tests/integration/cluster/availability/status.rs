@@ -4,10 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::client::under_load;
-use super::cluster::Cluster;
-use crate::support::logged::{Replica, kontiki};
-use crate::support::wait_until;
+use super::{move_apart, proxied, under_load};
+use crate::support::logged::Replica;
+use crate::support::{Cluster, wait_until};
 
 #[derive(Debug)]
 struct Said {
@@ -18,9 +17,7 @@ struct Said {
 
 /// Runs the command with a kubeconfig for the first replica.
 fn status(cluster: &Cluster, flags: &[&str]) -> Said {
-    let mut command = kontiki();
-    command.env("XDG_CACHE_HOME", cluster.dir.path().join("cache")).arg("status").args(flags);
-    let output = command.arg("--kubeconfig").arg(cluster.kubeconfig(cluster.replicas[0].port)).output().unwrap();
+    let output = cluster.kontiki(0, &["status"]).args(flags).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     Said { code: output.status.code().unwrap(), out: text(output.stdout), err: text(output.stderr) }
 }
@@ -42,14 +39,14 @@ const WITHOUT_N1: &str = "The cluster tolerates no further failure (healthy vote
 
 #[test]
 fn status_follows_a_cluster_from_health_to_its_end() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = proxied(3, &[]);
     let said = check(&cluster, HEALTHY);
     assert_eq!((said.code, &*said.err), (0, ""));
 
-    cluster.network.isolate(Some(0));
+    cluster.network().isolate(Some(0));
     assert_eq!(check(&cluster, WITHOUT_N1).code, 1);
     cluster.kill(0);
-    cluster.network.isolate(None);
+    cluster.network().isolate(None);
     let said = check(&cluster, WITHOUT_N1);
     assert!(said.code == 1 && said.err.contains("refused") && said.err.contains("this is the view of"), "{said:?}");
     let said = status(&cluster, &["-o", "json"]);
@@ -96,7 +93,7 @@ fn remembered_address_of_another_cluster_is_not_used() {
 fn learner_is_no_voter_even_if_it_is_down() {
     let cluster = Cluster::start(1, &[]);
     let first = Replica { dir: cluster.dir.path().into(), ..Replica::new(cluster.dir.path(), "admin") };
-    fs::copy(cluster.kubeconfig(cluster.replicas[0].port), first.kubeconfig()).unwrap();
+    fs::copy(cluster.kubeconfig_at(cluster.replicas[0].port), first.kubeconfig()).unwrap();
     let flags = ["--learner", "--join", &cluster.replicas[0].url(), "--token", &first.token()];
     let learner = Replica::new(cluster.dir.path(), "n2").start(&flags);
     let summary = "The cluster tolerates no further failure (healthy voters: 1 of 1). That needs three voters: ";
@@ -107,13 +104,13 @@ fn learner_is_no_voter_even_if_it_is_down() {
 
 #[test]
 fn distant_replicas_stay_ready_and_show_their_timing() {
-    let cluster = Cluster::start(3, &[]);
-    cluster.move_apart();
+    let cluster = proxied(3, &[]);
+    move_apart(&cluster);
     let follower = (cluster.leader() + 1) % 3;
-    let mut clients = [0, 1, 2].map(|index| cluster.client(index));
-    under_load(&[cluster.access(cluster.replicas[follower].port)], || {
+    let clients = [0, 1, 2].map(|index| cluster.client(index));
+    under_load(&cluster.admin(), &[cluster.replicas[follower].port], || {
         for _ in 0..3 {
-            clients.iter_mut().for_each(|client| drop(client.get("/readyz").ok()));
+            clients.iter().for_each(|client| drop(client.get("/readyz").ok()));
         }
     });
 

@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use http::Method;
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -17,7 +15,7 @@ use super::machine::{Machine, command, copy_files, initial_cluster, machines, ru
 use crate::auth::clocks::Clock;
 use crate::support::s3::{Link, S3};
 use crate::support::skip::skip;
-use crate::support::{Running, assert_has, eventually, free_port, repository, wait_until};
+use crate::support::{Answer, Running, assert_has, eventually, free_port, repository, wait_until};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const SHARE: &str = "--snapshot-dir share --snapshot-encryption-key-file key";
@@ -35,7 +33,7 @@ fn now() -> String {
 
 fn put(machine: &Machine, name: &str, value: &str) {
     let map = json!({"metadata": {"name": name}, "data": {"value": value}});
-    if machine.request(Method::PUT, &format!("{MAPS}/{name}"), &map.to_string()).is_err() {
+    if machine.request("PUT", &format!("{MAPS}/{name}"), &map).is_err() {
         machine.post(MAPS, &map);
     }
 }
@@ -128,8 +126,8 @@ fn location_and_key_become_a_running_cluster_beside_the_original() {
     let port = free_port();
     let flags = format!("--data-dir new --serve -- --bind-address 127.0.0.1 --secure-port {port} {SHARE}");
     let _new = Running(command(dir, &format!("backup restore {FROM_SHARE} {flags}")).spawn().unwrap());
-    let old_admin = Kubeconfig { server: format!("https://127.0.0.1:{port}"), ..n1.kubeconfig() };
-    let get = |path| eventually(|| Machine::request_as(&old_admin, Method::GET, path, ""));
+    let old_admin = n1.client().at(port);
+    let get = |path: &str| eventually(|| old_admin.try_get(path).ok().filter(Answer::is_ok).ok_or(path)).text();
     assert_has(&get("/api/v1/namespaces/default/secrets/a"), &["c2VjcmV0"]);
     assert_has(&get("/version"), &["v1.36."]);
     wait_until("its backup", || run(dir, &format!("backup status {FROM_SHARE}")).matches("included").count() == 2);
@@ -360,7 +358,7 @@ fn any_moment_is_restored_although_replicas_die_and_requests_fail() {
         for step in 0..20 {
             let name = format!("m{}", rng.random_range(0..8));
             match rng.random_range(0..4) {
-                0 => drop(writer.request(Method::DELETE, &format!("{MAPS}/{name}"), "")),
+                0 => drop(writer.request("DELETE", &format!("{MAPS}/{name}"), &Value::Null)),
                 _ => put(writer, &name, &format!("{round}.{step}")),
             }
             moments.push((now(), values(writer)));
@@ -410,7 +408,7 @@ fn history_and_undo_read_what_only_the_backup_has() {
     wait_for_backup(dir, &n1, FROM_SHARE);
     ["lost", "leaked", "forgotten"].iter().for_each(|name| put(&n1, name, "early"));
     let before = now();
-    n1.request(Method::DELETE, &format!("{MAPS}/lost"), "").unwrap();
+    n1.request("DELETE", &format!("{MAPS}/lost"), &Value::Null).unwrap();
     ["leaked", "forgotten"].iter().for_each(|name| put(&n1, name, "changed"));
     wait_for_backup(dir, &n1, FROM_SHARE);
     let purged = command(dir, "history cm/leaked --purge --yes --kubeconfig n1/admin.kubeconfig").output().unwrap();
@@ -514,10 +512,10 @@ fn idle_cluster_sends_only_a_small_snapshot_and_an_empty_piece_each_interval() {
         link.requests();
         for index in 0..10 {
             let path = format!("/api/v1/nodes/a{index}/status");
-            n1.request(Method::PUT, &path, &node(index).to_string()).unwrap();
+            n1.request("PUT", &path, &node(index)).unwrap();
             let mut lease: Value = serde_json::from_str(&n1.get(&format!("{LEASES}/a{index}")).unwrap()).unwrap();
             lease["spec"]["holderIdentity"] = now().into();
-            n1.request(Method::PUT, &format!("{LEASES}/a{index}"), &lease.to_string()).unwrap();
+            n1.request("PUT", &format!("{LEASES}/a{index}"), &lease).unwrap();
             std::thread::sleep(Duration::from_millis(600));
         }
         link.requests() == 0
@@ -586,24 +584,20 @@ fn running_controllers_continue_after_a_restore() {
     // Starts and ends pods as a kubelet would, until the service has that many.
     let scale = |n1: &Machine, replicas: usize| {
         let scale = json!({"metadata": {"name": "a", "namespace": "default"}, "spec": {"replicas": replicas}});
-        n1.request(Method::PUT, &format!("{DEPLOYMENTS}/a/scale"), &scale.to_string()).unwrap();
+        n1.request("PUT", &format!("{DEPLOYMENTS}/a/scale"), &scale).unwrap();
         eventually(|| {
             let pods: Value = serde_json::from_str(&n1.get("/api/v1/namespaces/default/pods").unwrap()).unwrap();
             let is_new = |pod: &&Value| pod["spec"]["nodeName"] == "a" && pod["status"]["podIP"].is_null();
             for (index, pod) in pods["items"].as_array().unwrap().iter().filter(is_new).enumerate() {
                 let (mut pod, path) = (pod.clone(), pod["metadata"]["name"].as_str().unwrap());
                 pod["status"]["podIP"] = format!("10.9.{replicas}.{}", index + 1).into();
-                drop(n1.request(
-                    Method::PUT,
-                    &format!("/api/v1/namespaces/default/pods/{path}/status"),
-                    &pod.to_string(),
-                ));
+                drop(n1.request("PUT", &format!("/api/v1/namespaces/default/pods/{path}/status"), &pod));
             }
             for pod in
                 pods["items"].as_array().unwrap().iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_string())
             {
                 let path = format!("/api/v1/namespaces/default/pods/{}", pod["metadata"]["name"].as_str().unwrap());
-                drop(n1.request(Method::DELETE, &format!("{path}?gracePeriodSeconds=0"), ""));
+                drop(n1.request("DELETE", &format!("{path}?gracePeriodSeconds=0"), &Value::Null));
             }
             let slices = n1.get(SLICES).unwrap();
             (slices.matches(r#""kind":"Pod""#).count() == replicas).then_some(()).ok_or(format!("{pods}\n{slices}"))
@@ -625,7 +619,7 @@ fn running_controllers_continue_after_a_restore() {
     scale(&n1, 1);
     wait_for_backup(dir, &n1, FROM_SHARE);
     let before = now();
-    n1.request(Method::DELETE, &format!("{DEPLOYMENTS}/b"), "").unwrap();
+    n1.request("DELETE", &format!("{DEPLOYMENTS}/b"), &Value::Null).unwrap();
     wait_until("the garbage collector", || dependents(&n1).is_empty());
     (2..=4).for_each(|replicas| scale(&n1, replicas));
     wait_for_backup(dir, &n1, FROM_SHARE);

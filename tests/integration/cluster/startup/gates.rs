@@ -3,7 +3,6 @@
 use std::fs;
 use std::process::Command;
 
-use http::Method;
 use serde_json::{Value, json};
 
 use super::machine::{Machine, command, machines, run};
@@ -17,8 +16,8 @@ fn restart(machine: &mut Machine, flags: &str) {
     machine.start(flags);
 }
 
-fn send(machine: &Machine, method: Method, path: &str, object: &Value) -> Result<Value, String> {
-    machine.request(method, path, &object.to_string()).map(|text| serde_json::from_str(&text).unwrap())
+fn send(machine: &Machine, method: &str, path: &str, object: &Value) -> Result<Value, String> {
+    machine.request(method, path, object).map(|text| serde_json::from_str(&text).unwrap())
 }
 
 fn idle_autoscaler(name: &str) -> Value {
@@ -51,7 +50,7 @@ fn gates_are_inherited_and_change_with_a_rolling_restart() {
     n2.wait_for(&format!("--feature-gates: the cluster has {both}; n1 has none"));
     restart(&mut n2, "--feature-gates=");
     wait_until("the defaults", || n1.status()["settings"]["feature-gates"] == json!([]));
-    let error = send(&n2, Method::POST, AUTOSCALERS, &idle_autoscaler("late")).unwrap_err();
+    let error = send(&n2, "POST", AUTOSCALERS, &idle_autoscaler("late")).unwrap_err();
     assert_has(&error, &["must be greater than or equal to 1"]);
 }
 
@@ -93,10 +92,10 @@ fn objects_keep_their_features_when_gates_are_switched_off() {
     for ((path, sent), mut object) in objects.into_iter().zip(created) {
         object["metadata"]["annotations"] = json!({"a": "b"});
         let own = format!("{path}/{}", object["metadata"]["name"].as_str().unwrap());
-        assert_eq!(send(&n1, Method::PUT, &own, &object).unwrap()["spec"], object["spec"], "{own}");
+        assert_eq!(send(&n1, "PUT", &own, &object).unwrap()["spec"], object["spec"], "{own}");
         let mut another = sent;
         another["metadata"]["name"] = "2b".into();
-        assert_has(&send(&n1, Method::POST, path, &another).unwrap_err(), &["is invalid"]);
+        assert_has(&send(&n1, "POST", path, &another).unwrap_err(), &["is invalid"]);
     }
 }
 

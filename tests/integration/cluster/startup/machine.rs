@@ -4,16 +4,11 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
-use std::time::Duration;
 
-use http::Method;
-use kontiki::credentials::client;
-use kontiki::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use serde_json::Value;
 
-use crate::support::{KONTIKI, eventually, free_port, signal, wait_until};
-
-const TIMEOUT: Duration = Duration::from_secs(90);
+use crate::support::{Client, KONTIKI, eventually, free_port, signal, wait_until};
 
 pub fn command(dir: &Path, line: &str) -> Command {
     let mut command = Command::new(KONTIKI);
@@ -201,27 +196,27 @@ impl Machine {
         format!("--join https://127.0.0.1:{} --token {}", self.port, self.admin("token create").lines().next().unwrap())
     }
 
-    pub fn request(&self, method: Method, path: &str, body: &str) -> Result<String, String> {
-        Machine::request_as(&self.kubeconfig(), method, path, body)
+    /// The administrator, with a new connection.
+    pub fn client(&self) -> Client {
+        Client::new(self.kubeconfig())
     }
 
-    #[tokio::main(flavor = "current_thread")]
-    pub async fn request_as(access: &Kubeconfig, method: Method, path: &str, body: &str) -> Result<String, String> {
-        let answer = async { client::body(client::send(access, method, path, body.to_owned().into()).await?).await };
-        let body = tokio::time::timeout(TIMEOUT, answer).await.unwrap().map_err(|error| format!("{error:#}"))?;
-        Ok(String::from_utf8_lossy(&body).into_owned())
+    /// The body of a success, or why there is none.
+    pub fn request(&self, method: &str, path: &str, body: &Value) -> Result<String, String> {
+        let answer = self.client().try_ask(method, path, body).map_err(|error| format!("{error:#}"))?;
+        if answer.is_ok() { Ok(answer.text()) } else { Err(answer.refusal()) }
     }
 
     pub fn get(&self, path: &str) -> Result<String, String> {
-        self.request(Method::GET, path, "")
+        self.request("GET", path, &Value::Null)
     }
 
     pub fn post(&self, path: &str, object: &Value) -> Value {
-        serde_json::from_str(&self.try_post(path, object).unwrap()).unwrap()
+        self.client().post(path, object).json()
     }
 
     pub fn try_post(&self, path: &str, object: &Value) -> Result<String, String> {
-        self.request(Method::POST, path, &object.to_string())
+        self.request("POST", path, object)
     }
 
     pub fn status(&self) -> Value {
@@ -234,7 +229,7 @@ impl Machine {
 
     /// The name, peer address and role of each member.
     pub fn members(&self) -> Vec<String> {
-        let list: Value = serde_json::from_str(&self.get("/kontiki/members").unwrap()).unwrap();
+        let list = self.client().get("/kontiki/members").json();
         let row =
             |member: &Value| ["name", "peerAddress", "role"].map(|field| member[field].as_str().unwrap()).join(" ");
         list["members"].as_array().unwrap().iter().map(row).collect()

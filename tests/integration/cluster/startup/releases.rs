@@ -1,10 +1,5 @@
 //! The cluster owns its release of Kubernetes, as in `docs/releases.md`.
 
-use http::header::{ACCEPT, USER_AGENT, WARNING};
-use http::{HeaderMap, HeaderName, Method, Response};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use kontiki::credentials::client::Connection;
 use serde_json::{Value, json};
 
 use super::joining::{back_up, restore};
@@ -24,35 +19,22 @@ fn assert_serves(machine: &Machine, minor: &str) {
     assert_eq!(machine.status()["kubernetes"]["release"], format!("1.{minor}"));
 }
 
-async fn get_with(machine: &Machine, path: &str, name: HeaderName, value: &str) -> anyhow::Result<Response<Incoming>> {
-    let (access, headers) = (machine.kubeconfig(), HeaderMap::from_iter([(name, value.parse().unwrap())]));
-    Connection::open(&access).await.unwrap().send(Method::GET, path, headers, Default::default()).await
-}
-
 /// The warnings for a read, or its error.
-#[tokio::main(flavor = "current_thread")]
-async fn read_as(machine: &Machine, agent: &str, resource: &str) -> Result<String, String> {
-    let response = get_with(machine, &format!("/api/v1/{resource}"), USER_AGENT, agent).await;
-    let response = response.map_err(|error| format!("{error:#}"))?;
-    Ok(response.headers().get_all(WARNING).iter().map(|warning| warning.to_str().unwrap()).collect())
+fn read_as(machine: &Machine, agent: &str, resource: &str) -> Result<String, String> {
+    let answer = machine.client().with_header("user-agent", agent).get(&format!("/api/v1/{resource}"));
+    if answer.is_ok() { Ok(answer.warnings()) } else { Err(answer.refusal()) }
 }
 
 /// Reads a watch until it contains `text`, or ends. `meanwhile` runs once the watch has begun.
-#[tokio::main(flavor = "current_thread")]
-async fn watch(machine: &Machine, path: &str, media: &str, text: &str, meanwhile: impl FnOnce() + Send) -> bool {
-    let path = format!("{path}?watch=1&timeoutSeconds=120");
-    let response = get_with(machine, &path, ACCEPT, media).await.unwrap();
-    assert_has(response.headers()["content-type"].to_str().unwrap(), &[media]);
-    let mut body = response.into_body();
-    std::thread::scope(|scope| scope.spawn(meanwhile).join().unwrap());
+fn watch(machine: &Machine, path: &str, media: &str, text: &str, meanwhile: impl FnOnce()) -> bool {
+    let mut watch = machine.client().with_header("accept", media).watch(&format!("{path}?watch=1&timeoutSeconds=120"));
+    assert_has(watch.headers["content-type"].to_str().unwrap(), &[media]);
+    meanwhile();
     let mut seen = Vec::new();
-    while let Some(frame) = body.frame().await {
-        seen.extend(frame.unwrap().into_data().unwrap_or_default());
-        if String::from_utf8_lossy(&seen).contains(text) {
-            return true;
-        }
-    }
-    false
+    std::iter::from_fn(|| watch.chunk()).any(|chunk| {
+        seen.extend_from_slice(&chunk.unwrap());
+        String::from_utf8_lossy(&seen).contains(text)
+    })
 }
 
 #[test]
@@ -90,7 +72,7 @@ fn upgrade_and_rollback_list_what_would_break_and_keep_watches() {
     let node = json!({"metadata": {"name": "old"}, "status": {"nodeInfo": {"kubeletVersion": "v1.32.4+k3s1"}}});
     n1.post("/api/v1/nodes", &node);
     assert_has(&n1.admin_fails("upgrade 1.36"), &["too old for 1.36", "old (v1.32.4+k3s1)", "--force"]);
-    n1.request(Method::DELETE, "/api/v1/nodes/old", "").unwrap();
+    n1.request("DELETE", "/api/v1/nodes/old", &Value::Null).unwrap();
     assert_has(&n1.admin("upgrade 1.36 --dry-run"), &["Nothing was changed"]);
     assert_serves(&n1, "35");
     let document = || n2.get("/openapi/v3/apis/admissionregistration.k8s.io/v1").unwrap();
@@ -150,7 +132,7 @@ fn rollback_names_lost_fields_and_controllers_and_leaves_objects_usable() {
         n1.admin("upgrade --rollback --force");
         let mut driver: Value = serde_json::from_str(&n1.get(&vault).unwrap()).unwrap();
         driver["metadata"]["labels"] = json!({"written": "afterwards"});
-        n1.request(Method::PUT, &vault, &driver.to_string()).unwrap();
+        n1.request("PUT", &vault, &driver).unwrap();
     }));
     let driver: Value = serde_json::from_str(&n1.get(&vault).unwrap()).unwrap();
     assert_eq!(driver["spec"].get("serviceAccountTokenInSecrets"), None);
@@ -208,7 +190,7 @@ fn new_image_moves_the_cluster_when_nothing_would_break() {
     assert_has(&read_as(&n1, "kubeadm/v1.35.0", "nodes").unwrap(), &["stays at 1.34: the kubelets"]);
     assert_has(&read_as(&n1, "kubeadm/v1.35.0", POD).unwrap_err(), &["stays at 1.34: the kubelets"]);
     assert_has(&read_as(&n1, "kubectl/v1.35.0", POD).unwrap_err(), &["not found"]);
-    n1.request(Method::DELETE, "/api/v1/nodes/old", "").unwrap();
+    n1.request("DELETE", "/api/v1/nodes/old", &Value::Null).unwrap();
     wait_until("the upgrade", || n1.get("/version").is_ok_and(|version| version.contains("v1.35.")));
 }
 

@@ -1,19 +1,15 @@
 //! Two replicas and a witness (docs/witness.md).
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::Method;
-use kontiki::credentials::client::{self, Failed};
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use serde_json::json;
 
 use super::machine::{Machine, command, machines, run};
-use crate::support::{assert_has, eventually, free_port, wait_until};
+use crate::support::client::plain;
+use crate::support::{Answer, assert_has, eventually, free_port, wait_until};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const TOLERANT: &str = "tolerates the failure of 1 more member (healthy voters: 3 of 3).";
@@ -50,12 +46,8 @@ fn wait_for_status(replica: &Machine, text: &str) -> String {
     })
 }
 
-/// The whole response of a witness.
-fn scrape(witness: &Machine, path: &str) -> String {
-    let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", witness.port)).unwrap(), String::new());
-    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
-    stream.read_to_string(&mut response).unwrap();
-    response
+fn scrape(witness: &Machine, path: &str) -> Answer {
+    plain(witness.port, &format!("GET {path}")).unwrap()
 }
 
 fn failure(dir: &Path, line: &str) -> String {
@@ -79,7 +71,10 @@ fn any_member_may_be_lost() {
     assert_has(&all[0].admin("member list"), &["Voter (witness)"]);
     let row = &all[0].status()["replicas"][2];
     assert!(row["witness"] == true && row["voter"] == true && row["stateHash"].is_null(), "{row}");
-    assert_has(&scrape(&all[2], "/metrics"), &["\nkontiki_raft_has_leader 1\n", "\nprocess_resident_memory_bytes "]);
+    assert_has(
+        &scrape(&all[2], "/metrics").ok(),
+        &["\nkontiki_raft_has_leader 1\n", "\nprocess_resident_memory_bytes "],
+    );
 
     for (victim, survivor) in [(0, 1), (1, 0), (2, 0)] {
         write(&all[victim % 2], &format!("before-{victim}"), "");
@@ -93,8 +88,8 @@ fn any_member_may_be_lost() {
     n2.kill();
     write(n1, "relayed", "");
     n1.kill();
-    wait_until("the witness is not ready", || scrape(n3, "/readyz").starts_with("HTTP/1.0 503"));
-    assert_has(&scrape(n3, "/livez"), &["200 OK"]);
+    wait_until("the witness is not ready", || scrape(n3, "/readyz").code == 503);
+    assert_eq!(scrape(n3, "/livez").code, 200);
     n2.start("");
     let names = ["before-0", "before-1", "before-2", "without-0", "without-1", "without-2", "relayed"];
     assert_has(&n2.get(SECRETS).unwrap(), &names);
@@ -104,18 +99,10 @@ fn any_member_may_be_lost() {
     assert!(n3.stop().success());
     n3.peer = format!("127.0.0.1:{}", free_port());
     n3.start("");
-    assert_has(&scrape(n3, "/readyz"), &["200 OK"]);
+    assert_eq!(scrape(n3, "/readyz").code, 200);
     wait_until("the new address", || n1.members().contains(&n3.as_voter()));
     // Only replicas are endpoints of the API.
     assert!(!n1.get("/apis/discovery.k8s.io/v1/endpointslices").unwrap().contains(&format!(":{},", n3.port)));
-}
-
-#[tokio::main(flavor = "current_thread")]
-async fn status_code(access: &Kubeconfig, method: Method, path: &str) -> u16 {
-    match client::send(access, method, path, "{}".into()).await {
-        Ok(response) => response.status().as_u16(),
-        Err(error) => error.downcast_ref::<Failed>().unwrap_or_else(|| panic!("{path}: {error:#}")).code.as_u16(),
-    }
 }
 
 #[test]
@@ -131,19 +118,18 @@ fn witness_has_no_secret_and_no_access() {
     assert_eq!(n1.admin("token list").matches("(witness)").count(), 0);
     let token = invitation(&n1).rsplit(' ').next().unwrap().to_owned();
     assert_eq!(n1.admin("token list").matches("(witness)").count(), 1);
-    let bearer = |token: &str| Kubeconfig { client: None, token: Some(token.into()), ..n1.kubeconfig() };
-    assert_eq!(status_code(&bearer(token.trim_end_matches(".witness")), Method::GET, "/kontiki/join"), 401);
-    assert_eq!(status_code(&bearer(&token), Method::GET, SECRETS), 401);
-    let offer: serde_json::Value =
-        serde_json::from_str(&Machine::request_as(&bearer(&token), Method::GET, "/kontiki/join", "").unwrap()).unwrap();
+    let bearer = |token: &str| n1.client().with_token(token);
+    assert_eq!(bearer(token.trim_end_matches(".witness")).get("/kontiki/join").code, 401);
+    assert_eq!(bearer(&token).get(SECRETS).code, 401);
+    let offer = bearer(&token).get("/kontiki/join").json();
     assert_eq!((&offer["files"], &offer["settings"]), (&json!({}), &json!({})));
-    let error = Machine::request_as(&bearer(&token), Method::PUT, "/kontiki/join", r#"{"name": "n2"}"#).unwrap_err();
+    let error = bearer(&token).put("/kontiki/join", &json!({"name": "n2"})).refusal();
     assert_has(&error, &["n2 is the name of a replica"]);
 
     let read = |machine: &Machine, name: &str| fs::read_to_string(machine.data.join("pki").join(name)).unwrap();
-    let witness = Kubeconfig { client: Some((read(&n3, "peer.crt"), read(&n3, "peer.key"))), ..n1.kubeconfig() };
+    let witness = n1.client().with_certificate(read(&n3, "peer.crt"), read(&n3, "peer.key"));
     for path in [SECRETS, "/api", "/metrics", "/kontiki/status", "/kontiki/snapshot", "/kontiki/join"] {
-        assert!(matches!(status_code(&witness, Method::GET, path), 401 | 403), "{path}");
+        assert!(matches!(witness.get(path).code, 401 | 403), "{path}");
     }
 
     n1.kill();
@@ -197,7 +183,7 @@ fn redundancy_ends_with_the_budget() {
     (0..12).for_each(|number| write(&n1, &format!("large-{number}"), &text));
     wait_for_status(&n1, "There is no redundancy until n2 has caught up");
     assert_eq!(n1.status()["stranded"], json!(["n2"]));
-    for metrics in [n1.get("/metrics").unwrap(), scrape(&n3, "/metrics")] {
+    for metrics in [n1.get("/metrics").unwrap(), scrape(&n3, "/metrics").ok()] {
         assert_has(&metrics, &["\nkontiki_raft_stranded_replicas 1\n"]);
     }
 
@@ -220,9 +206,8 @@ fn mistakes_are_refused_and_the_join_can_be_repeated() {
     let (join, ordinary) = (invitation(&n1), n1.invitation());
     assert_has(&n2.refused(&join), &["admits only a witness"]);
     // The request of an earlier release.
-    let request = json!({"name": "old", "peerAddress": n3.peer, "incarnation": 1}).to_string();
-    let bearer = Kubeconfig { client: None, token: ordinary.rsplit(' ').next().map(Into::into), ..n1.kubeconfig() };
-    let error = Machine::request_as(&bearer, Method::POST, "/kontiki/join", &request).unwrap_err();
+    let request = json!({"name": "old", "peerAddress": n3.peer, "incarnation": 1});
+    let error = n1.client().with_token(ordinary.rsplit(' ').next().unwrap()).post("/kontiki/join", &request).refusal();
     assert_has(&error, &["which the release of old lacks"]);
     (n2.is_witness, n3.is_witness) = (true, true);
     assert_has(&n2.refused(&ordinary), &["gives access to the cluster's keys"]);

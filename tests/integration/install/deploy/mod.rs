@@ -100,6 +100,7 @@ impl Runbook {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn runbook_works_on_fresh_machines() {
     if !rustix::process::geteuid().is_root() {
         return skip::skip("containers need root");
@@ -188,6 +189,7 @@ fn runbook_works_on_fresh_machines() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn runbook_for_a_witness_works_on_fresh_machines() {
     if !rustix::process::geteuid().is_root() {
         return skip::skip("containers need root");
@@ -213,6 +215,7 @@ fn runbook_for_a_witness_works_on_fresh_machines() {
 }
 
 #[test]
+#[ignore = "tests/system: needs root"]
 fn image_contains_all_that_the_binary_needs() {
     if !rustix::process::geteuid().is_root() {
         return skip::skip("chroot needs root");

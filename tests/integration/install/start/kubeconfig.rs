@@ -3,9 +3,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use kontiki::credentials::kubeconfig::Kubeconfig;
-use kontiki::credentials::pki::expires;
 use kontiki_api::time::unix_now;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::pki::expires;
 use serde_json::{Value, json};
 
 use super::{kontiki, kubectl};

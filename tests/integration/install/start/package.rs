@@ -11,6 +11,7 @@ use crate::support::skip::skip;
 use crate::support::{program, repository};
 
 #[test]
+#[ignore = "tests/system: needs lintian"]
 fn package_passes_lintian_and_has_its_docs() {
     if Command::new("lintian").arg("--version").output().is_err() {
         return skip("lintian is not in PATH (tests/tools.sh installs it if it runs as root)");

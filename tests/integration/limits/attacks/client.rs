@@ -1,4 +1,4 @@
-//! Clients that misbehave.
+//! Clients that misbehave. Unlike `support::Client`, they control frames, flow control and handshakes, and reach peer ports.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use http::{HeaderValue, Method, Request};
-use kontiki::credentials::kubeconfig::Kubeconfig;
-use kontiki::credentials::pki::{ClusterPki, ReplicaPki};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::pki::{ClusterPki, ReplicaPki};
 use kontiki_raft::MEMBER_DNS_NAME;
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject;

@@ -4,7 +4,7 @@
 //! During an attack, `/livez` is requested on new connections, like a kubelet does, and another user reads and writes.
 //! All their requests must succeed, the leader must stay the same, no request may fail with status 500, and memory must
 //! be within limits. Latencies depend on the machine, so they only have limits with `KONTIKI_BENCHMARK=1`.
-//! `ATTACK=NAME cargo test --release --test integration limits::attacks -- --nocapture` prints the measurements of
+//! `ATTACK=NAME tests/system limits::attacks --no-capture` prints the measurements of
 //! the attacks whose names contain `NAME`.
 
 mod client;
@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use client::{Call, Client, Connection, Result, get, in_time, post};
 use table::ATTACKS;
 
-use crate::support::{Cluster, benchmark, eventually_async};
+use crate::support::{Cluster, benchmark, eventually_async, wait_until};
 
 /// The aims are 50 ms and 256 MB. The limits leave room for noise, because the test shares two cores with the attackers and
 /// two more replicas. Unoptimized builds only have to survive.
@@ -83,6 +83,7 @@ struct Noticed {
 }
 
 #[test]
+#[ignore = "tests/system: needs the machine for itself"]
 fn attacks_of_one_user_do_not_affect_others() {
     // An argument would be taken by the test harness, which filters tests by name.
     let wanted = std::env::var("ATTACK").unwrap_or_default();
@@ -96,7 +97,7 @@ fn attacks_of_one_user_do_not_affect_others() {
         .on_thread_start(|| rustix::process::setpriority_process(None, 15).expect("a lower priority"))
         .build()
         .unwrap();
-    let attacked = attackers.block_on(prepare(&cluster)).unwrap();
+    let attacked = prepare(&cluster);
     let mut failures = Vec::new();
     println!(
         "{:<52} {:^23} {:^23} {:^23} {:^23} {:^13}  answers",
@@ -159,56 +160,36 @@ fn attacks_of_one_user_do_not_affect_others() {
 }
 
 /// Creates the objects of the attacker and of other users, and finds the leader.
-async fn prepare(cluster: &Cluster) -> Result<Attacked> {
-    let address: SocketAddr = cluster.server.trim_start_matches("https://").parse()?;
-    let balancer = Client::new(address, &cluster.kubeconfig, "admin");
-    let (_, leader) = leadership(&balancer).await?;
-    let replicas = status(&balancer).await?;
-    let replica = replicas["replicas"].as_array().unwrap().iter().find(|one| one["name"] == *leader).unwrap();
-    let url = replica["clientURL"].as_str().unwrap().trim_start_matches("https://").to_owned();
-    let admin = Client::new(url.parse()?, &cluster.kubeconfig, "admin");
+fn prepare(cluster: &Cluster) -> Attacked {
+    let leader = cluster.leader();
+    let api = cluster.client(leader);
     // Not the built-in roles, whose rules are aggregated by a controller.
     for (namespace, user, verbs) in
         [("attacked", "mallory", json!(["*"])), ("quiet", "alice", json!(["get", "create"]))]
     {
         let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": verbs}]);
-        let binding = json!({"metadata": {"name": user},
+        let binding = json!({
             "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": user}],
             "roleRef": {"kind": "Role", "apiGroup": "rbac.authorization.k8s.io", "name": user}});
         let rights = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}");
-        for call in [
-            post("/api/v1/namespaces", json!({"metadata": {"name": namespace}}).to_string()),
-            post(format!("{rights}/roles"), json!({"metadata": {"name": user}, "rules": rules}).to_string()),
-            post(format!("{rights}/rolebindings"), binding.to_string()),
-            post(format!("/api/v1/namespaces/{namespace}/serviceaccounts"), r#"{"metadata":{"name":"default"}}"#),
-        ] {
-            let (status, answer) = admin.ask(&call).await?;
-            assert_eq!(status, 201, "{answer:?}");
-        }
+        api.create("/api/v1/namespaces", namespace, json!({}));
+        api.create(&format!("{rights}/roles"), user, json!({"rules": rules}));
+        api.create(&format!("{rights}/rolebindings"), user, binding);
+        api.create(&format!("/api/v1/namespaces/{namespace}/serviceaccounts"), "default", json!({}));
     }
     // Objects that make lists long.
     for n in 0..20 {
-        let map = json!({"metadata": {"name": format!("listed-{n}")}, "data": {"a": "x".repeat(1 << 20)}});
-        let made = admin.ask(&post("/api/v1/namespaces/attacked/configmaps", map.to_string())).await?;
-        assert_eq!(made.0, 201, "{:?}", made.1);
+        let map = json!({"data": {"a": "x".repeat(1 << 20)}});
+        api.create("/api/v1/namespaces/attacked/configmaps", &format!("listed-{n}"), map);
     }
-    let map = json!({"metadata": {"name": "settings"}, "data": {"a": "b"}});
-    assert_eq!(admin.ask(&post("/api/v1/namespaces/quiet/configmaps", map.to_string())).await?.0, 201);
-    let victim = admin.with_token("alice");
+    api.create("/api/v1/namespaces/quiet/configmaps", "settings", json!({"data": {"a": "b"}}));
     // The authorizer follows the new binding with a delay.
-    in_time(async {
-        while victim.ask(&get(VICTIMS)).await?.0 == 403 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(())
-    })
-    .await?;
-    let pid = cluster.pids[leader.trim_start_matches('n').parse::<usize>()? - 1];
-    let members: Value = serde_json::from_slice(&admin.ask(&get("/kontiki/members")).await?.1)?;
-    let members = members["members"].as_array().unwrap().iter();
-    let ports = members.map(|member| member["peerAddress"].as_str().unwrap().parse().unwrap());
+    wait_until("the binding", || api.with_token("alice").get(VICTIMS).code != 403);
+    let address = SocketAddr::from(([127, 0, 0, 1], cluster.replicas[leader].port));
+    let admin = Client::new(address, &cluster.kubeconfig, "admin");
+    let ports = cluster.replicas.iter().map(|replica| replica.peer_address.parse().unwrap());
     let peers = ports.map(|port| Client::removed_member(port, cluster.dir.path())).collect();
-    Ok(Attacked { admin, peers, victim, pid })
+    Attacked { victim: admin.with_token("alice"), admin, peers, pid: cluster.pids[leader] }
 }
 
 const VICTIMS: &str = "/api/v1/namespaces/quiet/configmaps/settings";

@@ -3,14 +3,8 @@
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Method, Response};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use kontiki::credentials::client::{self, Failed};
-use kontiki::credentials::kubeconfig::Kubeconfig;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 use serde_json::Value;
@@ -18,7 +12,7 @@ use serde_json::Value;
 use kontiki_chaos::shim::{Faults, Shim};
 
 use super::ENCRYPTION;
-use crate::support::{KONTIKI, Running, free_port, single};
+use crate::support::{Client, KONTIKI, Running, free_port, single};
 
 /// The age at which a fixture is opened: less than the lifetime of events.
 const INITIAL_AGE_SECONDS: i64 = 60;
@@ -26,8 +20,8 @@ const INITIAL_AGE_SECONDS: i64 = 60;
 pub struct Fixture {
     /// What the generator has recorded.
     pub contents: Value,
-    /// The admin kubeconfig as the fixture has it. A replica may replace the file.
-    admin: Kubeconfig,
+    /// With the admin kubeconfig as the fixture has it. A replica may replace the file.
+    admin: Client,
     shim: Shim,
     faults: Faults,
     clock: Clock,
@@ -65,7 +59,7 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         assert!(Command::new("tar").arg("-xmf").arg(archive).arg("-C").arg(dir.path()).status().unwrap().success());
         let contents = serde_json::from_slice(&std::fs::read(dir.path().join("contents.json")).unwrap()).unwrap();
-        let admin = Kubeconfig::read(&dir.path().join("n1/admin.kubeconfig")).unwrap();
+        let admin = Client::of(&dir.path().join("n1/admin.kubeconfig"));
         let shim = Shim::build(dir.path()).unwrap();
         let faults = shim.faults("all").unwrap();
         let mut fixture = Fixture { contents, admin, shim, faults, clock: Clock(0), dir };
@@ -133,63 +127,12 @@ impl Fixture {
 
     /// A client with the CA and the certificate that the fixture contains.
     pub fn old_admin(&self, replica: &Member) -> Client {
-        let server = format!("https://127.0.0.1:{}", replica.port);
-        Client { kubeconfig: Kubeconfig { server, ..self.admin.clone() }, clock: self.clock }
+        self.admin.at(replica.port).with_clock(self.clock)
     }
 
     /// A client with the CA of the fixture, and the certificate that the replica has issued last.
     pub fn renewed_admin(&self, replica: &Member) -> Client {
-        let mut admin = self.old_admin(replica);
-        admin.kubeconfig.client = Kubeconfig::read(&replica.dir.join("admin.kubeconfig")).unwrap().client;
-        admin
-    }
-}
-
-pub struct Client {
-    kubeconfig: Kubeconfig,
-    clock: Clock,
-}
-
-impl Client {
-    pub fn with_token(&self, token: &str) -> Client {
-        let kubeconfig = Kubeconfig { client: None, token: Some(token.into()), ..self.kubeconfig.clone() };
-        Client { kubeconfig, clock: self.clock }
-    }
-
-    async fn send(&self, method: Method, path: &str, body: String) -> anyhow::Result<Response<Incoming>> {
-        let mut tls = client::tls(&self.kubeconfig)?;
-        tls.time_provider = Arc::new(self.clock);
-        let Kubeconfig { server, token, .. } = &self.kubeconfig;
-        client::exchange(server, tls, "localhost".try_into()?, method, path, token.as_deref(), body).await
-    }
-
-    /// Returns the response, or the status code and the message of an error.
-    #[tokio::main(flavor = "current_thread")]
-    pub async fn ask(&self, method: Method, path: &str, body: &Value) -> Result<Value, (u16, String)> {
-        match self.send(method, path, if body.is_null() { String::new() } else { body.to_string() }).await {
-            Ok(response) => Ok(serde_json::from_slice(&client::body(response).await.unwrap()).unwrap()),
-            Err(error) => match error.downcast_ref::<Failed>() {
-                Some(failed) => Err((failed.code.as_u16(), failed.to_string())),
-                None => panic!("{path}: {error:#}"),
-            },
-        }
-    }
-
-    pub fn get(&self, path: &str) -> Value {
-        self.ask(Method::GET, path, &Value::Null).unwrap_or_else(|error| panic!("{path}: {error:?}"))
-    }
-
-    /// The first events of a watch, or fewer if it ends.
-    #[tokio::main(flavor = "current_thread")]
-    pub async fn watch(&self, path: &str, count: usize) -> Vec<Value> {
-        let path = format!("{path}&timeoutSeconds=60");
-        let mut body = self.send(Method::GET, &path, String::new()).await.unwrap().into_body();
-        let mut bytes = Vec::new();
-        while bytes.iter().filter(|byte| **byte == b'\n').count() < count
-            && let Some(frame) = body.frame().await
-        {
-            bytes.extend(frame.unwrap().into_data().unwrap());
-        }
-        serde_json::Deserializer::from_slice(&bytes).into_iter().take(count).map(Result::unwrap).collect()
+        let (certificate, key) = Client::of(&replica.dir.join("admin.kubeconfig")).access.client.unwrap();
+        self.old_admin(replica).with_certificate(certificate, key)
     }
 }

@@ -9,11 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use fixture::{Client, Fixture};
-use http::Method;
+use fixture::Fixture;
 use serde_json::{Value, json};
 
-use crate::support::{KONTIKI, repository};
+use crate::support::{Client, KONTIKI, repository};
 
 const NAMESPACE: &str = "fixture";
 const CORE: &str = "/api/v1/namespaces/fixture";
@@ -61,7 +60,7 @@ fn open_witness(archive: &Path) {
     fixture.kontiki(&["verify", "--data-dir", witness]);
     let [replica, _witness] = fixture.start_with_witness("n2", witness);
     let client = fixture.old_admin(&replica);
-    client.get("/api/v1/namespaces/default/configmaps/relayed");
+    client.get("/api/v1/namespaces/default/configmaps/relayed").json();
     assert_objects(&client, &fixture.contents["late"]);
 }
 
@@ -80,10 +79,11 @@ fn open_members(archive: &Path) {
         assert_objects(&client, &fixture.contents["late"]);
         let history = &fixture.contents["history"];
         let events = history["events"].as_array().unwrap();
-        assert_eq!(client.watch(history["path"].as_str().unwrap(), events.len()), *events);
+        let watch = client.watch(&format!("{}&timeoutSeconds=60", history["path"].as_str().unwrap()));
+        assert_eq!(watch.take(events.len()).collect::<Vec<_>>(), *events);
         if fixture.contents["featureLevel"].as_u64() >= Some(3) {
             let archived =
-                client.get("/kontiki/history?resource=configmaps&namespace=fixture&name=deleted&objects=true");
+                client.get("/kontiki/history?resource=configmaps&namespace=fixture&name=deleted&objects=true").json();
             let values = archived["changes"].as_array().unwrap().iter().map(|change| &change["before"]["data"]["a"]);
             assert_eq!(values.collect::<Vec<_>>(), [&Value::Null, &json!("1"), &json!("2")]);
         }
@@ -91,14 +91,14 @@ fn open_members(archive: &Path) {
     }
     let [first, last] = [&members[0], &members[members.len() - 1]].map(|member| fixture.old_admin(member));
     assert_writable(&first, &last, &fixture.contents["late"]);
-    let written = first.get(&format!("{CORE}/secrets"))["items"].take();
+    let written = first.get(&format!("{CORE}/secrets")).json()["items"].take();
     drop(members);
     verify(&fixture);
 
     // The old CAs sign new certificates.
     fixture.set_age(TWO_YEARS_SECONDS);
     for member in &fixture.start_members() {
-        assert_eq!(fixture.renewed_admin(member).get(&format!("{CORE}/secrets"))["items"], written);
+        assert_eq!(fixture.renewed_admin(member).get(&format!("{CORE}/secrets")).json()["items"], written);
     }
 }
 
@@ -145,7 +145,7 @@ fn is_of_process(object: &Value) -> bool {
 /// again since then, and created more of them.
 fn assert_objects(client: &Client, recorded: &Value) {
     // A restore gives all objects one new revision.
-    let oldest = revision(&client.get("/api/v1/namespaces/fixture")).max(recorded["revision"].as_u64().unwrap());
+    let oldest = revision(&client.get("/api/v1/namespaces/fixture").json()).max(recorded["revision"].as_u64().unwrap());
     let is_restored = oldest > recorded["revision"].as_u64().unwrap();
     // So it doesn't show that the server wrote these between the record and the snapshot.
     let is_current = |object: &Value| is_of_process(object) || object["subsets"][0]["ports"][0]["name"] == "https";
@@ -153,7 +153,7 @@ fn assert_objects(client: &Client, recorded: &Value) {
         |object: &Value| !is_of_generator(object) && (revision(object) > oldest || is_restored && is_current(object));
     let mut generated = BTreeSet::new();
     for (path, expected) in recorded["collections"].as_object().unwrap() {
-        let list = client.get(path);
+        let list = client.get(path).json();
         let key = |object: &Value| {
             let text = |field| object["metadata"][field].as_str().unwrap_or_default();
             format!("{}/{}", text("namespace"), text("name"))
@@ -186,22 +186,22 @@ fn assert_objects(client: &Client, recorded: &Value) {
 fn assert_token_is_valid(fixture: &Fixture, admin: &Client) {
     let reader = admin.with_token(fixture.contents["token"].as_str().unwrap());
     let secret = format!("{CORE}/secrets/early");
-    assert_eq!(reader.get(&secret), admin.get(&secret));
-    assert_eq!(reader.ask(Method::GET, &format!("{CORE}/pods"), &Value::Null).unwrap_err().0, 403);
+    assert_eq!(reader.get(&secret).json(), admin.get(&secret).json());
+    assert_eq!(reader.get(&format!("{CORE}/pods")).code, 403);
 }
 
 /// Old objects can be changed, new ones get new revisions, and allocated values stay allocated.
 fn assert_writable(writer: &Client, reader: &Client, recorded: &Value) {
     let secret = json!({"metadata": {"name": "new"}, "stringData": {"a": "b"}});
-    let created = writer.ask(Method::POST, &format!("{CORE}/secrets"), &secret).unwrap();
+    let created = writer.post(&format!("{CORE}/secrets"), &secret).json();
     assert!(revision(&created) > recorded["revision"].as_u64().unwrap());
-    assert_eq!(reader.get(&format!("{CORE}/secrets/new")), created);
+    assert_eq!(reader.get(&format!("{CORE}/secrets/new")).json(), created);
 
     let path = "/apis/example.com/v1/namespaces/fixture/widgets/early";
-    let mut widget = reader.get(path);
+    let mut widget = reader.get(path).json();
     widget["spec"]["color"] = "blue".into();
-    writer.ask(Method::PUT, path, &widget).unwrap();
-    assert_eq!(reader.get(path)["spec"], widget["spec"]);
+    writer.put(path, &widget).ok();
+    assert_eq!(reader.get(path).json()["spec"], widget["spec"]);
 
     let old = &recorded["collections"]["/api/v1/services"]["fixture/web"]["spec"];
     for spec in [
@@ -209,7 +209,7 @@ fn assert_writable(writer: &Client, reader: &Client, recorded: &Value) {
         json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": old["ports"][0]["nodePort"]}]}),
     ] {
         let service = json!({"metadata": {"name": "second"}, "spec": spec});
-        let (code, message) = writer.ask(Method::POST, &format!("{CORE}/services"), &service).unwrap_err();
-        assert!(code == 422 && message.contains("already allocated"), "{code}: {message}");
+        let answer = writer.post(&format!("{CORE}/services"), &service);
+        assert!(answer.code == 422 && answer.refusal().contains("already allocated"), "{answer}");
     }
 }

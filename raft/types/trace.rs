@@ -42,7 +42,8 @@ impl Trace {
         is_valid.then_some((Trace { id, span }, flags & 1 == 1))
     }
 
-    pub(crate) fn step(self, name: &'static str, began: Instant, peer: Option<&str>) {
+    #[doc(hidden)]
+    pub fn step(self, name: &'static str, began: Instant, peer: Option<&str>) {
         if let Some(report) = RECEIVER.get() {
             report(self, Step { name, began, peer });
         }

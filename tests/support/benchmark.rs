@@ -1,5 +1,5 @@
-//! Limits that depend on the speed of the machine. They only apply with `KONTIKI_BENCHMARK=1`, which `tests/nightly` sets
-//! for the tests in the profile `benchmark` of `.config/nextest.toml`.
+//! Limits that depend on the speed of the machine. They only apply with `KONTIKI_BENCHMARK=1`, which `tests/nightly benchmarks`
+//! sets for the tests in the profile `benchmark` of `.config/nextest.toml`.
 
 use std::time::Duration;
 

@@ -1,15 +1,15 @@
-//! The only way to leave out a test, or a part of it, that this machine can't run. The tests of other crates include this
-//! file too, so it uses nothing but `std`.
+//! The only way to leave out a test, or a part of it, that this machine can't run. `tests/operators` includes this file, so
+//! it uses nothing but `std`.
 
 use std::io::Write;
 
 /// Reports that the calling test checks less than it should. Fails the test if `CI` is `true`. Otherwise, adds it to the
 /// file `$KONTIKI_SKIPPED`, which `tests/run` prints at its end.
 pub fn skip(reason: &str) {
-    let thread = std::thread::current();
-    let line = format!("{}::{}: {reason}\n", env!("CARGO_CRATE_NAME"), thread.name().unwrap_or_default());
+    let line = format!("{}: {reason}\n", std::thread::current().name().unwrap_or_default());
     assert!(!std::env::var("CI").is_ok_and(|value| value == "true"), "nothing may be skipped with CI=true: {line}");
-    eprint!("SKIPPED {line}");
+    // `cargo test` would hide the output of `eprint!`, because the test passes.
+    std::io::stderr().write_all(format!("SKIPPED {line}").as_bytes()).expect("stderr is writable");
     if let Some(path) = std::env::var_os("KONTIKI_SKIPPED") {
         let list = std::fs::File::options().create(true).append(true).open(path);
         // A single write, because other tests append at the same time.

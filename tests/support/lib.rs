@@ -1,0 +1,8 @@
+//! What the tests of several crates share.
+//!
+//! This crate is internal and promises nothing.
+
+pub mod benchmark;
+pub mod mount;
+pub mod skip;
+pub mod wait;
