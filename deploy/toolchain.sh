@@ -33,15 +33,14 @@ use_toolchain() {
   # A library from the system's compiler would need libstdc++.
   unset ROCKSDB_LIB_DIR
   # With -target, zig uses only instructions that every CPU of the architecture has.
-  # shellcheck disable=SC2034 # For deploy/env.sh.
-  local ROCKSDB_CXX="python3 -m ziglang c++ -target $1-linux-gnu.$GLIBC -O2 -g0" ROCKSDB_AR="python3 -m ziglang ar"
+  local -x ROCKSDB_CXX="python3 -m ziglang c++ -target $1-linux-gnu.$GLIBC -O2 -g0" ROCKSDB_AR="python3 -m ziglang ar"
   # shellcheck source=/dev/null
   . deploy/env.sh
 }
 
-# dist_build ARGUMENT…: like `cargo build`. The result is in TARGET/dist of the target directory.
+# dist_build ARGUMENT…: like `cargo build`. The result is in TARGET/release of the target directory.
 dist_build() {
-  cargo-zigbuild zigbuild --profile dist --locked --target "$dist_target.$GLIBC" "$@"
+  cargo-zigbuild zigbuild --release --locked --target "$dist_target.$GLIBC" "$@"
 }
 
 # check_portable FILE: ends the script if this binary needs more than glibc $GLIBC.
@@ -65,8 +64,8 @@ build_binaries() (
   # Bash turns this off in a command substitution.
   set -e
   use_toolchain "$1" >&2
-  dist_build --workspace --bin kontiki --bin kontiki-chaos >&2
-  built=$CARGO_TARGET_DIR/$dist_target/dist
+  dist_build --package kontiki --package kontiki-chaos --bins >&2
+  built=$CARGO_TARGET_DIR/$dist_target/release
   check_portable "$built/kontiki"
   check_portable "$built/kontiki-chaos"
   echo "$built/kontiki"

@@ -1,0 +1,72 @@
+# Functions for the scripts that run tests. Source it from the top of the checkout, and only in a script.
+. deploy/lib.sh
+
+# prepare GROUP…: provides the build and these tools of tests/prepare. Names all that can't be had before it installs anything.
+prepare() {
+  local complete=true variables
+  deploy/prepare --check || complete=false
+  tests/prepare --check "$@" || complete=false
+  $complete || exit 1
+  # shellcheck source=/dev/null
+  . deploy/env.sh || exit 1
+  variables=$(tests/prepare "$@") || exit 1
+  eval "$variables"
+  # Tests reach only their own servers, and some open thousands of connections.
+  export {no_proxy,NO_PROXY}="${no_proxy:-${NO_PROXY:-}},localhost,127.0.0.1,::1"
+  ulimit -Sn "$(ulimit -Hn)"
+}
+
+# Makes the quick build of all programs and tests. Without examples, each of which would compile Raft again.
+build() { with_commit cargo build --locked --workspace --bins --tests; }
+
+# run_tests ARGUMENT…: runs nextest on that build.
+run_tests() { with_commit cargo nextest run --locked --workspace --tests "$@"; }
+
+# Makes the script end with a list of what this machine can't run. With CI=true, that is a failure.
+list_skipped_at_exit() {
+  # Tests add lines to this file (tests/support/skip.rs).
+  KONTIKI_SKIPPED=$(mktemp)
+  export KONTIKI_SKIPPED
+  trap list_skipped EXIT
+}
+
+list_skipped() {
+  local status=$?
+  if [ -s "$KONTIKI_SKIPPED" ]; then
+    echo "$0: SKIPPED on this machine:"
+    sort -u "$KONTIKI_SKIPPED" | sed 's/^/  /'
+    [ "${CI:-}" != true ] || status=1
+  elif [ "$status" -eq 0 ]; then
+    echo "$0: everything has passed in $SECONDS s, and nothing was skipped"
+  fi
+  rm "$KONTIKI_SKIPPED"
+  exit "$status"
+}
+
+# release_dir COMMIT: prints where the cache keeps what belongs to an earlier release.
+release_dir() {
+  local commit
+  commit=$(git rev-parse --verify --quiet "$1^{commit}") || die "$1 is not a commit of this clone (is it shallow?)"
+  echo "$KONTIKI_CACHE/release-$commit"
+}
+
+# in_release COMMIT COMMAND…: runs a command in the sources of an earlier release, with the settings of the quick build.
+# Source deploy/env.sh first.
+in_release() (
+  set -e
+  source=$(release_dir "$1")/source
+  rm -rf "$source"
+  mkdir -p "$source"
+  git archive "$1" | tar -x -C "$source"
+  rocksdb() { grep -A1 '^name = "librocksdb-sys"' "$1/Cargo.lock"; }
+  # The crate then compiles the RocksDB of that release.
+  [ "$(rocksdb .)" = "$(rocksdb "$source")" ] || unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
+  # Its own profiles come last in the manifest.
+  sed -i '/^\[profile\./,$d' "$source/Cargo.toml"
+  sed -n '/^\[profile\./,$p' Cargo.toml >>"$source/Cargo.toml"
+  # Releases share their dependencies. Their own crates have the same names, so none is kept.
+  export CARGO_TARGET_DIR=$KONTIKI_CACHE/target-of-releases CARGO_INCREMENTAL=0
+  rm -rf "$CARGO_TARGET_DIR"/*/.fingerprint/kontiki-*
+  cd "$source"
+  "${@:2}"
+)
