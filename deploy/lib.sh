@@ -29,12 +29,18 @@ lock_cache() {
   trap 'exit 130' INT
 }
 
-# conda_install DIRECTORY FILE PACKAGE…: installs packages of conda-forge, unless an earlier call has finished that and FILE,
-# one of their files, is still there.
+# describe DIRECTORY PACKAGE…: prints a line that changes if an installation is moved, or if one of its files is lost or cut.
+describe() { echo "$* $(find "$1" -name __pycache__ -prune -o -type f ! -path "$1/packages" -printf '%s %P\n' | LC_ALL=C sort | cksum)"; }
+
+# conda_install DIRECTORY FILE PACKAGE…: installs packages of conda-forge, unless they are there and whole. FILE is one of theirs.
 conda_install() {
   local prefix=$1 file=$1/$2
   shift 2
-  [ "$(cat "$prefix/packages" 2>/dev/null)" != "$*" ] || [ ! -s "$file" ] || return 0
+  if [ -e "$prefix/packages" ]; then
+    [ "$(cat "$prefix/packages")" != "$(describe "$prefix" "$@")" ] || return 0
+    # The downloads have the same damage, because their files are hard links.
+    rm -rf "$KONTIKI_CACHE/conda"
+  fi
   [ -n "$micromamba" ] || return 1
   echo "installing from conda-forge: $*" >&2
   rm -rf "$prefix"
@@ -43,7 +49,7 @@ conda_install() {
     "$micromamba" create --yes --prefix "$prefix" --override-channels --channel conda-forge "$@" 2>&1 9>&-) ||
     { tail -n 20 <<<"$output" >&2 && return 1; }
   [ -s "$file" ] || { echo "$0: the packages $* have no $file" >&2 && return 1; }
-  echo "$*" >"$prefix/packages"
+  describe "$prefix" "$@" >"$prefix/packages"
 }
 
 # with_commit COMMAND…: runs cargo so that the quick build knows the checked-out commit (build.rs).

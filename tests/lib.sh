@@ -65,8 +65,10 @@ in_release() (
   sed -i '/^\[profile\./,$d' "$source/Cargo.toml"
   sed -n '/^\[profile\./,$p' Cargo.toml >>"$source/Cargo.toml"
   # Releases share their dependencies. Their own crates have the same names, so none is kept.
-  export CARGO_TARGET_DIR=$KONTIKI_CACHE/target-of-releases CARGO_INCREMENTAL=0
-  rm -rf "$CARGO_TARGET_DIR"/*/.fingerprint/kontiki-*
+  rm -rf "$KONTIKI_CACHE"/target-of-releases/*/.fingerprint/kontiki-*
   cd "$source"
-  "${@:2}"
+  CARGO_TARGET_DIR=$KONTIKI_CACHE/target-of-releases CARGO_INCREMENTAL=0 "${@:2}"
 )
+
+# build_into FILE PROFILE: builds the server in the current directory, and moves it there.
+build_into() { cargo build --locked --profile "$2" --bin kontiki && mv "$CARGO_TARGET_DIR/${2/dev/debug}/kontiki" "$1"; }

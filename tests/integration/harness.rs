@@ -88,11 +88,14 @@ fn crates_of_another_checkout_are_compiled_again() {
     let dir = tempfile::tempdir().unwrap();
     let target = dir.path().join("the cache/target");
     let [ours, dependency] = ["kontiki-raft-1", "tokio-1"].map(|name| target.join("debug/.fingerprint").join(name));
+    let own = |script: &str| run(shell(dir.path(), script).env("ROCKSDB_LIB_DIR", dir.path()));
+    assert_has(&own(". deploy/env.sh").unwrap_err(), &["has neither librocksdb.a nor librocksdb.so"]);
+    std::fs::write(dir.path().join("librocksdb.a"), "").unwrap();
+    std::fs::remove_dir_all(&target).unwrap();
     let prepare = || {
         [&ours, &dependency].iter().for_each(|path| std::fs::create_dir_all(path).unwrap());
-        let mut command = shell(dir.path(), r#". deploy/env.sh && echo "$CARGO_TARGET_DIR $ROCKSDB_LIB_DIR""#);
-        let printed = run(command.env("ROCKSDB_LIB_DIR", "/own/library")).unwrap();
-        assert_eq!(printed, format!("{} /own/library\n", target.display()));
+        let printed = own(r#". deploy/env.sh && echo "$CARGO_TARGET_DIR $ROCKSDB_LIB_DIR""#).unwrap();
+        assert_eq!(printed, format!("{} {}\n", target.display(), dir.path().display()));
         (ours.exists(), dependency.exists())
     };
     assert_eq!(prepare(), (false, true));
@@ -105,7 +108,12 @@ fn crates_of_another_checkout_are_compiled_again() {
 fn long_jobs_are_listed_and_unknown_ones_refused() {
     let dir = tempfile::tempdir().unwrap();
     let list = run(&mut shell(dir.path(), "tests/nightly")).unwrap();
-    let mut listed: Vec<_> = list.lines().skip(1).filter_map(|row| row.split(' ').next()).collect();
+    let mut listed: Vec<_> = list
+        .lines()
+        .skip_while(|row| !row.starts_with("job "))
+        .skip(1)
+        .filter_map(|row| row.split(' ').next())
+        .collect();
     let script = std::fs::read_to_string(repository().join("tests/nightly")).unwrap();
     let mut defined: Vec<_> = script.lines().filter_map(|line| line.strip_prefix("job_")?.split('(').next()).collect();
     listed.sort_unstable();
@@ -147,5 +155,24 @@ fn breaks_of_the_public_surface_are_found_and_moves_are_not() {
         ("fn name(&self);", "fn name(&self); fn group(&self);", "kontiki::Kind requires"),
     ] {
         assert_has(&broken(&RELEASED.replace(from, to)), &[expected]);
+    }
+}
+
+#[test]
+fn damaged_installation_is_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let micromamba = dir.path().join("micromamba");
+    std::fs::write(&micromamba, "#!/bin/sh\nmkdir -p \"$4\" && cd \"$4\" && echo whole | tee program library\n")
+        .unwrap();
+    std::fs::set_permissions(&micromamba, PermissionsExt::from_mode(0o755)).unwrap();
+    let installs_after = |accident: &str| {
+        let script = format!(
+            r#". deploy/lib.sh; micromamba=$MOCK tool=$KONTIKI_CACHE/tool; {accident}; conda_install "$tool" program a 2>&1"#
+        );
+        run(shell(dir.path(), &script).env("MOCK", &micromamba)).unwrap().contains("installing")
+    };
+    assert!(installs_after(":"));
+    for accident in [r#"rm "$tool/library""#, r#"truncate -s 1 "$tool/library""#, r#"rm "$tool/packages""#] {
+        assert!(!installs_after(":") && installs_after(accident), "{accident}");
     }
 }

@@ -243,9 +243,11 @@ impl Rig {
 
     /// The administrator, who verifies the server with the rig's CA.
     pub fn admin(&self) -> Client {
+        let mut options = Options::default();
+        options.server_name = Some("localhost".into());
         Client::new(Kubeconfig {
             server: format!("https://127.0.0.1:{}", self.port),
-            options: Options { server_name: Some("localhost".into()), ..Options::default() },
+            options,
             certificate_authority: Some(self.authority.clone()),
             client: Some((self.admin.certificate.clone(), self.admin.key.clone())),
             ..Kubeconfig::default()
