@@ -8,6 +8,8 @@ pub(crate) const LEASES: &str = "leases.coordination.k8s.io";
 pub(crate) const EVENTS: &str = "events";
 /// Tables of the server's own begin with `_`. This one must match the services of a snapshot.
 const NODE_PORTS: &str = "_nodeports";
+/// The records of the server's own whose times a restore needs: the release of Kubernetes, and the settings.
+const DATED: [&str; 3] = ["_release/current", "_release/previous", "_settings/cluster"];
 pub(crate) const NODES: &str = "nodes";
 pub(crate) const NAMESPACES: &str = "namespaces";
 
@@ -155,7 +157,7 @@ impl Included {
     /// None if the event is left out. Otherwise whether it changes only a status.
     pub(crate) fn classify(&self, event: &Event) -> Option<bool> {
         if !self.has_table(event.key.table()) {
-            return None;
+            return (event.origin().is_some() && DATED.contains(&event.key.as_str())).then_some(false);
         }
         let Some((old, new)) = event.previous.as_deref().zip(event.record.as_deref()) else { return Some(false) };
         let is_status = changes_only_status(old, new) == Some(true);

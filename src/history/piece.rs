@@ -60,8 +60,7 @@ pub fn is_own(table: &str) -> bool {
 impl Piece {
     /// With `encryption`, the piece is encrypted like the archive, and has the data key that its provider can decrypt.
     pub fn encode(&self, encryption: &Encryption) -> io::Result<Vec<u8>> {
-        // One set of keys for both steps, although it may be replaced meanwhile.
-        let encryption = Encryption::new((*encryption.keyring()).clone());
+        let encryption = encryption.frozen();
         let key = block::data_key(&encryption)
             .and_then(|id| Some((id, encryption.keyring().keys.get(&id)?.wrapped().clone())));
         let body = codec::seal(MAGIC, &Blob(&block::compress(self)?)).map_err(invalid)?;

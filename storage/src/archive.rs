@@ -133,7 +133,7 @@ impl Archive {
             taken_at,
             taken_by: taken_by.to_owned(),
         };
-        Archive { header: Some(header), export: Export::records(state, encryption) }
+        Archive { header: Some(header), export: Export::records(state, encryption.frozen()) }
     }
 
     /// 0 after the first piece.
@@ -178,6 +178,7 @@ pub struct ArchiveWriter {
 impl ArchiveWriter {
     /// Also returns the first piece.
     pub fn new(header: &SnapshotHeader, encryption: Encryption) -> Result<(ArchiveWriter, Vec<u8>), CodecError> {
+        let encryption = encryption.frozen();
         let keys = seal_chunk(0, key_rows(&encryption)?, false, &encryption)?;
         Ok((ArchiveWriter { encryption, chunks: 1 }, [beginning(header)?, framed(&keys)].concat()))
     }

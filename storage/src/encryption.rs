@@ -120,6 +120,12 @@ impl Encryption {
         self.0.keyring.load_full()
     }
 
+    /// The current keys, whatever replaces them. A file names its keys first, so it must not get others later.
+    #[doc(hidden)]
+    pub fn frozen(&self) -> Encryption {
+        Encryption::new((*self.keyring()).clone())
+    }
+
     /// Uses other keys for new rows. [`crate::Store::reseal`] then writes the existing ones again.
     pub fn replace(&self, keyring: Keyring) {
         self.0.keyring.store(Arc::new(keyring));

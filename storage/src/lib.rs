@@ -47,6 +47,7 @@ mod stored;
 mod survey;
 mod tap;
 mod view;
+mod volatile;
 
 pub use archive::{
     Archive, ArchiveError, Beginning, SnapshotHeader, check_archive, create_state, read_archive, restore_archive,
@@ -76,4 +77,4 @@ pub use survey::Survey;
 pub use tap::{Applied, Tap};
 pub use view::{Size, View};
 #[doc(hidden)]
-pub use {event::KeptEvent, kept::Kept};
+pub use {event::KeptEvent, kept::Kept, volatile::Volatile};

@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use kontiki_backup::location::create_file;
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::File;
 use kontiki_base::reload::{self, Failure};
@@ -30,7 +31,6 @@ use tokio::time::sleep;
 
 use self::configuration::Rule;
 use self::providers::Provider;
-use crate::backup::create_file;
 
 const FLAG: &str = "--encryption-provider-config";
 const FIX: &str = "see https://kubernetes.io/docs/tasks/administer-cluster/encrypt-data/";
@@ -222,8 +222,8 @@ pub fn file(path: &Path) -> File {
 /// The data keys of a data directory.
 pub struct DataKeys {
     configuration: File,
-    /// The content of the configuration at the start.
-    content: Vec<u8>,
+    /// The content of the configuration in force.
+    content: watch::Sender<Vec<u8>>,
     path: PathBuf,
     encryption: Encryption,
     encrypted: watch::Sender<Vec<String>>,
@@ -278,13 +278,19 @@ impl DataKeys {
         let (keys, keyring) = arranged.map_err(anyhow::Error::msg).context(FLAG)?;
         save(&path, &before, &keys)?;
         let encryption = Encryption::new(keyring);
-        let encrypted = watch::Sender::new(providers.encrypted());
+        let (content, encrypted) = (watch::Sender::new(content), watch::Sender::new(providers.encrypted()));
         Ok(Some(DataKeys { configuration, content, path, encryption, encrypted, state: Mutex::new((providers, keys)) }))
     }
 
     /// [`Providers::encrypted`] of the configuration in force.
     pub fn encrypted(&self) -> watch::Receiver<Vec<String>> {
         self.encrypted.subscribe()
+    }
+
+    /// A configuration that decrypts the data keys in use.
+    #[doc(hidden)]
+    pub fn configuration(&self) -> watch::Receiver<Vec<u8>> {
+        self.content.subscribe()
     }
 
     pub fn encryption(&self) -> &Encryption {
@@ -308,7 +314,7 @@ impl DataKeys {
         let apply = |content: Vec<u8>| async move {
             let providers = Providers::decode(&this.configuration, &content);
             let providers = providers.map_err(|error| Failure::Invalid(error.to_string()))?;
-            this.rearrange(Some(providers)).await.map_err(Failure::Unavailable)
+            this.rearrange(Some((providers, content))).await.map_err(Failure::Unavailable)
         };
         let services = async {
             loop {
@@ -318,11 +324,13 @@ impl DataKeys {
                 }
             }
         };
-        tokio::join!(reload::follow(self.configuration.clone(), self.content.clone(), "encryption", apply), services);
+        let content = self.content.borrow().clone();
+        tokio::join!(reload::follow(self.configuration.clone(), content, "encryption", apply), services);
     }
 
     /// Without new providers, only does something if a key management service has another key.
-    async fn rearrange(&self, providers: Option<Providers>) -> Result<(), String> {
+    async fn rearrange(&self, configuration: Option<(Providers, Vec<u8>)>) -> Result<(), String> {
+        let (providers, content) = configuration.unzip();
         let mut state = self.state.lock().await;
         let (current, keys) = &*state;
         if providers.is_none() {
@@ -336,6 +344,9 @@ impl DataKeys {
         let (new, keyring) = providers.arrange(keys.clone()).await?;
         save(&self.path, keys, &new).map_err(|error| format!("{error:#}"))?;
         self.encrypted.send_replace(providers.encrypted());
+        if let Some(content) = content {
+            self.content.send_replace(content);
+        }
         *state = (providers, new);
         self.encryption.replace(keyring);
         tracing::info!("encrypting stored data with the current keys");
