@@ -1,6 +1,6 @@
 //! Kontiki: a Kubernetes API server whose replicas store and replicate the state of the cluster themselves.
 //!
-//! A module imports only from those below it: `cli`, `balancer`, `undo`, `etcd`, `console`, `replica`, `server`, `offsite`,
+//! A module imports only from those below it: `cli`, `balancer`, `undo`, `etcd`, `console`, `replica`, `server`,
 //! `resources`, `admission`, `proxy`. The other folders of `src` are crates, which are below all of these. ARCHITECTURE.md has the map.
 #![forbid(unsafe_code)]
 
@@ -12,7 +12,6 @@ pub mod admission;
 pub mod balancer;
 pub mod cli;
 pub mod etcd;
-mod offsite;
 pub mod proxy;
 mod released;
 pub mod replica;

@@ -9,8 +9,6 @@ use ipnet::IpNet;
 use kontiki_api::features::{self, Gates};
 use kontiki_api::release::Release;
 use kontiki_limits::MemoryLimit;
-use kontiki_store::backup::Location;
-use kontiki_store::backup::cipher::Key;
 
 use super::ServeFlags;
 use crate::server::config::*;
@@ -359,21 +357,13 @@ fn history_included(flags: &ServeFlags) -> Result<kontiki_history::Included, Con
     Ok(kontiki_history::Included { leases: has("leases"), events: has("events"), status: has("status") })
 }
 
-fn snapshots(flags: &ServeFlags) -> Result<Option<Snapshots>, ConfigError> {
+pub(super) fn snapshots(flags: &ServeFlags) -> Result<Option<Snapshots>, ConfigError> {
     let Some(location) = &flags.snapshot_dir else { return Ok(None) };
-    let location = Location::parse(location, flags.snapshot_s3_endpoint.as_deref())
-        .map_err(|problem| error("--snapshot-dir", problem, "use a directory or s3://bucket/prefix"))?;
     if flags.snapshot_interval < Duration::from_secs(1) {
         return Err(error("--snapshot-interval", "the interval is too short", "use at least 1s"));
     }
-    let key = flags.snapshot_encryption_key_file.as_deref().map(Key::read).transpose();
-    let key = key.map_err(|problem| {
-        error(
-            "--snapshot-encryption-key-file",
-            format!("{problem:#}"),
-            "give every replica a copy of the same key that its user can read",
-        )
-    })?;
+    let (endpoint, key_file) = (flags.snapshot_s3_endpoint.as_deref(), flags.snapshot_encryption_key_file.as_deref());
+    let (location, key) = Snapshots::open(location, endpoint, key_file)?;
     let (interval, keep) = (flags.snapshot_interval, usize::from(flags.snapshot_keep.get()));
     Ok(Some(Snapshots { location, interval, keep, key }))
 }

@@ -6,14 +6,11 @@ use std::path::Path;
 use anyhow::ensure;
 use kontiki_api::object::Fields;
 use kontiki_auth::jwt::keys::Key;
+use kontiki_backup::state::{AUTHENTICATION, State};
 use kontiki_outgoing::credentials::{pem, pki};
 use kontiki_store::decode_stored;
 
-use crate::offsite::replay::State;
-use crate::server::settings::{self, Published};
-
-/// Has the CAs of clients, among them the cluster's own.
-const AUTHENTICATION: &str = "configmaps/kube-system/extension-apiserver-authentication";
+use crate::server::settings::{self, EXTERNAL_SIGNER, Published};
 
 /// Fails for a CA that the cluster didn't trust. Another key for tokens is only a warning, because flags may name the right one.
 /// A directory without a CA passes.
@@ -30,8 +27,7 @@ pub(super) fn check(dir: &Path, state: &State) -> anyhow::Result<()> {
         authority.display(),
         state.cluster
     );
-    let own = pki::read(&signer).ok().and_then(|text| Key::of_private_pem(&text).ok());
-    if verifiers(state).is_some_and(|ids| !own.is_some_and(|own| ids.iter().any(|id| id == own.id()))) {
+    if verifies(state, pki::read(&signer).ok().as_deref()) == Some(false) {
         eprintln!(
             "warning: {} is missing, or is not a key of this cluster's tokens. Copy the right one, or name it in the flags of \
              kontiki serve. Otherwise the tokens of all pods are refused",
@@ -42,15 +38,28 @@ pub(super) fn check(dir: &Path, state: &State) -> anyhow::Result<()> {
 }
 
 /// `None` if the state doesn't tell. It compares keys, because a renewed certificate has the same one.
-fn trusts(state: &State, authority: &str) -> Option<bool> {
+pub(super) fn trusts(state: &State, authority: &str) -> Option<bool> {
     let keys = |text: &str| pem::blocks(text).filter_map(|block| block.public_key().ok()).collect::<Vec<_>>();
     let map = decode_stored(state.get(AUTHENTICATION)?).ok()?;
     let trusted = keys(map.at(&["data", "client-ca-file"])?.as_str()?);
     Some(keys(authority).iter().any(|key| trusted.contains(key)))
 }
 
-/// The ids of the keys that verify tokens. The first release doesn't record them.
-fn verifiers(state: &State) -> Option<Vec<String>> {
-    let mut published: Published = serde_json::from_slice(&state.get(settings::KEY)?.value).ok()?;
-    published.agreed.remove("service-account-key-file")
+/// The first release doesn't record any.
+fn setting(state: &State, flag: &str) -> Option<Vec<String>> {
+    serde_json::from_slice::<Published>(&state.get(settings::KEY)?.value).ok()?.agreed.remove(flag)
+}
+
+/// Whether the cluster has accepted the tokens of a private key. `None` if the state doesn't tell.
+pub(super) fn verifies(state: &State, signer: Option<&str>) -> Option<bool> {
+    let ids = setting(state, "service-account-key-file").filter(|ids| *ids != [EXTERNAL_SIGNER])?;
+    let own = signer.and_then(|text| Key::of_private_pem(text).ok());
+    Some(own.is_some_and(|own| ids.iter().any(|id| id == own.id())))
+}
+
+/// The files besides the shared ones without which the cluster of this state wouldn't work.
+pub(super) fn files_of_flags(state: &State) -> Vec<String> {
+    let is_encrypted = setting(state, "encryption-provider-config").is_some_and(|resources| !resources.is_empty());
+    let encryption = is_encrypted.then(|| "the file of --encryption-provider-config".to_owned());
+    encryption.into_iter().chain(["the key that signs tokens, if a flag has named one".to_owned()]).collect()
 }

@@ -287,10 +287,20 @@ pub struct ServeFlags {
     #[arg(long, value_name = "duration", default_value = "1h0m0s", value_parser = duration, requires = "snapshot_dir",
           help_heading = SNAPSHOTS)]
     pub snapshot_interval: Duration,
-    /// Number of snapshots to keep. Older ones are deleted after a new one is complete
+    /// Number of snapshots to keep with all changes, and of intervals of running time that they cover at least. Older ones are
+    /// deleted after a newer one was verified
     #[arg(long, value_name = "int", default_value = "24", requires = "snapshot_dir",
           help_heading = SNAPSHOTS)]
     pub snapshot_keep: NonZeroU16,
+    /// Also keep the first snapshot of each of this many hours of running time
+    #[arg(long, value_name = "int", default_value = "0", requires = "snapshot_dir", help_heading = SNAPSHOTS)]
+    snapshot_keep_hourly: u16,
+    /// Also keep the first snapshot of each of this many days of running time
+    #[arg(long, value_name = "int", default_value = "0", requires = "snapshot_dir", help_heading = SNAPSHOTS)]
+    snapshot_keep_daily: u16,
+    /// Also keep the first snapshot of each of this many weeks of running time
+    #[arg(long, value_name = "int", default_value = "0", requires = "snapshot_dir", help_heading = SNAPSHOTS)]
+    snapshot_keep_weekly: u16,
     /// File with the key to encrypt snapshots: 32 random bytes in base64. Without it, everyone with access to the files
     /// can read all Secrets
     #[arg(long, value_name = "file", requires = "snapshot_dir", help_heading = SNAPSHOTS)]
@@ -468,7 +478,7 @@ pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow:
     validate(flags, matches, notes)
 }
 
-pub fn validate(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<Config> {
+pub fn validate(mut flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<Config> {
     if flags.witness
         && let Some(other) = notes.given.iter().find(|name| !WITNESS_FLAGS.contains(&name.as_str()))
     {
@@ -482,6 +492,10 @@ pub fn validate(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow
     let asked = configure::asked_release(flags.emulated_version.iter().map(String::as_str))?;
     let mut values = values(matches);
     values.insert(crate::resources::release::FLAG.into(), asked.map(|asked| asked.to_string()).unwrap_or_default());
+    // `Config::backup_error` then has the cause.
+    if configure::snapshots(&flags).is_err_and(|error| error.flag != "--snapshot-interval") {
+        flags.snapshot_dir = None;
+    }
     Ok(Config { flags: values, told, ..configure(flags)? })
 }
 

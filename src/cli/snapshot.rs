@@ -11,13 +11,15 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use http::Method;
 use http_body_util::BodyExt;
+use kontiki_api::release::Release;
 use kontiki_api::time::{Time, unix_micros};
+use kontiki_backup::location::cipher::Key;
+use kontiki_backup::location::{Location, create_file};
+use kontiki_backup::state::{Keep, State};
 use kontiki_outgoing::credentials::client;
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use kontiki_raft::{Created, FirstReplica, create_from, reserve};
 use kontiki_storage::{ArchiveError, Encryption, SnapshotHeader, check_archive};
-use kontiki_store::backup::cipher::Key;
-use kontiki_store::backup::{Location, create_file};
 use serde_json::{Value, json};
 
 use super::encryption::{EncryptionFlags, runtime};
@@ -26,7 +28,7 @@ use super::{own_keys, peer_address, replica_name};
 use crate::console::kubeconfig::KubeconfigFlag;
 use crate::console::moment::moment;
 use crate::console::output::OutputFlag;
-use crate::offsite::replay::State;
+use crate::resources::release;
 use crate::server::paths::SNAPSHOT;
 use crate::undo::history::archive::Archive;
 
@@ -150,7 +152,9 @@ impl NewCluster {
         encryption: &Encryption,
         progress: &ProgressFlag,
     ) -> anyhow::Result<(String, Value)> {
-        let (replica, last, release) = (self.replica(data_dir, encryption), state.revision, state.release());
+        let release = state.get(release::CURRENT).map_or(Ok(Release::DEFAULT), release::read);
+        let release = release.map_or_else(|why| why, |release| release.to_string());
+        let (replica, last) = (self.replica(data_dir, encryption), state.revision);
         let (step, mut objects) = (progress.step("writing the state", Unit::Bytes, Some(state.bytes())), 0);
         let records = state.renewed(replica.first_revision(last), |bytes| step.add(bytes)).inspect(|_| objects += 1);
         let created = create_from(&replica, last, records).context("--data-dir")?;
@@ -210,7 +214,7 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 let encryption = flags.source.encryption.create(&flags.data_dir)?;
                 let step = flags.progress.step("checking the snapshot", Unit::Bytes, flags.source.size());
                 let file = open().map_err(ArchiveError::from);
-                let state = file.and_then(|file| State::of_snapshot(step.reading(file), &encryption));
+                let state = file.and_then(|file| State::of_snapshot(step.reading(file), &encryption, Keep::All));
                 let state = state.with_context(|| flags.source.file.clone())?;
                 own_keys::check(&pki, &state)?;
                 flags.cluster.restore(state, &flags.data_dir, &encryption, &flags.progress)

@@ -102,5 +102,6 @@ fn reload(server: &Server, config: &Config, tls: &ArcSwap<ServerConfig>) -> anyh
     if server.context.replica.renew_tls(&pki.for_peers())? {
         tracing::info!("reloaded the certificates for peers");
     }
+    super::backup::note_credentials(server, config, &pki.cluster);
     Ok(clients)
 }

@@ -53,8 +53,12 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
 
 /// Where the archive continues off the site.
 pub(super) fn backup(config: &Config, replica: &Replica) -> Option<Backup> {
-    let place = config.snapshots.as_ref().filter(|_| !config.history_retention.is_zero())?.place(replica.cluster());
-    Some(Backup::new(place, config.data_dir.join(DIRECTORY), replica.store().encryption().clone()))
+    let snapshots = config.snapshots.as_ref().filter(|_| !config.history_retention.is_zero())?;
+    Some(Backup::new(
+        snapshots.repository(replica.cluster()),
+        config.data_dir.join(DIRECTORY),
+        replica.store().encryption().clone(),
+    ))
 }
 
 /// Runs until the process ends.

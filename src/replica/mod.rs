@@ -2,6 +2,7 @@
 //! graceful shutdown.
 
 mod addresses;
+mod backup;
 pub mod bootstrap;
 mod catch_up;
 mod certificates;
@@ -127,6 +128,7 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     replica.register_metrics(&kontiki_base::metrics::REGISTRY)?;
 
     let stopping = CancellationToken::new();
+    let at_rest = data_keys.as_ref().map(|keys| keys.configuration());
     if let Some(keys) = data_keys {
         keys.delete_unused().await?;
         tasks::spawn("follows the keys of the encryption", &stopping, keys.follow());
@@ -134,9 +136,7 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     let egress = parts.egress.clone();
     let archive = Archive::new(history.clone()).with(history::backup(&config, &replica));
     let server = assemble(&config, &pki, &replica, parts, (audit, archive), &descriptors, &stopping)?;
-    if let Some(snapshots) = &config.snapshots {
-        server.health.status.backup.get_or_init(|| snapshots.clone());
-    }
+    backup::prepare(&server, &config, &pki.cluster, at_rest);
     let _checks = Checks::start(baseline, &replica, Some(server.clone()));
     let own = server.clone();
     tasks::spawn_restarting("guards against divergence", &stopping, move || stop_serving_on_divergence(own.clone()));
@@ -395,7 +395,7 @@ async fn drain(
         identity.resign(server).await;
     };
     tokio::join!(leave, tokio::time::sleep(config.shutdown_delay));
-    loops::finish_backup(server).await;
+    backup::finish(server).await;
     if !config.shutdown_delay.is_zero() {
         // The leadership may have returned.
         hand_over(replica).await;
@@ -408,7 +408,7 @@ async fn drain(
     if timeout(drain, closed).await.is_err() {
         tracing::warn!(connections = connections.open(), "shutdown timeout: closing connections with running requests");
     }
-    loops::warn_of_unsent_changes(server).await;
+    backup::warn_of_unsent_changes(server).await;
 }
 
 /// Running reads can still finish. Writes are no longer possible here.
@@ -477,7 +477,7 @@ async fn get_ready(
     server.health.set_bootstrapped();
     tasks::spawn("carries out faults", &server.stopping, faults::execute_orders(server.clone()));
     loops::start(server, identity.clone(), None);
-    loops::start_backup(server, config, &pki.cluster.service_account_key);
+    backup::start(server, config);
     loops::start_watching(server);
     let (failure, failed) = tokio::sync::oneshot::channel();
     let keeping = async move { drop(failure.send(keeper.run(follower).await)) };

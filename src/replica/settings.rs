@@ -8,19 +8,17 @@ use kontiki_api::features::{self, Support};
 use kontiki_api::object::Fields;
 use kontiki_auth::Authenticator;
 use kontiki_auth::authorization_config::{self, Member};
+use kontiki_backup::location::cipher::Key;
 use kontiki_outgoing::egress::Egress;
-use kontiki_store::backup::cipher::Key;
 use tokio::sync::watch;
 
 use crate::admission::Plugins;
 use crate::resources::release::Chosen;
 use crate::server::config::{Authorization, AuthorizationMode, Config, ConfigError};
-use crate::server::settings::{BACKUP, Values, shown, value_of};
+use crate::server::settings::{BACKUP, EXTERNAL_SIGNER, Values, shown, value_of};
 
 /// The audiences, as long as they follow the issuers.
 const THE_ISSUERS: &str = "the issuers";
-/// An external signer rotates its keys by itself.
-const EXTERNAL_SIGNER: &str = "an external signer";
 
 /// Applies the cluster's value. `None` if it takes a file, or is unknown to this release.
 type Inherit = fn(&mut Config, &[String]) -> Option<()>;

@@ -137,6 +137,9 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
         let fix = "start it with --witness, or use an empty directory for a replica".into();
         return Err(ConfigError { flag: "--data-dir", problem, fix }.into());
     }
+    if let Some(error) = told.backup_error().filter(|_| resident.is_none()) {
+        return Err(error.into());
+    }
     join::check_replacement(told)?;
     addresses::check_peers(told, resident.is_some())?;
     let egress = kontiki_outgoing::released::configured().unwrap_or_default();

@@ -17,6 +17,9 @@ pub(crate) const KEY: &str = "_settings/cluster";
 /// Values by the name of their flag.
 pub type Values = BTreeMap<String, Vec<String>>;
 
+/// Stands for the keys of tokens. An external signer rotates them by itself.
+pub(crate) const EXTERNAL_SIGNER: &str = "an external signer";
+
 /// The settings that say where the backup goes, and with which key.
 pub(crate) const BACKUP: [&str; 2] = ["snapshot-dir", "snapshot-encryption-key-file"];
 

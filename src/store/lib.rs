@@ -1,8 +1,7 @@
 //! The replicated store as requests use it: the keys of objects, linearizable views, transactions, and errors as API
 //! errors. `informer` keeps decoded objects current, and `internal` plans the server's own writes. `encryption` has the
-//! keys for data at rest, and `backup` the places and ciphers of snapshots. `quota` keeps the state within memory.
+//! keys for data at rest. `quota` keeps the state within memory.
 
-pub mod backup;
 pub mod encryption;
 pub mod informer;
 pub mod internal;
@@ -29,6 +28,8 @@ use tokio::time::{Instant, timeout_at};
 
 use self::patience::Patience;
 
+#[doc(hidden)]
+pub use kontiki_backup::location as backup;
 pub use kontiki_base::records::decode_stored;
 pub use kontiki_base::request::TIMED_OUT;
 

@@ -1,10 +1,9 @@
-//! Background tasks. Every replica renews its lease. One takes snapshots, and one sends changes to the backup. The leader maintains the endpoints of the API and
+//! Background tasks. Every replica renews its lease. The leader maintains the endpoints of the API and
 //! the status of flow schemas, restores deleted objects that the cluster needs, deletes expired ones and compacts the
 //! history.
 
 mod addresses;
 mod api_services;
-mod changes;
 mod controller_manager;
 mod definitions;
 mod elections;
@@ -12,9 +11,6 @@ mod endpoints;
 mod flow_schemas;
 mod identity;
 pub mod legacy_tokens;
-mod snapshot_directory;
-mod snapshots;
-mod verification;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,16 +23,13 @@ use kontiki_storage::{Condition, News, Revision, Transaction, Write};
 use kontiki_store::quota;
 use tokio::time::{Duration, Instant, MissedTickBehavior};
 
-pub(super) use changes::{finish_backup, warn_of_unsent_changes};
 pub(crate) use endpoints::VIRTUAL_HOSTNAME;
 pub use endpoints::ensure_service;
 pub use identity::Identity;
 
-use self::snapshot_directory::Shared;
-use crate::offsite::providers::ProviderFile;
 use crate::replica::bootstrap::{self, Scope};
 use crate::resources::versions;
-use crate::server::config::{Config, Snapshots};
+use crate::server::config::Snapshots;
 use crate::server::{Server, aggregator, isolation, status};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -45,7 +38,7 @@ pub(super) const MAX_STALL: Duration = Duration::from_secs(300);
 /// The interval at which deleted bootstrap objects are restored.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for internal writes. After a timeout, the next round tries again.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of expired objects that are deleted in one round.
 const MAX_EXPIRED_PER_ROUND: usize = 1024;
 /// Watches and lists can use revisions up to this age, unless the history exceeds its size limit.
@@ -66,7 +59,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     keep_running(server, "looks for a controller manager", controller_manager::warn_if_absent);
     keep_running(server, "evicts cached encodings", |_| versions::evict_idle());
     if let Some(config) = snapshots {
-        keep_snapshots(server, config, ProviderFile(None));
+        super::backup::start_snapshots(server, &config);
     }
     keep_running(server, "does the work of the leader", move |server| lead(server, identity.clone()));
 }
@@ -76,51 +69,6 @@ pub(super) fn start_watching(server: &Arc<Server>) {
     let (own, same) = (server.clone(), server.clone());
     tasks::spawn_restarting("guards against isolation", &server.stopping, move || isolation::watch(own.clone()));
     tasks::spawn_restarting("collects findings", &server.stopping, move || status::follow(same.clone()));
-}
-
-fn keep_snapshots(server: &Arc<Server>, config: Snapshots, providers: ProviderFile) -> Arc<Shared> {
-    let shared = Arc::new(Shared::new(&config.location, providers));
-    let own = shared.clone();
-    keep_running(server, "takes snapshots", move |server| {
-        snapshots::keep(server.context.replica.clone(), config.clone(), own.clone())
-    });
-    shared
-}
-
-/// Starts the snapshots, and the changes that follow them.
-pub(super) fn start_backup(server: &Arc<Server>, config: &Config, token_key: &str) {
-    let Some(snapshots) = &config.snapshots else { return };
-    let (shared, place) = (
-        keep_snapshots(server, snapshots.clone(), ProviderFile(config.encryption_file.clone())),
-        snapshots.place(server.context.replica.cluster()),
-    );
-    let (own, backup) = (Arc::new(config.clone()), snapshots.clone());
-    keep_running(server, "verifies the backup", move |server| {
-        verification::keep(server.context.replica.clone(), own.clone(), backup.clone())
-    });
-    if snapshots.key.is_none() {
-        tracing::warn!(
-            "without --snapshot-encryption-key-file, {} gets all objects unencrypted, and no CAs and keys",
-            snapshots.location
-        );
-    }
-    if config.history_retention.is_zero() {
-        tracing::warn!("with --history-retention 0, this replica sends only snapshots to {}", snapshots.location);
-        return;
-    }
-    keep_running(server, "measures the lag of the backup", |server| {
-        changes::measure(server.context.replica.clone(), server.archive.history().clone())
-    });
-    let source = changes::Source {
-        history: server.archive.history().clone(),
-        retention: config.history_retention,
-        shared_pki: server.shared_pki.clone(),
-        encryption_file: config.encryption_file.clone(),
-        token_key: token_key.to_owned(),
-    };
-    keep_running(server, "sends changes to the backup", move |server| {
-        changes::keep(server.context.replica.clone(), place.clone(), source.clone(), shared.clone())
-    });
 }
 
 /// Resolves when one of the tables changes after this call. A task that waited for any revision would wake the serving threads

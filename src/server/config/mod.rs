@@ -1,5 +1,6 @@
 //! The configuration of a replica: the validated flags of `kontiki serve`. Each room declares its own part.
 
+mod backup;
 pub mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,13 +11,13 @@ use std::time::Duration;
 use clap::ValueEnum;
 use kontiki_limits::MemoryLimit;
 use kontiki_outgoing::credentials::join_token::Token;
-use kontiki_store::backup::Location;
-use kontiki_store::backup::cipher::Key;
 
 pub use kontiki_audit::config::*;
 pub use kontiki_auth::config::*;
 pub use kontiki_base::config::*;
 
+pub use self::backup::Snapshots;
+pub(crate) use self::backup::decode_providers;
 pub use crate::admission::config::Admission;
 pub use crate::proxy::config::KubeletClient;
 pub use crate::resources::settings::{EndpointReconciler, Settings};
@@ -102,23 +103,6 @@ pub enum Fault {
 impl std::fmt::Display for Fault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&format!("{self:?}").to_lowercase())
-    }
-}
-
-/// Scheduled snapshots.
-#[derive(Debug, Clone)]
-pub struct Snapshots {
-    pub location: Location,
-    pub interval: Duration,
-    /// The number of snapshots to keep.
-    pub keep: usize,
-    /// `None`: snapshots are not encrypted.
-    pub key: Option<Key>,
-}
-
-impl Snapshots {
-    pub(crate) fn place(&self, cluster: u64) -> crate::offsite::catalog::Place {
-        crate::offsite::catalog::Place { root: self.location.clone(), cluster, key: self.key.clone() }
     }
 }
 

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use kontiki_backup::repository::{PieceName, Repository};
 use kontiki_history::{Annex, Reader};
 use kontiki_storage::{Encryption, Revision};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
-
-use crate::offsite::catalog::{PieceName, Place};
 
 /// One command asks many questions, and the next command is often about the same period.
 const LIFETIME: Duration = Duration::from_secs(600);
@@ -26,7 +25,7 @@ pub(super) enum Since {
 }
 
 pub(crate) struct Backup {
-    pub(crate) place: Place,
+    pub(crate) repository: Repository,
     directory: PathBuf,
     encryption: Encryption,
     /// Locked during a download, which continues when its client has given up.
@@ -51,8 +50,8 @@ impl Since {
 }
 
 impl Backup {
-    pub(crate) fn new(place: Place, directory: PathBuf, encryption: Encryption) -> Backup {
-        Backup { place, directory, encryption, fetched: Arc::default() }
+    pub(crate) fn new(repository: Repository, directory: PathBuf, encryption: Encryption) -> Backup {
+        Backup { repository, directory, encryption, fetched: Arc::default() }
     }
 
     /// Lets the reader reach back to a moment, or as far as the backup has all changes.
@@ -82,7 +81,7 @@ impl Backup {
 
     /// Goes back from a revision. Also returns the piece at whose end the annex begins, and whether that is the oldest.
     fn fetch(&self, upto: Revision, since: Since) -> anyhow::Result<Option<(Annex, PieceName, bool)>> {
-        let mut pieces = self.place.pieces(0)?;
+        let mut pieces = self.repository.list(0)?.pieces;
         pieces.truncate(pieces.partition_point(|piece| piece.upto < upto) + 1);
         let (mut needed, mut next) = (Vec::new(), upto);
         while let Some(piece) = pieces.pop_if(|piece| piece.upto >= next) {
@@ -98,9 +97,9 @@ impl Backup {
         let disk = rustix::fs::statvfs(&self.directory)?;
         let max_bytes = disk.f_bavail.saturating_mul(disk.f_frsize) / DISK_SHARE;
         // The data keys of other replicas must not become this one's.
-        let encryption = Encryption::new((*self.encryption.keyring()).clone());
+        let encryption = self.encryption.frozen();
         for name in needed.into_iter().rev() {
-            annex.append(self.place.read(name, &encryption)?)?;
+            annex.append(self.repository.piece(name, &encryption)?)?;
             ensure!(
                 annex.bytes() <= max_bytes,
                 "that period takes more than a quarter of this replica's free disk space"

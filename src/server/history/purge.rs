@@ -49,7 +49,7 @@ pub async fn answer(question: Question<'_>) -> Result<Response<Body>> {
     // Its current value will be archived with its next change.
     shown["exists"] = exists.into();
     if let Some(backup) = &question.server.archive.backup {
-        shown["backup"] = backup.place.root.to_string().into();
+        shown["backup"] = backup.repository.files.to_string().into();
     }
     let report = |(name, versions): &(&String, Option<u64>)| json!({ "name": name, "confirmed": versions.is_some(), "versions": versions });
     shown["replicas"] = reports.iter().map(report).collect::<Value>();
@@ -64,7 +64,7 @@ async fn nothing_to_purge(question: &Question<'_>, exists: bool) -> ApiError {
         message += ". Its current value stays readable: change or delete it first";
     }
     if let Some(backup) = &question.server.archive.backup {
-        message += &format!(". The backup in {} may have older versions", backup.place.root);
+        message += &format!(". The backup in {} may have older versions", backup.repository.files);
     }
     // The error stands without the hint.
     if question.team.is_none()

@@ -140,6 +140,9 @@ kinds! {
     UNRESTORABLE: Backup "unrestorable", Critical, [SiteLoss], "Run `kontiki snapshot save`, and then `kontiki backup verify`.";
     UNVERIFIED: Backup "unverified", Unknown, [SiteLoss], "Wait a minute, or run `kontiki backup verify`.";
     INCOMPLETE: Backup "incomplete", Unknown, [SiteLoss], "Keep what it lacks off the site, or see docs/continuous-backup.md.";
+    DAMAGED: Backup "damaged", Warning, [], "Find out what damages or deletes files there. The latest state is not affected.";
+    CANNOT_SEND: Backup "cannot_send", Warning, [], "Give it the mount or the credentials that the sender has.";
+    MISCONFIGURED: Backup "misconfigured", Critical, [SiteLoss], "Mend the flag or its file, and restart the replica.";
     MEMORY_SHORT: Memory "short", Warning, [Next60Days], "See docs/memory.md.";
     MEMORY_FILLS: Memory "fills", Warning, [Next60Days], "`kontiki usage` shows what grows.";
     DISK_SHORT: Disk "short", Warning, [Next60Days], "Free or add space.";

@@ -16,27 +16,25 @@ use std::fmt::{self, Write as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use kontiki_api::time::unix_now;
+use kontiki_backup::credentials::Credentials;
+use kontiki_backup::sender::{Backup, Trouble};
 use kontiki_base::metrics::family;
-use kontiki_raft::{ReplicaStatus, Unreachable};
+use kontiki_raft::{Replica, ReplicaStatus, Unreachable};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use self::controllers::Controllers;
-use self::finding::{BAD_DISK, BAD_LINK, BEHIND, Finding, INCOMPLETE, Onsets, UNRESTORABLE, UNVERIFIED, label};
+use self::finding::{BAD_DISK, BAD_LINK, Finding, Onsets, label};
 use self::reports::{Freshness, Reports};
 use self::summary::Summary;
 use super::Server;
-use super::config::Snapshots;
 use super::settings::Published;
-use crate::offsite::position::Base;
-use crate::offsite::verification::Verification;
-use crate::offsite::{SECOND, text_of};
 
 /// The parameter with which all members check themselves now. Without it, the status has their last reports.
 pub(crate) const CHECK: &str = "check";
-/// Snapshots are late after two intervals and this time.
-const SNAPSHOT_GRACE_PERIOD: Duration = Duration::from_secs(120);
+/// The status doesn't wait longer for the archive, whose disk may hang.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a replica remembers for the status.
 #[derive(Default)]
@@ -44,7 +42,20 @@ pub(crate) struct Status {
     reports: Reports,
     onsets: Mutex<Onsets>,
     pub(crate) controllers: Controllers,
-    pub(crate) backup: OnceLock<Snapshots>,
+    pub(crate) backup: OnceLock<Arc<Backup>>,
+    /// Those in use, for the backup.
+    pub(crate) credentials: watch::Sender<Option<Credentials>>,
+}
+
+impl Status {
+    /// Whether the backup lacks changes that this replica has. `None` if that is unknown after this time.
+    pub(crate) async fn lacks_changes(&self, replica: &Replica, limit: Duration) -> Option<bool> {
+        let (backup, view) = (self.backup.get()?.clone(), replica.store().view());
+        tokio::time::timeout(limit, tokio::task::spawn_blocking(move || backup.lacks_changes(&view)))
+            .await
+            .ok()?
+            .ok()?
+    }
 }
 
 /// Keeps the reports current.
@@ -74,38 +85,31 @@ fn findings(server: &Server, summary: &Summary) -> Vec<Finding> {
     }
     undated.extend(summary.findings());
     undated.extend(status.controllers.findings(replica, &status.reports));
-    undated.extend(status.backup.get().map(|backup| restore(server, backup).1).unwrap_or_default());
+    undated.extend(backup_findings(server));
     status.onsets.lock().date(&mut undated);
     all.append(&mut undated);
     all.sort_by(|one, other| (one.severity, one.part, &one.member).cmp(&(other.severity, other.part, &other.member)));
     all
 }
 
-/// The age of the last restore that was verified, and what stands against it.
-fn restore(server: &Server, backup: &Snapshots) -> (Option<Duration>, Vec<Finding>) {
-    let (root, view, mut findings) = (&backup.location, server.context.replica.store().view(), Vec::new());
-    let taken = Base::read(&view).time;
-    let since_snapshot = Duration::from_secs(unix_now().saturating_sub(taken / SECOND));
-    if taken > 0 && since_snapshot.saturating_sub(SNAPSHOT_GRACE_PERIOD) / 2 > backup.interval {
-        findings.push(BEHIND.at("", format!("{root} has got no snapshot since {}", text_of(taken))).about("snapshots"));
-    }
-    let last = Verification::read(&view, server.context.replica.cluster());
-    match &last {
-        None => findings.push(UNVERIFIED.at("", format!("no restore from {root} has been verified yet"))),
-        Some(Verification { problem: Some(problem), .. }) => {
-            findings.push(UNRESTORABLE.at("", format!("a restore from {root} fails: {problem}")));
-        }
-        Some(last) => {
-            let gaps = last.gaps.iter().enumerate();
-            findings.extend(gaps.map(|(index, gap)| INCOMPLETE.at("", format!("{root} {gap}")).about(index)));
-            if !last.has_current_keys(&view) {
-                findings.push(UNVERIFIED.at("", format!("{root} has got new keys since it was verified")));
-            } else if last.is_overdue(backup.interval) {
-                findings.push(UNVERIFIED.at("", format!("the verification of {root} is overdue")));
-            }
-        }
-    }
-    (last.filter(|last| last.problem.is_none()).map(|last| last.age()), findings)
+fn backup_findings(server: &Server) -> Vec<Finding> {
+    let (replica, view) = (&server.context.replica, server.context.replica.store().view());
+    let members: Vec<_> = replica.members().into_iter().map(|info| info.member.name).collect();
+    let mut all = Trouble::misconfigured(&view, replica.cluster(), &members);
+    all.extend(server.health.status.backup.get().map(|backup| backup.troubles(&view)).unwrap_or_default());
+    let finding = |(index, (trouble, member, message)): (usize, (Trouble, String, String))| {
+        let kind = match trouble {
+            Trouble::Behind => finding::BEHIND,
+            Trouble::Unverified => finding::UNVERIFIED,
+            Trouble::Unrestorable => finding::UNRESTORABLE,
+            Trouble::Incomplete => finding::INCOMPLETE,
+            Trouble::Damaged => finding::DAMAGED,
+            Trouble::NoStandby => finding::CANNOT_SEND,
+            Trouble::Misconfigured => finding::MISCONFIGURED,
+        };
+        kind.at(&member, message).about(all[..index].iter().filter(|other| other.0 == trouble).count())
+    };
+    all.iter().cloned().enumerate().map(finding).collect()
 }
 
 pub(super) fn write_metrics(server: &Server, text: &mut String) -> fmt::Result {
@@ -145,17 +149,23 @@ pub(super) async fn answer(server: &Server, checks: bool) -> Value {
     let silent: Vec<&str> = members.iter().filter_map(|member| Some(member.as_ref().err()?.name.as_str())).collect();
     let mut summary = Summary::of(server, &silent);
     if let Some(backup) = &mut summary.backup {
-        backup.confirm(replica.store().view(), replica.cluster(), server.archive.history()).await;
+        backup.confirm(server.health.status.lacks_changes(replica, ARCHIVE_TIMEOUT).await);
     }
+    let restore = |backup: &Arc<Backup>| {
+        let verified = backup.verified(&replica.store().view());
+        json!({
+            "location": backup.repository.files.to_string(),
+            "verifiedSecondsAgo": verified.map(|it| it.age.as_secs()),
+            "verifiedSnapshots": verified.map(|it| it.read.0),
+            "snapshots": verified.map(|it| it.read.1),
+        })
+    };
     let mut answer = json!({
         "cluster": format!("{:016x}", replica.cluster()),
         "reportedBy": replica.name(),
         "replicas": describe(server, &members, &wear),
         "findings": findings(server, &summary),
-        "restore": server.health.status.backup.get().map(|backup| json!({
-            "location": backup.location.to_string(),
-            "verifiedSecondsAgo": restore(server, backup).0.map(|age| age.as_secs()),
-        })),
+        "restore": server.health.status.backup.get().map(restore),
     });
     if let (Some(all), Value::Object(fields)) = (answer.as_object_mut(), json!(summary)) {
         all.extend(fields);

@@ -3,11 +3,11 @@
 
 use std::fmt;
 
+use kontiki_backup::sender::Report;
 use kontiki_store::quota::{self, Pressure};
 use serde::{Deserialize, Serialize};
 
 use super::finding::{BEHIND, DIVIDED, Finding, MEMORY_SHORT, RELEASE_WAITS, SETTINGS_DIFFER, STRANDED, VIRTUAL_IP};
-use crate::offsite::position;
 use crate::server::release::report as release;
 use crate::server::settings::{BACKUP, Difference, Published, Values};
 use crate::server::{Server, virtual_ip};
@@ -19,7 +19,7 @@ pub(crate) struct Summary {
     pub(crate) stranded: Vec<String>,
     feature_level: u32,
     kubernetes: Option<release::Report>,
-    pub(crate) backup: Option<position::Report>,
+    pub(crate) backup: Option<Report>,
     memory: Option<quota::Report>,
     settings: Values,
     setting_differences: Vec<Difference>,
@@ -36,7 +36,7 @@ impl Summary {
             stranded: replica.stranded(),
             feature_level: replica.store().level(),
             kubernetes: Some(release::Report::of(&server.context)),
-            backup: server.archive.backup.as_ref().map(|backup| position::Report::of(&backup.place, &view)),
+            backup: server.health.status.backup.get().and_then(|backup| backup.report(&view)),
             memory: Some(server.context.quota.report(&view)),
             settings: published.agreed,
             setting_differences,

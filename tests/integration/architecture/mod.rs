@@ -7,20 +7,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The modules of the root crate, from top to bottom.
-const LAYERS: &[&str] = &[
-    "released",
-    "cli",
-    "balancer",
-    "undo",
-    "etcd",
-    "console",
-    "replica",
-    "server",
-    "offsite",
-    "resources",
-    "admission",
-    "proxy",
-];
+const LAYERS: &[&str] =
+    &["released", "cli", "balancer", "undo", "etcd", "console", "replica", "server", "resources", "admission", "proxy"];
 
 fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).expect("a directory") {

@@ -2,25 +2,31 @@
 
 mod bucket;
 pub mod cipher;
+mod directory;
 pub mod marker;
+mod worker;
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::Context;
 use kontiki_storage::create_private_dir;
 
 use self::bucket::Bucket;
 use self::cipher::{Decrypt, Encrypt, Key, MAGIC};
+use self::directory::Directory;
+use crate::files::Files;
 
 /// The end of the names of files that are still being written.
 const PARTIAL: &str = ".partial";
+/// With these, other backup tools name a location even without a slash, as in `b2:bucket`.
+const SCHEMES: [&str; 12] = ["azure", "b2", "file", "gs", "http", "https", "nfs", "rclone", "rest", "s3", "sftp", "swift"];
 
-/// A file or a directory for snapshots. All operations block. Those on S3 need the context of a Tokio runtime with
-/// several threads.
+/// A file or a directory for snapshots. All operations block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
     Local(PathBuf),
@@ -41,7 +47,32 @@ impl Location {
     pub fn parse(text: &str, endpoint: Option<&str>) -> Result<Location, String> {
         match text.strip_prefix("s3://") {
             Some(rest) => Bucket::parse(rest, endpoint).map(Location::S3),
+            None if text.trim().is_empty() => Err("the location is empty: expected a path or s3://bucket/prefix".into()),
+            // The error doesn't quote the URL, which may have a password.
+            None if is_remote(text) => Err("the only kind of URL is s3://bucket/prefix, in lower case, with the server as the \
+                S3 endpoint. Mount a share and give its path. For a local name with a colon, begin with ./"
+                .into()),
             None => Ok(Location::Local(text.into())),
+        }
+    }
+
+    /// The files in this directory, for a replica.
+    #[doc(hidden)]
+    pub fn files(&self) -> Arc<dyn Files> {
+        self.files_for(false)
+    }
+
+    /// The files in this directory, for a command. Once a bucket has answered, it waits for a broken link, and says so on
+    /// stderr. Of an object with several versions, it reads the first and removes all.
+    #[doc(hidden)]
+    pub fn files_for_restore(&self) -> Arc<dyn Files> {
+        self.files_for(true)
+    }
+
+    fn files_for(&self, is_command: bool) -> Arc<dyn Files> {
+        match self {
+            Location::Local(path) => Arc::new(Directory::new(path)),
+            Location::S3(bucket) => Arc::new(bucket.files(is_command)),
         }
     }
 
@@ -111,19 +142,11 @@ impl Location {
     /// The names that are greater than `after`, in a directory without directories. It need not exist.
     #[doc(hidden)]
     pub fn list_after(&self, after: &str) -> anyhow::Result<Vec<String>> {
-        match self {
-            Location::Local(path) if !path.try_exists()? => Ok(Vec::new()),
-            Location::Local(_) => Ok(self.list()?.into_iter().filter(|name| name.as_str() > after).collect()),
-            Location::S3(bucket) => bucket.list_after(after),
-        }
+        Ok(self.files().list("", after)?.into_iter().map(|entry| entry.name).collect())
     }
 
-    /// Makes each read wait for a broken link. For a location that has answered, so that a wrong one fails at once.
     #[doc(hidden)]
-    pub fn patient(mut self) -> Location {
-        if let Location::S3(bucket) = &mut self {
-            bucket.is_patient = true;
-        }
+    pub fn patient(self) -> Location {
         self
     }
 
@@ -139,6 +162,18 @@ impl Location {
             Location::S3(bucket) => bucket.remove(),
         }
     }
+}
+
+/// Whether a text is meant as a URL, or as a path on another host. A colon alone doesn't tell, as in `backup-12:00.snapshot`.
+fn is_remote(text: &str) -> bool {
+    let first = text.split('/').next().unwrap_or_default().trim();
+    let Some((before, _)) = first.split_once(':') else { return false };
+    let is_user_at_host = before.split_once('@').is_some_and(|(_, host)| host.starts_with(char::is_alphabetic));
+    first.ends_with(':') || is_user_at_host || SCHEMES.iter().any(|scheme| scheme.eq_ignore_ascii_case(before))
+}
+
+fn is_hex_id(text: &str) -> bool {
+    text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Writes a file under a temporary name, and renames it once it is complete and synced. Only the owner can read it,

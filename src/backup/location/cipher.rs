@@ -22,10 +22,12 @@ const SALT_BYTES: usize = 32;
 const CHUNK_BYTES: usize = 64 << 10;
 const TAG_BYTES: usize = 16;
 const KEY_BYTES: usize = 32;
+/// The beginning of a file that suffices to decrypt its first chunk. One more byte shows whether that is the last.
+pub(crate) const FIRST_CHUNK_BYTES: u64 = (MAGIC.len() + SALT_BYTES + CHUNK_BYTES + TAG_BYTES + 1) as u64;
 
 /// The key from `--snapshot-encryption-key-file`.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Key([u8; KEY_BYTES]);
+pub struct Key(pub(crate) [u8; KEY_BYTES]);
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -58,6 +60,37 @@ impl Key {
         let key = derived.expand(&[MAGIC], &AES_256_GCM).map_err(io::Error::other)?;
         Ok(LessSafeKey::new(UnboundKey::from(key)))
     }
+}
+
+/// Decrypts a file with one of the keys. Without keys, it must not be encrypted.
+pub(crate) fn open(mut file: Box<dyn Read>, keys: &[Key]) -> io::Result<Box<dyn Read>> {
+    let mut start = Vec::new();
+    file.by_ref().take(FIRST_CHUNK_BYTES).read_to_end(&mut start)?;
+    let invalid = |why| Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    match (start.strip_prefix(MAGIC), keys) {
+        (Some(rest), [first, others @ ..]) => {
+            let fits = |key: &&Key| Decrypt::new(rest, key).and_then(|mut file| file.open()).is_ok();
+            let (key, rest) = (others.iter().find(fits).unwrap_or(first), start.split_off(MAGIC.len()));
+            Ok(Box::new(Decrypt::new(io::Cursor::new(rest).chain(file), key)?))
+        }
+        (None, []) => Ok(Box::new(io::Cursor::new(start).chain(file))),
+        (Some(_), []) => invalid("it is encrypted: use --encryption-key-file"),
+        (None, _) if MAGIC.starts_with(&start) => invalid("it is truncated"),
+        // Anybody could have made it, so it must not be taken for a file that is authenticated by the key.
+        (None, _) => invalid("it is not encrypted: omit --encryption-key-file"),
+    }
+}
+
+/// Passes on what `fill` writes, encrypted if there is a key.
+pub(crate) fn write<E: From<io::Error>>(
+    mut to: &mut dyn Write,
+    key: Option<&Key>,
+    fill: impl FnOnce(&mut dyn Write) -> Result<(), E>,
+) -> Result<(), E> {
+    let Some(key) = key else { return fill(to) };
+    let mut encrypt = Encrypt::new(&mut to, key)?;
+    fill(&mut encrypt)?;
+    Ok(encrypt.finish()?)
 }
 
 fn nonce(chunk: u64, is_last: bool) -> Nonce {

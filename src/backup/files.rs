@@ -1,0 +1,65 @@
+//! What the backup needs of a location. A directory, a bucket and the simulation implement it.
+
+use std::fmt::Display;
+use std::io::{self, Read, Write};
+
+/// A complete file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    pub name: String,
+    pub bytes: u64,
+    /// When the location has got it, by the location's clock, in Unix microseconds.
+    pub received: u64,
+}
+
+/// The state of a directory, whose path may lead to the local disk when its share is not mounted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Mark {
+    /// `None` if the directory or its marker doesn't exist.
+    pub id: Option<String>,
+    /// The operator wants the directory to be used as it is.
+    pub is_accepted: bool,
+    /// The path leads to another file system than that of `/`.
+    pub is_mounted: bool,
+}
+
+/// A path is a name, or `DIRECTORY/NAME`. Each call blocks, and fails when the location has made no progress for a limited time.
+/// A call that has failed may still take effect, also later.
+///
+/// The kind of an error tells a fault of one file from one of the location. `NotFound`, `InvalidData` and `UnexpectedEof` mean that
+/// the location works, but doesn't deliver this file. `PermissionDenied` is a refusal that will last. The text names the file or
+/// the location, and the cause.
+pub trait Files: Display + Send + Sync {
+    /// The files of a directory whose names are greater than `after`, in any order. `""` is the top. A directory that doesn't exist
+    /// is empty.
+    fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>>;
+
+    /// With a limit, only that many bytes from the beginning are transferred.
+    fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>>;
+
+    /// Creates a file with what `fill` writes. It is complete and durable, or absent. It never replaces a file: that is the error
+    /// `AlreadyExists`.
+    fn create(&self, path: &str, fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()>;
+
+    /// Succeeds if the file doesn't exist.
+    fn remove(&self, path: &str) -> io::Result<()>;
+
+    /// Removes what interrupted calls of [`Files::create`] have left in a directory, for the names that `is_abandoned` selects.
+    fn sweep(&self, directory: &str, is_abandoned: &dyn Fn(&str) -> bool) -> io::Result<()>;
+
+    /// `None` for a bucket.
+    fn mark(&self) -> io::Result<Option<Mark>> {
+        Ok(None)
+    }
+
+    /// Creates the directory and its marker, unless they exist, and returns its id. It also removes the operator's acceptance if
+    /// `ends_acceptance` is set.
+    fn set_mark(&self, _ends_acceptance: bool) -> io::Result<String> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// The server of a bucket, without credentials, unless it is AWS or the environment names it.
+    fn server(&self) -> Option<String> {
+        None
+    }
+}

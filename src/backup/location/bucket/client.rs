@@ -1,0 +1,288 @@
+//! Signs requests, sends them, and repeats those whose failure passes.
+
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::{Duration, Instant};
+
+use aws_lc_rs::{digest, hmac};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use jiff::{SignedDuration, Timestamp};
+use md5::{Digest, Md5};
+use object_store::aws::AwsCredential;
+use parking_lot::Mutex;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::{Method, Response, Url};
+use tokio::runtime::{Builder, Runtime};
+
+use super::failure::Failure;
+use super::settings::{Headers, Settings};
+
+/// For an answer or its next bytes. The kernel ends a connection earlier if its packets aren't acknowledged.
+const SILENCE: Duration = Duration::from_secs(60);
+/// A request also gets the time that its body takes at 32 kbit/s.
+const MIN_BYTES_PER_SECOND: usize = 4000;
+/// A page of a list has up to 1,000 names of up to 1,024 bytes.
+const MAX_TEXT_BYTES: usize = 16 << 20;
+/// A transfer that has begun waits this long for its link to return.
+const MAX_OUTAGE: Duration = Duration::from_secs(600);
+/// Other requests are only repeated this often, within a second.
+const QUICK_RETRIES: u32 = 3;
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
+const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PATH: &AsciiSet = &QUERY.remove(b'/');
+
+/// A runtime of its own, so that any thread that may block can send requests.
+static RUNTIME: LazyLock<io::Result<Runtime>> =
+    LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).thread_name("backup-s3").enable_all().build());
+
+/// Waits for a step that sends this many bytes.
+fn wait<T>(bytes: usize, step: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let limit = SILENCE + Duration::from_secs((bytes / MIN_BYTES_PER_SECOND) as u64);
+    let runtime = RUNTIME.as_ref().map_err(|error| Failure::of_error("no thread for S3", error))?;
+    let done = runtime.block_on(async { tokio::time::timeout(limit, step).await });
+    done.unwrap_or_else(|_| Err(Failure::link(format!("no answer within {} s", limit.as_secs()))))
+}
+
+/// The next bytes of an answer, unless it has ended.
+pub(super) fn chunk(response: &mut Response) -> Result<Option<Bytes>, Failure> {
+    wait(0, async { response.chunk().await.map_err(|error| Failure::of_error("the answer ends early", &error)) })
+}
+
+pub(super) fn text(response: &mut Response) -> Result<String, Failure> {
+    let mut bytes = Vec::new();
+    while let Some(chunk) = chunk(response)? {
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() > MAX_TEXT_BYTES {
+            return Err(Failure::unexpected());
+        }
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+pub(super) fn header<'r>(response: &'r Response, name: &str) -> Option<&'r str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+pub(super) fn md5(bytes: &[u8]) -> String {
+    STANDARD.encode(Md5::digest(bytes))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn sha256(bytes: &[u8]) -> String {
+    hex(digest::digest(&digest::SHA256, bytes).as_ref())
+}
+
+#[derive(Clone)]
+pub(super) struct Request<'r> {
+    pub method: Method,
+    /// Empty for the bucket itself.
+    pub key: &'r str,
+    pub query: &'r [(&'r str, &'r str)],
+    /// With names in lower case.
+    pub headers: Headers,
+    pub body: Bytes,
+}
+
+impl<'r> Request<'r> {
+    pub fn new(method: Method, key: &'r str, query: &'r [(&'r str, &'r str)]) -> Request<'r> {
+        Request { method, key, query, headers: Vec::new(), body: Bytes::new() }
+    }
+}
+
+/// The connections to a bucket, and what its server has shown of itself.
+#[derive(Default)]
+pub(super) struct Client {
+    pub bucket: String,
+    /// The URL of a server that is compatible with S3. `None`: AWS, or that of the environment.
+    pub endpoint: Option<String>,
+    settings: OnceLock<Settings>,
+    /// The seconds by which the server's clock is ahead. It refuses signatures that are off by 15 minutes.
+    skew: AtomicI64,
+    has_answered: AtomicBool,
+    /// Which of the optional headers of an upload were accepted last.
+    pub dialect: AtomicUsize,
+    /// When an object was last found to be faulty.
+    pub last_fault: Mutex<Option<Instant>>,
+}
+
+impl Client {
+    pub fn new(bucket: &str, endpoint: Option<&str>) -> Client {
+        Client { bucket: bucket.into(), endpoint: endpoint.map(str::to_owned), ..Client::default() }
+    }
+
+    pub fn settings(&self) -> Result<&Settings, Failure> {
+        if let Some(settings) = self.settings.get() {
+            return Ok(settings);
+        }
+        let settings = Settings::read(&self.bucket, self.endpoint.as_deref()).map_err(Failure::setting)?;
+        Ok(self.settings.get_or_init(|| settings))
+    }
+
+    /// One attempt. It ends with the head of a successful answer.
+    pub fn send(&self, request: &Request<'_>) -> Result<Response, Failure> {
+        let settings = self.settings()?;
+        let credentials = settings.signs_requests.then(|| wait(0, settings.credentials())).transpose()?;
+        let (url, headers) = self.prepare(settings, request, credentials.as_deref())?;
+        let server = format!("no answer from {}", url.authority());
+        let mut builder = settings.http.request(request.method.clone(), url);
+        if matches!(request.method, Method::PUT | Method::POST) {
+            builder = builder.header("content-length", request.body.len()).body(request.body.clone());
+        }
+        let builder = headers.into_iter().fold(builder, |builder, (name, value)| builder.header(name, value));
+        let sent = async { builder.send().await.map_err(|error| Failure::of_error(&server, &error)) };
+        let mut response = wait(request.body.len(), sent)?;
+        if response.status().is_success() {
+            self.has_answered.store(true, Relaxed);
+            return Ok(response);
+        }
+        let mut failure = Failure::answer(response.status().as_u16(), &text(&mut response)?);
+        let date = header(&response, "date").and_then(|date| jiff::fmt::rfc2822::parse(date).ok());
+        if let Some(date) = date.filter(|_| failure.code == "RequestTimeTooSkewed") {
+            self.skew.store(date.timestamp().as_second() - Timestamp::now().as_second(), Relaxed);
+        }
+        let region = header(&response, "x-amz-bucket-region").filter(|region| *region != settings.region);
+        if let Some(region) = region.filter(|_| matches!(failure.status, Some(301 | 400))) {
+            failure.message = format!("the bucket needs AWS_REGION={region}");
+        }
+        for secret in credentials.iter().flat_map(|it| it.token.iter().chain([&it.secret_key])) {
+            failure.message = failure.message.replace(secret, "…");
+        }
+        Err(failure)
+    }
+
+    /// The URL and all headers, with AWS's Signature Version 4.
+    fn prepare(
+        &self,
+        settings: &Settings,
+        request: &Request<'_>,
+        credentials: Option<&AwsCredential>,
+    ) -> Result<(Url, Headers), Failure> {
+        let mut pairs = request.query.to_vec();
+        pairs.sort_unstable();
+        let pairs = pairs.iter().map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, QUERY)));
+        let query = pairs.collect::<Vec<_>>().join("&");
+        let slash = if request.key.is_empty() { "" } else { "/" };
+        let url = Url::parse(&format!("{}{slash}{}", settings.url, utf8_percent_encode(request.key, PATH)));
+        let mut url = url.map_err(|error| Failure::setting(error.to_string()))?;
+        url.set_query(Some(query.as_str()).filter(|query| !query.is_empty()));
+        let mut headers = request.headers.clone();
+        headers.extend(settings.is_paid_by_requester.then(|| ("x-amz-request-payer", "requester".into())));
+        let Some(credentials) = credentials else { return Ok((url, headers)) };
+
+        let now = Timestamp::now();
+        let now = now.checked_add(SignedDuration::from_secs(self.skew.load(Relaxed))).unwrap_or(now);
+        let (time, day) = (now.strftime("%Y%m%dT%H%M%SZ").to_string(), now.strftime("%Y%m%d").to_string());
+        let body = if settings.signs_bodies { sha256(&request.body) } else { "UNSIGNED-PAYLOAD".into() };
+        headers.extend([("host", url.authority().into()), ("x-amz-date", time.clone())]);
+        headers.push(("x-amz-content-sha256", body.clone()));
+        headers.extend(credentials.token.clone().map(|token| ("x-amz-security-token", token)));
+        headers.sort_unstable();
+        let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
+        let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+        let canonical = format!("{}\n{}\n{query}\n{lines}\n{names}\n{body}", request.method, url.path());
+        let scope = format!("{day}/{}/s3/aws4_request", settings.region);
+        let signed = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(canonical.as_bytes()));
+        let secret = format!("AWS4{}", credentials.secret_key).into_bytes();
+        let signature = scope.split('/').chain([signed.as_str()]).fold(secret, |key, part| {
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
+        });
+        let (id, signature) = (&credentials.key_id, hex(&signature));
+        let value = format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
+        headers.push(("authorization", value));
+        // The HTTP client sets it, also after a redirect.
+        headers.retain(|(name, _)| *name != "host");
+        Ok((url, headers))
+    }
+}
+
+/// A client in the hands of a replica or of a command.
+#[derive(Clone)]
+pub(super) struct Session {
+    pub client: Arc<Client>,
+    pub is_command: bool,
+}
+
+impl Session {
+    /// A replica tries again later. A command would have to begin anew, so it waits, but only for a location that has answered:
+    /// a wrong one fails at once.
+    pub fn waits(&self) -> bool {
+        self.is_command && self.client.has_answered.load(Relaxed)
+    }
+
+    pub fn repeat<T>(
+        &self,
+        key: &str,
+        waits: bool,
+        mut step: impl FnMut() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let mut retry = Retry::default();
+        loop {
+            match step() {
+                Ok(done) => return Ok(done),
+                Err(failure) => retry.pause(self, key, waits, failure)?,
+            }
+        }
+    }
+
+    /// Sends a request that is no part of a transfer.
+    pub fn ask(&self, request: &Request<'_>) -> Result<Response, Failure> {
+        self.repeat(request.key, self.waits(), || self.client.send(request))
+    }
+
+    pub fn tell(&self, key: &str, notice: &str) {
+        match self.is_command {
+            true => eprintln!("s3://{}/{key}: {notice}", self.client.bucket),
+            false => tracing::info!("s3://{}/{key}: {notice}", self.client.bucket),
+        }
+    }
+
+    pub fn error(&self, key: &str, failure: &Failure) -> io::Error {
+        let kind = if failure.is_passing() { ErrorKind::Other } else { ErrorKind::PermissionDenied };
+        self.error_of_kind(kind, key, failure)
+    }
+
+    pub fn error_of_kind(&self, kind: ErrorKind, key: &str, cause: impl fmt::Display) -> io::Error {
+        io::Error::new(kind, format!("s3://{}/{key}: {cause}", self.client.bucket))
+    }
+}
+
+/// The failures of one step.
+pub(super) struct Retry {
+    pub count: u32,
+    began: Instant,
+    first_failure: Option<Instant>,
+    last_notice: Option<Instant>,
+}
+
+impl Default for Retry {
+    fn default() -> Retry {
+        Retry { count: 0, began: Instant::now(), first_failure: None, last_notice: None }
+    }
+}
+
+impl Retry {
+    /// Returns when the next attempt is due, or fails if none is.
+    pub fn pause(&mut self, session: &Session, key: &str, waits: bool, failure: Failure) -> Result<(), Failure> {
+        let outage = self.first_failure.get_or_insert_with(Instant::now).elapsed();
+        let is_quick = self.count < QUICK_RETRIES && self.began.elapsed() < SILENCE;
+        if !failure.is_passing() || !(is_quick || waits && outage < MAX_OUTAGE) {
+            return Err(failure);
+        }
+        if !is_quick && self.last_notice.is_none_or(|last| last.elapsed() >= NOTICE_INTERVAL) {
+            session.tell(key, &format!("{failure}; trying again"));
+            self.last_notice = Some(Instant::now());
+        }
+        std::thread::sleep(FIRST_PAUSE.saturating_mul(2u32.saturating_pow(self.count)).min(MAX_PAUSE));
+        self.count += 1;
+        Ok(())
+    }
+}

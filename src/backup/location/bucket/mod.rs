@@ -1,0 +1,254 @@
+//! Files in an S3 bucket, over links that are slow and break.
+//!
+//! `settings` reads the environment, `client` signs, sends and repeats requests, and `failure` sorts their errors. `listing` and
+//! `transfer` are S3's calls. `object_store` only fetches a cloud's credentials: it lacks versions, conditional uploads in
+//! parts, and the codes of errors.
+
+mod client;
+mod failure;
+mod listing;
+mod settings;
+mod transfer;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use object_store::path::Path;
+use parking_lot::Mutex;
+use reqwest::Method;
+
+use self::client::{Client, Request, Session};
+use self::failure::Failure;
+use self::listing::Object;
+use self::transfer::{Download, Upload};
+use super::is_hex_id;
+use crate::files::{Entry, Files};
+
+/// An object in a bucket, or a prefix of objects.
+#[derive(Clone)]
+pub struct Bucket {
+    path: Path,
+    /// Shared with the objects below, for its connections and temporary credentials.
+    client: Arc<Client>,
+}
+
+impl PartialEq for Bucket {
+    fn eq(&self, other: &Bucket) -> bool {
+        (&self.client.bucket, &self.path, self.endpoint()) == (&other.client.bucket, &other.path, other.endpoint())
+    }
+}
+
+impl Eq for Bucket {}
+
+impl fmt::Display for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "s3://{}/{}", self.client.bucket, self.path)
+    }
+}
+
+impl fmt::Debug for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl Bucket {
+    /// Parses a URL without its scheme.
+    pub fn parse(text: &str, endpoint: Option<&str>) -> Result<Bucket, String> {
+        let (name, path) = text.split_once('/').unwrap_or((text, ""));
+        // Ceph has `tenant:bucket`. The error doesn't quote the name, which may be `key:secret@host`.
+        let has_port = name.split_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte));
+        if name.trim_matches('.').is_empty() || has_port || !is_plain {
+            return Err("expected a URL like s3://bucket/prefix, without a server or credentials".into());
+        }
+        let path = Path::parse(path.trim_end_matches('/')).map_err(|error| error.to_string())?;
+        endpoint.map(|endpoint| settings::parse_endpoint("the S3 endpoint", endpoint)).transpose()?;
+        Ok(Bucket { path, client: Arc::new(Client::new(name, endpoint)) })
+    }
+
+    pub fn join(&self, name: &str) -> Bucket {
+        Bucket { path: self.path.clone().join(name), ..self.clone() }
+    }
+
+    pub(super) fn endpoint(&self) -> Option<&str> {
+        self.client.endpoint.as_deref()
+    }
+
+    pub(super) fn files(&self, is_command: bool) -> Objects {
+        Objects {
+            bucket: self.clone(),
+            session: Session { client: self.client.clone(), is_command },
+            has_versions: is_command.into(),
+            versions: Mutex::default(),
+        }
+    }
+
+    pub fn open(&self) -> io::Result<Box<dyn Read>> {
+        self.files(false).open("", None)
+    }
+
+    /// The object appears once its upload is complete. It replaces an earlier one.
+    pub fn create(&self, fill: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let files = self.files(false);
+        let mut upload = Upload::new(&files.session, self.path.as_ref(), false);
+        fill(&mut upload)?;
+        Ok(upload.finish()?)
+    }
+
+    pub fn list(&self) -> anyhow::Result<Vec<String>> {
+        Ok(self.files(false).list("", "")?.into_iter().map(|entry| entry.name).collect())
+    }
+
+    pub fn remove(&self) -> anyhow::Result<()> {
+        Ok(self.files(false).remove("")?)
+    }
+}
+
+/// The objects below a prefix.
+///
+/// Files are written once, so a later version of an object is somebody's attempt to destroy it. A command therefore reads the
+/// first version, and removes all. A replica sees the latest, which needs fewer permissions and shows it the damage.
+pub(super) struct Objects {
+    bucket: Bucket,
+    session: Session,
+    /// Off for a replica, and once the server has refused to list versions.
+    has_versions: AtomicBool,
+    /// For each key that was listed, the version to read, unless that is the latest.
+    versions: Mutex<HashMap<String, Option<String>>>,
+}
+
+impl fmt::Display for Objects {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.bucket.fmt(f)
+    }
+}
+
+impl Objects {
+    fn key(&self, path: &str) -> String {
+        format!("{}/{path}", self.bucket.path).trim_matches('/').to_owned()
+    }
+
+    fn prefix(&self, directory: &str) -> String {
+        let key = self.key(directory);
+        if key.is_empty() { key } else { key + "/" }
+    }
+
+    /// The objects with all their versions, or `None` if those aren't used.
+    fn list_versions(&self, prefix: &str, after: &str) -> io::Result<Option<Vec<Object>>> {
+        if !self.has_versions.load(Relaxed) {
+            return Ok(None);
+        }
+        match listing::versions(&self.session, prefix, after) {
+            Ok(objects) => {
+                let chosen = objects.iter().map(|object| {
+                    let first = object.first().filter(|it| !it.is_latest && !is_replaced_on_purpose(&object.key));
+                    (object.key.clone(), first.map(|version| version.version_id.clone()))
+                });
+                self.versions.lock().extend(chosen);
+                Ok(Some(objects))
+            }
+            Err(failure) if failure.status.is_some() && !failure.is_passing() => {
+                // A refusal of all lists says nothing about versions.
+                listing::probe(&self.session, prefix).map_err(|failure| self.session.error(prefix, &failure))?;
+                if failure.status == Some(403) {
+                    self.session.tell(prefix, &format!("reading the latest version of each file ({failure})"));
+                }
+                self.has_versions.store(false, Relaxed);
+                Ok(None)
+            }
+            Err(failure) => Err(self.session.error(prefix, &failure)),
+        }
+    }
+
+    fn delete(&self, key: &str, query: &[(&str, &str)]) -> Result<(), Failure> {
+        match self.session.ask(&Request::new(Method::DELETE, key, query)) {
+            Err(failure) if !failure.is_missing() => Err(failure),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Earlier releases kept the current keys in `changes-CLUSTER/keys-FINGERPRINT`.
+fn is_replaced_on_purpose(key: &str) -> bool {
+    let mut parts = key.rsplit('/');
+    parts.next().and_then(|name| name.strip_prefix("keys-")).is_some_and(is_hex_id)
+        && parts.next().is_some_and(|directory| directory.starts_with("changes-"))
+}
+
+impl Files for Objects {
+    fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>> {
+        let prefix = self.prefix(directory);
+        let offset = if after.is_empty() { String::new() } else { format!("{prefix}{after}") };
+        let items = match self.list_versions(&prefix, &offset)? {
+            Some(objects) => {
+                let file =
+                    |it: &Object| if is_replaced_on_purpose(&it.key) { it.latest() } else { it.first() }.cloned();
+                objects.iter().filter_map(file).collect()
+            }
+            None => listing::objects(&self.session, &prefix, &offset).map_err(|it| self.session.error(&prefix, &it))?,
+        };
+        let entries = items.iter().filter_map(|item| {
+            let name = item.key.strip_prefix(&prefix).filter(|name| *name > after && !name.contains('/'))?;
+            Some(Entry { name: name.into(), bytes: item.size, received: item.time() })
+        });
+        Ok(entries.collect())
+    }
+
+    fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>> {
+        let key = self.key(path);
+        if !self.versions.lock().contains_key(&key) {
+            self.list_versions(&key, "")?;
+        }
+        let version = self.versions.lock().get(&key).cloned().flatten();
+        Ok(Box::new(Download::begin(self.session.clone(), key, version, limit)?))
+    }
+
+    fn create(&self, path: &str, fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+        let key = self.key(path);
+        let mut upload = Upload::new(&self.session, &key, true);
+        fill(&mut upload)?;
+        upload.finish()
+    }
+
+    fn remove(&self, path: &str) -> io::Result<()> {
+        let key = self.key(path);
+        let removed = match self.list_versions(&key, "")? {
+            None => self.delete(&key, &[]),
+            // The first version goes last, so that a lock on a later one leaves the file as it is.
+            Some(objects) => objects.iter().filter(|object| object.key == key).try_for_each(|object| {
+                object.versions.iter().chain(&object.markers).try_for_each(|version| {
+                    match self.delete(&key, &[("versionId", &version.version_id)]) {
+                        // A bucket without versions needs no permission for them.
+                        Err(_) if ["null", ""].contains(&&*version.version_id) => self.delete(&key, &[]),
+                        deleted => deleted,
+                    }
+                })
+            }),
+        };
+        self.versions.lock().remove(&key);
+        removed.map_err(|failure| self.session.error(&key, &failure))
+    }
+
+    fn sweep(&self, directory: &str, is_abandoned: &dyn Fn(&str) -> bool) -> io::Result<()> {
+        let prefix = self.prefix(directory);
+        let swept = listing::uploads(&self.session, &prefix).and_then(|uploads| {
+            let is_chosen =
+                |key: &str| key.strip_prefix(&prefix).is_some_and(|it| !it.contains('/') && is_abandoned(it));
+            let mut chosen = uploads.iter().filter(|upload| is_chosen(&upload.key));
+            chosen.try_for_each(|upload| self.delete(&upload.key, &[("uploadId", &upload.upload_id)]))
+        });
+        match swept {
+            Err(failure) if failure.is_passing() => Err(self.session.error(&prefix, &failure)),
+            // The server may lack these calls, or the credentials the permission.
+            _ => Ok(()),
+        }
+    }
+
+    fn server(&self) -> Option<String> {
+        Some(self.bucket.endpoint()?.rsplit('@').next()?.to_owned())
+    }
+}

@@ -1,0 +1,214 @@
+//! The server, the credentials and the options of a bucket, from the environment variables that AWS and `object_store` define.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use kontiki_outgoing::credentials::{pem, text, tls};
+use object_store::RetryConfig;
+use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider};
+use reqwest::Url;
+
+use super::client::md5;
+use super::failure::Failure;
+
+/// Several lost packets on a satellite link, and a resolver that is as far away.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) type Headers = Vec<(&'static str, String)>;
+
+pub(super) struct Settings {
+    pub http: reqwest::Client,
+    /// The URL of the bucket, without a slash at its end.
+    pub url: String,
+    pub is_aws: bool,
+    pub region: String,
+    pub signs_requests: bool,
+    pub signs_bodies: bool,
+    pub is_paid_by_requester: bool,
+    /// How the server is to encrypt a new object.
+    pub encryption: Headers,
+    /// The server's key for that, which it needs with each request for the contents.
+    pub customer_key: Headers,
+    /// The role of the machine, the container or the pod.
+    cloud: AwsCredentialProvider,
+}
+
+/// The first of these variables that has a value. Values that come from files often end in a newline.
+fn variable(names: &[&str]) -> Option<String> {
+    let values = names.iter().filter_map(std::env::var_os).map(|value| value.to_string_lossy().trim().to_owned());
+    values.into_iter().find(|value| !value.is_empty())
+}
+
+fn is_on(name: &str) -> bool {
+    variable(&[name]).is_some_and(|value| ["1", "true", "on", "yes", "y"].contains(&&*value.to_lowercase()))
+}
+
+/// Returns the URL without credentials. The error doesn't quote it, because it may have some.
+pub(super) fn parse_endpoint(what: &str, text: &str) -> Result<Url, String> {
+    let is_valid = |url: &Url| matches!(url.scheme(), "http" | "https") && url.query().or(url.fragment()).is_none();
+    let url = Url::parse(text).ok().filter(is_valid);
+    let url = url.and_then(|mut url| url.set_username("").and(url.set_password(None)).ok().map(|()| url));
+    url.ok_or_else(|| format!("{what} must be a URL like https://host:9000 or http://host:9000"))
+}
+
+impl Settings {
+    pub fn read(bucket: &str, endpoint: Option<&str>) -> Result<Settings, String> {
+        let region = variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or_else(|| "us-east-1".into());
+        if !region.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/') {
+            return Err("AWS_REGION is not the name of a region".into());
+        }
+        if is_on("AWS_S3_EXPRESS") {
+            return Err("AWS_S3_EXPRESS is not supported: use a general purpose bucket".into());
+        }
+        let named = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+        let named = named.into_iter().find_map(|name| Some((name, variable(&[name])?)));
+        let endpoint = endpoint.map(|endpoint| ("the S3 endpoint", endpoint.to_owned())).or(named);
+        let is_in_host = is_on("AWS_VIRTUAL_HOSTED_STYLE_REQUEST");
+        let host = if is_in_host { format!("{bucket}.s3") } else { "s3".into() };
+        let aws = ("the endpoint of AWS_REGION", format!("https://{host}.{region}.amazonaws.com"));
+        let (what, endpoint) = endpoint.unwrap_or(aws);
+        let server = parse_endpoint(what, &endpoint)?;
+        let url = server.as_str().trim_end_matches('/');
+        let (encryption, customer_key) = encryption()?;
+        Ok(Settings {
+            http: http_client(server.scheme() == "https")?,
+            url: if is_in_host { url.into() } else { format!("{url}/{bucket}") },
+            is_aws: server.host_str().is_some_and(|host| host.ends_with(".amazonaws.com")),
+            region,
+            signs_requests: !is_on("AWS_SKIP_SIGNATURE"),
+            signs_bodies: !is_on("AWS_UNSIGNED_PAYLOAD"),
+            is_paid_by_requester: is_on("AWS_REQUEST_PAYER")
+                || variable(&["AWS_REQUEST_PAYER"]).is_some_and(|value| value.eq_ignore_ascii_case("requester")),
+            encryption,
+            customer_key,
+            cloud: cloud(bucket)?,
+        })
+    }
+
+    /// The credentials of this moment, in the order of AWS's own clients.
+    pub async fn credentials(&self) -> Result<Arc<AwsCredential>, Failure> {
+        let (id, secret) = (variable(&["AWS_ACCESS_KEY_ID"]), variable(&["AWS_SECRET_ACCESS_KEY"]));
+        let found = match (id, secret) {
+            (Some(key_id), Some(secret_key)) => {
+                Some(AwsCredential { key_id, secret_key, token: variable(&["AWS_SESSION_TOKEN", "AWS_TOKEN"]) })
+            }
+            (None, None) if variable(&["AWS_WEB_IDENTITY_TOKEN_FILE"]).is_some() => None,
+            // This passes, because somebody may be replacing the file.
+            (None, None) => shared_file().map_err(Failure::link)?,
+            _ => return Err(Failure::setting("set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into())),
+        };
+        let found = match found {
+            Some(found) => Arc::new(found),
+            None => self.cloud.get_credential().await.map_err(|error| {
+                Failure::of_error("no credentials in AWS_ACCESS_KEY_ID, in a file, or from the machine's role", &error)
+            })?,
+        };
+        if found.token.iter().chain([&found.key_id]).any(|text| text.contains(char::is_control)) {
+            return Err(Failure::setting("the access key ID or the session token has a control character".into()));
+        }
+        Ok(found)
+    }
+}
+
+/// The file is read for each request, so that a change takes effect at once.
+fn shared_file() -> Result<Option<AwsCredential>, String> {
+    let (named, profile) = (variable(&["AWS_SHARED_CREDENTIALS_FILE"]), variable(&["AWS_PROFILE"]));
+    let is_required = named.is_some() || profile.is_some();
+    let home = || std::env::home_dir().unwrap_or_else(|| "/".into()).join(".aws/credentials");
+    let (path, profile) = (named.map_or_else(home, PathBuf::from), profile.as_deref().unwrap_or("default"));
+    let content = match text::read(&path) {
+        Ok(content) => content,
+        // The service can't enter home directories.
+        Err(_) if !is_required => return Ok(None),
+        Err(error) => return Err(format!("the credentials in {}: {error}", path.display())),
+    };
+    let lines = content.lines().map(str::trim);
+    let is_start =
+        |line: &str| line.strip_prefix('[').and_then(|it| it.split_once(']')).is_some_and(|it| it.0.trim() == profile);
+    let section = lines.skip_while(|line| !is_start(line)).skip(1).take_while(|line| !line.starts_with('['));
+    let value = |name: &str| {
+        let (_, value) =
+            section.clone().filter_map(|it| it.split_once('=')).find(|it| it.0.trim().eq_ignore_ascii_case(name))?;
+        // A comment may follow.
+        Some(value.split_whitespace().next()?.to_owned())
+    };
+    match (value("aws_access_key_id"), value("aws_secret_access_key")) {
+        (Some(key_id), Some(secret_key)) => {
+            Ok(Some(AwsCredential { key_id, secret_key, token: value("aws_session_token") }))
+        }
+        (None, None) if !is_required => Ok(None),
+        _ => {
+            Err(format!("{}: the profile {profile} needs aws_access_key_id and aws_secret_access_key", path.display()))
+        }
+    }
+}
+
+fn cloud(bucket: &str) -> Result<AwsCredentialProvider, String> {
+    // The caller repeats the request.
+    let retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+    let mut builder = AmazonS3Builder::new().with_bucket_name(bucket).with_retry(retries);
+    // The library panics on a malformed URL.
+    for name in ["AWS_METADATA_ENDPOINT", "AWS_ENDPOINT_URL_STS", "AWS_CONTAINER_CREDENTIALS_FULL_URI"] {
+        if variable(&[name]).is_some_and(|url| Url::parse(&url).is_err() || !url.starts_with("http")) {
+            return Err(format!("{name} must be a URL"));
+        }
+    }
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        if let (true, Ok(key), Some(value)) =
+            (name.starts_with("AWS_"), name.to_lowercase().parse(), variable(&[&name]))
+        {
+            builder = builder.with_config(key, value);
+        }
+    }
+    Ok(builder.build().map_err(|error| format!("a variable AWS_…: {error}"))?.credentials().clone())
+}
+
+fn http_client(is_secure: bool) -> Result<reqwest::Client, String> {
+    let mut trusted = Vec::new();
+    if is_secure && !is_on("AWS_DISABLE_SYSTEM_CERTIFICATES") {
+        trusted = rustls_native_certs::load_native_certs().certs;
+    }
+    if let Some(path) = variable(&["AWS_CA_BUNDLE"]).filter(|_| is_secure) {
+        let bundle = pem::bundle(&text::read(Path::new(&path)).map_err(|it| format!("AWS_CA_BUNDLE: {path}: {it}"))?);
+        if bundle.is_empty() {
+            return Err(format!("AWS_CA_BUNDLE: {path} has no certificate in PEM"));
+        }
+        trusted.extend(bundle);
+    }
+    let proxy_ca = variable(&["AWS_PROXY_CA_CERTIFICATE"]);
+    trusted.extend(pem::bundle(&proxy_ca.unwrap_or_default()));
+    let trusted = Some(trusted).filter(|_| !is_on("AWS_ALLOW_INVALID_CERTIFICATES"));
+    let tls = tls::trusting(trusted).map_err(|error| error.to_string())?.with_no_client_auth();
+    let builder = reqwest::Client::builder().tls_backend_preconfigured(tls).connect_timeout(CONNECT_TIMEOUT);
+    let mut builder = builder.http1_only().user_agent("kontiki");
+    if let Some(url) = variable(&["AWS_PROXY_URL"]) {
+        let excluded = variable(&["AWS_PROXY_EXCLUDES"]).and_then(|hosts| reqwest::NoProxy::from_string(&hosts));
+        builder =
+            builder.proxy(reqwest::Proxy::all(url).map_err(|_| "AWS_PROXY_URL must be a URL")?.no_proxy(excluded));
+    }
+    builder.build().map_err(|error| Failure::of_error("the HTTP client", &error).to_string())
+}
+
+fn encryption() -> Result<(Headers, Headers), String> {
+    let Some(kind) = variable(&["AWS_SERVER_SIDE_ENCRYPTION"]) else { return Ok(Default::default()) };
+    if kind == "sse-c" {
+        let key = variable(&["AWS_SSE_CUSTOMER_KEY_BASE64"]).unwrap_or_default();
+        let bytes = STANDARD.decode(&key).map_err(|_| "AWS_SSE_CUSTOMER_KEY_BASE64 is not in base64")?;
+        let headers = vec![
+            ("x-amz-server-side-encryption-customer-algorithm", "AES256".into()),
+            ("x-amz-server-side-encryption-customer-key", key),
+            ("x-amz-server-side-encryption-customer-key-md5", md5(&bytes)),
+        ];
+        return Ok((Vec::new(), headers));
+    }
+    let mut headers = vec![("x-amz-server-side-encryption", kind)];
+    headers.extend(variable(&["AWS_SSE_KMS_KEY_ID"]).map(|id| ("x-amz-server-side-encryption-aws-kms-key-id", id)));
+    if variable(&["AWS_SSE_BUCKET_KEY_ENABLED"]).is_some() {
+        headers
+            .push(("x-amz-server-side-encryption-bucket-key-enabled", is_on("AWS_SSE_BUCKET_KEY_ENABLED").to_string()));
+    }
+    Ok((headers, Vec::new()))
+}

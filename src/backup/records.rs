@@ -1,0 +1,205 @@
+//! The records in the store by which replicas share the work. A restored cluster has those of its source.
+//!
+//! Earlier releases rewrite [`Schedule`], [`Base`], [`Position`] and [`Directory`] without the fields that they don't know, so these
+//! get no new ones.
+
+use kontiki_storage::{Revision, View};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::state::State;
+
+pub(crate) const TABLE: &str = "_snapshots";
+/// Followed by a digest of the cluster and the location.
+pub(crate) const LEDGERS: &str = "_snapshots/ledgers/";
+/// These two are followed by the name of a replica.
+pub(crate) const DIRECTORIES: &str = "_snapshots/directories/";
+pub(crate) const STANDBYS: &str = "_snapshots/standbys/";
+
+/// The value and the revision of a record, or the default and 0.
+pub(crate) fn read<T: DeserializeOwned + Default>(view: &View, key: &str) -> (T, Revision) {
+    let Some(record) = view.get(key) else { return Default::default() };
+    (serde_json::from_slice(&record.value).unwrap_or_default(), record.modified)
+}
+
+pub(crate) fn read_all<T: DeserializeOwned>(view: &View, prefix: &str) -> Vec<T> {
+    view.prefix(prefix).filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()
+}
+
+/// One of which a cluster has one.
+pub(crate) trait Record: Serialize + DeserializeOwned + Default {
+    const KEY: &str;
+
+    fn read(view: &View) -> (Self, Revision) {
+        read(view, Self::KEY)
+    }
+
+    fn of(view: &View) -> Self {
+        Self::read(view).0
+    }
+
+    fn of_state(state: &State) -> Self {
+        state.get(Self::KEY).and_then(|record| serde_json::from_slice(&record.value).ok()).unwrap_or_default()
+    }
+}
+
+/// Writing it is the claim to take the next snapshot.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Schedule {
+    /// Unix seconds. 0 if there is no snapshot yet.
+    pub(crate) last_success: u64,
+    /// Only for earlier releases, which tell the snapshots of an earlier cluster by it until one has succeeded.
+    pub(crate) first_attempt: Option<u64>,
+    /// The replica that took the last snapshot or is taking one.
+    pub(crate) replica: String,
+    pub(crate) is_running: bool,
+}
+
+impl Record for Schedule {
+    const KEY: &str = "_snapshots/schedule";
+}
+
+/// The last snapshot.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Base {
+    /// The cluster, the location, its server or the id of its directory, and the key.
+    pub(crate) place: String,
+    pub(crate) name: String,
+    pub(crate) revision: Revision,
+    pub(crate) time: u64,
+}
+
+impl Record for Base {
+    const KEY: &str = "_snapshots/last";
+}
+
+impl Base {
+    pub(crate) fn cluster(&self) -> Option<u64> {
+        u64::from_str_radix(self.place.split(' ').next()?, 16).ok()
+    }
+}
+
+/// How far the changes have got. Writing it is the claim to send them.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Position {
+    pub(crate) cluster: u64,
+    /// The replica that sends the changes.
+    pub(crate) replica: String,
+    /// As in [`Base`]. Empty while the backup has nothing to continue from.
+    pub(crate) place: String,
+    /// The backup has everything up to this revision and this time.
+    pub(crate) revision: Revision,
+    pub(crate) time: u64,
+    /// No piece of this cluster ends later. It is raised before each one is written.
+    pub(crate) sent: Revision,
+    /// The end of the last piece with a hash.
+    pub(crate) closed: Revision,
+    /// Set by earlier releases: the digest of the credentials that they have sent.
+    pub(crate) keys: String,
+    /// Why the last attempt has failed.
+    pub(crate) problem: String,
+}
+
+impl Record for Position {
+    const KEY: &str = "_snapshots/changes";
+}
+
+impl Position {
+    /// Ignores the record of the cluster from which this one was restored.
+    pub(crate) fn of_cluster(view: &View, cluster: u64) -> (Position, Revision) {
+        let (found, revision) = Position::read(view);
+        (if found.cluster == cluster { found } else { Position { cluster, ..Position::default() } }, revision)
+    }
+}
+
+/// The newest version of the credentials.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct SentKeys {
+    pub(crate) cluster: u64,
+    /// As in [`Base`].
+    pub(crate) place: String,
+    pub(crate) name: String,
+    pub(crate) identity: String,
+    /// Of the files of the replica that has sent them.
+    pub(crate) digest: String,
+    /// The names of the shared files among them.
+    pub(crate) files: Vec<String>,
+}
+
+impl Record for SentKeys {
+    const KEY: &str = "_snapshots/keys";
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Lineage {
+    pub(crate) cluster: u64,
+    pub(crate) parent: Option<u64>,
+}
+
+impl Record for Lineage {
+    const KEY: &str = "_snapshots/lineage";
+}
+
+/// The result of the last verification.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Verification {
+    pub(crate) cluster: u64,
+    /// As in [`Base`].
+    pub(crate) place: String,
+    /// Unix seconds.
+    pub(crate) time: u64,
+    /// The name in [`SentKeys`].
+    pub(crate) keys: String,
+    /// The snapshot that was the last one.
+    pub(crate) snapshot: String,
+    /// The seconds until the budget for downloads allows the next one.
+    pub(crate) cost: u64,
+    /// Why the latest state can't be restored.
+    pub(crate) problem: Option<String>,
+    /// What a restore needs from elsewhere. Each continues a sentence whose subject is the location.
+    pub(crate) gaps: Vec<String>,
+    /// The first faults of files that earlier moments need.
+    pub(crate) damage: Vec<String>,
+    /// How many of the snapshots that stay have been read back, and their number.
+    pub(crate) read: (usize, usize),
+}
+
+impl Record for Verification {
+    const KEY: &str = "_snapshots/verification";
+}
+
+/// The directory that a replica has found.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Directory {
+    pub(crate) replica: String,
+    pub(crate) cluster: u64,
+    pub(crate) path: String,
+    pub(crate) id: String,
+    /// The directory is not on the root file system.
+    pub(crate) is_mounted: bool,
+    /// The path doesn't lead to the directory at present.
+    pub(crate) is_lost: bool,
+}
+
+/// Whether a replica could do the work.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Standby {
+    pub(crate) cluster: u64,
+    pub(crate) replica: String,
+    /// Of the credentials that it uses. Empty if it doesn't know them.
+    pub(crate) identity: String,
+    /// Why it can't use the location.
+    pub(crate) problem: String,
+    /// Why its last snapshot has failed, until any replica has taken one.
+    pub(crate) snapshot_problem: String,
+    /// Why it has no backup in spite of its flags.
+    pub(crate) misconfigured: String,
+}

@@ -1,0 +1,278 @@
+//! The files of one cluster in a location: their names, their encryption, and how they are listed.
+//!
+//! ```text
+//! kontiki-CLUSTER-TIME.snapshot
+//! changes-CLUSTER/UPTO-AFTER-TIME.changes
+//! changes-CLUSTER/keys-KEY-REVISION-IDENTITY
+//! changes-CLUSTER/providers-KEY-HASH
+//! changes-CLUSTER/pin-REVISION
+//! changes-CLUSTER/parent-CLUSTER
+//! ```
+//!
+//! Earlier releases delete whatever begins like a snapshot and isn't one, so everything else is in the directory.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, ErrorKind, Read, Write};
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use kontiki_api::time::Time;
+use kontiki_history::Piece;
+use kontiki_storage::{ArchiveError, Encryption, Revision, SnapshotHeader, Unwrap, read_header};
+
+use crate::SECOND;
+use crate::files::{Entry, Files};
+use crate::location::cipher::{self, Key};
+
+/// Makes the function that decrypts data keys from the content of `--encryption-provider-config`.
+pub type Decode = fn(&str) -> anyhow::Result<Arc<Unwrap>>;
+
+#[derive(Clone)]
+pub struct Repository {
+    pub files: Arc<dyn Files>,
+    pub cluster: u64,
+    /// The first one encrypts. Without any, the files are not encrypted.
+    pub keys: Vec<Key>,
+    pub decode: Decode,
+}
+
+/// A file with the name of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotFile {
+    pub entry: Entry,
+    /// Its label: the end of the second in which it was taken.
+    pub time: u64,
+}
+
+/// Sorted like the names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PieceName {
+    pub upto: Revision,
+    pub after: Revision,
+    pub ends: u64,
+}
+
+impl PieceName {
+    pub(crate) fn of(piece: &Piece) -> PieceName {
+        PieceName { upto: piece.upto, after: piece.after, ends: piece.ends }
+    }
+
+    pub(crate) fn parse(name: &str) -> Option<PieceName> {
+        let numbers: Option<Vec<u64>> = name.strip_suffix(".changes")?.split('-').map(|it| it.parse().ok()).collect();
+        let [upto, after, ends] = numbers?.try_into().ok()?;
+        Some(PieceName { upto, after, ends }).filter(|parsed| after < upto && parsed.to_string() == name)
+    }
+}
+
+impl fmt::Display for PieceName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:020}-{:020}-{}.changes", self.upto, self.after, self.ends)
+    }
+}
+
+/// The directory of a cluster.
+#[derive(Debug, Clone, Default)]
+pub struct Listing {
+    /// Sorted.
+    pub pieces: Vec<PieceName>,
+    /// All files, by name.
+    pub entries: BTreeMap<String, Entry>,
+}
+
+impl Listing {
+    /// What follows the prefix in the names that have it.
+    pub(crate) fn after<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+        self.entries.range(prefix.to_owned()..).map_while(move |(name, _)| name.strip_prefix(prefix))
+    }
+
+    pub fn pins(&self) -> Vec<Revision> {
+        self.after("pin-").filter_map(|revision| revision.parse().ok()).collect()
+    }
+
+    /// The cluster from which this one was restored or recovered.
+    pub fn parent(&self) -> Option<u64> {
+        self.after("parent-").find_map(|cluster| u64::from_str_radix(cluster, 16).ok())
+    }
+
+    /// The last revision to which pieces lead from this one without a gap.
+    pub(crate) fn reach(&self, after: Revision) -> Revision {
+        reach(&self.pieces, after)
+    }
+}
+
+pub(crate) fn reach(pieces: &[PieceName], after: Revision) -> Revision {
+    let later = &pieces[pieces.partition_point(|piece| piece.upto <= after)..];
+    later.iter().fold(after, |reached, piece| if piece.after <= reached { piece.upto } else { reached })
+}
+
+/// The pieces that lead furthest from a revision. They may overlap. It goes backwards, because a sender continues where its last
+/// recorded piece ends: so it passes over those whose answer was lost, and those of a clone.
+pub(crate) fn chain(pieces: &[PieceName], after: Revision) -> Vec<PieceName> {
+    let (mut chain, mut needed) = (Vec::new(), reach(pieces, after));
+    while needed > after {
+        let later = &pieces[pieces.partition_point(|piece| piece.upto < needed)..];
+        let Some(piece) = later.iter().find(|piece| piece.after < needed) else { break };
+        chain.push(*piece);
+        needed = piece.after;
+    }
+    chain.reverse();
+    chain
+}
+
+/// The files with the names of snapshots, by cluster and sorted by label.
+pub fn snapshot_files(files: &dyn Files) -> io::Result<BTreeMap<u64, Vec<SnapshotFile>>> {
+    let mut found: BTreeMap<u64, Vec<SnapshotFile>> = BTreeMap::new();
+    for entry in files.list("", "")? {
+        if let Some((cluster, time)) = parse_snapshot(&entry.name) {
+            found.entry(cluster).or_default().push(SnapshotFile { entry, time });
+        }
+    }
+    found.values_mut().for_each(|all| all.sort_by_key(|file| file.time));
+    Ok(found)
+}
+
+/// The cluster and the label.
+pub(crate) fn parse_snapshot(name: &str) -> Option<(u64, u64)> {
+    let (cluster, time) = name.strip_prefix("kontiki-")?.strip_suffix(".snapshot")?.split_once('-')?;
+    let time = jiff::civil::DateTime::strptime("%Y-%m-%dT%H%M%SZ", time).ok()?.to_zoned(jiff::tz::TimeZone::UTC);
+    let seconds = u64::try_from(time.ok()?.timestamp().as_second()).ok()?;
+    Some((u64::from_str_radix(cluster, 16).ok()?, (seconds + 1) * SECOND))
+}
+
+/// Whether a file is unusable while its location works.
+pub(crate) fn is_of_file(error: &anyhow::Error) -> bool {
+    let cause = match error.downcast_ref() {
+        Some(ArchiveError::Io(cause)) => Some(cause),
+        _ => error.downcast_ref::<io::Error>(),
+    };
+    cause.is_none_or(|cause| {
+        matches!(cause.kind(), ErrorKind::NotFound | ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
+    })
+}
+
+/// Only a fault of the location is the outer error.
+pub(crate) fn of_file<T>(result: anyhow::Result<T>) -> anyhow::Result<anyhow::Result<T>> {
+    match result {
+        Err(error) if !is_of_file(&error) => Err(error),
+        other => Ok(other),
+    }
+}
+
+pub(crate) fn has_kind(error: &anyhow::Error, kind: ErrorKind) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|cause| cause.kind() == kind)
+}
+
+impl Repository {
+    pub(crate) fn snapshot_name(&self, taken_at: u64) -> String {
+        let time = Time::from_unix(taken_at as i64).to_string().replace(':', "");
+        format!("kontiki-{:016x}-{time}.snapshot", self.cluster)
+    }
+
+    pub(crate) fn directory(&self) -> String {
+        format!("changes-{:016x}", self.cluster)
+    }
+
+    /// Of a file in the directory.
+    pub(crate) fn path(&self, name: impl fmt::Display) -> String {
+        format!("{}/{name}", self.directory())
+    }
+
+    /// For messages.
+    pub fn url(&self, path: &str) -> String {
+        format!("{}/{path}", self.files.to_string().trim_end_matches('/'))
+    }
+
+    /// Of the key that encrypts. Empty without one.
+    pub(crate) fn fingerprint(&self) -> String {
+        self.keys.first().map(Key::fingerprint).unwrap_or_default()
+    }
+
+    pub(crate) fn snapshots(&self) -> anyhow::Result<Vec<SnapshotFile>> {
+        Ok(snapshot_files(&*self.files)?.remove(&self.cluster).unwrap_or_default())
+    }
+
+    /// Leaves out the pieces that end at a revision or before it.
+    pub fn list(&self, after: Revision) -> anyhow::Result<Listing> {
+        let entries = self.files.list(&self.directory(), &format!("{after:020}."))?;
+        let entries: BTreeMap<_, _> = entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect();
+        let mut pieces: Vec<_> = entries.keys().filter_map(|name| PieceName::parse(name)).collect();
+        pieces.sort();
+        Ok(Listing { pieces, entries })
+    }
+
+    /// An error of `read` names the file.
+    pub(crate) fn read<T>(
+        &self,
+        path: &str,
+        read: impl FnOnce(Box<dyn Read>) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let file = self.files.open(path, None)?;
+        (|| read(cipher::open(file, &self.keys)?))().with_context(|| self.url(path))
+    }
+
+    pub(crate) fn read_text(&self, name: &str) -> anyhow::Result<String> {
+        /// Far more than any set of keys.
+        const MAX_BYTES: u64 = 16 << 20;
+        self.read(&self.path(name), |file| Ok(io::read_to_string(file.take(MAX_BYTES))?))
+    }
+
+    pub(crate) fn create(
+        &self,
+        path: &str,
+        mut fill: impl FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> anyhow::Result<()> {
+        Ok(self.files.create(path, &mut |to| cipher::write(to, self.keys.first(), &mut fill))?)
+    }
+
+    /// Creates a file that says all by its name.
+    pub(crate) fn note(&self, name: &str) -> anyhow::Result<()> {
+        match self.files.create(&self.path(name), &mut |to| to.write_all(b"\n")) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn pin(&self, revision: Revision) -> anyhow::Result<()> {
+        self.note(&format!("pin-{revision}"))
+    }
+
+    pub fn unpin(&self, revision: Revision) -> anyhow::Result<()> {
+        Ok(self.files.remove(&self.path(format!("pin-{revision}")))?)
+    }
+
+    /// Transfers only the beginning of the file.
+    pub fn header_of(&self, snapshot: &str) -> anyhow::Result<SnapshotHeader> {
+        let file = self.files.open(snapshot, Some(cipher::FIRST_CHUNK_BYTES))?;
+        let read = || {
+            let header = read_header(&mut cipher::open(file, &self.keys)?)?;
+            ensure!(header.cluster == self.cluster, "it belongs to the cluster {:016x}", header.cluster);
+            Ok(header)
+        };
+        read().with_context(|| self.url(snapshot))
+    }
+
+    pub fn piece(&self, name: PieceName, encryption: &Encryption) -> anyhow::Result<Piece> {
+        self.read(&self.path(name), |file| {
+            let piece = Piece::read(file, encryption)?;
+            ensure!(piece.cluster == self.cluster, "it belongs to the cluster {:016x}", piece.cluster);
+            ensure!(PieceName::of(&piece) == name, "it has the contents of {}", PieceName::of(&piece));
+            Ok(piece)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chain_passes_overlaps_and_ends_at_a_gap() {
+        let piece = |(after, upto)| PieceName { upto, after, ends: upto };
+        let pieces = [(1, 4), (4, 7), (4, 9), (4, 10), (11, 12), (9, 14), (15, 18), (18, 20)].map(piece);
+        assert_eq!(chain(&pieces, 5), [(4, 9), (9, 14)].map(piece));
+        assert_eq!(chain(&pieces, 20), []);
+        assert_eq!(PieceName::parse(&pieces[0].to_string()), Some(pieces[0]));
+        assert_eq!(PieceName::parse("4-1-4.changes"), None);
+    }
+}

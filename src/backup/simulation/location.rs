@@ -1,0 +1,250 @@
+//! A location, and the link of each machine to it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, ErrorKind, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use rand::Rng;
+
+use super::oracle::{Content, Origin};
+use super::site::Replica;
+use super::{Inner, World};
+use crate::SECOND;
+use crate::files::{Entry, Files, Mark};
+
+/// After this time a request that hangs is given up.
+const TIMEOUT_SECONDS: u64 = 45;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Link {
+    Up,
+    Down,
+    Hung,
+    ReadOnly,
+    /// The path leads to an empty directory on the local disk.
+    Unmounted,
+}
+
+#[derive(Clone)]
+pub(super) struct File {
+    pub(super) bytes: Arc<[u8]>,
+    pub(super) origin: Origin,
+    pub(super) received: u64,
+    pub(super) is_damaged: bool,
+}
+
+#[derive(Clone)]
+enum Request {
+    Create(String, File),
+    Remove(String, usize),
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Disk {
+    pub(super) files: BTreeMap<String, File>,
+    /// All that it has ever taken, by path.
+    pub(super) taken: Vec<(String, Origin)>,
+    /// The snapshots that the cluster has deleted, and those that it has read to their end while they were sound.
+    pub(super) pruned: Vec<Origin>,
+    pub(super) verified: Vec<Origin>,
+    pub(super) is_directory: bool,
+    /// The number of files at which it is full.
+    pub(super) quota: Option<usize>,
+    pub(super) refuses_deletion: bool,
+    /// It lists nothing, like a share whose server is starting.
+    pub(super) seems_empty: bool,
+    pub(super) downloaded: u64,
+    /// Requests whose senders have given up, and when they take effect.
+    late: Vec<(u64, Request)>,
+}
+
+impl Disk {
+    pub(super) fn new(is_directory: bool) -> Disk {
+        Disk { is_directory, ..Disk::default() }
+    }
+
+    pub(super) fn damage(&mut self, path: &str) {
+        let file = self.files.get_mut(path).unwrap();
+        // A second accident must not mend the first.
+        if !std::mem::replace(&mut file.is_damaged, true) {
+            let (mut bytes, at) = (file.bytes.to_vec(), file.bytes.len() * 3 / 4);
+            if file.received % 2 == 0 {
+                bytes.truncate(at)
+            } else {
+                bytes[at] ^= 0x55
+            }
+            file.bytes = bytes.into();
+        }
+    }
+}
+
+impl Inner {
+    fn perform(&mut self, request: Request) -> io::Result<()> {
+        match request {
+            Request::Create(path, _) if self.disk.files.contains_key(&path) => {
+                return Err(ErrorKind::AlreadyExists.into());
+            }
+            Request::Create(..) if self.disk.quota.is_some_and(|quota| self.disk.files.len() >= quota) => {
+                return Err(ErrorKind::StorageFull.into());
+            }
+            Request::Create(path, file) => {
+                self.log(&format!("created {path}: {:?}", file.origin));
+                self.check_creation(&path, &file);
+                self.disk.taken.push((path.clone(), file.origin));
+                self.disk.files.insert(path, File { received: self.now, ..file });
+            }
+            Request::Remove(..) if self.disk.refuses_deletion => return Err(ErrorKind::PermissionDenied.into()),
+            Request::Remove(path, cluster) => {
+                self.log(&format!("removed {path}"));
+                self.check_deletion(&path, cluster);
+                self.disk.pruned.extend(self.disk.files.remove(&path).map(|file| file.origin));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn land_late_requests(&mut self) {
+        let now = self.now;
+        for (_, request) in self.disk.late.extract_if(.., |(time, _)| *time <= now).collect::<Vec<_>>() {
+            // Nobody waits for its answer.
+            let _ = self.perform(request);
+        }
+    }
+}
+
+/// The location as a replica sees it. Without one, it is that of a command elsewhere, for which nothing fails or takes time.
+pub(super) struct Mount {
+    pub(super) world: Arc<World>,
+    pub(super) replica: Option<Arc<Replica>>,
+}
+
+impl fmt::Display for Mount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("/location")
+    }
+}
+
+impl Mount {
+    pub(super) fn of(replica: &Arc<Replica>) -> Mount {
+        Mount { world: replica.world.clone(), replica: Some(replica.clone()) }
+    }
+
+    /// The way of a request to the location. Returns false if it ends on the local disk.
+    fn travel(&self, change: Option<&Request>) -> io::Result<bool> {
+        let Some(replica) = &self.replica else { return Ok(true) };
+        let is_alive = || if replica.is_dead.load(Relaxed) { Err(io::Error::other("dead")) } else { Ok(()) };
+        is_alive()?;
+        let (link, wait) = {
+            let inner = &mut *self.world.0.lock();
+            let link = inner.clusters[replica.cluster].machines[replica.machine].link;
+            if inner.chance(0.03) {
+                inner.kill(replica.cluster, replica.machine);
+            }
+            let is_slow = inner.chance(0.15);
+            let seconds =
+                if link == Link::Hung { TIMEOUT_SECONDS } else { u64::from(is_slow) * inner.rng.random_range(1..20) };
+            let wait = if inner.depth < 2 { seconds } else { 0 };
+            inner.depth += 1;
+            (link, wait)
+        };
+        self.world.pass(wait, 4);
+        let inner = &mut *self.world.0.lock();
+        inner.depth -= 1;
+        let outcome = is_alive().and(match link {
+            Link::Hung => Err(ErrorKind::TimedOut.into()),
+            Link::Down => return Err(ErrorKind::ConnectionRefused.into()),
+            Link::ReadOnly if change.is_some() => return Err(ErrorKind::PermissionDenied.into()),
+            Link::Unmounted => return is_alive().map(|()| false),
+            _ => Ok(true),
+        });
+        if let Some(request) = change.filter(|_| outcome.is_err() && inner.rng.random_bool(0.5)) {
+            let time = inner.now + inner.rng.random_range(0..100 * SECOND);
+            inner.disk.late.push((time, request.clone()));
+        }
+        outcome
+    }
+
+    fn change(&self, request: Request) -> io::Result<()> {
+        if self.travel(Some(&request))? {
+            let inner = &mut *self.world.0.lock();
+            inner.perform(request)?;
+            if self.replica.is_some() && inner.chance(0.3) {
+                return Err(io::Error::new(ErrorKind::ConnectionReset, "the answer is lost"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Tells the oracle when a file was read to its end.
+struct Download(io::Cursor<Arc<[u8]>>, Option<(Arc<World>, File)>);
+
+impl Read for Download {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let read = self.0.read(to)?;
+        if let Some((world, file)) = self.1.take_if(|(_, file)| self.0.position() == file.bytes.len() as u64) {
+            let disk = &mut world.0.lock().disk;
+            disk.downloaded += file.bytes.len() as u64;
+            disk.verified
+                .extend(Some(file.origin).filter(|it| !file.is_damaged && matches!(it.content, Content::Snapshot(_))));
+        }
+        Ok(read)
+    }
+}
+
+impl Files for Mount {
+    fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>> {
+        let (is_there, disk) = (self.travel(None)?, &self.world.0.lock().disk);
+        let entry = |(path, file): (&String, &File)| {
+            let (parent, name) = path.split_once('/').unwrap_or(("", path));
+            let entry = || Entry { name: name.to_owned(), bytes: file.bytes.len() as u64, received: file.received };
+            (parent == directory && name > after).then(entry)
+        };
+        let is_listed = is_there && !(disk.seems_empty && self.replica.is_some());
+        Ok(disk.files.iter().rev().filter(|_| is_listed).filter_map(entry).collect())
+    }
+
+    fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>> {
+        let is_there = self.travel(None)?;
+        let file = self.world.0.lock().disk.files.get(path).filter(|_| is_there).cloned();
+        let file = file.ok_or_else(|| io::Error::new(ErrorKind::NotFound, format!("{path} is not there")))?;
+        let bytes = io::Cursor::new(file.bytes.clone());
+        Ok(match limit {
+            Some(limit) => Box::new(bytes.take(limit)),
+            None => Box::new(Download(bytes, Some((self.world.clone(), file)))),
+        })
+    }
+
+    fn create(&self, path: &str, fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        fill(&mut bytes)?;
+        let writer = self.replica.as_ref().map(|replica| (replica.cluster, replica.machine));
+        let origin = self.world.0.lock().origin_of(path, &bytes, writer);
+        self.change(Request::Create(
+            path.to_owned(),
+            File { bytes: bytes.into(), origin, received: 0, is_damaged: false },
+        ))
+    }
+
+    fn remove(&self, path: &str) -> io::Result<()> {
+        self.change(Request::Remove(path.to_owned(), self.replica.as_ref().map_or(0, |replica| replica.cluster)))
+    }
+
+    fn sweep(&self, _: &str, _: &dyn Fn(&str) -> bool) -> io::Result<()> {
+        self.travel(None).map(drop)
+    }
+
+    fn mark(&self) -> io::Result<Option<Mark>> {
+        if !self.world.0.lock().disk.is_directory {
+            return Ok(None);
+        }
+        let is_mounted = self.travel(None)?;
+        Ok(Some(Mark { id: is_mounted.then(|| "share".into()), is_accepted: false, is_mounted }))
+    }
+
+    fn set_mark(&self, _: bool) -> io::Result<String> {
+        Err(ErrorKind::ReadOnlyFilesystem.into())
+    }
+}

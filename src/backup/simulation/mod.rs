@@ -1,0 +1,229 @@
+//! Drives the real code of sending, pruning and restoring through accidents, on one thread and from one seed.
+//!
+//! `site` has the replicas, with a real state and real archives, and `location` the files. While a request is under way, time passes
+//! and all other jobs run, so anything can happen between two requests. `oracle` sees only what the replicas commit and request, and
+//! what users have written.
+
+mod accidents;
+mod location;
+mod oracle;
+mod site;
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::{Arc, LazyLock};
+
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use self::location::{Disk, Link};
+use self::site::{Cluster, Process};
+use crate::sender::{Job, Trouble};
+use crate::{Bug, Retention, SECOND};
+
+thread_local! {
+    pub(crate) static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+}
+
+const SEEDS: Range<u64> = 0..60;
+/// The true time at which each run begins.
+const START: u64 = 1_800_000_000 * SECOND;
+
+pub(super) struct World(Mutex<Inner>);
+
+struct Inner {
+    rng: StdRng,
+    now: u64,
+    /// The original, and its copies.
+    clusters: Vec<Cluster>,
+    disk: Disk,
+    retention: Retention,
+    bytes_per_second: u64,
+    /// The chance of an accident in a tick. Requests and commits fail in proportion.
+    risk: f64,
+    /// The kinds of accidents of this run.
+    accidents: Vec<accidents::Accident>,
+    has_had_wrong_clock: bool,
+    /// The number of requests that are under way.
+    depth: usize,
+    violation: Option<String>,
+    directory: tempfile::TempDir,
+}
+
+impl Inner {
+    fn chance(&mut self, factor: f64) -> bool {
+        self.rng.random_bool((self.risk * factor).min(1.0))
+    }
+
+    fn violate(&mut self, what: String) {
+        self.log(&what);
+        self.violation.get_or_insert(format!("at {} s: {what}", (self.now - START) / SECOND));
+    }
+
+    fn log(&self, what: &str) {
+        static IS_SHOWN: LazyLock<bool> = LazyLock::new(|| std::env::var_os("SEED").is_some());
+        if *IS_SHOWN {
+            eprintln!("{:8.1} {what}", (self.now - START) as f64 / SECOND as f64);
+        }
+    }
+
+    fn processes(&self) -> Vec<Arc<Process>> {
+        self.clusters.iter().flat_map(|cluster| &cluster.machines).filter_map(|it| it.process.clone()).collect()
+    }
+}
+
+impl World {
+    fn new(seed: u64, replicas: Option<usize>) -> Arc<World> {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let retention =
+            Retention { interval: rng.random_range(15..40), keep: rng.random_range(1..5), ..Retention::default() };
+        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let replicas = replicas.unwrap_or([1, 2, 3, 3][rng.random_range(0..4)]);
+        let cluster = Cluster::found(replicas, rng.random_bool(0.9), rng.random_bool(0.5), "original");
+        let world = Arc::new(World(Mutex::new(Inner {
+            now: START,
+            clusters: vec![cluster],
+            disk: Disk::new(rng.random_bool(0.4)),
+            retention,
+            bytes_per_second: [100, 1 << 20][rng.random_range(0..2)],
+            risk: 0.0,
+            accidents: accidents::choose(&mut rng),
+            has_had_wrong_clock: false,
+            depth: 0,
+            violation: None,
+            directory,
+            rng,
+        })));
+        (0..replicas).for_each(|machine| world.start(0, machine));
+        world
+    }
+
+    /// Lets a few seconds pass, in which users write and each job that isn't waiting for the location makes a step.
+    fn tick(self: &Arc<Self>, seconds: u64) {
+        self.accident();
+        let processes = {
+            let inner = &mut *self.0.lock();
+            for _ in 0..2 {
+                inner.now += inner.rng.random_range(seconds * SECOND / 4..seconds * SECOND * 3 / 4);
+                (0..inner.clusters.len()).for_each(|cluster| inner.work(cluster));
+            }
+            inner.land_late_requests();
+            inner.processes()
+        };
+        for process in &processes {
+            Job::ALL.into_iter().for_each(|job| process.step(job));
+        }
+        let chosen = self.0.lock().rng.random_range(0..processes.len().max(1));
+        processes.get(chosen).inspect(|process| self.check_status(process));
+    }
+
+    fn pass(self: &Arc<Self>, seconds: u64, step: u64) {
+        let end = self.0.lock().now + seconds * SECOND;
+        while self.0.lock().now < end {
+            self.tick(step);
+        }
+    }
+
+    /// Breaks the cycles of references.
+    fn end(&self) -> Result<(), String> {
+        let inner = &mut *self.0.lock();
+        inner.clusters.clear();
+        inner.violation.take().map_or(Ok(()), Err)
+    }
+
+    fn troubles(&self) -> Vec<(Trouble, String, String)> {
+        let process = self.0.lock().processes().remove(0);
+        process.backup.troubles(&crate::sender::Site::view(&*process.site))
+    }
+}
+
+fn run(seed: u64) -> Result<(), String> {
+    let world = World::new(seed, None);
+    world.pass(12, 2);
+    world.0.lock().risk = 0.15;
+    for _ in 0..4 {
+        world.pass(60, 3);
+        world.check_restores();
+    }
+    world.mend();
+    world.check_recovery();
+    world.check_restores();
+    world.end()
+}
+
+/// `BACKUP_SEEDS=0..10000` runs these seeds, and `SEED=7` shows all that happens in one.
+#[test]
+fn no_accident_on_the_site_destroys_the_backup() {
+    let number = |text: &str| text.parse::<u64>().unwrap();
+    let seeds = match (std::env::var("SEED"), std::env::var("BACKUP_SEEDS")) {
+        (_, Ok(seeds)) => seeds.split_once("..").map(|(first, end)| number(first)..number(end)).unwrap(),
+        (Ok(seed), _) => number(&seed)..number(&seed) + 1,
+        _ => SEEDS,
+    };
+    let failed: Vec<_> = seeds.filter_map(|seed| run(seed).err().map(|why| format!("SEED={seed} {why}"))).collect();
+    assert!(failed.is_empty(), "{} seeds have failed:\n{}", failed.len(), failed.join("\n"));
+}
+
+#[test]
+fn oracle_finds_a_planted_bug_for_each_invariant() {
+    for (bug, told) in [
+        (Bug::SendsKeysOfMinority, "keys that the members don't use"),
+        (Bug::RestoresDeletedTokens, "a deleted token"),
+        (Bug::OrdersByName, "the files allow"),
+        (Bug::CountsSnapshots, "shortens the period"),
+        (Bug::DeletesUnverified, "no newer snapshot was verified"),
+        (Bug::DeletesForeignSnapshots, "somebody else's"),
+        (Bug::ClaimsFailedPiece, "the status claims"),
+        (Bug::StopsAtDamagedSnapshot, "the files allow"),
+    ] {
+        PLANTED.set(Some(bug));
+        let found = (0..1000).find(|seed| run(*seed).is_err_and(|why| why.contains(told)));
+        println!("{bug:?}: seed {found:?}");
+        assert!(found.is_some(), "{bug:?}");
+    }
+}
+
+#[test]
+fn later_damage_to_any_file_that_stays_becomes_a_finding() {
+    for suffix in [".snapshot", ".changes"] {
+        let world = World::new(1, Some(1));
+        world.restart_with(|inner| {
+            (inner.retention.keep, inner.retention.interval, inner.bytes_per_second) = (40, 10, 4096)
+        });
+        world.pass(60, 3);
+        assert!(world.troubles().iter().all(|(trouble, ..)| *trouble != Trouble::Damaged));
+        let victim = world.0.lock().disk.files.keys().find(|path| path.ends_with(suffix)).cloned().unwrap();
+        world.0.lock().disk.damage(&victim);
+        // 24 intervals, each of which lasts until a tick.
+        world.pass(24 * 16, 3);
+        let is_named =
+            |(trouble, _, why): &(Trouble, String, String)| *trouble == Trouble::Damaged && why.contains(&victim);
+        assert!(world.troubles().iter().any(is_named), "{victim}: {:?}", world.troubles());
+        world.end().unwrap();
+    }
+}
+
+#[test]
+fn replica_that_could_not_take_over_is_named_before_it_must() {
+    let world = World::new(1, Some(3));
+    world.pass(30, 2);
+    assert!(world.troubles().iter().all(|(trouble, ..)| *trouble != Trouble::NoStandby));
+    // The leader is the last choice for any work.
+    world.0.lock().clusters[0].machines[2].link = Link::ReadOnly;
+    world.pass(50, 2);
+    let named = world.troubles().into_iter().filter(|(trouble, ..)| *trouble == Trouble::NoStandby);
+    assert_eq!(named.map(|(_, member, _)| member).collect::<Vec<_>>(), ["n2"]);
+    world.end().unwrap();
+}
+
+#[test]
+fn verification_keeps_to_its_budget() {
+    let world = World::new(1, Some(1));
+    world.restart_with(|inner| (inner.retention.interval, inner.bytes_per_second) = (10, 20));
+    world.pass(2000, 5);
+    let downloaded = world.0.lock().disk.downloaded;
+    // It may save up for 1,000 s, and overdraw by one round.
+    assert!((20 * 1000..20 * 3000 + 150_000).contains(&downloaded), "{downloaded}");
+    world.end().unwrap();
+}

@@ -1,0 +1,370 @@
+//! Judges the invariants of `docs/design/backup.md`. It knows what a file has from the calls that led to it, and uses none of the
+//! backup's logic to decide what is right. It calls that only as the commands do, to judge the outcome.
+
+use std::sync::Arc;
+
+use kontiki_base::metrics::digest;
+use kontiki_storage::Revision;
+use rand::Rng;
+
+use super::location::{File, Mount};
+use super::site::{CLUSTER, Moment, Objects, Process, RELEASE, SECRET, backup_key, configuration, decode};
+use super::{Inner, World};
+use crate::SECOND;
+use crate::catalog::Catalog;
+use crate::credentials::{Credentials, decryption};
+use crate::location::cipher;
+use crate::prune::Expired;
+use crate::repository::Repository;
+use crate::restore::{Restore, Restored};
+use crate::sender::{Site, Trouble};
+use crate::state::{Keep, State};
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Content {
+    Snapshot(Revision),
+    /// After and up to.
+    Piece(Revision, Revision),
+    /// The number of the credentials, and the revision in the name.
+    Keys(u64, Revision),
+    Providers(u8),
+    Pin(Revision),
+    Probe,
+    Other,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Origin {
+    /// `None` for the files of others.
+    pub(super) cluster: Option<usize>,
+    pub(super) content: Content,
+    /// The true time.
+    pub(super) made: u64,
+    /// What it takes to read it.
+    pub(super) provider: u8,
+}
+
+/// The last revision to which these files lead from a snapshot at `limit` or before it.
+fn reach(files: &[Origin], limit: Revision) -> Option<Revision> {
+    let snapshots =
+        files.iter().filter_map(|file| if let Content::Snapshot(at) = file.content { Some(at) } else { None });
+    let mut reached = snapshots.filter(|at| *at <= limit).max()?;
+    let next = |reached, file: &Origin| match file.content {
+        Content::Piece(after, upto) if after <= reached && reached < upto => Some(upto),
+        _ => None,
+    };
+    while let Some(further) = files.iter().filter_map(|file| next(reached, file)).max() {
+        reached = further;
+    }
+    Some(reached)
+}
+
+fn objects_of(state: &State) -> Objects {
+    let tables = ["configmaps", "secrets", "namespaces", "_tokens"];
+    let records = state.kept().filter(|it| tables.contains(&it.key.table()) || it.key.as_str() == RELEASE);
+    records.map(|record| (record.key.to_string(), String::from_utf8_lossy(&record.value).into_owned())).collect()
+}
+
+fn split_tokens(objects: &Objects) -> (Objects, Objects) {
+    objects.clone().into_iter().partition(|(key, _)| key.contains("token"))
+}
+
+fn moment_at(moments: &[Moment], revision: Revision) -> Option<&Moment> {
+    moments.iter().rfind(|moment| moment.revision <= revision)
+}
+
+impl Inner {
+    pub(super) fn origin_of(&self, path: &str, bytes: &[u8], writer: Option<(usize, usize)>) -> Origin {
+        let machine = writer.map(|(cluster, machine)| &self.clusters[cluster].machines[machine]);
+        let name = path.rsplit('/').next().unwrap();
+        let number = |index: usize| name.split('-').nth(index).unwrap().parse().unwrap();
+        let (content, provider) = match machine {
+            _ if name.starts_with("pin-") => (Content::Pin(number(1)), 0),
+            Some(machine) if name.ends_with(".snapshot") => (Content::Snapshot(machine.archived.0), machine.archived.1),
+            Some(machine) if name.ends_with(".changes") => (Content::Piece(number(1), number(0)), machine.encoded),
+            _ if name.starts_with("keys-") => {
+                let file = cipher::open(Box::new(std::io::Cursor::new(bytes.to_vec())), &self.backup_keys());
+                let text = file.and_then(std::io::read_to_string).unwrap_or_default();
+                let credentials =
+                    text.split(r#""ca.key":""#).nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
+                (Content::Keys(credentials.unwrap_or(0), number(2)), 0)
+            }
+            _ if name.starts_with("providers-") => {
+                (Content::Providers((1..10).find(|it| name.contains(&digest(configuration(*it))[7..])).unwrap()), 0)
+            }
+            _ if path.starts_with("probes-") => (Content::Probe, 0),
+            _ => (Content::Other, 0),
+        };
+        Origin { cluster: writer.map(|(cluster, _)| cluster), content, made: self.now, provider }
+    }
+
+    /// The newest first.
+    fn backup_keys(&self) -> Vec<cipher::Key> {
+        (1..=self.clusters[0].wanted.backup).rev().map(backup_key).collect()
+    }
+
+    /// Without a file, if there is one.
+    fn readable(&self, without: &str) -> Vec<Origin> {
+        let sound = self.disk.files.iter().filter(|(path, file)| !file.is_damaged && *path != without);
+        let named = sound.filter(|(path, _)| !path.ends_with("upgrade") && *path != "notes");
+        let all: Vec<Origin> = named.map(|(_, file)| file.origin).collect();
+        let opens = |provider| provider == 0 || all.iter().any(|file| file.content == Content::Providers(provider));
+        all.iter().copied().filter(|file| opens(file.provider)).collect()
+    }
+
+    fn has_copy_written(&self) -> bool {
+        self.disk.taken.iter().any(|(_, file)| file.cluster == Some(1))
+    }
+
+    fn has(&self, accident: super::accidents::Accident) -> bool {
+        self.accidents.contains(&accident)
+    }
+
+    pub(super) fn check_creation(&mut self, path: &str, file: &File) {
+        use super::accidents::Accident::{Deletion, EmptyListing};
+        if file.bytes.windows(SECRET.len()).any(|text| text == SECRET.as_bytes()) {
+            self.violate(format!("{path} has a secret in clear"));
+        }
+        let Some(cluster) = file.origin.cluster.map(|index| &self.clusters[index]) else { return };
+        if matches!(file.origin.content, Content::Keys(number, _) if !cluster.agreed.contains(&number)) {
+            self.violate(format!("{path} has keys that the members don't use"));
+        } else if cluster.uid != self.clusters[0].uid && !self.has(Deletion) && !self.has(EmptyListing) {
+            self.violate(format!("a reinstalled cluster has written {path} beside the backup of the lost one"));
+        }
+    }
+
+    pub(super) fn check_deletion(&mut self, path: &str, cluster: usize) {
+        let Some(file) = self.disk.files.get(path).map(|file| file.origin) else { return };
+        // A clone has inherited the files of the original, and its pieces have no mark.
+        let is_inherited = cluster == 1 || matches!(file.content, Content::Piece(..));
+        let needed_until = match file.content {
+            _ if file.cluster.is_none_or(|writer| writer != cluster && !is_inherited) => {
+                return self.violate(format!("{path} was somebody else's"));
+            }
+            Content::Probe => return,
+            Content::Snapshot(revision) => revision + 1,
+            Content::Piece(_, upto) => upto,
+            _ => return self.violate(format!("{path} must stay for ever")),
+        };
+        let is_newer = |file: &&Origin| matches!(file.content, Content::Snapshot(at) if at >= needed_until);
+        if !self.disk.verified.iter().filter(is_newer).any(|it| !self.disk.pruned.contains(it)) {
+            self.violate(format!("{path} is deleted, but no newer snapshot was verified that stays"));
+        }
+        if self.has_copy_written() {
+            return;
+        }
+        let taken = || self.disk.taken.iter().map(|(_, file)| file).filter(is_newer);
+        let span = u64::from(self.retention.keep - 1) * u64::from(self.retention.interval) * SECOND;
+        let newest = taken().map(|file| file.made).max().unwrap_or(0);
+        if !taken().any(|file| file.made + span <= newest && !self.disk.pruned.contains(file)) {
+            self.violate(format!("the deletion of {path} shortens the period"));
+        }
+        // A deletion may have been decided just before the pin, and arrive late. A pin also outlasts one listing that lacks it.
+        let is_old = |file: &&File| file.received + 300 * SECOND < self.now;
+        let pins = self.disk.files.values().filter(is_old).filter_map(|file| match file.origin.content {
+            Content::Pin(revision) if !self.has(super::accidents::Accident::EmptyListing) => Some(revision),
+            _ => None,
+        });
+        let own = |without| Vec::from_iter(self.readable(without).into_iter().filter(|file| file.cluster.is_some()));
+        let leads_to = |without, pin| reach(&own(without), pin) >= Some(pin);
+        if let Some(pin) = pins.into_iter().find(|pin| leads_to("", *pin) && !leads_to(path, *pin)) {
+            self.violate(format!("the pin {pin} needs {path}"));
+        }
+    }
+
+    /// The credentials that a restore must not fall behind, by their revision.
+    fn newest_keys(&self, known_upto: Revision) -> Option<u64> {
+        let keys = |file: &Origin| if let Content::Keys(number, at) = file.content { Some((at, number)) } else { None };
+        let recorded = self.clusters[0].recorded_keys.iter().filter(|(revision, _)| *revision <= known_upto);
+        let recorded = recorded.filter_map(|(_, name)| self.disk.taken.iter().find(|(path, _)| path.ends_with(name)));
+        let present = self.disk.files.values().map(|file| &file.origin);
+        present.chain(recorded.map(|(_, file)| file)).filter_map(keys).max().map(|(_, number)| number)
+    }
+}
+
+/// What the commands have in common.
+struct Command {
+    repository: Repository,
+    catalog: Catalog,
+}
+
+impl Command {
+    fn restore(&self, at: Option<u64>) -> anyhow::Result<Restored> {
+        let Command { repository, catalog } = self;
+        let encryption = &decryption(repository, &catalog.listing, None, drop)?;
+        Restore { repository, catalog, encryption, keep: Keep::All, observer: &() }.run(at)
+    }
+}
+
+impl World {
+    fn command(self: &Arc<Self>, keys: impl FnOnce(Vec<cipher::Key>) -> Vec<cipher::Key>) -> Command {
+        let (files, keys) = (Arc::new(Mount { world: self.clone(), replica: None }), keys(self.0.lock().backup_keys()));
+        let repository = Repository { files, cluster: CLUSTER, keys, decode };
+        let catalog = Catalog::read(&repository, repository.snapshots().unwrap(), |_| None).unwrap();
+        Command { repository, catalog }
+    }
+
+    pub(super) fn pin(self: &Arc<Self>) {
+        let Command { repository, catalog } = self.command(|all| all);
+        // The location may be full.
+        let _ = catalog.revision_at(None).map(|revision| repository.pin(revision));
+    }
+
+    /// With credentials that may delete.
+    pub(super) fn prune(self: &Arc<Self>) {
+        let command = self.command(|all| all);
+        let Ok(last) = command.restore(None).and_then(Restored::whole) else { return };
+        let Ok(expired) = Expired::from_elsewhere(&command.catalog, &last, u64::MAX) else { return };
+        if !self.0.lock().has_copy_written() {
+            let refuses = std::mem::take(&mut self.0.lock().disk.refuses_deletion);
+            expired.delete(&command.repository, |_| {}).unwrap();
+            self.0.lock().disk.refuses_deletion = refuses;
+        }
+    }
+
+    fn has_all_changes(process: &Process) -> bool {
+        let view = process.site.view();
+        let mut report = process.backup.report(&view).unwrap();
+        report.confirm(process.backup.lacks_changes(&view));
+        report.to_string().ends_with("has all changes")
+    }
+
+    pub(super) fn check_status(&self, process: &Process) {
+        let (site, view) = (&process.site, process.site.view());
+        let is_alive = !site.is_dead.load(std::sync::atomic::Ordering::Relaxed);
+        let (is_complete, is_verified) =
+            (is_alive && World::has_all_changes(process), process.backup.verified(&view).is_some());
+        let inner = &mut *self.0.lock();
+        let last = moment_at(&inner.clusters[site.cluster].moments, view.revision()).map(|moment| moment.revision);
+        if is_complete && reach(&Vec::from_iter(inner.disk.taken.iter().map(|(_, file)| *file)), Revision::MAX) < last {
+            inner.violate(format!("the status claims the revision {last:?}, which the location has never taken"));
+        }
+        if is_verified && inner.disk.verified.is_empty() {
+            inner.violate("the status claims a verification".into());
+        }
+    }
+
+    /// Once the faults have ended, the backup catches up and mends itself, and says so.
+    pub(super) fn check_recovery(self: &Arc<Self>) {
+        let is_blocked = self.0.lock().has_copy_written();
+        // Late requests must have arrived, and the verification have seen what they did.
+        self.pass(100, 5);
+        let (mut troubles, mut rounds) = (Vec::new(), 0);
+        while !is_blocked && rounds < 100 {
+            let process = self.0.lock().processes().remove(0);
+            troubles = process.backup.troubles(&process.site.view());
+            // A wrong clock makes it seem overdue.
+            troubles.retain(|(trouble, _, why)| {
+                *trouble != Trouble::Damaged && !why.contains("overdue") && !why.ends_with("has no CAs and keys")
+            });
+            if troubles.is_empty() && World::has_all_changes(&process) && self.restores_all() {
+                return;
+            }
+            self.pass(30, 5);
+            rounds += 1;
+        }
+        if !is_blocked {
+            self.0.lock().violate(format!("the backup doesn't recover: {troubles:?}"));
+        }
+    }
+
+    /// With only the newest key.
+    fn restores_all(self: &Arc<Self>) -> bool {
+        let command = self.command(|all| all.into_iter().take(1).collect());
+        let Ok(last) = command.restore(None) else { return false };
+        let keys = Credentials::newest(&command.repository, &command.catalog.listing, Some(&last.state)).unwrap();
+        let cluster = &self.0.lock().clusters[0];
+        let has_keys =
+            |keys: Credentials| keys.file("ca.key") == Some(&format!("{} {SECRET}", cluster.wanted.credentials));
+        let has_keys = cluster.wanted.backup == 0 || keys.ok().flatten().is_some_and(has_keys);
+        has_keys && cluster.moments.last().is_some_and(|moment| moment.objects == objects_of(&last.state))
+    }
+
+    /// The site is lost now, and somebody restores the latest state, and an earlier one.
+    pub(super) fn check_restores(self: &Arc<Self>) {
+        let verified = self.0.lock().disk.verified.clone();
+        if let Err(why) = self.try_restores() {
+            self.0.lock().violate(why);
+        }
+        self.0.lock().disk.verified = verified;
+    }
+
+    fn try_restores(self: &Arc<Self>) -> Result<(), String> {
+        let command = self.command(|all| all);
+        let last = command.restore(None);
+        let (files, has_copy, moments, is_dated) = {
+            let inner = self.0.lock();
+            let moments: Vec<_> = inner.clusters.iter().map(|cluster| cluster.moments.clone()).collect();
+            (inner.readable(""), inner.has_copy_written(), moments, !inner.has_had_wrong_clock)
+        };
+        let (best, found) = (reach(&files, Revision::MAX), last.as_ref().map(|last| last.state.revision));
+        if found.as_ref().ok().copied() < best && !has_copy {
+            return Err(format!("the files allow the revision {best:?}, but the restore gives {found:?}"));
+        }
+        let Ok(last) = last else { return Ok(()) };
+        let objects = objects_of(&last.state);
+        // Otherwise it gets no tokens.
+        let counted = |all: &Objects| if last.is_complete() { all.clone() } else { split_tokens(all).1 };
+        let is_real = |moments: &Vec<Moment>| {
+            moment_at(moments, last.state.revision).is_some_and(|it| counted(&it.objects) == counted(&objects))
+        };
+        if !moments.iter().any(is_real) && (last.state.is_proven || !has_copy) {
+            return Err(format!("no cluster has had the restored state at the revision {}", last.state.revision));
+        }
+        if has_copy {
+            return Ok(());
+        }
+        let is_later = |file: &File| match file.origin.content {
+            Content::Piece(_, upto) => upto > last.state.revision,
+            _ => false,
+        };
+        if last.left_out.is_none() && self.0.lock().disk.files.values().any(is_later) {
+            return Err("the restore doesn't say that it has left changes out".into());
+        }
+        self.try_credentials(&last)?;
+
+        let index = self.0.lock().rng.random_range(0..moments[0].len());
+        let (moment, next) = (&moments[0][index], moments[0].get(index + 1));
+        let at = next.map_or(moment.time, |next| moment.time.midpoint(next.time));
+        // A snapshot stands for the end of its second.
+        let usable = |file: &&Origin| !matches!(file.content, Content::Snapshot(_)) || file.made + SECOND <= at;
+        let usable: Vec<_> = files.iter().filter(usable).copied().collect();
+        // The server's own tokens have no time, and a piece that leads to the next change must be there.
+        let is_known = is_dated
+            && at > super::START
+            && next.is_some_and(|next| reach(&usable, next.revision - 1) >= Some(next.revision));
+        let mut earlier = match command.restore(Some(at)).and_then(Restored::whole) {
+            Ok(earlier) => earlier.state,
+            Err(error) if is_known => return Err(format!("the files allow the moment {at}, but: {error:#}")),
+            Err(_) => return Ok(()),
+        };
+        earlier.take_credentials(Some(&last.state).filter(|_| last.is_complete()));
+        let (tokens, rest) = split_tokens(&objects_of(&earlier));
+        if let Some(token) = tokens
+            .keys()
+            .find(|token| moment_at(&moments[0], last.state.revision).is_none_or(|it| !it.objects.contains_key(*token)))
+        {
+            return Err(format!("the restore has {token}, which is a deleted token"));
+        }
+        let is_this = |moment: &Moment| split_tokens(&moment.objects).1 == rest;
+        if if is_known { !is_this(moment) } else { !moments[0].iter().any(is_this) } {
+            return Err(format!("the restore of {at} is not that of the revision {}: {rest:?}", moment.revision));
+        }
+        Ok(())
+    }
+
+    /// Also with a key of the backup that is no longer the newest.
+    fn try_credentials(self: &Arc<Self>, last: &Restored) -> Result<(), String> {
+        let known_upto = if last.state.is_proven { last.state.revision } else { last.base.revision };
+        let newest = self.0.lock().newest_keys(known_upto).map(|number| format!("{number} {SECRET}"));
+        for skipped in 0..2 {
+            let Command { repository, catalog } = self.command(|all| all.into_iter().skip(skipped).collect());
+            let found = Credentials::newest(&repository, &catalog.listing, Some(&last.state)).unwrap();
+            let found = found.map(|found| found.and_then(|keys| keys.pki.get("ca.key").cloned()));
+            if found.as_ref().is_ok_and(|found| *found != newest) {
+                return Err(format!("the restore has the credentials {found:?} instead of {newest:?}"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,53 @@
+//! `kontiki backup status`. It goes by the names of the pieces. Only a restore or a verification reads them.
+
+use kontiki_api::time::unix_micros;
+use kontiki_backup::catalog::Catalog;
+use kontiki_backup::credentials::Credentials;
+use kontiki_backup::repository::Repository;
+use kontiki_backup::{SECOND, text_of};
+use serde_json::{Value, json};
+
+use crate::console::describe;
+
+pub(super) const NO_CA_KEY: &str = "the backup lacks ca.key, which a restored replica needs for its certificates";
+
+pub(super) fn survey(repository: &Repository, catalog: &Catalog) -> anyhow::Result<(String, Value)> {
+    let (Catalog { snapshots, unreadable, listing }, periods) = (catalog, catalog.periods());
+    let mut problems: Vec<_> = unreadable.iter().map(|(_, error)| describe(error)).collect();
+    let Some(last) = periods.last().map(|last| last.until) else {
+        anyhow::bail!("no snapshot can be read: {}", problems.last().map_or("", |it| it))
+    };
+    let gaps = periods.iter().filter_map(|period| period.gap);
+    problems.extend(gaps.map(|(first, last)| format!("the changes from revision {first} to {last} are missing")));
+    let keys = match repository.keys.is_empty() {
+        true => None,
+        false => Credentials::newest(repository, listing, None)?
+            .map_err(|error| problems.push(describe(&error)))
+            .unwrap_or(None),
+    };
+    problems.extend(keys.iter().filter(|keys| keys.file("ca.key").is_none()).map(|_| NO_CA_KEY.to_owned()));
+    let hex = |cluster: u64| format!("{cluster:016x}");
+    let (cluster, parent, age) =
+        (hex(repository.cluster), listing.parent().map(hex), unix_micros().saturating_sub(last) / SECOND);
+    // As values of --at, which means the state just before.
+    let periods: Vec<_> = periods.iter().map(|period| (text_of(period.from + 1), text_of(period.until + 1))).collect();
+    let pins: Vec<_> =
+        listing.pins().into_iter().map(|pin| (pin, catalog.time_of(pin).map(|time| text_of(time + 1)))).collect();
+    let (count, pieces) = (snapshots.len() + unreadable.len(), listing.pieces.len());
+    let mut text = format!("Cluster {cluster}: {count} snapshots and {pieces} pieces of changes\n");
+    text.extend(parent.iter().map(|parent| format!("  Descends from: {parent}\n")));
+    text.extend(periods.iter().map(|(from, until)| format!("  Period:      {from} to {until}\n")));
+    text.extend(
+        pins.iter().map(|(pin, time)| format!("  Pin {pin}: {}\n", time.as_deref().unwrap_or("its files are gone"))),
+    );
+    text += &format!("  Last change: {} ({age}s ago)\n", text_of(last));
+    text += &format!("  CAs and keys: {}\n", if keys.is_some() { "included" } else { "not included" });
+    text.extend(problems.iter().map(|problem| format!("  Warning: {problem}\n")));
+    let periods: Vec<_> = periods.iter().map(|(from, until)| json!({ "from": from, "until": until })).collect();
+    let pins: Vec<_> = pins.iter().map(|(pin, time)| json!({ "revision": pin, "time": time })).collect();
+    let shown = json!({
+        "cluster": cluster, "parent": parent, "snapshots": count, "pieces": pieces, "periods": periods, "pins": pins,
+        "lastChange": text_of(last), "hasKeys": keys.is_some(), "problems": problems,
+    });
+    Ok((text, shown))
+}

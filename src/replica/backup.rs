@@ -1,0 +1,300 @@
+//! Runs the jobs of `kontiki_backup` on a replica, and tells them which credentials it uses.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use kontiki_api::time::unix_micros;
+use kontiki_api::version;
+use kontiki_backup::Retention;
+use kontiki_backup::credentials::{Credentials, SIGNING_KEY_FLAG};
+use kontiki_backup::location::Location;
+use kontiki_backup::sender::{Backup, Job, PIECE_INTERVAL, Settings, Site, TICK, declare_misconfigured};
+use kontiki_base::tasks;
+use kontiki_history::History;
+use kontiki_outgoing::credentials::pki::{self, ClusterPki};
+use kontiki_raft::Replica;
+use kontiki_storage::{Archive, Encryption, Outcome, Revision, Transaction, View};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::loops::{MAX_STALL, WRITE_TIMEOUT};
+use crate::server::Server;
+use crate::server::config::{Config, Snapshots};
+
+/// What verifications may download from a bucket, perhaps over a narrow link, and from a directory.
+const BUCKET_BYTES_PER_SECOND: u64 = 4 << 10;
+const DIRECTORY_BYTES_PER_SECOND: u64 = 400 << 10;
+const CLIENT_CA_FLAG: &str = "client-ca-file";
+
+struct Machine {
+    replica: Replica,
+    history: Option<Arc<History>>,
+    credentials: watch::Receiver<Option<Credentials>>,
+    /// Of the encryption at rest.
+    configuration: Option<watch::Receiver<Vec<u8>>>,
+    /// That of the backup, and the data directory.
+    directories: Option<[PathBuf; 2]>,
+    runtime: Handle,
+    started: std::time::Instant,
+    stopping: CancellationToken,
+}
+
+impl Machine {
+    fn of(server: &Server) -> Machine {
+        Machine {
+            replica: server.context.replica.clone(),
+            history: None,
+            credentials: server.health.status.credentials.subscribe(),
+            configuration: None,
+            directories: None,
+            runtime: Handle::current(),
+            started: std::time::Instant::now(),
+            stopping: server.context.serving.clone(),
+        }
+    }
+
+    fn wait<T>(&self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+        self.runtime.block_on(self.stopping.run_until_cancelled(work)).context("this replica stops")?
+    }
+}
+
+impl Site for Machine {
+    fn now(&self) -> u64 {
+        unix_micros()
+    }
+
+    fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn cluster(&self) -> u64 {
+        self.replica.cluster()
+    }
+
+    fn name(&self) -> &str {
+        self.replica.name()
+    }
+
+    fn replicas(&self) -> Vec<String> {
+        self.replica.members().into_iter().filter(|info| !info.is_witness()).map(|info| info.member.name).collect()
+    }
+
+    fn is_leader(&self) -> bool {
+        self.replica.is_leader()
+    }
+
+    fn has_quorum(&self) -> bool {
+        self.replica.has_quorum() && !self.stopping.is_cancelled()
+    }
+
+    fn view(&self) -> View {
+        self.replica.store().view()
+    }
+
+    fn fresh_view(&self) -> anyhow::Result<View> {
+        self.wait(async { Ok(kontiki_store::fresh_view(&self.replica, Instant::now() + WRITE_TIMEOUT).await?) })
+    }
+
+    fn commit(&self, transaction: Transaction) -> anyhow::Result<Option<Revision>> {
+        let outcome =
+            self.wait(async { Ok(self.replica.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?) })?;
+        Ok(if let Outcome::Committed { revision } = outcome { Some(revision) } else { None })
+    }
+
+    fn archive(&self, taken_at: u64) -> Archive {
+        self.replica.archive(taken_at, version::OWN)
+    }
+
+    fn history(&self) -> Option<&History> {
+        self.history.as_deref()
+    }
+
+    fn encryption(&self) -> Encryption {
+        self.replica.store().encryption().clone()
+    }
+
+    fn credentials(&self) -> Option<Credentials> {
+        let text = |content: &watch::Receiver<Vec<u8>>| kontiki_outgoing::credentials::text::decode(&content.borrow());
+        Some(Credentials { encryption: self.configuration.as_ref().map(text), ..self.credentials.borrow().clone()? })
+    }
+
+    fn gaps(&self) -> Vec<String> {
+        let device = |path: &PathBuf| path.metadata().ok().map(|found| found.dev());
+        let shared = self.directories.iter().filter(|[backup, data]| device(backup) == device(data));
+        shared.map(|_| "is on the same file system as the data directory".to_owned()).collect()
+    }
+}
+
+fn settings(snapshots: &Snapshots, config: Option<&Config>) -> Settings {
+    let count = |period| config.and_then(|it| it.flags.get(&format!("snapshot-keep-{period}"))?.parse().ok());
+    let [hourly, daily, weekly] = ["hourly", "daily", "weekly"].map(|period| count(period).unwrap_or(0));
+    let interval = snapshots.interval.as_secs().try_into().unwrap_or(u32::MAX);
+    Settings {
+        retention: Retention { interval, keep: snapshots.keep.try_into().unwrap_or(u16::MAX), hourly, daily, weekly },
+        history_retention: config.map_or(Duration::ZERO, |config| config.history_retention),
+        bytes_per_second: match snapshots.location {
+            Location::Local(_) => DIRECTORY_BYTES_PER_SECOND,
+            Location::S3(_) => BUCKET_BYTES_PER_SECOND,
+        },
+    }
+}
+
+/// Lets the status know the backup. `configuration` is that of the encryption at rest.
+pub(super) fn prepare(
+    server: &Server,
+    config: &Config,
+    pki: &ClusterPki,
+    configuration: Option<watch::Receiver<Vec<u8>>>,
+) {
+    let Some(snapshots) = &config.snapshots else { return };
+    let location = &snapshots.location;
+    if snapshots.key.is_none() {
+        tracing::warn!(
+            "without --snapshot-encryption-key-file, {location} gets all objects unencrypted, and no CAs and keys"
+        );
+    }
+    let history = (!config.history_retention.is_zero()).then(|| server.archive.history().clone());
+    if history.is_none() {
+        tracing::warn!("with --history-retention 0, this replica sends only snapshots to {location}");
+    }
+    note_credentials(server, config, pki);
+    let directories =
+        if let Location::Local(dir) = location { Some([dir.clone(), config.data_dir.clone()]) } else { None };
+    let machine = Arc::new(Machine { history, configuration, directories, ..Machine::of(server) });
+    let backup =
+        Backup::new(machine, snapshots.repository(server.context.replica.cluster()), settings(snapshots, Some(config)));
+    server.health.status.backup.get_or_init(|| Arc::new(backup));
+}
+
+/// For a program that has only these settings. It sends no changes and no credentials.
+pub(super) fn start_snapshots(server: &Server, snapshots: &Snapshots) {
+    let repository = snapshots.repository(server.context.replica.cluster());
+    run(server, &Arc::new(Backup::new(Arc::new(Machine::of(server)), repository, settings(snapshots, None))));
+}
+
+pub(super) fn start(server: &Server, config: &Config) {
+    if let Some(backup) = server.health.status.backup.get() {
+        return run(server, backup);
+    }
+    let why = config.backup_error().map(|error| error.to_string()).unwrap_or_default();
+    if !why.is_empty() {
+        tracing::error!("this replica sends no backup: {why}");
+    }
+    let (machine, why) = (Arc::new(Machine::of(server)), Arc::<str>::from(why));
+    tasks::spawn_finite("publishes that there is no backup", &server.context.serving, async move {
+        loop {
+            let (machine, why) = (machine.clone(), why.clone());
+            if let Ok(Ok(())) = spawn_blocking(move || declare_misconfigured(&*machine, &why)).await {
+                return;
+            }
+            sleep(TICK).await;
+        }
+    });
+}
+
+fn run(server: &Server, backup: &Arc<Backup>) {
+    for job in Job::ALL {
+        let backup = backup.clone();
+        tasks::spawn_restarting(job.name(), &server.context.serving, move || repeat(backup.clone(), job));
+    }
+}
+
+async fn repeat(backup: Arc<Backup>, job: Job) {
+    loop {
+        if matches!(job, Job::Claims | Job::Metrics) {
+            tasks::progress(MAX_STALL);
+        }
+        let own = backup.clone();
+        if let Err(Ok(panic)) = spawn_blocking(move || own.step(job)).await.map_err(|error| error.try_into_panic()) {
+            std::panic::resume_unwind(panic);
+        }
+        sleep(TICK).await;
+    }
+}
+
+/// Call it whenever the replica has begun to use these shared files. If they can't be read again, the backup keeps the last ones.
+pub(super) fn note_credentials(server: &Server, config: &Config, in_use: &ClusterPki) {
+    if config.snapshots.is_some() {
+        let credentials = &server.health.status.credentials;
+        let before = credentials.borrow().clone();
+        match read_credentials(server.context.replica.cluster(), config, in_use, before) {
+            Ok(found) => drop(credentials.send_replace(Some(found))),
+            Err(error) => {
+                tracing::warn!(error = format!("{error:#}"), "failed to read the CAs and keys for the backup")
+            }
+        }
+    }
+}
+
+fn read_credentials(
+    cluster: u64,
+    config: &Config,
+    in_use: &ClusterPki,
+    before: Option<Credentials>,
+) -> anyhow::Result<Credentials> {
+    let (dir, mut files) = (&in_use.dir, pki::pack(&in_use.dir)?);
+    let used = |pki: &ClusterPki| {
+        [&pki.authority.certificate, &pki.peer_authority.certificate, &pki.service_account_key].map(String::clone)
+    };
+    ensure!(
+        used(&ClusterPki::open(dir)?) == used(in_use) && pki::pack(dir)? == files,
+        "{} is being changed",
+        dir.display()
+    );
+    let read = |paths: &[&PathBuf]| paths.iter().map(|path| pki::read(Path::new(path))).collect::<Result<Vec<_>, _>>();
+    let accounts = &config.authentication.service_accounts;
+    let mut flags = match before {
+        // Only a start reads the keys of tokens.
+        Some(before) => {
+            files.retain(|name, _| !name.starts_with("sa."));
+            files.extend(before.pki.into_iter().filter(|(name, _)| name.starts_with("sa.")));
+            before.flags
+        }
+        None => {
+            let [signs, verify] = [Vec::from_iter(&accounts.signing_key_file), Vec::from_iter(&accounts.key_files)];
+            let flags =
+                [(SIGNING_KEY_FLAG.to_owned(), read(&signs)?), ("service-account-key-file".to_owned(), read(&verify)?)];
+            let is_shared =
+                |content: &String| ["sa.key", "sa.pub"].iter().any(|name| files.get(*name) == Some(content));
+            let are_shared = flags.iter().all(|(_, contents)| contents.iter().all(is_shared));
+            BTreeMap::from_iter(flags.into_iter().filter(|_| !are_shared))
+        }
+    };
+    let mut clients = read(&Vec::from_iter(&config.authentication.client_ca_file))?;
+    clients.retain(|content| files.get("ca.crt") != Some(content));
+    flags.insert(CLIENT_CA_FLAG.to_owned(), clients);
+    flags.retain(|_, contents| !contents.is_empty());
+    Ok(Credentials { cluster, pki: files, encryption: None, flags })
+}
+
+/// Gives the backup time for the changes so far, before this replica stops. It may be the last one.
+pub(super) async fn finish(server: &Server) {
+    let Some(backup) = server.health.status.backup.get() else { return };
+    let then = server.context.replica.store().view();
+    let waiting = async {
+        loop {
+            let (backup, then) = (backup.clone(), then.clone());
+            if !spawn_blocking(move || backup.awaits(&then)).await.unwrap_or(false) {
+                return;
+            }
+            sleep(TICK / 10).await;
+        }
+    };
+    // `warn_of_unsent_changes` tells the outcome.
+    let _ = timeout(PIECE_INTERVAL + 2 * TICK, waiting).await;
+}
+
+/// Call it after the last request.
+pub(super) async fn warn_of_unsent_changes(server: &Server) {
+    let Some(annex) = &server.archive.backup else { return };
+    if server.health.status.lacks_changes(&server.context.replica, TICK).await != Some(false) {
+        tracing::warn!("{} lacks the last changes until a running replica sends them", annex.repository.files);
+    }
+}
