@@ -3,6 +3,7 @@
 
 # The service can only write to this directory. Add others, for example for snapshots and audit logs, to ReadWritePaths=
 # of the unit with: systemctl edit kontiki
+# For a share, add the directory above its mount point, as in -/mnt/kontiki, so that the service starts without the share.
 data-dir: /var/lib/kontiki
 
 # Examples:

@@ -23,6 +23,8 @@ use crate::files::Files;
 
 /// The end of the names of files that are still being written.
 const PARTIAL: &str = ".partial";
+const UNKNOWN_URL: &str = "the only kind of URL is s3://bucket/prefix, in lower case, with the server as the S3 \
+    endpoint. Mount a share and give its path. For a local name with a colon, begin with ./";
 /// With these, other backup tools name a location even without a slash, as in `b2:bucket`.
 const SCHEMES: [&str; 12] = ["azure", "b2", "file", "gs", "http", "https", "nfs", "rclone", "rest", "s3", "sftp", "swift"];
 
@@ -47,11 +49,9 @@ impl Location {
     pub fn parse(text: &str, endpoint: Option<&str>) -> Result<Location, String> {
         match text.strip_prefix("s3://") {
             Some(rest) => Bucket::parse(rest, endpoint).map(Location::S3),
-            None if text.trim().is_empty() => Err("the location is empty: expected a path or s3://bucket/prefix".into()),
+            None if text.trim().is_empty() => Err("it is empty: expected a path or s3://bucket/prefix".into()),
             // The error doesn't quote the URL, which may have a password.
-            None if is_remote(text) => Err("the only kind of URL is s3://bucket/prefix, in lower case, with the server as the \
-                S3 endpoint. Mount a share and give its path. For a local name with a colon, begin with ./"
-                .into()),
+            None if is_remote(text) => Err(UNKNOWN_URL.into()),
             None => Ok(Location::Local(text.into())),
         }
     }
@@ -137,17 +137,6 @@ impl Location {
             }
             Location::S3(bucket) => bucket.list(),
         }
-    }
-
-    /// The names that are greater than `after`, in a directory without directories. It need not exist.
-    #[doc(hidden)]
-    pub fn list_after(&self, after: &str) -> anyhow::Result<Vec<String>> {
-        Ok(self.files().list("", after)?.into_iter().map(|entry| entry.name).collect())
-    }
-
-    #[doc(hidden)]
-    pub fn patient(self) -> Location {
-        self
     }
 
     /// The URL of the server, unless it is AWS or the environment names it.

@@ -1,8 +1,10 @@
 //! Stored data: disks, encryption, snapshots, earlier formats and the exchange with etcd.
 
+mod buckets;
 mod encryption;
 mod etcd;
 mod formats;
+mod locations;
 mod lost_log;
 mod snapshot_share;
 mod snapshots;

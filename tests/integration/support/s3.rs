@@ -1,50 +1,58 @@
-//! A server with the API of S3, and a link to it that breaks.
+//! MinIO as a server with the API of S3, and a link to it that breaks.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+use super::client::plain;
+use super::logged::run;
 use super::{Running, free_port, wait_until};
 
+/// Those of the server's administrator.
 pub const CREDENTIALS: [(&str, &str); 3] =
-    [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test"), ("AWS_REGION", "us-east-1")];
+    [("AWS_ACCESS_KEY_ID", "admin"), ("AWS_SECRET_ACCESS_KEY", "admin-secret"), ("AWS_REGION", "us-east-1")];
 
 /// It has the bucket `backups`.
 pub struct S3 {
     _server: Running,
     pub address: String,
+    dir: tempfile::TempDir,
 }
 
 impl S3 {
     pub fn start() -> S3 {
-        let port = free_port();
-        let program = std::env::var_os("MOTO_SERVER").map_or_else(|| PathBuf::from("moto_server"), PathBuf::from);
-        let server = Command::new(program)
-            .args(["-H", "127.0.0.1", "-p", &port.to_string()])
+        let (port, dir) = (free_port(), tempfile::tempdir().unwrap());
+        let address = format!("127.0.0.1:{port}");
+        let server = Command::new("minio")
+            .args(["server", "--address", &address, "--certs-dir", "certs", "data"])
+            .current_dir(&dir)
+            .envs([("MINIO_ROOT_USER", CREDENTIALS[0].1), ("MINIO_ROOT_PASSWORD", CREDENTIALS[1].1)])
+            .envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off")])
             .stderr(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
-            .expect("moto_server; tests/tools.sh installs it and sets MOTO_SERVER");
-        let s3 = S3 { _server: Running(server), address: format!("127.0.0.1:{port}") };
-        wait_until("the S3 server", || s3.ask("PUT /backups").is_some_and(|answer| answer.contains(" 200 ")));
+            .expect("minio; tests/tools.sh installs it");
+        let s3 = S3 { _server: Running(server), address, dir };
+        let health = "GET /minio/health/cluster";
+        wait_until("the S3 server", || plain(port, health).is_ok_and(|answer| answer.is_ok()));
+        s3.mc("mb admin/backups").unwrap();
         s3
     }
 
-    fn ask(&self, request: &str) -> Option<String> {
-        let mut stream = TcpStream::connect(&self.address).ok()?;
-        let head = format!("{request} HTTP/1.0\r\nHost: {}\r\nContent-Length: 0\r\n\r\n", self.address);
-        stream.write_all(head.as_bytes()).ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        Some(answer)
+    /// Runs MinIO's client. The server is `admin` for its administrator, and `site` for the user `site` with `site-secret`.
+    pub fn mc(&self, line: &str) -> Result<String, String> {
+        let mut command = Command::new("mc");
+        for user in ["admin", "site"] {
+            command.env(format!("MC_HOST_{user}"), format!("http://{user}:{user}-secret@{}", self.address));
+        }
+        run(command.env("MC_CONFIG_DIR", self.dir.path().join("mc")).args(line.split_whitespace()))
     }
 
     pub fn objects(&self) -> Vec<String> {
-        let answer = self.ask("GET /backups?list-type=2").unwrap();
-        answer.split("<Key>").skip(1).map(|rest| rest.split('<').next().unwrap().to_owned()).collect()
+        let found = self.mc("find admin/backups").unwrap();
+        found.lines().filter_map(|line| line.strip_prefix("admin/backups/")).map(str::to_owned).collect()
     }
 }
 

@@ -274,7 +274,8 @@ impl Retry {
     pub fn pause(&mut self, session: &Session, key: &str, waits: bool, failure: Failure) -> Result<(), Failure> {
         let outage = self.first_failure.get_or_insert_with(Instant::now).elapsed();
         let is_quick = self.count < QUICK_RETRIES && self.began.elapsed() < SILENCE;
-        if !failure.is_passing() || !(is_quick || waits && outage < MAX_OUTAGE) {
+        let is_due = failure.is_passing() && (is_quick || waits && outage < MAX_OUTAGE);
+        if !is_due {
             return Err(failure);
         }
         if !is_quick && self.last_notice.is_none_or(|last| last.elapsed() >= NOTICE_INTERVAL) {

@@ -156,10 +156,9 @@ fn cloud(bucket: &str) -> Result<AwsCredentialProvider, String> {
             return Err(format!("{name} must be a URL"));
         }
     }
-    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        if let (true, Ok(key), Some(value)) =
-            (name.starts_with("AWS_"), name.to_lowercase().parse(), variable(&[&name]))
-        {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for name in names.filter(|name| name.starts_with("AWS_") && !name.contains("ACCESS_KEY")) {
+        if let (Ok(key), Some(value)) = (name.to_lowercase().parse(), variable(&[&name])) {
             builder = builder.with_config(key, value);
         }
     }

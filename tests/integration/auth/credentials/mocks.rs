@@ -1,6 +1,5 @@
 //! Servers and proxies on loopback, with a thread for each connection.
 
-use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -130,33 +129,6 @@ impl Mock {
             record("socks");
             tunnel(stream, u16::from_be_bytes(port));
         })
-    }
-
-    /// An S3 server that keeps the names of objects, and lacks `DeleteObjects`.
-    pub fn s3() -> Mock {
-        let keys = Mutex::new(BTreeSet::new());
-        Mock::start(move |mut stream, record| {
-            let head = head(&mut stream);
-            body(&mut stream, &head);
-            let mut words = head.split([' ', '?']);
-            let (method, key) = (words.next().unwrap(), words.next().unwrap().trim_start_matches("/bucket/"));
-            let mut keys = keys.lock();
-            let (status, content) = match (method, words.next().unwrap().split('=').next().unwrap()) {
-                ("PUT", _) if !key.ends_with(".snapshot") || keys.insert(key.to_owned()) => (200, String::new()),
-                ("DELETE", _) if keys.remove(key) => (200, String::new()),
-                ("GET", _) => {
-                    let rest = "<Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
-                    (200, keys.iter().map(|key| format!("<Contents><Key>{key}</Key>{rest}</Contents>")).collect())
-                }
-                _ => (400, "<Code>NotImplemented</Code>".into()),
-            };
-            record(&format!("{method} {status}, objects: {}", keys.len()));
-            write!(stream, "HTTP/1.0 {status} X\r\nETag: e\r\n\r\n<Result>{content}</Result>").unwrap();
-        })
-    }
-
-    pub fn has_seen(&self, request: &str) -> bool {
-        self.seen.lock().iter().any(|seen| seen == request)
     }
 
     pub fn last(&self) -> String {
