@@ -227,3 +227,15 @@ fn verification_keeps_to_its_budget() {
     assert!((20 * 1000..20 * 3000 + 150_000).contains(&downloaded), "{downloaded}");
     world.end().unwrap();
 }
+
+#[test]
+fn snapshot_has_one_set_of_data_keys_although_they_change_meanwhile() {
+    let (mut cluster, encryption) = (Cluster::found(1, true, true, "a"), site::encryption(1));
+    // More than a chunk, so that the keys are written before the last secret.
+    (0..40).for_each(|index| cluster.write(&format!("secrets/a/{index}"), Some("a".repeat(100_000)), START, START));
+    let (mut archive, mut file) = (cluster.state.archive(encryption.clone(), 1, 1), Vec::new());
+    (0..2).for_each(|_| file.extend(archive.next_piece().unwrap().unwrap()));
+    encryption.replace((*site::encryption(2).keyring()).clone());
+    file.extend(std::iter::from_fn(|| archive.next_piece().unwrap()).flatten());
+    kontiki_storage::check_archive(&file[..], Some(&site::encryption(1))).unwrap();
+}

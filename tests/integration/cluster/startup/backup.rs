@@ -12,26 +12,25 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use super::machine::{Machine, command, copy_files, initial_cluster, machines, run};
-use crate::auth::clocks::Clock;
 use crate::support::s3::{Link, S3};
 use crate::support::skip::skip;
 use crate::support::{Answer, Running, assert_has, eventually, free_port, repository, wait_until};
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const SHARE: &str = "--snapshot-dir share --snapshot-encryption-key-file key";
-const FROM_SHARE: &str = "share --encryption-key-file key";
+pub(super) const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+pub(super) const SHARE: &str = "--snapshot-dir share --snapshot-encryption-key-file key";
+pub(super) const FROM_SHARE: &str = "share --encryption-key-file key";
 
-fn site() -> tempfile::TempDir {
+pub(super) fn site() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("key"), "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=").unwrap();
     dir
 }
 
-fn now() -> String {
+pub(super) fn now() -> String {
     jiff::Timestamp::now().to_string()
 }
 
-fn put(machine: &Machine, name: &str, value: &str) {
+pub(super) fn put(machine: &Machine, name: &str, value: &str) {
     let map = json!({"metadata": {"name": name}, "data": {"value": value}});
     if machine.request("PUT", &format!("{MAPS}/{name}"), &map).is_err() {
         machine.post(MAPS, &map);
@@ -45,7 +44,7 @@ fn values(machine: &Machine) -> BTreeMap<String, String> {
 }
 
 /// Waits until the backup has what the replica has now.
-fn wait_for_backup(dir: &Path, machine: &Machine, source: &str) {
+pub(super) fn wait_for_backup(dir: &Path, machine: &Machine, source: &str) {
     put(machine, "mark", &now());
     let mark: Value = serde_json::from_str(&machine.get(&format!("{MAPS}/mark")).unwrap()).unwrap();
     let revision: u64 = mark["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
@@ -58,14 +57,14 @@ fn wait_for_backup(dir: &Path, machine: &Machine, source: &str) {
 }
 
 #[track_caller]
-fn fails(dir: &Path, line: &str) -> String {
+pub(super) fn fails(dir: &Path, line: &str) -> String {
     let output = command(dir, line).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{line}: {}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8(output.stderr).unwrap()
 }
 
 /// The config maps of a cluster that is restored with these flags.
-fn restored(dir: &Path, flags: &str) -> BTreeMap<String, String> {
+pub(super) fn restored(dir: &Path, flags: &str) -> BTreeMap<String, String> {
     let other = tempfile::tempdir().unwrap();
     let [mut new] = machines(other.path());
     run(dir, &format!("backup restore {flags} --name n1 --data-dir {}", new.data.display()));
@@ -86,7 +85,7 @@ fn metric(machine: &Machine, name: &str) -> u64 {
 }
 
 /// What `backup status` shows of the only cluster.
-fn surveyed(dir: &Path, source: &str) -> Value {
+pub(super) fn surveyed(dir: &Path, source: &str) -> Value {
     serde_json::from_str::<Value>(&run(dir, &format!("backup status {source} -o json"))).unwrap()["clusters"][0].take()
 }
 
@@ -178,6 +177,7 @@ fn faulty_piece_is_named_and_the_moment_before_it_is_offered() {
     assert_has(&error, &["lacks the changes from revision"]);
     let offered = error.trim().rsplit(' ').next().unwrap();
     assert!(restored(dir, &format!("{FROM_SHARE} --at {offered}"))["a"].as_str() < "3");
+    assert!(restored(dir, &format!("{FROM_SHARE} --partial"))["a"].as_str() < "3");
 
     // The replica finds the hole, and fills it.
     n1.start(SHARE);
@@ -243,10 +243,18 @@ fn last_write_before_a_stop_is_sent_and_a_missing_key_of_the_ca_is_named() {
     let has_given_up = began.elapsed() > Duration::from_secs(4) && n1.log().contains("lacks the last changes");
     assert!(restored(dir, FROM_SHARE).contains_key("last") || has_given_up, "{}", n1.log());
 
+    // The backup keeps the key that it has had. A new location lacks it.
     fs::remove_file(n1.data.join("pki/ca.key")).unwrap();
     n1.start(SHARE);
     wait_for_backup(dir, &n1, FROM_SHARE);
-    assert_has(&fails(dir, &format!("backup restore {FROM_SHARE} --data-dir new")), &["lacks ca.key", "copy it"]);
+    n1.kill();
+    n1.start("--snapshot-dir other --snapshot-encryption-key-file key");
+    wait_until("the status", || n1.admin("status").contains("other has all changes\n"));
+    assert_has(&fails(dir, "backup verify other --encryption-key-file key"), &["lacks ca.key"]);
+    assert_has(
+        &fails(dir, "backup restore other --encryption-key-file key --data-dir new"),
+        &["lacks ca.key", "copy it"],
+    );
 }
 
 #[test]
@@ -469,26 +477,6 @@ fn lag_grows_while_the_server_hangs_and_without_a_quorum() {
     // The others may be writing.
     all[1].signal("-STOP");
     wait_until("the lag without a quorum", || metric(&all[0], LAG) >= 3);
-}
-
-#[test]
-fn backup_from_the_future_is_reported_and_replaced() {
-    let dir = site();
-    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
-    let clock = Clock::new(dir, "n1", 0);
-    n1.environment = clock.environment.clone();
-    n1.start(&format!("{SHARE} --snapshot-keep 1"));
-    wait_for_backup(dir, &n1, FROM_SHARE);
-    let snapshots = |count| wait_until("a snapshot", || n1.log().matches("took a scheduled").count() >= count);
-    clock.shift(3 * 3600);
-    snapshots(2);
-    eventually(|| {
-        Some(fails(dir, &format!("backup verify {FROM_SHARE}"))).filter(|it| it.contains("future")).ok_or("")
-    });
-    clock.shift(0);
-    snapshots(3);
-    put(&n1, "a", "later");
-    wait_for_backup(dir, &n1, FROM_SHARE);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! must agree.
 
 mod backup;
+mod backup_accidents;
 mod founding;
 mod gates;
 mod joining;

@@ -247,7 +247,8 @@ fn backup_gets_no_wrong_keys_and_later_damage_fails_its_next_verification() {
         fs::copy(cluster.pki().join(other), &path).unwrap();
         admin.create("/api/v1/namespaces/default/configmaps", name, json!({}));
         status_with(&cluster, |status| status["backup"]["lagSeconds"] == 0);
-        assert!(fs::read(&keys).unwrap() == before, "the backup has got a wrong {name}");
+        let versions = files(&backup).into_iter().filter(|path| path.to_string_lossy().contains("/keys-"));
+        assert!(versions.count() == 1 && fs::read(&keys).unwrap() == before, "the backup has got a wrong {name}");
         fs::write(path, own).unwrap();
     }
     fs::write(&keys, "").unwrap();
