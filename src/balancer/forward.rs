@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kontiki_base::metrics::Counted;
 use prometheus::IntCounter;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,6 +24,9 @@ pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const QUIET_TIME: Duration = Duration::from_millis(500);
 /// Buffer for each direction: the maximum size of a TLS record. Also the most that is kept for a replay.
 const BUFFER_BYTES: usize = 16 << 10;
+/// A machine that has booted again answers with a reset, however short its absence was. Only the health checks judge a silent one.
+const KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(5)).with_interval(Duration::from_secs(5)).with_retries(127);
 /// How often a connection is moved to another replica.
 const MAX_REPLAYS: usize = 3;
 
@@ -121,6 +125,7 @@ async fn connect(
                 Ok(server) => {
                     // An error means that the connection is closed already, which is detected later.
                     let _ = server.set_nodelay(true);
+                    let _ = SockRef::from(&server).set_tcp_keepalive(&KEEPALIVE);
                     return Some((replica, server, counted));
                 }
                 Err(error) => {

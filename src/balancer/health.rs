@@ -57,7 +57,7 @@ enum Unready {
 
 /// Checks the replica until it has left the pool and its last connection is closed.
 pub async fn follow(pool: Arc<Pool>, replica: Weak<Replica>) {
-    let mut checks = Checks { pool: &pool, unready_since: None, logged: None };
+    let mut checks = Checks { pool: &pool, unready_since: None, dead_since: None, logged: None };
     while let Some(replica) = replica.upgrade() {
         let began = Instant::now();
         match checks.repeat(&replica).await {
@@ -67,6 +67,7 @@ pub async fn follow(pool: Arc<Pool>, replica: Weak<Replica>) {
             }
             Err(Unready::Dead(reason)) => {
                 checks.not_ready(&replica, Status::Gone, None, &reason);
+                checks.dead_since.get_or_insert(began);
                 pool.cut(&replica, Duration::ZERO);
             }
             Err(Unready::Unverified(reason)) => {
@@ -92,6 +93,8 @@ pub async fn follow(pool: Arc<Pool>, replica: Weak<Replica>) {
 struct Checks<'p> {
     pool: &'p Arc<Pool>,
     unready_since: Option<Instant>,
+    /// Since when its machine has not responded.
+    dead_since: Option<Instant>,
     /// The status that the log has reported last.
     logged: Option<Status>,
 }
@@ -105,6 +108,11 @@ impl Checks<'_> {
         let stream = timeout(replica.allow(CONNECT_TIMEOUT), TcpStream::connect(&*replica.address)).await;
         let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| unready(&error))?;
         replica.measured(dialed.elapsed());
+        // No other replica was ready, so the connections were kept. If the machine has lost them, the kernel finds that out
+        // with its next packet, but by now it repeats unacknowledged data only rarely.
+        if self.dead_since.take().is_some_and(|since| since.elapsed() >= READINESS_TIMEOUT) {
+            replica.cut.notify_waiters();
+        }
         let limit = replica.allow(RESPONSE_TIMEOUT);
         let started = timeout(limit, Session::start(&pool.config.access, replica, stream)).await;
         let mut session =

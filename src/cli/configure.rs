@@ -30,7 +30,7 @@ pub fn configure(mut flags: ServeFlags) -> Result<Config, ConfigError> {
     let advertise = SocketAddr::new(advertise(&flags), flags.advertise_port.unwrap_or(flags.secure_port));
     check_ranges(&flags.service_cluster_ip_range)?;
     check_seats(&flags)?;
-    check_virtual_ip(&flags)?;
+    flags.virtual_ip.iter().try_for_each(|address| check_virtual_ip(&flags, address.to_canonical()))?;
     let authorization = authorization(&flags)?;
     let allows_all = authorization.modes.contains(&AuthorizationMode::AlwaysAllow);
     let front_proxy_files =
@@ -132,9 +132,15 @@ fn check_shared_pki(flags: &ServeFlags, cluster: &Cluster) -> Result<(), ConfigE
     Ok(())
 }
 
-fn check_virtual_ip(flags: &ServeFlags) -> Result<(), ConfigError> {
+fn check_virtual_ip(flags: &ServeFlags, address: IpAddr) -> Result<(), ConfigError> {
     const FLAG: &str = "--virtual-ip";
-    let Some(address) = flags.virtual_ip.map(|address| address.to_canonical()) else { return Ok(()) };
+    if flags.virtual_ip.iter().filter(|other| other.to_canonical().is_ipv4() == address.is_ipv4()).count() > 1 {
+        return Err(error(
+            FLAG,
+            format!("{address} is not the only address of its IP family"),
+            "give one of each at most",
+        ));
+    }
     let is_link_local = matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
     if address.is_unspecified() || address.is_loopback() || address.is_multicast() || is_link_local {
         let fix = "choose a free address of the subnet that the replicas share";
@@ -448,6 +454,7 @@ mod tests {
         for (line, flag, fix) in [
             ("--secure-port 0", "--secure-port", "choose"),
             ("--request-timeout 0", "--request-timeout", "1m"),
+            ("--virtual-ip 192.0.2.9,192.0.2.8", "--virtual-ip", "one of each"),
             ("--virtual-ip ::1", "--virtual-ip", "free address"),
             ("--virtual-ip 192.0.2.9 --bind-address 192.0.2.1", "--virtual-ip", "remove --bind-address"),
             ("--virtual-ip 192.0.2.9 --peer-address 192.0.2.9:1", "--peer-address", "free address"),

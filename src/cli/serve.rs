@@ -83,10 +83,13 @@ pub struct ServeFlags {
     /// data. Default: the level rises when all members support the next one
     #[arg(long, value_name = "int", value_parser = clap::value_parser!(u32).range(1..), help_heading = REPLICA)]
     max_feature_level: Option<u32>,
-    /// Free address in the subnet of the replicas, which one of them has at a time. It moves when that replica fails. Needs
-    /// CAP_NET_ADMIN and CAP_NET_RAW
-    #[arg(long, value_name = "ip", help_heading = REPLICA)]
-    pub(super) virtual_ip: Option<IpAddr>,
+    /// Free address in the subnet of the replicas, which one of them has at a time, or one of each IP family. It moves when
+    /// that replica fails. Needs CAP_NET_ADMIN and CAP_NET_RAW
+    #[arg(long, value_name = "ip", value_delimiter = ',', action = ArgAction::Set, help_heading = REPLICA)]
+    pub(super) virtual_ip: Vec<IpAddr>,
+    /// Network interface on which the virtual IP is announced. Default: the one in whose subnet it lies
+    #[arg(long, value_name = "string", requires = "virtual_ip", help_heading = REPLICA)]
+    virtual_ip_interface: Option<String>,
     /// Run a witness, which votes but holds no objects and serves no API. It joins with a token from `kontiki token create
     /// --witness`, and refuses the flags that only concern replicas
     #[arg(long, requires = "peer_address", help_heading = REPLICA)]

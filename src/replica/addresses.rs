@@ -57,12 +57,11 @@ fn check_initial_member(name: &str, cluster: &Cluster) -> Result<(), ConfigError
 pub fn check_service_ranges(config: &Config) {
     let own = [
         ("--advertise-address", Some(config.advertise.ip())),
-        ("--virtual-ip", config.virtual_ip()),
         ("--bind-address", Some(config.listen.ip())),
         ("--peer-address", config.cluster.peer_address.as_deref().and_then(ip_of)),
         ("--peer-bind-address", config.cluster.peer_bind.map(|address| address.ip())),
     ];
-    for (flag, address) in own {
+    for (flag, address) in config.virtual_ips().into_iter().map(|ip| ("--virtual-ip", Some(ip))).chain(own) {
         let Some(address) = address.filter(|address| !address.is_unspecified()) else { continue };
         if let Some(range) = config.settings.service_ranges.iter().find(|range| range.contains(&address)) {
             tracing::warn!(

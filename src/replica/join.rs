@@ -55,6 +55,9 @@ pub struct Joining {
     /// Whether Raft has run with this incarnation. It must not return without its log.
     #[serde(default)]
     has_run: bool,
+    /// The name of a member that has answered while this replica ran. That proves two machines, so it is never replaced.
+    #[serde(default)]
+    namesake: Option<String>,
 }
 
 fn file(data_dir: &Path) -> PathBuf {
@@ -74,6 +77,7 @@ impl Joining {
             name: None,
             address: None,
             has_run: false,
+            namesake: None,
         }
     }
 
@@ -276,7 +280,7 @@ impl Attempt {
         let Attempt { mut joining, settings } = self;
         if let (Some(join), Some(_)) = (&config.join, settings) {
             if let Some(after) = config.replace_member_after().filter(|_| joining.invitation.is_none()) {
-                replace(join, &config.name, after).await.context("--replace-member-after")?;
+                replace(config, join, &mut joining, after).await.context("--replace-member-after")?;
             }
             let invitation = match config.witness {
                 None => add(config, join, &joining).await?.invitation,
@@ -302,9 +306,9 @@ pub(super) fn check_replacement(config: &Config) -> Result<(), ConfigError> {
     Err(ConfigError { flag: "--replace-member-after", problem, fix })
 }
 
-/// Has the voter of this name removed, once it has been silent for this time. Fails if it answers.
-async fn replace(join: &Join, name: &str, after: Duration) -> anyhow::Result<()> {
-    let mut silent: Option<(u64, Instant)> = None;
+/// Has the voter of this name removed, once it has been silent for this time. Fails if it answers, or ever has.
+async fn replace(config: &Config, join: &Join, joining: &mut Joining, after: Duration) -> anyhow::Result<()> {
+    let (name, mut silent) = (&config.name, None::<(u64, Instant)>);
     loop {
         let remove = silent.filter(|(_, since)| since.elapsed() >= after).map(|(id, _)| id);
         let request = Replacement { name: name.to_owned(), remove };
@@ -316,9 +320,19 @@ async fn replace(join: &Join, name: &str, after: Duration) -> anyhow::Result<()>
                 );
                 None
             }
+            Err(error) if code(&error) == Some(StatusCode::CONFLICT) && remove.is_none() => {
+                joining.namesake = Some(name.clone());
+                joining.write(&config.data_dir)?;
+                return Err(error);
+            }
             voter => voter?,
         };
         let Some(id) = voter else { return Ok(()) };
+        anyhow::ensure!(
+            joining.namesake.as_ref() != Some(name),
+            "the member {name} has run at the same time as this replica, so it is another machine, and is not replaced: use \
+             another --name. If it is gone for good, run `kontiki member remove {name}`"
+        );
         if silent.is_none_or(|(known, _)| known != id) {
             tracing::warn!(
                 "the member {name} doesn't answer. If that lasts for {after:?}, this replica takes its place"

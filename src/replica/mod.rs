@@ -151,7 +151,7 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     let connections =
         Connections::within(config.memory_limit, descriptors.clients, threads.listener.clone(), threads.serving);
     let virtual_ip = VirtualIp::start(&config, &pki.cluster.service_account_key, &server, &identity, &listener)?;
-    let listener = (listener, virtual_ip.as_ref().map(VirtualIp::clients));
+    let listener = (listener, virtual_ip.as_ref().map(VirtualIp::clients).unwrap_or_default());
     let accepting = accept(&server, &egress, &config, listener, tls, &threads.listener, &connections)?;
 
     let keeper = Keeper::new(&server.context, config.clone(), in_force, notes);
@@ -206,7 +206,14 @@ fn divide_descriptors() -> Descriptors {
 
 /// Starts metrics and traces, and returns the identity that they name.
 fn start_telemetry(config: &Config) -> anyhow::Result<Arc<Identity>> {
-    let tracing = config.tracing_file.as_deref().map(traces::Configuration::read).transpose()?;
+    let tracing = match config.tracing_file.as_deref().map(traces::Configuration::read).transpose() {
+        // Its cluster may need it for a quorum.
+        Err(error) if matches!(kontiki_raft::resident(&config.data_dir), Ok(Some(_))) => {
+            tracing::error!("starting without traces: {error}");
+            None
+        }
+        read => read?,
+    };
     let identity = Arc::new(Identity::new(&config.name, config.advertise));
     metrics::register();
     kontiki_base::metrics::identify(&identity.name);
@@ -344,7 +351,7 @@ fn accept(
     server: &Arc<Server>,
     egress: &Egress,
     config: &Config,
-    (listener, clients): (TcpListener, Option<Arc<Clients>>),
+    (listener, clients): (TcpListener, Vec<Arc<Clients>>),
     tls: ServerConfig,
     threads: &Scheduler,
     connections: &Connections,

@@ -156,9 +156,12 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     let mut prepared = Prepared::new(&config, &egress).await?;
     offered.map(|cluster| prepared.in_force.check(cluster)).transpose()?;
     let audit = Audit::through(&egress, &config.audit, config.memory_limit.audit_events())?;
-    let listener = bind(config.listen, threads)?;
+    let listener = bind(config.listen, threads, resident.is_some())?;
     check_peer_listener(&config)?;
-    virtual_ip::check(&config, &prepared.pki.cluster.service_account_key, resident.is_some()).await?;
+    // For a member with data, a problem of the address is only a finding.
+    if resident.is_none() {
+        virtual_ip::check(&config, &prepared.pki.cluster.service_account_key, attempt.is_some()).await?;
+    }
     let mut joining = match attempt {
         Some(attempt) => Some(attempt.enter(&config, &mut notes).await?),
         None => None,
@@ -235,9 +238,20 @@ fn hints(config: &Config, past: Past) -> Vec<String> {
     hints.into_iter().filter(|address| address != own).collect()
 }
 
-fn bind(address: SocketAddr, threads: &Threads) -> Result<TcpListener, ConfigError> {
+fn bind(address: SocketAddr, threads: &Threads, has_data: bool) -> Result<TcpListener, ConfigError> {
     let _runtime = threads.listener.runtime().enter();
-    listen::bind_dual_stack(address).map_err(|error| no_listener("--secure-port", "--bind-address", address, &error))
+    let bound = match listen::bind_dual_stack(address) {
+        // The clients' network may come up later than that of the peers, which need this member's vote.
+        Err(error) if has_data && error.kind() == io::ErrorKind::AddrNotAvailable => {
+            tracing::error!(
+                "--bind-address: this machine doesn't have {}, so no client reaches it until it does",
+                address.ip()
+            );
+            listen::bind_with(address, true)
+        }
+        bound => bound,
+    };
+    bound.map_err(|error| no_listener("--secure-port", "--bind-address", address, &error))
 }
 
 /// Raft binds this address itself, but only after the cluster has added the member.

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use kontiki_limits::connections::Connection;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use socket2::{SockRef, Socket};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 
 pub struct Clients {
     address: IpAddr,
     state: Mutex<State>,
-    has_new: Condvar,
+    has_new: Notify,
 }
 
 /// A client, and a number that tells its connection from an earlier one with the same port.
@@ -44,7 +44,7 @@ struct Open {
 pub struct Entry(Arc<Clients>, Option<Key>);
 
 impl Entry {
-    /// For a client that has sent something. The connections with which replicas check the address are not listed.
+    /// For a client that has sent something. The bare connections with which earlier releases check the address are not listed.
     pub fn list(&self) {
         let Some(key) = self.1 else { return };
         let mut state = self.0.state.lock();
@@ -65,13 +65,22 @@ impl Drop for Entry {
 
 impl Clients {
     pub fn new(address: IpAddr) -> Clients {
-        Clients { address, state: Mutex::default(), has_new: Condvar::new() }
+        Clients { address, state: Mutex::default(), has_new: Notify::new() }
     }
 
-    pub fn enter(self: &Arc<Self>, stream: &TcpStream, client: SocketAddr, own: &Arc<Connection>) -> Entry {
-        if !stream.local_addr().is_ok_and(|local| local.ip().to_canonical() == self.address) {
-            return Entry(self.clone(), None);
-        }
+    /// Enters a connection for the one among these addresses to which it leads. `None` if there are none.
+    pub fn enter_any(
+        all: &[Arc<Clients>],
+        stream: &TcpStream,
+        client: SocketAddr,
+        own: &Arc<Connection>,
+    ) -> Option<Entry> {
+        let (first, local) = (all.first()?, stream.local_addr().ok().map(|local| local.ip().to_canonical()));
+        let entered = all.iter().find(|one| Some(one.address) == local).map(|one| one.enter(stream, client, own));
+        Some(entered.unwrap_or_else(|| Entry(first.clone(), None)))
+    }
+
+    fn enter(self: &Arc<Self>, stream: &TcpStream, client: SocketAddr, own: &Arc<Connection>) -> Entry {
         let socket = (client.ip() == self.address).then(|| SockRef::from(stream).try_clone().ok()).flatten();
         let mut state = self.state.lock();
         state.accepted += 1;
@@ -88,16 +97,25 @@ impl Clients {
         self.state.lock().open.values().filter_map(|open| open.connection.upgrade()).collect()
     }
 
-    /// The connections that have not been listed yet. Empty after the timeout.
-    pub fn wait_for_new(&self, limit: usize, timeout: Duration) -> Vec<SocketAddr> {
-        let mut state = self.state.lock();
-        self.has_new.wait_while_for(&mut state, |state| state.new.is_empty(), timeout);
-        std::iter::from_fn(|| state.new.pop_first()).take(limit).map(|(client, _)| client).collect()
+    /// Those of other machines.
+    pub fn addresses(&self) -> BTreeSet<IpAddr> {
+        self.state.lock().open.keys().map(|(client, _)| client.ip()).filter(|ip| *ip != self.address).collect()
     }
 
-    /// The next part of an endless listing, and the number of its round.
-    pub fn next(&self, limit: usize) -> (u64, Vec<SocketAddr>) {
+    /// Waits for a connection that has not been listed yet.
+    pub async fn wait_for_new(&self) {
+        while self.state.lock().new.is_empty() {
+            self.has_new.notified().await;
+        }
+    }
+
+    /// The next part of an endless listing, or of those that have not been listed yet, and the number of the round.
+    pub fn next(&self, limit: usize, only_new: bool) -> (u64, Vec<SocketAddr>) {
         let state = &mut *self.state.lock();
+        if only_new {
+            let new = std::iter::from_fn(|| state.new.pop_first()).take(limit).map(|(client, _)| client).collect();
+            return (state.round, new);
+        }
         let rest = state.open.range((state.cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let part: Vec<Key> = rest.filter(|(_, open)| open.is_listed).map(|(key, _)| *key).take(limit).collect();
         state.cursor = part.last().copied().filter(|_| part.len() == limit);
@@ -105,13 +123,15 @@ impl Clients {
         (state.round, part.into_iter().map(|(client, _)| client).collect())
     }
 
-    /// Ends all connections, because the address is about to leave this machine.
-    pub fn close(&self) {
+    /// Ends all connections, because the address is about to leave this machine. Returns their clients.
+    pub fn close(&self) -> Vec<SocketAddr> {
+        let clients = self.state.lock().open.keys().map(|(client, _)| *client).collect();
         self.connections().iter().for_each(|connection| connection.leave.cancel());
         for open in self.state.lock().open.values() {
             // It fails if the client has gone.
             let _ = open.socket.as_ref().map(|socket| socket.shutdown(Shutdown::Both));
         }
+        clients
     }
 }
 
@@ -127,6 +147,9 @@ mod tests {
             clients.state.lock().open.insert((SocketAddr::from(([192, 0, 2, 1], port)), 0), open);
         }
         let sizes = |(round, part): (u64, Vec<SocketAddr>)| (round, part[0].port(), part.len());
-        assert_eq!([(); 4].map(|()| sizes(clients.next(40))), [(0, 0, 40), (0, 40, 40), (1, 80, 20), (1, 0, 40)]);
+        assert_eq!(
+            [(); 4].map(|()| sizes(clients.next(40, false))),
+            [(0, 0, 40), (0, 40, 40), (1, 80, 20), (1, 0, 40)]
+        );
     }
 }

@@ -67,6 +67,11 @@ const UNSENT_BYTES: u32 = 128 << 10;
 
 /// Binds the listener. Accepted connections inherit its socket options.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    bind_with(address, false)
+}
+
+/// With `is_early`, the machine need not have the address yet.
+pub(crate) fn bind_with(address: SocketAddr, is_early: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
     socket.set_nodelay(true)?;
@@ -76,6 +81,10 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     options.set_tcp_notsent_lowat(UNSENT_BYTES)?;
     if address.is_ipv6() {
         options.set_only_v6(false)?;
+    }
+    if is_early {
+        // It holds for both families.
+        options.set_freebind_v4(true)?;
     }
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -102,7 +111,7 @@ pub async fn serve(
     streams: u32,
     connections: Connections,
 ) {
-    serve_listing(server, listener, tls, streams, connections, None).await;
+    serve_listing(server, listener, tls, streams, connections, Vec::new()).await;
 }
 
 /// [`serve`], which keeps the connections to the virtual IP in `clients`.
@@ -112,7 +121,7 @@ pub(crate) async fn serve_listing(
     tls: Arc<ArcSwap<ServerConfig>>,
     streams: u32,
     connections: Connections,
-    clients: Option<Arc<Clients>>,
+    clients: Vec<Arc<Clients>>,
 ) {
     kontiki_base::tasks::spawn("closes unread connections", &server.stopping, connections.clone().end_unread());
     let take = |stream: TcpStream, address: SocketAddr, socket| {
@@ -121,7 +130,7 @@ pub(crate) async fn serve_listing(
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let slot = connections.enter(socket, address.ip(), is_local);
         let (server, tls) = (server.clone(), TlsAcceptor::from(server.certificate.config_at(local, tls.load_full())));
-        let entry = clients.as_ref().map(|clients| clients.enter(&stream, address, &slot.connection));
+        let entry = Clients::enter_any(&clients, &stream, address, &slot.connection);
         slot.connection.clone().spawn(connection(server, tls, stream, entry, address, streams, slot));
     };
     loop {
@@ -202,7 +211,7 @@ async fn connection(
 type Tls = Box<TlsStream<Socket>>;
 
 /// Waits for the first bytes before allocating TLS buffers. `None` for a connection that ends without any, if there is a
-/// virtual IP: replicas check each other so.
+/// virtual IP: replicas of earlier releases check each other so.
 async fn accept(
     tls: TlsAcceptor,
     stream: TcpStream,

@@ -30,7 +30,7 @@ pub async fn answer(server: &Server, Replacement { name, remove }: Replacement) 
     if !replica.cluster_status().await.iter().any(|status| status.as_ref().is_err_and(|silent| silent.name == name)) {
         let address = voter.member.address;
         return refusal(format!(
-            "the member {name} answers at {address}, and is not replaced: stop it, or use another --name"
+            "the member {name} answers at {address}, and is not replaced: use another --name, or remove that member"
         ));
     }
     if remove != Some(voter.id) {

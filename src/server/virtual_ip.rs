@@ -12,8 +12,8 @@ use serde_json::Value;
 
 /// The keys of the Leases of the replicas.
 pub const LEASES: &str = "leases.coordination.k8s.io/kube-system/apiserver-";
-/// The annotation of such a Lease that has the [`Report`].
-pub const ANNOTATION: &str = "kontiki.io/virtual-ip";
+/// The annotations of such a Lease that have the [`Report`] for each address.
+pub const ANNOTATIONS: [&str; 2] = ["kontiki.io/virtual-ip", "kontiki.io/second-virtual-ip"];
 
 /// What a replica with `--virtual-ip` observes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -23,11 +23,11 @@ pub struct Report {
     /// The virtual IP, and the port of this replica.
     pub address: SocketAddr,
     pub holds: bool,
-    /// Its latest attempts to connect to `address` have failed. A holder makes none.
+    /// Its latest requests to `address` have failed, or no member has it. A holder makes none.
     pub cannot_connect: bool,
     /// The members whose heartbeats arrive.
     pub hears: BTreeSet<u64>,
-    /// Those of them to which it can't connect.
+    /// Those of them to which its requests fail.
     pub misses: BTreeSet<u64>,
     /// Why it can't have the address.
     pub failure: Option<String>,
@@ -36,8 +36,9 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn of(lease: &Value) -> Option<Report> {
-        serde_json::from_str(lease.text_at(&["metadata", "annotations", ANNOTATION])).ok()
+    pub fn of(lease: &Value) -> Vec<Report> {
+        let read = |name| serde_json::from_str(lease.text_at(&["metadata", "annotations", name])).ok();
+        ANNOTATIONS.into_iter().filter_map(read).collect()
     }
 }
 
@@ -72,7 +73,11 @@ pub struct State {
     pub holders: Vec<String>,
     /// The other replicas with this address.
     pub standbys: Vec<String>,
+    /// Those of both addresses.
     pub problems: Vec<Problem>,
+    /// The address of the other IP family.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second: Option<Box<State>>,
 }
 
 impl State {
@@ -81,13 +86,27 @@ impl State {
     pub fn of(replica: &Replica, silent: &[&str]) -> Option<State> {
         let (view, problems) = (replica.store().view(), replica.problems());
         let reports: Vec<Report> =
-            view.prefix(LEASES).filter_map(|record| Report::of(&decode_stored(record).ok()?)).collect();
+            view.prefix(LEASES).filter_map(|record| Some(Report::of(&decode_stored(record).ok()?))).flatten().collect();
         let is_up = |name: &str| !silent.contains(&name) && problems.iter().all(|problem| problem.member != name);
         let members = replica.members();
         let up: Vec<_> = members.iter().filter(|info| !info.is_witness() && is_up(&info.member.name)).collect();
-        let report_of = |id| reports.iter().find(|report| report.member == id);
-        let named = up.iter().filter_map(|info| Some((info.member.name.as_str(), report_of(info.id)?)));
-        State::judge(&named.collect(), up.len()).filter(|_| replica.has_quorum())
+        let judge = |is_ipv4: bool| {
+            let report_of =
+                |id| reports.iter().find(|report| report.member == id && report.address.is_ipv4() == is_ipv4);
+            let named = up.iter().filter_map(|info| Some((info.member.name.as_str(), report_of(info.id)?)));
+            State::judge(&named.collect(), up.len()).filter(|_| replica.has_quorum())
+        };
+        let is_ipv4 = reports.first()?.address.is_ipv4();
+        [is_ipv4, !is_ipv4].into_iter().filter_map(judge).reduce(|mut first, mut second| {
+            for Problem { cause, message } in std::mem::take(&mut second.problems) {
+                first.problems.push(Problem { cause, message: format!("At {}: {message}", second.address.ip()) });
+            }
+            State { second: Some(Box::new(second)), ..first }
+        })
+    }
+
+    pub fn each(&self) -> impl Iterator<Item = &State> {
+        [self].into_iter().chain(self.second.as_deref())
     }
 
     fn judge(all: &BTreeMap<&str, &Report>, replicas: usize) -> Option<State> {
@@ -109,9 +128,9 @@ impl State {
         let (held_by, others) = (holders.join(", "), standbys.join(", "));
         if is_unreachable(names.iter().map(|name| all[name])) {
             match holders.is_empty() {
-                true => add("no_holder", "No healthy replica holds it, and nothing answers there.".into()),
+                true => add("no_holder", "No healthy replica holds it.".into()),
                 false => {
-                    let fix = format!("check the firewall and --secure-port of {held_by}");
+                    let fix = format!("check the firewall, the MTU and --secure-port of {held_by}");
                     add("unreachable", format!("{others} can't connect to {address}: {fix}."));
                 }
             }
@@ -136,16 +155,19 @@ impl State {
             let is_peer = |other: &Report| other.member != own.member && other.address == own.address;
             let deaf = those(&|other| is_peer(other) && !other.hears.contains(&own.member)).join(", ");
             if !deaf.is_empty() {
-                let fix = "check that the network carries them, and that sa.key is the same";
+                let fix = "check that the segment carries broadcasts, and that sa.key is the same";
                 add("unheard", format!("The heartbeats of {name} don't reach {deaf}: {fix}."));
             }
             let refused = those(&|other| is_peer(other) && other.misses.contains(&own.member)).join(", ");
             if !refused.is_empty() && !own.holds {
                 let port = own.address.port();
-                add("blocked", format!("{refused} can't connect to port {port} of {name}: check its firewall."));
+                add(
+                    "blocked",
+                    format!("{refused} can't connect to port {port} of {name}: check its firewall and its MTU."),
+                );
             }
         }
-        Some(State { address: *address, holders, standbys, problems })
+        Some(State { address: *address, holders, standbys, problems, second: None })
     }
 }
 

@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use kontiki_api::time::Time;
 use kontiki_audit::Audit;
 use kontiki_base::metrics::digest;
-use kontiki_base::traces;
 use kontiki_outgoing::credentials::issuers::{Issuers, unix};
 use kontiki_outgoing::credentials::pki::{Pair, Writes, witness as witness_credentials};
 use kontiki_outgoing::credentials::x509::{Certificate, Purpose};
@@ -88,7 +87,6 @@ impl Checks {
         changes: &mut Vec<String>,
         outcome: &mut Outcome,
     ) -> anyhow::Result<()> {
-        config.tracing_file.as_deref().map(traces::Configuration::read).transpose()?;
         join::check_replacement(&config)?;
         let egress = Egress::default();
         config.egress_file.as_deref().map(|file| egress.configure(file)).transpose()?;

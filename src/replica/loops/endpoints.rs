@@ -96,7 +96,9 @@ impl Reconciler {
                     continue;
                 };
                 live.replicas.insert(own);
-                if let Some(report) = Report::of(&lease).filter(|report| report.address.is_ipv4() == own.is_ipv4()) {
+                if let Some(report) =
+                    Report::of(&lease).into_iter().find(|report| report.address.is_ipv4() == own.is_ipv4())
+                {
                     reports.entry(report.address).or_default().push(report);
                 }
             } else if now - at > LEASE_RETENTION {

@@ -1,6 +1,7 @@
 //! The Lease of each replica in kube-system. It shows the leader and operators that the replica serves, and at which
 //! address.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,7 @@ use tokio::time::{Duration, Instant, timeout};
 use super::{TICK, WRITE_TIMEOUT, endpoints};
 use crate::server::Server;
 use crate::server::config::hostname;
-use crate::server::virtual_ip::{ANNOTATION, Report};
+use crate::server::virtual_ip::{ANNOTATIONS, Report};
 
 /// The interval between renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,8 +36,8 @@ pub struct Identity {
     holder: String,
     /// The address for clients in the cluster.
     pub address: SocketAddr,
-    /// What this replica observes of its virtual IP, if it has one.
-    pub(crate) virtual_ip: watch::Sender<Option<Report>>,
+    /// What this replica observes of its virtual IPs. The key says whether it is the second one.
+    pub(crate) virtual_ip: watch::Sender<BTreeMap<bool, Report>>,
     has_resigned: AtomicBool,
 }
 
@@ -44,13 +45,13 @@ impl Identity {
     pub fn new(replica: &str, address: SocketAddr) -> Identity {
         let name = format!("apiserver-{}", base32(&Sha256::digest(replica)[..16]));
         let holder = format!("{name}_{}", uuid::Uuid::new_v4());
-        Identity { name, holder, address, virtual_ip: watch::Sender::new(None), has_resigned: AtomicBool::new(false) }
+        Identity { name, holder, address, virtual_ip: watch::Sender::default(), has_resigned: AtomicBool::new(false) }
     }
 
     fn lease(&self) -> Value {
         let mut annotations = json!({ADDRESS: self.address.to_string()});
-        if let Some(report) = &*self.virtual_ip.borrow() {
-            annotations[ANNOTATION] = json!(report).to_string().into();
+        for (is_second, report) in &*self.virtual_ip.borrow() {
+            annotations[ANNOTATIONS[usize::from(*is_second)]] = json!(report).to_string().into();
         }
         json!({
             "kind": "Lease",

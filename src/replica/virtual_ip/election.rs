@@ -1,233 +1,198 @@
-//! Who has the address: rules without I/O.
+//! Who has the address: a state machine without I/O or a clock, which `model` checks.
 //!
 //! The address moves only if it must, because each move ends the connections of all clients. So nobody takes it from a holder
-//! that is heard. The holder gives it up, to another holder with a better claim or to a replica that can serve more. Only if
-//! it fails to do so, because it receives nothing, does that replica take the address.
+//! that some replica hears. The holder gives it up, to another holder with a better claim or to a replica that can serve more.
+//! Only if it fails to do so, because it receives nothing, does that replica take the address.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// The interval between heartbeats.
-pub const INTERVAL: Duration = Duration::from_millis(75);
 /// A replica without a heartbeat for this time is gone.
 pub const SILENCE: Duration = Duration::from_millis(300);
 /// How long another replica must have a higher rank than the holder. After an election, one is ready a little before the next.
 const PATIENCE: Duration = Duration::from_millis(1500);
-/// How long the last holder proves that no other machine uses the address.
-const SUCCESSION_TIME: Duration = Duration::from_secs(5);
+/// For so long after a member has held the address, taking it counts as keeping it. The kernel of a dead holder is silent by then.
+pub const SUCCESSION: Duration = Duration::from_secs(5);
+/// Otherwise nobody must have answered for this time: three probes a second apart, and `ANNOUNCE_WAIT` (RFC 5227, 2.1.1).
+pub const PROBING: Duration = Duration::from_secs(4);
+/// For so long after a stranger's answer, the peers' requests to the address may go to it. It outlasts `DEFEND_INTERVAL`.
+const CONTEST: Duration = Duration::from_secs(12);
 
 /// What a replica can do for clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rank {
-    /// It stops, or can't have the address.
+    /// It stops, or may not take the address.
+    #[default]
     Out,
     /// It answers health checks and `kontiki status`.
     Starting,
     /// It also serves watches and stale reads.
     Stale,
-    /// It is ready, but no other ready replica can connect to it.
+    /// It is ready, but some clients can't use it.
     Blocked,
     Ready,
 }
 
-/// What a replica says about itself. Of two holders, the greater one stays.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// Of two holders, the greater one stays.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claim {
     pub rank: Rank,
-    /// Present for a holder. It grows with each move, and is 0 for a replica that has heard nobody since it took the address.
+    /// Present for a holder. It grows with each move, and is 0 while the holder hears nobody.
     pub epoch: Option<u64>,
     pub id: u64,
 }
 
+/// What a replica tells the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct Opinion {
+    pub claim: Claim,
+    /// The best other holder that it hears, for those that don't.
+    pub sees: Option<Claim>,
+    pub has_router: bool,
+    /// The replicas to which its requests fail.
+    pub misses: Vec<u64>,
+}
+
+/// What a replica observes by itself.
+#[derive(Debug, Clone, Default)]
+pub struct Senses {
+    pub rank: Rank,
+    /// It has a default route, whose router answers if it is on this segment.
+    pub has_router: bool,
+    /// Nothing arrives, not even from a router that used to answer.
+    pub is_deaf: bool,
+    /// Whether another healthy member holds the address, by the reports in the store. `None` without a quorum.
+    pub is_held_elsewhere: Option<bool>,
+    pub misses: Vec<u64>,
+    /// The replicas to which any request has failed lately.
+    pub doubts: Vec<u64>,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Without a predecessor, another machine may be using the address.
-    Take {
-        has_predecessor: bool,
-    },
+    Take,
     /// Another replica has the address too, and will give it up.
     Insist,
     Release,
 }
 
+/// Each duration is the time that is left of something.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Election {
-    pub own: Claim,
-    peers: BTreeMap<u64, (Claim, Instant)>,
-    /// The silence of others counts from this time.
-    listens_since: Instant,
-    last_step: Instant,
+    pub own: Opinion,
+    peers: BTreeMap<u64, (Opinion, Duration)>,
     highest_epoch: u64,
-    /// When a replica last had the address.
-    last_held: Option<Instant>,
-    outranked_since: Option<Instant>,
-    /// Since when the holder should have given way to this replica.
-    awaits_since: Option<Instant>,
+    /// Until the silence of others counts.
+    listening: Duration,
+    succession: Duration,
+    probing: Duration,
+    contest: Duration,
+    /// Until the holder gives way, or a standby stops waiting for that.
+    patience: Duration,
 }
 
 impl Election {
-    pub fn new(id: u64, now: Instant) -> Election {
-        Election {
-            own: Claim { rank: Rank::Out, epoch: None, id },
-            peers: BTreeMap::new(),
-            listens_since: now,
-            last_step: now,
-            highest_epoch: 0,
-            last_held: None,
-            outranked_since: None,
-            awaits_since: None,
+    pub fn new(id: u64) -> Election {
+        let own = Opinion { claim: Claim { id, ..Claim::default() }, ..Opinion::default() };
+        Election { own, listening: SILENCE, probing: PROBING, patience: 2 * PATIENCE, ..Election::default() }
+    }
+
+    pub fn pass(&mut self, time: Duration) {
+        let own = [&mut self.listening, &mut self.succession, &mut self.probing, &mut self.contest, &mut self.patience];
+        for left in self.peers.values_mut().map(|(_, left)| left).chain(own) {
+            *left = left.saturating_sub(time);
         }
     }
 
-    pub fn hear(&mut self, claim: Claim, now: Instant) {
-        if let Some(epoch) = claim.epoch {
-            (self.highest_epoch, self.last_held) = (self.highest_epoch.max(epoch), Some(now));
-        }
-        self.peers.insert(claim.id, (claim, now));
+    /// For a replica that was stalled, and has missed heartbeats.
+    pub fn listen(&mut self) {
+        self.listening = SILENCE;
     }
 
-    pub fn peers(&self) -> impl Iterator<Item = Claim> {
-        self.peers.values().map(|(claim, _)| *claim)
+    pub fn hear(&mut self, opinion: Opinion, lasts: Duration) {
+        self.peers.insert(opinion.claim.id, (opinion, lasts));
     }
 
-    /// Call it after each heartbeat, and at least once in an [`INTERVAL`].
-    pub fn step(&mut self, rank: Rank, now: Instant) -> Option<Step> {
-        // A replica that was stalled has missed heartbeats.
-        if now - std::mem::replace(&mut self.last_step, now) > 2 * INTERVAL {
-            self.listens_since = now;
+    /// Some other machine has answered for the address. Returns whether no member accounts for that.
+    pub fn answered(&mut self) -> bool {
+        self.probing = PROBING;
+        let is_stranger = self.rival().is_none();
+        if is_stranger && self.holds() {
+            self.contest = CONTEST;
         }
-        let has_listened = now - self.listens_since >= SILENCE;
-        if has_listened {
-            self.peers.retain(|_, (_, heard)| now - *heard < SILENCE);
+        is_stranger
+    }
+
+    pub fn holds(&self) -> bool {
+        self.own.claim.epoch.is_some()
+    }
+
+    /// Whether no member has held the address lately.
+    pub fn is_vacant(&self) -> bool {
+        self.succession.is_zero()
+    }
+
+    pub fn peers(&self) -> impl Iterator<Item = &Opinion> {
+        self.peers.values().map(|(opinion, _)| opinion)
+    }
+
+    /// The best other holder. A replica's own word counts before what others have heard of it.
+    pub fn rival(&self) -> Option<Claim> {
+        let is_unheard = |claim: &Claim| claim.id != self.own.claim.id && !self.peers.contains_key(&claim.id);
+        let seen = self.peers().filter_map(|peer| peer.sees).filter(is_unheard);
+        self.peers().map(|peer| peer.claim).chain(seen).filter(|claim| claim.epoch.is_some()).max()
+    }
+
+    /// Whether the requests of all ready peers fail here. A single one may have the fault itself, if those to it fail too.
+    pub fn is_blocked(&self, senses: &Senses) -> bool {
+        let judges = || self.peers().filter(|peer| peer.claim.rank >= Rank::Blocked && peer.claim.epoch != Some(0));
+        (judges().count() > 1 || judges().any(|peer| !senses.doubts.contains(&peer.claim.id)))
+            && judges().all(|peer| peer.misses.contains(&self.own.claim.id))
+            && self.contest.is_zero()
+    }
+
+    pub fn decide(&mut self, senses: &Senses) -> Option<Step> {
+        let has_listened = self.listening.is_zero();
+        self.peers.retain(|_, (_, left)| !has_listened || !left.is_zero());
+        let (rival, Claim { epoch, id, .. }) = (self.rival(), self.own.claim);
+        if let Some(highest) = epoch.max(rival.and_then(|rival| rival.epoch)) {
+            (self.highest_epoch, self.succession) = (self.highest_epoch.max(highest), SUCCESSION);
         }
-        self.own.rank = rank;
-        let rival = self.peers().filter(|peer| peer.epoch.is_some()).max();
-        self.awaits_since = rival.filter(|rival| rival.rank < rank).map(|_| self.awaits_since.unwrap_or(now));
-        let Some(epoch) = self.own.epoch else {
-            let is_free = rival.is_none() || self.awaits_since.is_some_and(|since| now - since >= 2 * PATIENCE);
-            let is_best = self.peers().all(|peer| peer < self.own);
-            if !has_listened || rank == Rank::Out || !is_free || !is_best {
+        let lacks_router = !senses.has_router && self.peers().any(|peer| peer.has_router);
+        let is_usable = !senses.is_deaf && !lacks_router && !self.is_blocked(senses);
+        let is_cut_off = senses.is_deaf && senses.is_held_elsewhere == Some(true);
+        let rank = match epoch {
+            None if is_cut_off || self.is_vacant() && !self.probing.is_zero() => Rank::Out,
+            _ if is_usable => senses.rank,
+            _ => senses.rank.min(Rank::Blocked),
+        };
+        let claim = Claim { rank, epoch, id };
+        let sees = self.peers().map(|peer| peer.claim).filter(|claim| claim.epoch.is_some()).max();
+        self.own = Opinion { claim, sees, has_router: senses.has_router, misses: senses.misses.clone() };
+
+        let next_epoch = if self.peers.is_empty() { 0 } else { self.highest_epoch.saturating_add(1) };
+        if epoch.is_none() {
+            if !rival.is_some_and(|rival| (rival.rank, rival.epoch) < (rank, Some(1))) {
+                self.patience = 2 * PATIENCE;
+            }
+            let is_best = self.peers().all(|peer| peer.claim.epoch.is_some() || peer.claim < claim);
+            if !has_listened || rank == Rank::Out || !is_best || rival.is_some() && !self.patience.is_zero() {
                 return None;
             }
-            self.own.epoch = Some(if self.peers.is_empty() { 0 } else { self.highest_epoch.saturating_add(1) });
-            self.outranked_since = None;
-            return Some(Step::Take { has_predecessor: self.last_held.is_some_and(|at| now - at < SUCCESSION_TIME) });
-        };
-        let is_outranked = self.peers().any(|peer| peer.rank > rank);
-        self.outranked_since = is_outranked.then(|| self.outranked_since.unwrap_or(now));
-        let is_overdue = self.outranked_since.is_some_and(|since| now - since >= PATIENCE);
-        if rank == Rank::Out || is_overdue || rival.is_some_and(|rival| rival > self.own) {
-            self.own.epoch = None;
+            (self.own.claim.epoch, self.succession, self.patience) = (Some(next_epoch), SUCCESSION, PATIENCE);
+            return Some(Step::Take);
+        }
+        if !is_cut_off && self.peers().all(|peer| peer.claim.rank <= rank) {
+            self.patience = PATIENCE;
+        }
+        if rank == Rank::Out || self.patience.is_zero() || rival.is_some_and(|rival| rival > claim) {
+            (self.own.claim.epoch, self.patience) = (None, 2 * PATIENCE);
             return Some(Step::Release);
         }
         // After its own stall, it knows only old heartbeats, in which nobody has taken over yet.
-        if rival.is_none() && !self.peers.is_empty() && has_listened && epoch == 0 {
-            self.own.epoch = Some(self.highest_epoch.saturating_add(1));
+        if has_listened && (epoch == Some(0) || self.peers.is_empty()) {
+            self.own.claim.epoch = Some(next_epoch);
         }
-        self.highest_epoch = self.highest_epoch.max(epoch);
         rival.map(|_| Step::Insist)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
-
-    use super::*;
-
-    struct Segment {
-        now: Instant,
-        replicas: Vec<Election>,
-        ranks: [Rank; 3],
-        /// Replicas with the same number hear each other.
-        sides: [u8; 3],
-        deaf: Option<usize>,
-    }
-
-    impl Segment {
-        fn new() -> Segment {
-            let now = Instant::now();
-            let replicas = (0..3).map(|id| Election::new(id, now)).collect();
-            Segment { now, replicas, ranks: [Rank::Ready; 3], sides: [0; 3], deaf: None }
-        }
-
-        /// Returns the holders after this time.
-        fn run(&mut self, milliseconds: u64) -> Vec<usize> {
-            let end = self.now + Duration::from_millis(milliseconds);
-            while self.now < end {
-                self.now += INTERVAL;
-                for from in 0..3 {
-                    self.replicas[from].step(self.ranks[from], self.now);
-                    let claim = self.replicas[from].own;
-                    for to in
-                        (0..3).filter(|to| *to != from && Some(*to) != self.deaf && self.sides[*to] == self.sides[from])
-                    {
-                        self.replicas[to].hear(claim, self.now);
-                    }
-                }
-            }
-            (0..3).filter(|index| self.replicas[*index].own.epoch.is_some()).collect()
-        }
-    }
-
-    #[test]
-    fn address_moves_only_if_it_must() {
-        let mut segment = Segment::new();
-        assert_eq!(segment.run(1000), [2]);
-        // The holder is cut off, and returns.
-        segment.sides[2] = 1;
-        assert_eq!(segment.run(450), [1, 2]);
-        segment.sides[2] = 0;
-        assert_eq!(segment.run(150), [1]);
-        // Another replica does.
-        segment.sides[2] = 1;
-        assert_eq!(segment.run(450), [1, 2]);
-        segment.sides[2] = 0;
-        assert_eq!(segment.run(150), [1]);
-        // The holder is the last to be ready after an election.
-        segment.ranks[1] = Rank::Stale;
-        assert_eq!(segment.run(1000), [1]);
-        segment.ranks = [Rank::Stale; 3];
-        assert_eq!(segment.run(10_000), [1]);
-        segment.ranks[0] = Rank::Ready;
-        assert_eq!(segment.run(2000), [0]);
-    }
-
-    #[test]
-    fn holder_that_hears_nobody_is_displaced_once_it_serves_less() {
-        let mut segment = Segment::new();
-        assert_eq!(segment.run(1000), [2]);
-        segment.deaf = Some(2);
-        assert_eq!(segment.run(10_000), [2]);
-        segment.ranks[2] = Rank::Stale;
-        assert_eq!((segment.run(2500), segment.run(1000), segment.run(10_000)), (vec![2], vec![1, 2], vec![1, 2]));
-        (segment.deaf, segment.ranks[2]) = (None, Rank::Ready);
-        assert_eq!(segment.run(150), [1]);
-    }
-
-    #[test]
-    fn stalled_replica_listens_before_it_takes_the_address() {
-        let mut segment = Segment::new();
-        segment.run(1000);
-        assert_eq!(segment.replicas[1].step(Rank::Ready, segment.now + Duration::from_secs(10)), None);
-    }
-
-    #[test]
-    fn one_of_the_best_has_the_address_after_any_faults() {
-        for seed in 0..300 {
-            let (mut random, mut segment) = (StdRng::seed_from_u64(seed), Segment::new());
-            for _ in 0..10 {
-                let ranks = [Rank::Out, Rank::Starting, Rank::Stale, Rank::Ready];
-                segment.ranks = [(); 3].map(|()| ranks[random.random_range(0..4)]);
-                segment.sides = [(); 3].map(|()| random.random_range(0..2));
-                segment.run(random.random_range(0..2500));
-            }
-            segment.sides = [0; 3];
-            let holders = segment.run(2500);
-            let best = segment.ranks.into_iter().max().filter(|best| *best != Rank::Out);
-            let ranks: Vec<Rank> = holders.iter().map(|index| segment.ranks[*index]).collect();
-            assert_eq!(ranks, Vec::from_iter(best), "seed {seed}");
-            assert_eq!(segment.run(10_000), holders, "seed {seed}");
-        }
     }
 }

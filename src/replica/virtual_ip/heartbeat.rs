@@ -1,17 +1,20 @@
-//! The message that each replica broadcasts on the segment: its [`Claim`], and from the holder a part of its clients.
+//! The message that each replica broadcasts on the segment: its [`Opinion`], and from the holder a part of its clients.
 //!
 //! A frame has the length of the message, the message in protobuf, and an HMAC. The key is derived from a secret of the
 //! cluster, so that no other machine counts as a replica.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use prost::Message;
 
-use super::election::{Claim, Rank};
+use super::copies::Standing;
+use super::election::{Claim, Opinion, Rank};
+use super::packets::{self, from_octets, octets};
 
 /// The clients in one heartbeat. With IPv6 addresses, it then has about 1,200 bytes.
-pub const MAX_CLIENTS: usize = 52;
+pub const MAX_CLIENTS: usize = 48;
 pub const MAX_MISSES: usize = 8;
 /// Tells heartbeats from other uses of the EtherType.
 const MAGIC: &[u8] = b"kontiki";
@@ -31,27 +34,22 @@ impl Key {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Heartbeat {
-    pub cluster: u64,
+    pub standing: Standing,
+    /// A random number, which tells a clone from an echo.
+    pub process: u64,
     /// The virtual IP, and the port of the sender's API.
     pub address: SocketAddr,
-    pub claim: Claim,
+    pub opinion: Opinion,
     /// The address of the sender's machine on the segment.
     pub own: IpAddr,
-    /// The replicas to which the sender can't connect.
-    pub misses: Vec<u64>,
+    /// The sender asks the holder for a heartbeat.
+    pub calls: bool,
     /// Counts the times that the sender has listed all of its clients.
     pub round: u64,
     pub clients: Vec<SocketAddr>,
 }
 
-#[derive(Debug, PartialEq)]
-pub enum Heard {
-    Authentic(Heartbeat),
-    /// It looks like a heartbeat, but has another key.
-    Foreign,
-    Other,
-}
-
+/// The release 97697ffe knows the first nine fields.
 #[derive(Message)]
 struct Wire {
     #[prost(fixed64, tag = "1")]
@@ -72,19 +70,28 @@ struct Wire {
     own: Vec<u8>,
     #[prost(fixed64, repeated, tag = "9")]
     misses: Vec<u64>,
+    /// The rank, the epoch and the id of a holder.
+    #[prost(uint64, repeated, tag = "10")]
+    sees: Vec<u64>,
+    #[prost(bool, tag = "11")]
+    has_router: bool,
+    #[prost(bool, tag = "12")]
+    calls: bool,
+    #[prost(fixed64, tag = "13")]
+    process: u64,
+    #[prost(uint64, optional, tag = "14")]
+    revision: Option<u64>,
+    #[prost(uint64, optional, tag = "15")]
+    quorum_millis: Option<u64>,
 }
 
 fn pack(address: &SocketAddr) -> Vec<u8> {
-    [super::packets::octets(address.ip()), address.port().to_be_bytes().into()].concat()
+    [octets(address.ip()), address.port().to_be_bytes().into()].concat()
 }
 
 fn unpack(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, port) = bytes.split_last_chunk::<2>()?;
-    Some(SocketAddr::new(unpack_ip(ip)?, u16::from_be_bytes(*port)))
-}
-
-fn unpack_ip(bytes: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    Some(SocketAddr::new(from_octets(ip)?, u16::from_be_bytes(*port)))
 }
 
 fn seal(message: &[u8], key: &Key) -> Vec<u8> {
@@ -93,40 +100,49 @@ fn seal(message: &[u8], key: &Key) -> Vec<u8> {
 
 impl Heartbeat {
     pub fn encode(&self, key: &Key) -> Vec<u8> {
-        let Claim { rank, epoch, id } = self.claim;
-        let (address, clients) = (pack(&self.address), self.clients.iter().map(pack).collect());
-        let (cluster, round, own, misses) =
-            (self.cluster, self.round, super::packets::octets(self.own), self.misses.clone());
-        let wire = Wire { cluster, address, id, rank: rank as u32, epoch, round, clients, own, misses };
+        let Opinion { claim, sees, has_router, misses } = self.opinion.clone();
+        let wire = Wire {
+            cluster: self.standing.cluster,
+            address: pack(&self.address),
+            id: claim.id,
+            rank: claim.rank as u32,
+            epoch: claim.epoch,
+            round: self.round,
+            clients: self.clients.iter().map(pack).collect(),
+            own: octets(self.own),
+            misses,
+            sees: sees.iter().flat_map(|sees| [sees.rank as u64, sees.epoch.unwrap_or(0), sees.id]).collect(),
+            has_router,
+            calls: self.calls,
+            process: self.process,
+            revision: self.standing.revision,
+            quorum_millis: self.standing.quorum_for.map(|time| time.as_millis() as u64),
+        };
         seal(&wire.encode_to_vec(), key)
     }
 
     /// Nothing is decoded before it is authenticated. Ethernet may have padded the frame.
-    pub fn decode(bytes: &[u8], key: &Key) -> Heard {
-        let parts = || {
-            let (length, rest) = bytes.strip_prefix(MAGIC)?.split_first_chunk::<2>()?;
-            let (message, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
-            Some((message, rest.get(..TAG_BYTES)?))
-        };
-        let Some((message, tag)) = parts() else { return Heard::Other };
-        if hmac::verify(&key.0, message, tag).is_err() {
-            return Heard::Foreign;
-        }
-        let read = || {
-            let Wire { cluster, address, id, rank, epoch, round, clients, own, misses } = Wire::decode(message).ok()?;
-            let claim = Claim { rank: *RANKS.get(rank as usize)?, epoch, id };
-            let clients = clients.iter().filter_map(|client| unpack(client)).collect();
-            Some(Heartbeat {
-                cluster,
-                address: unpack(&address)?,
-                claim,
-                own: unpack_ip(&own)?,
-                misses,
-                round,
-                clients,
-            })
-        };
-        read().map_or(Heard::Other, Heard::Authentic)
+    pub fn decode(bytes: &[u8], key: &Key) -> Option<Heartbeat> {
+        let (length, rest) = bytes.strip_prefix(MAGIC)?.split_first_chunk::<2>()?;
+        let (message, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
+        hmac::verify(&key.0, message, rest.get(..TAG_BYTES)?).ok()?;
+        let wire = Wire::decode(message).ok()?;
+        let read = |rank: u64, epoch, id| Some(Claim { rank: *RANKS.get(rank as usize)?, epoch, id });
+        let claim = read(wire.rank.into(), wire.epoch, wire.id)?;
+        let sees = wire.sees.first_chunk().and_then(|&[rank, epoch, id]| read(rank, Some(epoch), id));
+        // An earlier release has a quorum if it is ready.
+        let implied = (wire.revision.is_none() && claim.rank >= Rank::Blocked && claim.epoch.is_some()).then_some(0);
+        let quorum_for = wire.quorum_millis.or(implied).map(Duration::from_millis);
+        Some(Heartbeat {
+            standing: Standing { cluster: wire.cluster, revision: wire.revision, quorum_for },
+            process: wire.process,
+            address: unpack(&wire.address)?,
+            opinion: Opinion { claim, sees, has_router: wire.has_router, misses: wire.misses },
+            own: from_octets(&wire.own)?,
+            calls: wire.calls,
+            round: wire.round,
+            clients: wire.clients.iter().filter_map(|client| unpack(client)).collect(),
+        })
     }
 }
 
@@ -134,66 +150,47 @@ impl Heartbeat {
 pub fn fuzz(input: &[u8]) {
     let key = Key::new("");
     for address in [IpAddr::from([192, 0, 2, 100]), IpAddr::from([1; 16])] {
-        super::packets::owner(input, address);
+        packets::owner(input, address);
+        packets::answer(input, [2; 6], address);
     }
-    Heartbeat::decode(input, &key);
-    if let Heard::Authentic(heard) = Heartbeat::decode(&seal(&input[..input.len().min(4096)], &key), &key) {
-        assert_eq!(Heartbeat::decode(&heard.encode(&key), &key), Heard::Authentic(heard));
+    Heartbeat::decode(packets::open(input).map_or(input, |(_, payload, _)| payload), &key);
+    if let Some(heard) = Heartbeat::decode(&seal(&input[..input.len().min(4096)], &key), &key) {
+        assert_eq!(Heartbeat::decode(&heard.encode(&key), &key), Some(heard));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
-
     use super::*;
 
-    fn heartbeats() -> impl Strategy<Value = Heartbeat> {
-        let address = || any::<(IpAddr, u16)>().prop_map(SocketAddr::from);
-        let clients = prop::collection::vec(address(), 0..=MAX_CLIENTS);
-        let misses = prop::collection::vec(any::<u64>(), 0..=MAX_MISSES);
-        (any::<(u64, u64, u64, Option<u64>, IpAddr)>(), 0..RANKS.len(), address(), misses, clients).prop_map(
-            |((cluster, id, round, epoch, own), rank, address, misses, clients)| Heartbeat {
-                own,
-                misses,
-                cluster,
-                address,
-                claim: Claim { rank: RANKS[rank], epoch, id },
-                round,
-                clients,
+    #[test]
+    fn only_an_unchanged_heartbeat_with_the_key_is_authentic() {
+        let (key, address) = (Key::new("a\nb\n"), SocketAddr::from(([u16::MAX; 8], 6443)));
+        let claim = Claim { rank: Rank::Ready, epoch: Some(u64::MAX), id: u64::MAX };
+        let sent = Heartbeat {
+            standing: Standing {
+                cluster: 1,
+                revision: Some(u64::MAX),
+                quorum_for: Some(Duration::from_millis(u64::MAX)),
             },
-        )
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
-        #[test]
-        fn only_an_unchanged_heartbeat_with_the_key_is_authentic(sent in heartbeats(), at: prop::sample::Index) {
-            let key = Key::new("a\nb\n");
-            let mut bytes = sent.encode(&Key::new("a\r\nb"));
-            // The smallest MTU of IPv6.
-            prop_assert!(bytes.len() <= 1280);
-            prop_assert_eq!(Heartbeat::decode(&[&bytes[..], &[0; 9]].concat(), &key), Heard::Authentic(sent));
-            prop_assert_eq!(Heartbeat::decode(&bytes, &Key::new("c")), Heard::Foreign);
-            let at = at.index(bytes.len());
-            prop_assert_eq!(Heartbeat::decode(&bytes[..at], &key), Heard::Other);
-            bytes[at] ^= 1;
-            prop_assert!(!matches!(Heartbeat::decode(&bytes, &key), Heard::Authentic(_)));
-        }
-
-        #[test]
-        fn damaged_message_with_the_key_is_refused_or_settles(
-            sent in heartbeats(),
-            changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 0..4),
-        ) {
-            let frame = sent.encode(&Key::new(""));
-            let mut message = frame[MAGIC.len() + 2..frame.len() - TAG_BYTES].to_vec();
-            for (at, byte) in changes {
-                *at.get_mut(&mut message) = byte;
-            }
-            fuzz(&message);
+            process: 2,
+            address,
+            opinion: Opinion { claim, sees: Some(claim), has_router: true, misses: vec![3; MAX_MISSES] },
+            own: address.ip(),
+            calls: true,
+            round: u64::MAX,
+            clients: vec![address; MAX_CLIENTS],
+        };
+        let bytes = sent.encode(&Key::new("a\r\nb"));
+        // The smallest MTU of IPv6.
+        assert!(bytes.len() <= 1280);
+        assert_eq!(Heartbeat::decode(&[&bytes[..], &[0; 9]].concat(), &key), Some(sent));
+        assert_eq!(Heartbeat::decode(&bytes, &Key::new("c")), None);
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert_eq!([Heartbeat::decode(&bytes[..at], &key), Heartbeat::decode(&damaged, &key)], [None, None]);
+            fuzz(&damaged[MAGIC.len() + 2..bytes.len() - TAG_BYTES]);
         }
     }
 }

@@ -1,124 +1,184 @@
-//! The thread that has the address on the interface while it is told to.
+//! The thread that has the address on the machine while it is told to, and has dead connections reset.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::segment::{Segment, failure};
-use super::{METRICS, Shared, error, netlink, packets};
+use super::election::SUCCESSION;
+use super::heartbeat::Heartbeat;
+use super::segment::{Segment, failure, stalled};
+use super::{METRICS, Shared, netlink, packets};
 use crate::server::config::ConfigError;
 
 /// The kernel removes the address if it isn't renewed for this time, or up to a second later. So it doesn't stay on a
 /// machine whose replica is killed or frozen.
 pub const LIFETIME: Duration = Duration::from_secs(2);
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(600);
-/// A takeover is announced again with so many renewals, which outlast the address of a killed predecessor. Linux answers a
-/// tickle at most every 500 ms.
+/// Linux answers a tickle at most every 500 ms.
+const ROUND: Duration = Duration::from_millis(600);
+/// Announcements and tickles are sent in so many rounds, which outlast the address of a killed predecessor.
 const REPETITIONS: u32 = 6;
-/// Later announcements reach neighbours that were cut off during the first ones.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+/// Then in one of so many, for neighbours that were cut off. Tickles end after a minute, when clients have tried by themselves.
+const ANNOUNCEMENT_ROUNDS: u32 = 17;
+const TICKLE_ROUNDS: u32 = 8;
+const LAST_TICKLE_ROUND: u32 = 100;
 /// The tickles are sent in bursts, between which the queues of the kernel empty.
 const BURST: usize = 64;
 const BURST_PAUSE: Duration = Duration::from_micros(500);
 /// Whoever sends with this protocol writes the IP header, and receives nothing.
 const IPPROTO_RAW: i32 = 255;
+const MAX_CONNECTIONS: usize = 65_536;
+/// A connection is forgotten after so many lists without it, which outlasts lost heartbeats.
+const RETENTION: u64 = 16;
 
 /// A connection, as the address of the server and that of the client.
-pub type Connection = (SocketAddr, SocketAddr);
+type Connection = (SocketAddr, SocketAddr);
 
 pub enum Order {
-    /// Add the address, or announce it again, and have these connections reset.
-    Hold {
-        has_predecessor: bool,
-        orphans: BTreeSet<Connection>,
-    },
+    /// Add the address, or begin the announcements again.
+    Hold,
+    /// Announce it once.
+    Defend,
     Release,
 }
 
+/// The connections of other holders, and those that were open when this replica gave the address up.
+#[derive(Default)]
+pub struct Known {
+    /// Each with the time of its last mention, on a clock that ticks when a holder has listed all of its clients.
+    pub connections: BTreeMap<Connection, u64>,
+    clock: u64,
+    last_round: u64,
+    holder: Option<u64>,
+    /// Those that have died with a move of the address, and the rounds since.
+    orphans: BTreeSet<Connection>,
+    rounds: u32,
+}
+
+impl Known {
+    pub fn learn(&mut self, heard: &Heartbeat) {
+        let claim = heard.opinion.claim;
+        if claim.epoch.is_some() && std::mem::replace(&mut self.last_round, heard.round) != heard.round {
+            self.clock += 1;
+            self.connections.retain(|_, mentioned| self.clock - *mentioned <= RETENTION);
+        }
+        for connection in heard.clients.iter().map(|client| (heard.address, *client)) {
+            if self.connections.len() < MAX_CONNECTIONS || self.connections.contains_key(&connection) {
+                self.connections.insert(connection, self.clock);
+            }
+            if self.holder == Some(claim.id) {
+                self.orphans.remove(&connection);
+            }
+        }
+    }
+
+    /// Every replica has the connections of the last holder reset, because the next one may not know them.
+    pub fn follow(&mut self, holder: Option<u64>) {
+        if std::mem::replace(&mut self.holder, holder) != holder && holder.is_some() {
+            self.orphan();
+        }
+    }
+
+    pub fn orphan(&mut self) {
+        let connections = std::mem::take(&mut self.connections).into_keys();
+        self.add_orphans(connections);
+    }
+
+    fn add_orphans(&mut self, connections: impl Iterator<Item = Connection>) {
+        let before = self.orphans.len();
+        self.orphans.extend(connections.take(MAX_CONNECTIONS - before));
+        self.rounds = if self.orphans.len() > before { 0 } else { self.rounds };
+    }
+
+    /// The connections to tickle in this round. A standby leaves the first rounds to the holder.
+    fn due(&mut self, holds: bool) -> Vec<Connection> {
+        if self.rounds >= LAST_TICKLE_ROUND {
+            self.orphans.clear();
+        }
+        // Nothing would answer the clients.
+        if self.holder.is_none() {
+            return Vec::new();
+        }
+        self.rounds = self.rounds.saturating_add(1);
+        let is_due =
+            (holds || self.rounds > 2) && (self.rounds <= REPETITIONS || self.rounds.is_multiple_of(TICKLE_ROUNDS));
+        if is_due { self.orphans.iter().copied().collect() } else { Vec::new() }
+    }
+}
+
 /// Returns when there are no more orders, or on a failure. The address is gone then.
-pub fn run(shared: &Arc<Shared>, segment: &Segment, orders: &Receiver<Order>) -> Result<(), ConfigError> {
+pub fn run(shared: &Shared, segment: &Segment, orders: &Receiver<Order>) -> Result<(), ConfigError> {
+    let worked = work(shared, segment, orders);
+    shared.known.lock().follow(None);
+    worked.and(release(shared))
+}
+
+fn work(shared: &Shared, segment: &Segment, orders: &Receiver<Order>) -> Result<(), ConfigError> {
+    let address = shared.address.ip();
+    let announce = || segment.send(&packets::announcement(segment.link().mac, address));
+    let (mut holds, mut rounds, mut next) = (false, 0_u32, Instant::now());
     loop {
-        let (has_predecessor, orphans) = match orders.recv_timeout(RENEWAL_INTERVAL) {
-            Ok(Order::Hold { has_predecessor, orphans }) => (has_predecessor, orphans),
-            Ok(Order::Release) | Err(RecvTimeoutError::Timeout) => {
-                segment.refresh()?;
-                continue;
-            }
+        match orders.recv_timeout(next.saturating_duration_since(Instant::now())) {
+            Ok(Order::Hold) => (holds, rounds, next) = (true, 0, next.min(Instant::now())),
+            Ok(Order::Defend) => announce()?,
+            Ok(Order::Release) => holds = release(shared).map(|()| false)?,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
-        };
-        if !has_predecessor && let Some(user) = segment.find_user()? {
-            return Err(segment.in_use(user));
-        }
-        renew(segment)?;
-        shared.is_held.store(true, Ordering::Relaxed);
-        METRICS.held.set(1);
-        METRICS.takeovers.inc();
-        let (address, interface) = (shared.address, &segment.interface.name);
-        tracing::info!(%address, interface, connections_to_reset = orphans.len(), "took the virtual IP");
-        let held = hold(shared, segment, orders, orphans);
-
-        shared.clients.close();
-        let removed = netlink::remove(segment.interface.index, segment.address);
-        shared.is_held.store(false, Ordering::Relaxed);
-        METRICS.held.set(0);
-        tracing::info!(%address, "gave up the virtual IP");
-        held.and(removed.map_err(|cause| failure("remove the address", "CAP_NET_ADMIN", &cause)))?;
-    }
-}
-
-fn renew(segment: &Segment) -> Result<(), ConfigError> {
-    let failed = |cause| failure("add the address", "CAP_NET_ADMIN", &cause);
-    if !netlink::has_carrier(segment.interface.index).map_err(failed)? {
-        return Err(error(format!("{} has no carrier", segment.interface.name), "check its cable"));
-    }
-    netlink::add(segment.interface.index, segment.address, LIFETIME).map_err(failed)
-}
-
-fn hold(
-    shared: &Shared,
-    segment: &Segment,
-    orders: &Receiver<Order>,
-    mut orphans: BTreeSet<Connection>,
-) -> Result<(), ConfigError> {
-    let (mut repetitions, mut announced, mut renewed) = (REPETITIONS, Instant::now(), Instant::now());
-    loop {
-        if repetitions > 0 || announced.elapsed() >= REMINDER_INTERVAL {
-            (repetitions, announced) = (repetitions.saturating_sub(1), Instant::now());
-            // First, because the answers to the tickles must arrive here.
-            segment.send(&packets::announcement(segment.mac(), shared.address))?;
-            tickle(shared, &orphans)?;
-            if repetitions == 0 {
-                orphans.clear();
-            }
-        }
-        match orders.recv_timeout(RENEWAL_INTERVAL.saturating_sub(renewed.elapsed())) {
-            Ok(Order::Hold { orphans: more, .. }) => {
-                orphans.extend(more.into_iter().take(super::watch::MAX_CONNECTIONS.saturating_sub(orphans.len())));
-                repetitions = REPETITIONS;
-            }
-            Ok(Order::Release) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        if renewed.elapsed() >= RENEWAL_INTERVAL {
-            renewed = Instant::now();
-            if segment.refresh()? {
-                repetitions = REPETITIONS;
+        match Instant::now().checked_duration_since(next) {
+            None => continue,
+            Some(late) if late > SUCCESSION => return Err(stalled()),
+            Some(_) => next = Instant::now() + ROUND,
+        }
+        if holds {
+            netlink::add(address, LIFETIME).map_err(|cause| failure("add the address", "CAP_NET_ADMIN", &cause))?;
+            if !shared.is_held.swap(true, Ordering::Relaxed) {
+                METRICS.held.add(shared.is_first.into());
+                METRICS.takeovers.inc();
+                let connections_to_reset = shared.known.lock().orphans.len();
+                tracing::info!(%address, interface = segment.name, connections_to_reset, "took the virtual IP");
             }
-            renew(segment)?;
+        }
+        // A replica that receives nothing would draw the clients of a sound holder into the void.
+        if shared.is_muted.load(Ordering::Relaxed) {
+            rounds = 0;
+        } else {
+            // First, because the answers to the tickles must arrive here.
+            if holds && (rounds < REPETITIONS || rounds.is_multiple_of(ANNOUNCEMENT_ROUNDS)) {
+                announce()?;
+            }
+            rounds = rounds.wrapping_add(1);
+            let orphans = shared.known.lock().due(holds);
+            tickle(address, &orphans)?;
+        }
+        if segment.refresh()? {
+            rounds = 0;
         }
     }
 }
 
-fn tickle(shared: &Shared, orphans: &BTreeSet<Connection>) -> Result<(), ConfigError> {
+fn release(shared: &Shared) -> Result<(), ConfigError> {
+    if !shared.is_held() {
+        return Ok(());
+    }
+    // Their ends may not reach the clients.
+    let open = shared.clients.close();
+    shared.known.lock().add_orphans(open.into_iter().map(|client| (shared.address, client)));
+    let removed = netlink::remove(netlink::LOOPBACK, shared.address.ip());
+    shared.is_held.store(false, Ordering::Relaxed);
+    METRICS.held.sub(shared.is_first.into());
+    tracing::info!(address = %shared.address.ip(), "gave up the virtual IP");
+    removed.map_err(|cause| failure("remove the address", "CAP_NET_ADMIN", &cause))
+}
+
+fn tickle(address: IpAddr, orphans: &[Connection]) -> Result<(), ConfigError> {
     if orphans.is_empty() {
         return Ok(());
     }
-    let domain = if shared.address.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
+    let domain = if address.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
     let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(Protocol::from(IPPROTO_RAW)));
     let socket = socket.map_err(|cause| failure("reset connections", "CAP_NET_RAW", &cause))?;
     // Packets that wait for clients that are gone would fill the default buffer. The kernel may grant less.

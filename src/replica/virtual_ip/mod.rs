@@ -1,40 +1,48 @@
-//! `--virtual-ip`: an address of the API that one replica at a time has on its network interface.
+//! `--virtual-ip`: an address of the API that one replica at a time has (docs/design/virtual-ip.md).
 //!
-//! The replicas choose its holder by [`heartbeat`]s on their Ethernet segment, and not through Raft: the address must also
-//! exist without a quorum. Nothing but availability depends on that choice, because any replica may answer any request.
+//! The replicas choose its holder by [`heartbeat`]s on their Ethernet segment, because the address must also exist without a
+//! quorum. Nothing here can stop a member with data, and any replica may answer any request.
 //!
-//! Threads of its own do the work, so that no load of the server delays it. [`watch`] exchanges heartbeats and applies the rules of
-//! [`election`]. [`holder`] makes the calls that may wait for the kernel: it adds the address, announces it, and has the
-//! clients of its predecessor reset their connections. [`checks`] finds out whether all that works.
+//! Threads of its own do the work, so that no load of the server delays it. [`watch`] talks on the segment and applies the rules of
+//! [`election`] and [`copies`]. [`holder`] makes the calls that may wait for the kernel: it adds the address, announces it, and has
+//! dead connections reset. [`checks`] finds out whether all that works.
 
 mod checks;
+mod copies;
 mod election;
 mod heartbeat;
 mod holder;
+#[cfg(test)]
+mod model;
 mod netlink;
 mod packets;
 mod segment;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use kontiki_base::metrics::{counter, gauge, gauges};
+use kontiki_base::tasks;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge, IntGaugeVec};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use super::loops::Identity;
+use super::records;
 use crate::server::clients::Clients;
 use crate::server::config::{Config, ConfigError};
 use crate::server::{Server, paths};
-use election::Rank;
+use copies::{Record, Standing};
+use election::{Rank, Senses};
 use heartbeat::Key;
 pub use heartbeat::fuzz;
+use packets::Mac;
 use segment::Segment;
 
 /// The interval between the checks of readiness.
@@ -63,7 +71,7 @@ static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     ),
     failures: counter(
         "kontiki_virtual_ip_failures_total",
-        "Number of times that this replica could not have the virtual IP, because of its interface or another machine.",
+        "Number of times that this replica could not have the virtual IP, because of its interface or because it is a copy.",
     ),
     peers: gauge("kontiki_virtual_ip_peers", "Number of other replicas whose heartbeats for the virtual IP arrive."),
     clients: gauge(
@@ -82,45 +90,77 @@ static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
 });
 kontiki_base::catalog_metrics!(METRICS);
 
-/// What the threads and the server share.
+/// What the threads of one address and the server share.
 struct Shared {
-    address: IpAddr,
-    port: u16,
+    /// The virtual IP, and the port of the API.
+    address: SocketAddr,
+    /// The gauges describe the first address.
+    is_first: bool,
+    interface: Option<String>,
+    id: u64,
+    process: u64,
     key: Key,
     clients: Arc<Clients>,
+    /// Both addresses have the same.
+    record: Arc<Mutex<Record>>,
+    file: PathBuf,
     /// The rank, and the time after which it is `Stale` at best.
     rank: Mutex<(Rank, Instant)>,
+    standing: Mutex<Standing>,
     has_successor: AtomicBool,
-    /// Whether the address is on the interface.
+    /// Whether the address is on the machine.
     is_held: AtomicBool,
+    /// It receives nothing, so it announces nothing.
+    is_muted: AtomicBool,
+    known: Mutex<holder::Known>,
     seen: Mutex<Seen>,
 }
 
-/// The observations for the report of this replica.
+/// The observations of this replica.
 #[derive(Default)]
 struct Seen {
     peers: BTreeMap<u64, Peer>,
-    /// The peers to which this replica can't connect.
-    misses: BTreeSet<u64>,
+    /// Those of [`checks`].
+    senses: Senses,
+    /// A member has held the address lately.
+    is_kept: bool,
     failure: Option<(String, Instant)>,
-    rival: Option<String>,
-    blocked_as_holder: Option<std::time::Instant>,
+    stranger: Option<Stranger>,
 }
 
 /// The last heartbeat of another replica.
 #[derive(Clone)]
 struct Peer {
     heard: Instant,
+    /// That of the last one which was not in a probe.
+    beat: Option<Instant>,
     own: IpAddr,
     holds: bool,
-    /// It can't connect to this replica.
-    misses_us: bool,
+}
+
+/// A machine that keeps answering for the address.
+#[derive(Clone, Copy)]
+struct Stranger {
+    mac: Mac,
+    is_copy: bool,
+    first: Instant,
+    last: Instant,
+}
+
+impl Seen {
+    fn answered(&mut self, mac: Mac, is_copy: bool) {
+        let (last, before) = (Instant::now(), self.stranger.filter(|one| one.last.elapsed() < checks::MEMORY));
+        self.stranger = Some(match before {
+            Some(before) => Stranger { last, is_copy: is_copy || before.is_copy, ..before },
+            None => Stranger { mac, is_copy, first: last, last },
+        });
+    }
 }
 
 impl Shared {
-    fn rank(&self, now: Instant) -> Rank {
+    fn rank(&self) -> Rank {
         let (rank, until) = *self.rank.lock();
-        if now < until { rank } else { rank.min(Rank::Stale) }
+        if Instant::now() < until { rank } else { rank.min(Rank::Stale) }
     }
 
     /// `Out` is final.
@@ -130,22 +170,34 @@ impl Shared {
             *current = (rank, Instant::now() + lasts);
         }
     }
+
+    fn standing(&self) -> Standing {
+        *self.standing.lock()
+    }
+
+    fn is_held(&self) -> bool {
+        self.is_held.load(Ordering::Relaxed)
+    }
 }
 
 fn error(problem: impl Into<String>, fix: impl Into<String>) -> ConfigError {
     ConfigError { flag: "--virtual-ip", problem: problem.into(), fix: fix.into() }
 }
 
-/// Fails if this replica can't have the address of its flag. `secret` is one that all replicas share.
-pub async fn check(config: &Config, secret: &str, has_data: bool) -> anyhow::Result<()> {
-    let Some(address) = config.virtual_ip() else { return Ok(()) };
-    let key = Key::new(secret);
-    Ok(tokio::task::spawn_blocking(move || Segment::open(address)?.check(&key, has_data)).await??)
+/// Fails if a replica without data can't have an address of its flag. `secret` is one that all replicas share.
+pub async fn check(config: &Config, secret: &str, is_joining: bool) -> Result<(), ConfigError> {
+    for address in config.virtual_ips() {
+        let segment = Segment::open(address, config.virtual_ip_interface())?;
+        if !is_joining {
+            segment.check(&Key::new(secret)).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The part of a running replica in the virtual IP.
 pub struct VirtualIp {
-    shared: Arc<Shared>,
+    all: Leaving,
     /// The socket of the listener. It must not outlast the listener, or the port would stay open.
     listener: socket2::Socket,
 }
@@ -159,44 +211,62 @@ impl VirtualIp {
         identity: &Identity,
         listener: &TcpListener,
     ) -> anyhow::Result<Option<VirtualIp>> {
-        let Some(address) = config.virtual_ip() else { return Ok(None) };
+        if config.virtual_ips().is_empty() {
+            return Ok(None);
+        }
         LazyLock::force(&METRICS);
-        let shared = Arc::new(Shared {
-            address,
-            port: config.listen.port(),
-            key: Key::new(secret),
-            clients: Arc::new(Clients::new(address)),
-            rank: Mutex::new((Rank::Starting, Instant::now())),
-            has_successor: AtomicBool::new(false),
-            is_held: AtomicBool::new(false),
-            seen: Mutex::default(),
-        });
-        let listener = socket2::SockRef::from(listener).try_clone()?;
-        watch::start(shared.clone(), server.context.replica.cluster(), server.context.replica.id())?;
-        let tasks = futures_util::future::join3(
-            follow_readiness(shared.clone(), server.clone()),
-            checks::connect(shared.clone(), server.clone(), identity.virtual_ip.clone()),
-            checks::find_rivals(shared.clone()),
+        let (replica, file) = (&server.context.replica, config.data_dir.join(copies::FILE));
+        let (cluster, revision) = (replica.cluster(), Some(replica.store().view().revision()));
+        let record = records::read::<Record>(&file).inspect_err(|error| tracing::warn!("{error:#}")).ok().flatten();
+        let record =
+            record.filter(|record| record.cluster == cluster).unwrap_or(Record { cluster, ..Record::default() });
+        let (record, mut all) = (Arc::new(Mutex::new(record)), Vec::new());
+        for address in config.virtual_ips() {
+            let shared = Arc::new(Shared {
+                address: SocketAddr::new(address, config.listen.port()),
+                is_first: all.is_empty(),
+                interface: config.virtual_ip_interface(),
+                id: replica.id(),
+                process: rand::random(),
+                key: Key::new(secret),
+                clients: Arc::new(Clients::new(address)),
+                record: record.clone(),
+                file: file.clone(),
+                rank: Mutex::new((Rank::Starting, Instant::now())),
+                standing: Mutex::new(Standing { cluster, revision, quorum_for: None }),
+                has_successor: AtomicBool::new(false),
+                is_held: AtomicBool::new(false),
+                is_muted: AtomicBool::new(false),
+                known: Mutex::default(),
+                seen: Mutex::new(Seen { senses: Senses { rank: Rank::Ready, ..Senses::default() }, ..Seen::default() }),
+            });
+            watch::start(shared.clone())?;
+            let checks = checks::run(shared.clone(), server.clone(), identity.virtual_ip.clone());
+            tasks::spawn("checks the virtual IP", &server.stopping, checks);
+            all.push(shared);
+        }
+        let follow = futures_util::future::join(
+            follow_readiness(all.clone(), server.clone()),
+            checks::keep_record(all[0].clone()),
         );
-        kontiki_base::tasks::spawn("checks the virtual IP", &server.stopping, async { _ = tasks.await });
-        Ok(Some(VirtualIp { shared, listener }))
+        tasks::spawn("ranks the replica for the virtual IP", &server.stopping, async { _ = follow.await });
+        Ok(Some(VirtualIp { all: Leaving(all), listener: socket2::SockRef::from(listener).try_clone()? }))
     }
 
-    pub fn clients(&self) -> Arc<Clients> {
-        self.shared.clients.clone()
+    pub fn clients(&self) -> Vec<Arc<Clients>> {
+        self.all.0.iter().map(|shared| shared.clients.clone()).collect()
     }
 
     /// Lets the requests at the address finish, and leaves it to another replica. Without one, the address stays until the
     /// returned value is dropped.
     pub async fn hand_over(self, server: &Server) -> Leaving {
-        let VirtualIp { shared, listener } = self;
-        let leaving = Leaving(shared.clone());
-        if shared.is_held.load(Ordering::Relaxed) {
-            if !shared.has_successor.load(Ordering::Relaxed) {
-                return leaving;
-            }
+        let VirtualIp { all: leaving, listener } = self;
+        let mut left = leaving.0.clone();
+        left.retain(|shared| !shared.is_held() || shared.has_successor.load(Ordering::Relaxed));
+        if left.iter().any(|shared| shared.is_held()) {
             // A refusal would fail a request. Without an answer, the client tries again, and reaches the successor.
-            if let Err(error) = listener.attach_filter(&packets::without_connection_attempts(shared.address)) {
+            let filter = packets::without_connection_attempts(left.iter().map(|shared| shared.address.ip()));
+            if let Err(error) = listener.attach_filter(&filter) {
                 tracing::warn!(%error, "failed to hold back new connections to the virtual IP");
             }
             sleep(SETTLING_TIME).await;
@@ -206,7 +276,7 @@ impl VirtualIp {
                 }
             };
             let drained = async {
-                while !shared.clients.is_empty() {
+                while !left.iter().all(|shared| shared.clients.is_empty()) {
                     sleep(SETTLING_TIME).await;
                 }
             };
@@ -217,25 +287,29 @@ impl VirtualIp {
                 () = sleep(DRAIN_TIMEOUT) => tracing::warn!("leaving the virtual IP although requests still run there"),
             }
         }
-        shared.set_rank(Rank::Out, Duration::ZERO);
+        leave(&left);
         leaving
     }
 
     /// For a replica that has failed: the address moves at once.
     pub fn abandon(self) -> Leaving {
-        self.shared.set_rank(Rank::Out, Duration::ZERO);
-        Leaving(self.shared)
+        leave(&self.all.0);
+        self.all
     }
 }
 
-/// A replica that stops. On drop, it waits until the address is gone.
-pub struct Leaving(Arc<Shared>);
+fn leave(addresses: &[Arc<Shared>]) {
+    addresses.iter().for_each(|shared| shared.set_rank(Rank::Out, Duration::ZERO));
+}
+
+/// The addresses of a replica. On drop, it waits until they are gone.
+pub struct Leaving(Vec<Arc<Shared>>);
 
 impl Drop for Leaving {
     fn drop(&mut self) {
-        self.0.set_rank(Rank::Out, Duration::ZERO);
+        leave(&self.0);
         let end = Instant::now() + holder::LIFETIME;
-        while self.0.is_held.load(Ordering::Relaxed) && Instant::now() < end {
+        while self.0.iter().any(|shared| shared.is_held()) && Instant::now() < end {
             std::thread::sleep(SETTLING_TIME);
         }
     }
@@ -243,8 +317,9 @@ impl Drop for Leaving {
 
 /// Keeps the rank at what `/readyz` would say. A rank that is not renewed lapses, so that a replica whose serving threads
 /// hang loses the address.
-async fn follow_readiness(shared: Arc<Shared>, server: Arc<Server>) {
+async fn follow_readiness(all: Vec<Arc<Shared>>, server: Arc<Server>) {
     server.health.caught_up().await;
+    let (replica, mut quorum_since) = (&server.context.replica, None);
     loop {
         let rank = match paths::obstacle(&server, "/readyz").await {
             None => Rank::Ready,
@@ -252,7 +327,12 @@ async fn follow_readiness(shared: Arc<Shared>, server: Arc<Server>) {
             Some(_) if server.divergence().is_some() => Rank::Starting,
             Some(_) => Rank::Stale,
         };
-        shared.set_rank(rank, 2 * CHECK_INTERVAL + kontiki_store::round_timeout(&server.context.replica));
+        quorum_since = replica.has_quorum().then(|| quorum_since.unwrap_or_else(Instant::now));
+        let (revision, quorum_for) = (Some(replica.store().view().revision()), quorum_since.map(|at| at.elapsed()));
+        for shared in &all {
+            shared.set_rank(rank, 2 * CHECK_INTERVAL + kontiki_store::round_timeout(replica));
+            *shared.standing.lock() = Standing { cluster: replica.cluster(), revision, quorum_for };
+        }
         sleep(CHECK_INTERVAL).await;
     }
 }

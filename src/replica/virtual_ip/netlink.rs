@@ -1,9 +1,9 @@
 //! The three requests to the kernel that the address needs (`rtnetlink(7)`).
 
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use netlink_packet_core::{
     DefaultMessage, DefaultNla, Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkHeader,
     NetlinkMessage, NetlinkPayload,
@@ -11,58 +11,73 @@ use netlink_packet_core::{
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 
-use super::packets::octets;
+use super::packets::{from_octets, octets};
 
+/// The index of `lo`.
+pub const LOOPBACK: u32 = 1;
 const AF_NETLINK: i32 = 16;
-const RTM_GETLINK: u16 = 18;
 const RTM_NEWADDR: u16 = 20;
 const RTM_DELADDR: u16 = 21;
-const IFA_ADDRESS: u16 = 1;
+const RTM_GETROUTE: u16 = 26;
 const IFA_LOCAL: u16 = 2;
 const IFA_CACHEINFO: u16 = 6;
-/// Duplicate address detection would delay the address by a second, and find it at a predecessor that was killed.
-const IFA_F_NODAD: u8 = 2;
-const IFF_LOWER_UP: u32 = 1 << 16;
+const IFA_FLAGS: u16 = 8;
+const IFA_F_NOPREFIXROUTE: u32 = 0x200;
+const RT_SCOPE_HOST: u8 = 254;
+const RTA_DST: u16 = 1;
+const RTA_OIF: u16 = 4;
+const RTA_GATEWAY: u16 = 5;
 const ANSWER_BYTES: usize = 32 << 10;
 
-/// Adds the address to an interface, or renews it. The kernel removes it after `lifetime`.
+/// Adds the address to `lo`, or renews it. The kernel removes it after `lifetime`.
 ///
-/// The machine must not use it as the source of its own connections. In IPv4, it is in no subnet. In IPv6, it is
-/// deprecated.
-pub fn add(interface: u32, address: IpNet, lifetime: Duration) -> io::Result<()> {
+/// On the Ethernet interface it could be the first address, which the kubelet takes for the node's own. Nor must it be the
+/// source of the machine's connections: in IPv4 it has the scope of the host, and in IPv6 it is deprecated.
+pub fn add(address: IpAddr, lifetime: Duration) -> io::Result<()> {
     let valid = lifetime.as_secs() as u32;
-    let preferred = if address.addr().is_ipv4() { valid } else { 0 };
+    let preferred = if address.is_ipv4() { valid } else { 0 };
     let times = DefaultNla::new(IFA_CACHEINFO, [preferred, valid, 0, 0].map(u32::to_ne_bytes).concat());
-    let mut body = describe(interface, address)?;
-    [times].emit(&mut body).map_err(io::Error::other)?;
+    let flags = DefaultNla::new(IFA_FLAGS, IFA_F_NOPREFIXROUTE.to_ne_bytes().to_vec());
+    let mut body = describe(LOOPBACK, address)?;
+    [times, flags].emit(&mut body).map_err(io::Error::other)?;
     ask(RTM_NEWADDR, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, body).map(drop)
 }
 
 /// Succeeds if the interface doesn't have the address.
-pub fn remove(interface: u32, address: IpNet) -> io::Result<()> {
+pub fn remove(interface: u32, address: IpAddr) -> io::Result<()> {
     match ask(RTM_DELADDR, NLM_F_ACK, describe(interface, address)?) {
         Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::ADDRNOTAVAIL | Errno::NODEV)) => Ok(()),
         answer => answer.map(drop),
     }
 }
 
-pub fn has_carrier(interface: u32) -> io::Result<bool> {
-    // `struct ifinfomsg` has four words. The second is the index, and the third has the flags.
-    let link = ask(RTM_GETLINK, 0, [0, interface, 0, 0].map(u32::to_ne_bytes).concat())?;
-    let flags = link.as_chunks::<4>().0.get(2).ok_or(io::ErrorKind::InvalidData)?;
-    Ok(u32::from_ne_bytes(*flags) & IFF_LOWER_UP != 0)
+/// The interface and the router for packets to an address, if there is a route.
+pub fn route(to: IpAddr) -> Option<(u32, Option<IpAddr>)> {
+    // `struct rtmsg` has 12 bytes, and each attribute begins with its length and its type.
+    let mut body = [&family_and_bits(to)[..], &[0; 10]].concat();
+    [DefaultNla::new(RTA_DST, octets(to))].emit(&mut body).ok()?;
+    let answer = ask(RTM_GETROUTE, 0, body).ok()?;
+    let (mut rest, mut interface, mut router) = (answer.get(12..)?, None, None);
+    while let Some(&[a, b, c, d]) = rest.first_chunk() {
+        let length = usize::from(u16::from_ne_bytes([a, b]));
+        match (u16::from_ne_bytes([c, d]), rest.get(4..length)?) {
+            (RTA_OIF, value) => interface = value.try_into().ok().map(u32::from_ne_bytes),
+            (RTA_GATEWAY, value) => router = from_octets(value),
+            _ => {}
+        }
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    Some((interface?, router))
 }
 
-/// `struct ifaddrmsg` and the address, without a prefix. In IPv6, the kernel would add a route for one that expires. In IPv4,
-/// the address could become the primary one of the subnet, whose removal takes the machine's own address with it.
-fn describe(interface: u32, address: IpNet) -> io::Result<Vec<u8>> {
-    let (family, prefix, flags) = match address {
-        IpNet::V4(address) => (Domain::IPV4, address.max_prefix_len(), 0),
-        IpNet::V6(address) => (Domain::IPV6, address.max_prefix_len(), IFA_F_NODAD),
-    };
-    let mut body = [[i32::from(family) as u8, prefix, flags, 0], interface.to_ne_bytes()].concat();
-    let attributes = [IFA_LOCAL, IFA_ADDRESS].map(|kind| DefaultNla::new(kind, octets(address.addr())));
-    attributes.emit(&mut body).map_err(io::Error::other)?;
+fn family_and_bits(address: IpAddr) -> [u8; 2] {
+    if address.is_ipv4() { [i32::from(Domain::IPV4) as u8, 32] } else { [i32::from(Domain::IPV6) as u8, 128] }
+}
+
+/// `struct ifaddrmsg` and the address.
+fn describe(interface: u32, address: IpAddr) -> io::Result<Vec<u8>> {
+    let mut body = [&family_and_bits(address)[..], &[0, RT_SCOPE_HOST], &interface.to_ne_bytes()].concat();
+    [DefaultNla::new(IFA_LOCAL, octets(address))].emit(&mut body).map_err(io::Error::other)?;
     Ok(body)
 }
 

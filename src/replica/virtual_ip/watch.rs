@@ -1,48 +1,53 @@
-//! The thread that exchanges heartbeats, and tells the [`holder`] what the election has decided.
+//! The thread that talks on the segment, feeds the election, and tells the [`holder`] what that has decided.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{SyncSender, TryRecvError, sync_channel};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use pnet_datalink::MacAddr;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{sleep, sleep_until};
 
-use super::election::{Election, INTERVAL, Rank, SILENCE, Step};
-use super::heartbeat::{self, Heard, Heartbeat};
-use super::holder::{self, Connection, Order};
-use super::segment::Segment;
-use super::{METRICS, Peer, Shared, packets};
+use super::election::{Election, Rank, SILENCE, SUCCESSION, Senses, Step};
+use super::heartbeat::{Heartbeat, MAX_CLIENTS};
+use super::holder::{self, Order};
+use super::packets::{self, Mac};
+use super::segment::{Segment, stalled};
+use super::{METRICS, Peer, Shared, error};
 use crate::server::config::ConfigError;
 
-/// A replica that nobody could reach at the address ranks low for this long.
-const BLOCK_MEMORY: std::time::Duration = std::time::Duration::from_secs(600);
-/// The connections of other holders that a replica remembers.
-pub const MAX_CONNECTIONS: usize = 65_536;
-/// The pause after a failure of the interface, or when another machine has the address.
+/// The interval between heartbeats.
+pub const INTERVAL: Duration = Duration::from_millis(75);
+/// The same while the holder's are overdue. It answers each, so that lost frames don't count as its death.
+const CALL_INTERVAL: Duration = Duration::from_millis(20);
+/// The holder is called after this silence, and also by probes after one more interval. Switches limit the rate of ARP.
+const OVERDUE: Duration = Duration::from_millis(100);
+/// The interval between probes. Each has a heartbeat in it, for segments that carry nothing else.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A replica or a router that answers only to probes is gone after this time.
+const PROBE_SILENCE: Duration = Duration::from_millis(3500);
+/// RFC 5227, 2.4 (c).
+const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// A holder that nobody could reach ranks low for the first time, and for the second if that happens again within it.
+const BLOCK_MEMORY: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(600)];
+/// The pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The same failure is logged again after this time.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Orders that wait for the other thread. If it hangs, heartbeats cease, and the address expires.
+/// Orders that wait for the other thread. If it hangs, the address expires.
 const MAX_ORDERS: usize = 8;
-/// The pause after an extra heartbeat, so that a flood of connections is no flood of broadcasts.
+/// The pause before an extra heartbeat, so that a flood of connections is no flood of broadcasts.
 const EXTRA_PAUSE: Duration = Duration::from_millis(2);
 
-pub fn start(shared: Arc<Shared>, cluster: u64, id: u64) -> io::Result<()> {
+pub fn start(shared: Arc<Shared>) -> io::Result<()> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
     let run = move || {
-        let mut logged: Option<(String, Instant)> = None;
-        while let Err(error) = take_part(&shared, cluster, id) {
+        while let Err(error) = take_part(&shared, &runtime) {
             METRICS.failures.inc();
-            shared.seen.lock().failure = Some((error.problem.clone(), Instant::now()));
-            let text = error.to_string();
-            if logged.as_ref().is_none_or(|(last, at)| *last != text || at.elapsed() >= LOG_INTERVAL) {
-                tracing::error!("{text}");
-                logged = Some((text, Instant::now()));
-            }
+            shared.seen.lock().failure = Some((format!("{}: {}", error.problem, error.fix), Instant::now()));
             thread::sleep(RETRY_INTERVAL);
         }
     };
@@ -55,160 +60,251 @@ pub fn start(shared: Arc<Shared>, cluster: u64, id: u64) -> io::Result<()> {
 }
 
 /// Returns when the replica has left for good, or on a failure.
-fn take_part(shared: &Arc<Shared>, cluster: u64, id: u64) -> Result<(), ConfigError> {
-    let segment = &Segment::open(shared.address)?;
+fn take_part(shared: &Shared, runtime: &Runtime) -> Result<(), ConfigError> {
+    check_copy(shared)?;
+    let _runtime = runtime.enter();
+    let segment = &Segment::open(shared.address.ip(), shared.interface.clone())?;
+    let record = shared.record.lock().on(segment.link().mac);
+    *shared.record.lock() = record;
     let (orders, received) = sync_channel(MAX_ORDERS);
-    let last = &Mutex::new(None);
     thread::scope(|scope| {
         let holder = scope.spawn(move || holder::run(shared, segment, &received));
-        let (election, known) = (Election::new(id, Instant::now()), Known::default());
-        let (is_running, runs) = sync_channel::<()>(0);
-        scope.spawn(move || {
-            while runs.try_recv() == Err(TryRecvError::Empty) {
-                tell_new_clients(shared, segment, last);
-            }
-        });
-        let watched = Watch { shared, segment, cluster, election, known, orders, last }.run(&holder);
-        drop(is_running);
+        let election = Election::new(shared.id);
+        let watch = Watch { shared, segment, election, orders, last: Last::default() };
+        let watched = runtime.block_on(watch.run(&holder));
         holder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(watched)
     })
 }
 
-/// Repeats the last heartbeat with the next new connections. If they waited for a regular one, a client that connects just
-/// before the loss of this machine would get no reset.
-fn tell_new_clients(shared: &Shared, segment: &Segment, last: &Mutex<Option<Heartbeat>>) {
-    let clients = shared.clients.wait_for_new(heartbeat::MAX_CLIENTS, SILENCE);
-    if clients.is_empty() {
-        return;
-    }
-    // It is sent under the lock, so that it doesn't follow a newer claim.
-    if let Some(heartbeat) = &mut *last.lock() {
-        heartbeat.clients = clients;
-        // The next regular heartbeat reports a failure.
-        let _ = segment.send(&packets::broadcast(segment.mac(), &heartbeat.encode(&shared.key)));
-    }
-    thread::sleep(EXTRA_PAUSE);
+fn check_copy(shared: &Shared) -> Result<(), ConfigError> {
+    let Some(original) = shared.record.lock().original.map(MacAddr::from) else { return Ok(()) };
+    Err(error(
+        format!("this replica is a copy, and has seen its original with a quorum on the machine {original}"),
+        format!("to let it have the address, stop the original and this replica, and delete {}", shared.file.display()),
+    ))
+}
+
+fn is_within(time: Option<Instant>, limit: Duration) -> bool {
+    time.is_some_and(|time| time.elapsed() < limit)
 }
 
 struct Watch<'a> {
     shared: &'a Shared,
     segment: &'a Segment,
-    cluster: u64,
     election: Election,
-    known: Known,
     orders: SyncSender<Order>,
-    last: &'a Mutex<Option<Heartbeat>>,
+    last: Last,
+}
+
+/// When each of these has last happened.
+#[derive(Default)]
+struct Last {
+    beat: Option<Instant>,
+    probe: Option<Instant>,
+    holder_beat: Option<Instant>,
+    router_answer: Option<Instant>,
+    /// The first question to the router after which nothing at all has arrived.
+    question: Option<Instant>,
+    insistence: Option<Instant>,
+    defence: Option<Instant>,
+    warning: Option<Instant>,
+    /// It has given the address up because nobody could reach it, and has done so the time before.
+    blocked: [Option<Instant>; 2],
+    /// These two are pending.
+    is_called: bool,
+    is_probe_urgent: bool,
 }
 
 impl Watch<'_> {
-    fn run<T>(mut self, holder: &ScopedJoinHandle<'_, T>) -> Result<(), ConfigError> {
-        let [mut next_beat, mut next_insistence, mut next_warning] = [Instant::now(); 3];
+    async fn run<T>(mut self, holder: &ScopedJoinHandle<'_, T>) -> Result<(), ConfigError> {
+        let (shared, segment) = (self.shared, self.segment);
+        let (mut before, mut wake) = (Instant::now(), Instant::now());
         while !holder.is_finished() {
-            let heard = self.segment.receive(&self.shared.key, next_beat)?;
-            let now = Instant::now();
-            if let Some((_, Heard::Authentic(heard))) = heard
-                && heard.cluster == self.cluster
-                && heard.claim.id != self.election.own.id
-            {
-                let own = SocketAddr::new(self.shared.address, self.shared.port);
-                // No error, because a change of either flag reaches one replica after the other.
-                if heard.address != own && now >= next_warning {
-                    next_warning = now + LOG_INTERVAL;
-                    tracing::warn!(
-                        "another replica serves the virtual IP at {}, and this one at {own}. Neither can take over the \
-                         clients of the other: give all the same --virtual-ip and --secure-port",
-                        heard.address
-                    );
-                }
-                if heard.address.ip() == own.ip() {
-                    self.election.hear(heard.claim, now);
-                    self.known.learn(&heard);
-                    let (holds, misses_us) =
-                        (heard.claim.epoch.is_some(), heard.misses.contains(&self.election.own.id));
-                    let peer = Peer { heard: now, own: heard.own, holds, misses_us };
-                    self.shared.seen.lock().peers.insert(heard.claim.id, peer);
-                }
-            }
-            let step = self.election.step(self.rank(now), now);
-            let order = match step {
-                Some(Step::Take { has_predecessor }) => {
-                    Some(Order::Hold { has_predecessor, orphans: self.known.take() })
-                }
-                Some(Step::Insist) if now >= next_insistence => {
-                    next_insistence = now + SILENCE;
-                    Some(Order::Hold { has_predecessor: true, orphans: self.known.take() })
-                }
-                Some(Step::Release) => Some(Order::Release),
-                _ => None,
+            // Without these extra heartbeats, a client that connects just before the loss of this machine would get no reset.
+            let new_clients = async {
+                shared.clients.wait_for_new().await;
+                sleep(EXTRA_PAUSE.saturating_sub(self.last.beat.map_or(EXTRA_PAUSE, |at| at.elapsed()))).await;
             };
-            if order.is_some() || now >= next_beat {
-                // A holder that has ended is noticed in the next round.
-                let _ = order.map(|order| self.orders.send(order));
-                self.beat()?;
-                next_beat = now + INTERVAL;
-                if self.election.own.rank == Rank::Out {
-                    break;
-                }
+            let (frame, has_new) = tokio::select! {
+                frame = segment.receive() => (Some(frame?), false),
+                () = new_clients => (None, true),
+                () = sleep_until(wake.into()) => (None, false),
+            };
+            let now = Instant::now();
+            let passed = now - std::mem::replace(&mut before, now);
+            self.election.pass(passed);
+            match passed {
+                // The frames that wait are outdated, and a stranger may have got the address.
+                _ if passed > SUCCESSION => return Err(stalled()),
+                _ if passed > 2 * INTERVAL => self.election.listen(),
+                _ => {}
             }
+            frame.map(|frame| self.read(&frame)).transpose()?;
+            let (told, leaves) = (self.election.own.clone(), self.decide());
+            if shared.is_first {
+                let record = &mut shared.record.lock();
+                (record.has_run, record.has_held) =
+                    (record.has_run + passed, record.has_held || !self.election.is_vacant());
+            }
+
+            let silence = self.last.holder_beat.map(|at| now - at).filter(|silence| *silence < SILENCE);
+            let calls = silence.is_some_and(|silence| silence >= OVERDUE);
+            let pause = if calls { CALL_INTERVAL } else { INTERVAL };
+            self.last.is_probe_urgent |= told.claim != self.election.own.claim || silence > Some(OVERDUE + INTERVAL);
+            if !is_within(self.last.probe, if self.last.is_probe_urgent { INTERVAL } else { PROBE_INTERVAL }) || leaves
+            {
+                self.probe(calls)?;
+            }
+            let is_urgent = std::mem::take(&mut self.last.is_called) || has_new || told != self.election.own;
+            if is_urgent || leaves || !is_within(self.last.beat, pause) {
+                self.last.beat = Some(now);
+                segment.send(&packets::broadcast(segment.link().mac, &self.heartbeat(MAX_CLIENTS, has_new, calls)))?;
+            }
+            if leaves {
+                break;
+            }
+            let overdue = self.last.holder_beat.map(|at| at + OVERDUE).filter(|at| *at > now);
+            wake = overdue.into_iter().fold(self.last.beat.unwrap_or(now) + pause, Instant::min);
         }
         Ok(())
     }
 
-    fn rank(&self, now: Instant) -> Rank {
-        let (rank, mut seen) = (self.shared.rank(now), self.shared.seen.lock());
-        let mut ready = self.election.peers().filter(|peer| peer.rank >= Rank::Blocked).peekable();
-        let is_blocked =
-            ready.peek().is_some() && ready.all(|peer| seen.peers.get(&peer.id).is_some_and(|peer| peer.misses_us));
-        if is_blocked && self.shared.is_held.load(Ordering::Relaxed) {
-            seen.blocked_as_holder = Some(std::time::Instant::now());
+    fn read(&mut self, frame: &[u8]) -> Result<(), ConfigError> {
+        let (shared, link) = (self.shared, self.segment.link());
+        let address = shared.address.ip();
+        self.last.question = None;
+        if link.router.is_some_and(|router| packets::owner(frame, router).is_some()) {
+            self.last.router_answer = Some(Instant::now());
         }
-        // A standby is tried at its own address. If only the virtual IP is blocked, it would otherwise go round for ever.
-        let is_blocked = is_blocked || seen.blocked_as_holder.is_some_and(|at| at.elapsed() < BLOCK_MEMORY);
-        if is_blocked { rank.min(Rank::Blocked) } else { rank }
+        if let Some(mac) = packets::owner(frame, address).filter(|mac| !link.all_macs.contains(mac)) {
+            self.answered(mac, false);
+        }
+        if let Some(answer) = packets::answer(frame, link.mac, address).filter(|_| self.election.holds()) {
+            self.segment.send(&answer)?;
+        }
+        let Some((mac, payload, is_probe)) = packets::open(frame) else { return Ok(()) };
+        let Some(heard) = Heartbeat::decode(payload, &shared.key) else { return Ok(()) };
+        let (claim, own) = (heard.opinion.claim, shared.standing());
+        if heard.process == shared.process || heard.address.is_ipv4() != address.is_ipv4() {
+            return Ok(());
+        }
+        let is_member = heard.standing.cluster == own.cluster && claim.id != shared.id;
+        // No error, because a change of either flag reaches one replica after the other.
+        if is_member && heard.address != shared.address && !is_within(self.last.warning, 6 * DEFEND_INTERVAL) {
+            self.last.warning = Some(Instant::now());
+            tracing::warn!(
+                "another replica serves the virtual IP at {}, and this one at {}. Neither can take over the clients of the \
+                 other: give all the same --virtual-ip and --secure-port",
+                heard.address,
+                shared.address
+            );
+        }
+        if heard.address.ip() != address {
+            return Ok(());
+        }
+        if !is_member {
+            if shared.record.lock().is_copy_of(heard.standing, own.revision.unwrap_or_default()) {
+                shared.record.lock().original = Some(mac);
+            } else if claim.epoch.is_some() {
+                shared.known.lock().learn(&heard);
+                self.answered(mac, true);
+            }
+            return check_copy(shared);
+        }
+        shared.known.lock().learn(&heard);
+        let (now, seen) = (Instant::now(), &mut shared.seen.lock());
+        let beat = if is_probe { seen.peers.get(&claim.id).and_then(|peer| peer.beat) } else { Some(now) };
+        seen.peers.insert(claim.id, Peer { heard: now, beat, own: heard.own, holds: claim.epoch.is_some() });
+        if heard.calls && self.election.holds() {
+            (self.last.is_called, self.last.is_probe_urgent) = (true, self.last.is_probe_urgent || is_probe);
+        }
+        self.election.hear(heard.opinion, if is_within(beat, 2 * INTERVAL) { SILENCE } else { PROBE_SILENCE });
+        if claim.epoch.is_some() && self.election.rival() == Some(claim) {
+            self.last.holder_beat = beat.filter(|_| !self.election.holds());
+        }
+        Ok(())
     }
 
-    fn beat(&self) -> Result<(), ConfigError> {
-        let (shared, claim) = (self.shared, self.election.own);
-        shared.has_successor.store(self.election.peers().any(|peer| peer.rank >= Rank::Stale), Ordering::Relaxed);
-        METRICS.peers.set(self.election.peers().count() as i64);
-        METRICS.clients.set(self.known.connections.len() as i64);
-        let (round, clients) = shared.clients.next(heartbeat::MAX_CLIENTS);
-        let address = SocketAddr::new(shared.address, shared.port);
-        let misses = shared.seen.lock().misses.iter().copied().take(heartbeat::MAX_MISSES).collect();
-        let (cluster, own, mut last) = (self.cluster, self.segment.own(), self.last.lock());
-        let heartbeat = last.insert(Heartbeat { cluster, address, claim, own, misses, round, clients });
-        self.segment.send(&packets::broadcast(self.segment.mac(), &heartbeat.encode(&shared.key)))
-    }
-}
-
-/// The connections that other replicas have at the address.
-#[derive(Default)]
-struct Known {
-    /// Each with the time of its last mention, on a clock that ticks when a holder has listed all of its clients.
-    connections: BTreeMap<Connection, u64>,
-    clock: u64,
-    last_round: u64,
-}
-
-impl Known {
-    /// A connection is forgotten after so many lists without it. It outlasts lost heartbeats, and the time in which a new
-    /// holder that fails at once would have reset it.
-    const RETENTION: u64 = 16;
-
-    fn learn(&mut self, heard: &Heartbeat) {
-        if heard.claim.epoch.is_some() && std::mem::replace(&mut self.last_round, heard.round) != heard.round {
-            self.clock += 1;
-            self.connections.retain(|_, mentioned| self.clock - *mentioned <= Known::RETENTION);
+    /// A machine has said that it has the address.
+    fn answered(&mut self, mac: Mac, is_copy: bool) {
+        let (shared, holds) = (self.shared, self.election.holds());
+        if self.election.answered() {
+            shared.seen.lock().answered(mac, is_copy);
+            if holds && !is_copy && !is_within(self.last.defence, DEFEND_INTERVAL) {
+                self.last.defence = Some(Instant::now());
+                self.order(Order::Defend);
+            }
         }
-        for client in &heard.clients {
-            let connection = (heard.address, *client);
-            if self.connections.len() < MAX_CONNECTIONS || self.connections.contains_key(&connection) {
-                self.connections.insert(connection, self.clock);
+        if is_copy && !is_within(self.last.warning, DEFEND_INTERVAL) {
+            self.last.warning = Some(Instant::now());
+            let machine = MacAddr::from(mac).to_string();
+            tracing::error!(machine, "a copy of this cluster holds the virtual IP: writes of clients may end there");
+            if holds {
+                shared.known.lock().orphan();
+                self.order(Order::Hold);
             }
         }
     }
 
-    fn take(&mut self) -> BTreeSet<Connection> {
-        std::mem::take(&mut self.connections).into_keys().collect()
+    /// A holder that has ended is noticed in the next round.
+    fn order(&self, order: Order) {
+        let _ = self.orders.send(order);
+    }
+
+    /// Returns whether the replica leaves for good.
+    fn decide(&mut self) -> bool {
+        let (shared, link) = (self.shared, self.segment.link());
+        if link.has_address && !self.election.holds() && self.election.is_vacant() {
+            self.answered(link.mac, false);
+        }
+        let (last, mut senses): (_, Senses) = (&mut self.last, shared.seen.lock().senses.clone());
+        // A standby is tried at its own address. If only the virtual IP is blocked, it would otherwise go round for ever.
+        let is_repeated = last.blocked[0].zip(last.blocked[1]).is_some_and(|(now, then)| now - then < BLOCK_MEMORY[1]);
+        let was_blocked = is_within(last.blocked[0], BLOCK_MEMORY[usize::from(is_repeated)]);
+        senses.rank = shared.rank().min(if was_blocked { Rank::Blocked } else { senses.rank });
+        senses.has_router = link.has_route && (link.router.is_none() || is_within(last.router_answer, PROBE_SILENCE));
+        senses.is_deaf = last.router_answer.and(last.question).is_some_and(|at| at.elapsed() >= INTERVAL);
+        shared.is_muted.store(senses.is_deaf && senses.is_held_elsewhere != Some(false), Ordering::Relaxed);
+
+        let step = self.election.decide(&senses);
+        let (own, rival) = (self.election.holds().then_some(shared.id), self.election.rival());
+        shared.known.lock().follow(own.or(rival.map(|rival| rival.id)));
+        match step {
+            Some(Step::Insist) if is_within(last.insistence, SILENCE) => {}
+            Some(Step::Take | Step::Insist) => {
+                last.insistence = Some(Instant::now());
+                shared.known.lock().orphan();
+                self.order(Order::Hold);
+            }
+            Some(Step::Release) => {
+                if self.election.is_blocked(&senses) {
+                    last.blocked = [Some(Instant::now()), last.blocked[0]];
+                }
+                self.order(Order::Release);
+            }
+            None => {}
+        }
+        let has_successor = self.election.peers().any(|peer| peer.claim.rank >= Rank::Stale);
+        shared.has_successor.store(has_successor, Ordering::Relaxed);
+        shared.seen.lock().is_kept = !self.election.is_vacant();
+        senses.rank == Rank::Out
+    }
+
+    /// Asks who has the address, and whether the router is there.
+    fn probe(&mut self, calls: bool) -> Result<(), ConfigError> {
+        let (link, now) = (self.segment.link(), Instant::now());
+        (self.last.probe, self.last.is_probe_urgent) = (Some(now), false);
+        let heartbeat = self.heartbeat(MAX_CLIENTS / 4, false, calls);
+        self.segment.send(&packets::probe(link.mac, link.own, self.shared.address.ip(), &heartbeat))?;
+        let Some(router) = link.router else { return Ok(()) };
+        self.last.question.get_or_insert(now);
+        self.segment.send(&packets::probe(link.mac, link.own, router, &[]))
+    }
+
+    fn heartbeat(&self, max_clients: usize, only_new: bool, calls: bool) -> Vec<u8> {
+        let Shared { address, process, .. } = *self.shared;
+        let (round, clients): (_, Vec<SocketAddr>) = self.shared.clients.next(max_clients, only_new);
+        let (standing, opinion, own) = (self.shared.standing(), self.election.own.clone(), self.segment.link().own);
+        Heartbeat { standing, process, address, opinion, own, calls, round, clients }.encode(&self.shared.key)
     }
 }

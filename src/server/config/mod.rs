@@ -194,8 +194,14 @@ impl Config {
     }
 
     /// `--virtual-ip`
-    pub(crate) fn virtual_ip(&self) -> Option<IpAddr> {
-        self.flags.get("virtual-ip")?.parse().ok().as_ref().map(IpAddr::to_canonical)
+    pub(crate) fn virtual_ips(&self) -> Vec<IpAddr> {
+        let all = self.flags.get("virtual-ip").into_iter().flat_map(|list| list.split(','));
+        all.filter_map(|address| address.parse().ok().as_ref().map(IpAddr::to_canonical)).collect()
+    }
+
+    /// `--virtual-ip-interface`
+    pub(crate) fn virtual_ip_interface(&self) -> Option<String> {
+        self.flags.get("virtual-ip-interface").filter(|name| !name.is_empty()).cloned()
     }
 
     /// The directory with the certificates of this replica.
@@ -244,12 +250,8 @@ impl Config {
         hosts.extend(self.extra_names.iter().cloned());
         let mut addresses = vec!["127.0.0.1".to_owned(), "::1".to_owned()];
         let bind = Some(self.listen.ip()).filter(|ip| !ip.is_unspecified());
-        addresses.extend(
-            [bind, Some(self.advertise.ip()), self.virtual_ip(), self.service_address()]
-                .into_iter()
-                .flatten()
-                .map(|a| a.to_string()),
-        );
+        let own = bind.into_iter().chain([self.advertise.ip()]).chain(self.virtual_ips()).chain(self.service_address());
+        addresses.extend(own.map(|address| address.to_string()));
         hosts.extend(addresses);
         let mut seen = std::collections::HashSet::new();
         hosts.retain(|host| seen.insert(host.clone()));

@@ -100,6 +100,6 @@ impl fmt::Display for Summary {
         if let Some(report) = self.memory.as_ref().filter(|report| report.usage.pressure() == Pressure::Low) {
             writeln!(f, "Memory: {report}")?;
         }
-        self.virtual_ip.iter().try_for_each(|state| writeln!(f, "{state}"))
+        self.virtual_ip.iter().flat_map(virtual_ip::State::each).try_for_each(|state| writeln!(f, "{state}"))
     }
 }

@@ -13,8 +13,11 @@ fn replica_without_data_replaces_only_a_silent_member_and_only_with_the_flag() {
     let (new, url, token) = (Replica::new(fresh.path(), "n3"), n1.url(), n1.token());
     let flags = ["--join", &url, "--token", &token, "--replace-member-after=2s"];
 
-    new.spawn(&flags).wait_for(&["the member n3 answers"]);
+    // A second machine that was given the name by mistake doesn't evict the member at its next long reboot.
+    let mistaken = Replica::new(&fresh.path().join("mistake"), "n3");
+    mistaken.spawn(&flags).wait_for(&["the member n3 answers"]);
     drop(old);
+    mistaken.spawn(&flags).wait_for(&["has run at the same time", "kontiki member remove n3"]);
     new.spawn(&flags[..4]).wait_for(&["n3 is a member already"]);
     new.spawn(&flags[4..]).wait_for(&["--replace-member-after", "--join"]);
     assert_has(&n1.admin(&["member", "list"]).unwrap(), &[&n3.peer_address]);

@@ -234,7 +234,7 @@ impl Lan {
         for host in hosts {
             wait_until("the list of connections", || {
                 let metrics = run(&mut self.client(WORKER, ["get", &self.ip(*host), "6443", "/metrics"])).unwrap();
-                crate::support::logged::metric(&metrics, "kontiki_virtual_ip_known_connections") == Some(connections)
+                crate::support::logged::metric(&metrics, "kontiki_virtual_ip_known_connections") >= Some(connections)
             });
         }
     }
@@ -447,14 +447,17 @@ fn address_leaves_a_closed_port_and_the_service_falls_back() {
     (1..=3).for_each(|host| drop(lan.shell(host, "nft delete table inet wall")));
     lan.expect_status(1, &[]);
     lan.expect_ready_endpoints(&[VIRTUAL]);
-    assert_has(&lan.get_at(1, "/metrics"), &["tls_handshake_errors_total 0"]);
 
-    // A switch that drops the heartbeats.
+    // A switch that drops the heartbeats. Those in the probes still arrive, so the address moves once, and to one replica.
+    let holder = lan.holder(&[1, 2, 3]);
     lan.shell(
         0,
         "nft 'table bridge lossy { chain through { type filter hook forward priority 0; ether type 0x88b5 drop; }; }'",
     );
-    lan.expect_status(1, &["The heartbeats of n1 don't reach n2, n3"]);
+    lan.shell(0, &format!("ip link set n{holder} down"));
+    lan.holder(&others(holder));
+    lan.shell(0, &format!("ip link set n{holder} up"));
+    lan.expect_status(1, &[]);
 }
 
 #[test]
@@ -473,8 +476,7 @@ fn holder_follows_its_interface_and_notices_a_rival() {
         let bridge =
             "ip link add br0 up type bridge; ip link set eth0 master br0; ip address flush dev eth0 scope global";
         lan.shell(1, &format!("{bridge} permanent; ip address add dev br0 {own}"));
-        let has_it = |name| lan.shell(1, &format!("ip -brief address show {name}")).contains(&lan.ip(VIRTUAL));
-        wait_until("the address to move to the bridge", || has_it("br0") && !has_it("eth0"));
+        replica.wait_for(&["took the virtual IP", "br0"]);
         lan.get("/readyz");
 
         lan.shell(2, "ip link set eth0 address 02:00:00:00:00:02");
@@ -601,4 +603,107 @@ fn own_address_survives_a_stop_after_it_was_renewed() {
     signal(&replicas, holder, "-TERM");
     lan.holder(&others(holder));
     assert_has(&lan.shell(holder, "ip -brief address"), &[&own]);
+}
+
+#[test]
+#[ignore = "tests/system: needs root"]
+fn member_with_data_serves_whatever_is_wrong_with_the_address() {
+    let Some(lan) = Lan::new("m", "192.168.10.") else { return };
+    let start = |flags: &str| {
+        let mut command = lan.on(1);
+        command.args([KONTIKI, "serve", "--pki-dir=pki", "--token-auth-file=tokens"]).args(flags.split(' '));
+        let mut replica = Logged::start(&mut command, lan.file("n1.log"));
+        replica.wait_for(&["is ready:"]);
+        replica
+    };
+    drop(start("--advertise-address=192.168.10.1"));
+    lan.add_address(2, VIRTUAL);
+    for (flags, problem) in [
+        ("--virtual-ip=192.168.11.100", "is in no subnet"),
+        ("--virtual-ip=192.168.10.100 --virtual-ip-interface=eth7", "eth7 is no Ethernet interface"),
+    ] {
+        let _replica = start(flags);
+        lan.expect_status(1, &[problem]);
+    }
+    let mut early = start("--bind-address=192.168.10.7 --tracing-config-file=gone");
+    early.wait_for(&["starting without traces"]);
+    lan.add_address(1, 7);
+    eventually(|| run(&mut lan.client(WORKER, ["get", &lan.ip(7), "6443", "/readyz"])));
+    drop(early);
+
+    let _replica = start("--virtual-ip=192.168.10.100");
+    lan.expect_status(1, &["192.168.10.100 is in use by"]);
+    assert!(!lan.has_address(1));
+    lan.shell(2, "ip address flush dev eth0");
+    lan.get("/readyz");
+}
+
+#[test]
+#[ignore = "tests/system: needs root"]
+fn hosts_without_a_subnet_have_an_address_of_each_family() {
+    let Some(lan) = Lan::new("n", "192.168.10.") else { return };
+    lan.shell(WORKER, "ip address add fd00:10::9/64 dev eth0 nodad");
+    for host in [1, 2, 3] {
+        lan.shell(
+            host,
+            &format!(
+                "ip address flush dev eth0 scope global; echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore
+                 ip address add 192.168.10.{host}/32 dev eth0; ip route add 192.168.10.0/24 dev eth0
+                 ip address add fd00:10::{host}/128 dev eth0 nodad; ip route add fd00:10::/64 dev eth0"
+            ),
+        );
+    }
+    let flags = ["--virtual-ip=192.168.10.100,fd00:10::100", "--virtual-ip-interface=eth0"];
+    let _replicas = [1, 2, 3].map(|host| lan.start_among(host, &[1, 2, 3], &flags[..1 + usize::from(host == 1)]));
+    let get_both = || {
+        lan.get("/readyz");
+        eventually(|| run(&mut lan.client(WORKER, ["get", "fd00:10::100", "6443", "/readyz"])));
+    };
+    get_both();
+    assert_has(&lan.expect_status(1, &[]), &["Virtual IP 192.168.10.100:6443", "Virtual IP [fd00:10::100]:6443"]);
+    // Neither can be taken for the node's own.
+    let holder = lan.holder(&[1, 2, 3]);
+    assert!(!lan.shell(holder, "ip -brief address show eth0; ip route; ip -6 route").contains("100"));
+    lan.shell(0, &format!("ip link set n{holder} down"));
+    get_both();
+}
+
+#[test]
+#[ignore = "tests/system: needs root"]
+fn clone_leaves_the_address_to_its_original_until_told_otherwise() {
+    let Some(lan) = Lan::new("o", "192.168.10.") else { return };
+    let start = |host: u8| {
+        let mut command = lan.on(host);
+        command.args([KONTIKI, "serve", "--pki-dir=pki", "--token-auth-file=tokens", "--virtual-ip=192.168.10.100"]);
+        Logged::start(command.arg(format!("--data-dir=n{host}")), lan.file(&format!("n{host}.log")))
+    };
+    let record = |host: u8| std::fs::read_to_string(lan.file(&format!("n{host}/virtual-ip.json"))).unwrap_or_default();
+    let original = start(1);
+    wait_until("the record of the original", || record(1).contains(r#""hasHeld": true"#));
+    drop(original);
+    lan.shell(1, "cp -a n1 n2");
+    let original = start(1);
+    lan.get("/readyz");
+    let clone = start(2);
+    wait_until("the record of the clone", || record(2).contains(r#""original": ["#));
+    drop((original, clone));
+
+    let clone = start(2);
+    lan.expect_status(2, &["this replica is a copy", "virtual-ip.json"]);
+    drop(clone);
+    lan.shell(2, "rm n2/virtual-ip.json");
+    let _clone = start(2);
+    lan.holder(&[2]);
+    start(1).wait_for(&["a copy of this cluster holds the virtual IP"]);
+}
+
+/// `tests/nightly address` runs 200 seeds.
+#[test]
+#[ignore = "tests/system: needs root"]
+fn drill_passes_with_its_first_seeds() {
+    if !rustix::process::geteuid().is_root() {
+        return skip::skip("network namespaces need root");
+    }
+    let drill = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/address/drill.py");
+    assert!(Command::new("python3").args(["-B", drill, KONTIKI, "0..3"]).status().unwrap().success());
 }

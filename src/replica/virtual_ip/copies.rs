@@ -1,0 +1,59 @@
+//! Keeps a restored copy or a clone from the address of its original. It has the same CA, so clients would notice nothing.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::packets::Mac;
+
+/// The [`Record`] in the data directory.
+pub const FILE: &str = "virtual-ip.json";
+/// A restore continues at the time in microseconds, or a billion revisions later. Closer revisions don't tell who came first.
+const RESTORE_GAP: u64 = 1_000_000;
+/// Stands for the revision of an earlier release: above all that were counted, and below all that a clock has given.
+const UNKNOWN_REVISION: u64 = 1 << 40;
+
+/// What a replica says about its cluster.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Standing {
+    pub cluster: u64,
+    /// `None` from an earlier release.
+    pub revision: Option<u64>,
+    /// For how long it has seen a quorum without interruption.
+    pub quorum_for: Option<Duration>,
+}
+
+/// What outlasts a restart.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Record {
+    /// A restore or a recovery begins another cluster, and so another record.
+    pub cluster: u64,
+    /// The original, if this replica is a copy.
+    pub original: Option<Mac>,
+    /// The interface for which the rest is true. A clone has another one.
+    pub interface: Mac,
+    pub has_held: bool,
+    pub has_run: Duration,
+}
+
+impl Record {
+    pub fn on(self, interface: Mac) -> Record {
+        if self.interface == interface {
+            self
+        } else {
+            Record { interface, has_held: false, has_run: Duration::ZERO, ..self }
+        }
+    }
+
+    /// Whether this replica is a copy of one with the same key: a member of another cluster, or one with its own id.
+    pub fn is_copy_of(&self, other: Standing, own_revision: u64) -> bool {
+        let Some(quorum_for) = other.quorum_for else { return false };
+        let revision = other.revision.unwrap_or(UNKNOWN_REVISION);
+        let was_there_before = quorum_for > self.has_run;
+        if other.cluster == self.cluster || revision.abs_diff(own_revision) < RESTORE_GAP {
+            return was_there_before;
+        }
+        revision < own_revision && (was_there_before || !self.has_held)
+    }
+}
