@@ -23,7 +23,6 @@ use super::election::{PROBING, Rank, Senses};
 use super::heartbeat::MAX_MISSES;
 use super::segment::in_use;
 use super::{METRICS, Shared, netlink};
-use crate::replica::records;
 use crate::server::Server;
 use crate::server::virtual_ip::{CAUSES, Report, State};
 
@@ -149,14 +148,11 @@ pub async fn keep_record(shared: Arc<Shared>) {
     let mut kept = *shared.record.lock();
     loop {
         sleep(super::CHECK_INTERVAL).await;
-        let (record, file) = (*shared.record.lock(), shared.file.clone());
+        let (record, own) = (*shared.record.lock(), shared.clone());
         if (Record { has_run: kept.has_run, ..record }) != kept || record.has_run > 2 * kept.has_run.max(MEMORY) {
-            match spawn_blocking(move || records::write(&file, &record)).await {
-                Ok(Ok(())) => kept = record,
-                outcome => {
-                    tracing::warn!(?outcome, "failed to write the record of the virtual IP");
-                    sleep(TROUBLE).await;
-                }
+            match spawn_blocking(move || own.write(record)).await {
+                Ok(true) => kept = record,
+                _ => sleep(TROUBLE).await,
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Keeps a restored copy or a clone from the address of its original. It has the same CA, so clients would notice nothing.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -35,15 +35,14 @@ pub struct Record {
     pub interface: Mac,
     pub has_held: bool,
     pub has_run: Duration,
+    /// When the replica has stopped while it had the address.
+    pub left_at: Option<SystemTime>,
 }
 
 impl Record {
     pub fn on(self, interface: Mac) -> Record {
-        if self.interface == interface {
-            self
-        } else {
-            Record { interface, has_held: false, has_run: Duration::ZERO, ..self }
-        }
+        let Record { cluster, original, .. } = self;
+        if self.interface == interface { self } else { Record { cluster, original, interface, ..Record::default() } }
     }
 
     /// Whether this replica is a copy of one with the same key: a member of another cluster, or one with its own id.

@@ -42,6 +42,17 @@ pub struct Claim {
     pub id: u64,
 }
 
+impl Claim {
+    /// A holder that stays alone although it is heard receives nothing, whatever it thinks of itself.
+    fn is_alone(&self) -> bool {
+        self.epoch == Some(0)
+    }
+}
+
+fn best_holder(claims: impl Iterator<Item = Claim>) -> Option<Claim> {
+    claims.filter(|claim| claim.epoch.is_some()).max_by_key(|claim| (!claim.is_alone(), *claim))
+}
+
 /// What a replica tells the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Opinion {
@@ -92,9 +103,17 @@ pub struct Election {
 }
 
 impl Election {
-    pub fn new(id: u64) -> Election {
+    pub fn new(id: u64, has_just_held: bool) -> Election {
         let own = Opinion { claim: Claim { id, ..Claim::default() }, ..Opinion::default() };
-        Election { own, listening: SILENCE, probing: PROBING, patience: 2 * PATIENCE, ..Election::default() }
+        let succession = if has_just_held { 2 * SILENCE } else { Duration::ZERO };
+        Election {
+            own,
+            listening: SILENCE,
+            succession,
+            probing: PROBING,
+            patience: 2 * PATIENCE,
+            ..Election::default()
+        }
     }
 
     pub fn pass(&mut self, time: Duration) {
@@ -109,14 +128,19 @@ impl Election {
         self.listening = SILENCE;
     }
 
+    /// For a replica that couldn't have heard an answer.
+    pub fn probe_again(&mut self) {
+        self.probing = PROBING;
+    }
+
     pub fn hear(&mut self, opinion: Opinion, lasts: Duration) {
         self.peers.insert(opinion.claim.id, (opinion, lasts));
     }
 
     /// Some other machine has answered for the address. Returns whether no member accounts for that.
     pub fn answered(&mut self) -> bool {
-        self.probing = PROBING;
-        let is_stranger = self.rival().is_none();
+        self.probe_again();
+        let is_stranger = self.rival().is_none_or(|rival| rival.is_alone());
         if is_stranger && self.holds() {
             self.contest = CONTEST;
         }
@@ -140,12 +164,12 @@ impl Election {
     pub fn rival(&self) -> Option<Claim> {
         let is_unheard = |claim: &Claim| claim.id != self.own.claim.id && !self.peers.contains_key(&claim.id);
         let seen = self.peers().filter_map(|peer| peer.sees).filter(is_unheard);
-        self.peers().map(|peer| peer.claim).chain(seen).filter(|claim| claim.epoch.is_some()).max()
+        best_holder(self.peers().map(|peer| peer.claim).chain(seen))
     }
 
     /// Whether the requests of all ready peers fail here. A single one may have the fault itself, if those to it fail too.
     pub fn is_blocked(&self, senses: &Senses) -> bool {
-        let judges = || self.peers().filter(|peer| peer.claim.rank >= Rank::Blocked && peer.claim.epoch != Some(0));
+        let judges = || self.peers().filter(|peer| peer.claim.rank >= Rank::Blocked && !peer.claim.is_alone());
         (judges().count() > 1 || judges().any(|peer| !senses.doubts.contains(&peer.claim.id)))
             && judges().all(|peer| peer.misses.contains(&self.own.claim.id))
             && self.contest.is_zero()
@@ -155,7 +179,8 @@ impl Election {
         let has_listened = self.listening.is_zero();
         self.peers.retain(|_, (_, left)| !has_listened || !left.is_zero());
         let (rival, Claim { epoch, id, .. }) = (self.rival(), self.own.claim);
-        if let Some(highest) = epoch.max(rival.and_then(|rival| rival.epoch)) {
+        // One that receives nothing may have taken the address from a stranger.
+        if let Some(highest) = epoch.max(rival.filter(|rival| !rival.is_alone()).and_then(|rival| rival.epoch)) {
             (self.highest_epoch, self.succession) = (self.highest_epoch.max(highest), SUCCESSION);
         }
         let lacks_router = !senses.has_router && self.peers().any(|peer| peer.has_router);
@@ -167,12 +192,12 @@ impl Election {
             _ => senses.rank.min(Rank::Blocked),
         };
         let claim = Claim { rank, epoch, id };
-        let sees = self.peers().map(|peer| peer.claim).filter(|claim| claim.epoch.is_some()).max();
+        let sees = best_holder(self.peers().map(|peer| peer.claim));
         self.own = Opinion { claim, sees, has_router: senses.has_router, misses: senses.misses.clone() };
 
         let next_epoch = if self.peers.is_empty() { 0 } else { self.highest_epoch.saturating_add(1) };
         if epoch.is_none() {
-            if !rival.is_some_and(|rival| (rival.rank, rival.epoch) < (rank, Some(1))) {
+            if !rival.is_some_and(|rival| rival.rank < rank || rival.is_alone() && !lacks_router) {
                 self.patience = 2 * PATIENCE;
             }
             let is_best = self.peers().all(|peer| peer.claim.epoch.is_some() || peer.claim < claim);
@@ -182,15 +207,16 @@ impl Election {
             (self.own.claim.epoch, self.succession, self.patience) = (Some(next_epoch), SUCCESSION, PATIENCE);
             return Some(Step::Take);
         }
-        if !is_cut_off && self.peers().all(|peer| peer.claim.rank <= rank) {
+        if !is_cut_off && self.peers().all(|peer| peer.claim.rank <= rank || peer.claim.is_alone()) {
             self.patience = PATIENCE;
         }
-        if rank == Rank::Out || self.patience.is_zero() || rival.is_some_and(|rival| rival > claim) {
+        let is_beaten = rival.is_some_and(|rival| rival > claim && (claim.is_alone() || !rival.is_alone()));
+        if rank == Rank::Out || self.patience.is_zero() || is_beaten {
             (self.own.claim.epoch, self.patience) = (None, 2 * PATIENCE);
             return Some(Step::Release);
         }
         // After its own stall, it knows only old heartbeats, in which nobody has taken over yet.
-        if has_listened && (epoch == Some(0) || self.peers.is_empty()) {
+        if has_listened && (claim.is_alone() || self.peers.is_empty()) {
             self.own.claim.epoch = Some(next_epoch);
         }
         rival.map(|_| Step::Insist)

@@ -136,6 +136,9 @@ fn work(shared: &Shared, segment: &Segment, orders: &Receiver<Order>) -> Result<
         if holds {
             netlink::add(address, LIFETIME).map_err(|cause| failure("add the address", "CAP_NET_ADMIN", &cause))?;
             if !shared.is_held.swap(true, Ordering::Relaxed) {
+                // In IPv6, the kernel takes packets for the address only a moment later.
+                let is_local = || netlink::route(address).is_some_and(|(interface, _)| interface == netlink::LOOPBACK);
+                (0..100).take_while(|_| !is_local()).for_each(|_| std::thread::sleep(BURST_PAUSE));
                 METRICS.held.add(shared.is_first.into());
                 METRICS.takeovers.inc();
                 let connections_to_reset = shared.known.lock().orphans.len();

@@ -24,7 +24,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use kontiki_base::metrics::{counter, gauge, gauges};
 use kontiki_base::tasks;
@@ -175,6 +175,12 @@ impl Shared {
         *self.standing.lock()
     }
 
+    /// Returns whether it has succeeded. A data directory that is gone must not come back.
+    fn write(&self, record: Record) -> bool {
+        self.file.parent().is_some_and(|dir| dir.exists())
+            && records::write(&self.file, &record).inspect_err(|error| tracing::warn!("{error:#}")).is_ok()
+    }
+
     fn is_held(&self) -> bool {
         self.is_held.load(Ordering::Relaxed)
     }
@@ -307,7 +313,13 @@ pub struct Leaving(Vec<Arc<Shared>>);
 
 impl Drop for Leaving {
     fn drop(&mut self) {
+        let held = self.0.iter().find(|shared| shared.is_held() && !shared.has_successor.load(Ordering::Relaxed));
         leave(&self.0);
+        if let Some(shared) = held {
+            // After a quick restart, it needn't probe.
+            let record = *shared.record.lock();
+            shared.write(Record { left_at: Some(SystemTime::now()), ..record });
+        }
         let end = Instant::now() + holder::LIFETIME;
         while self.0.iter().any(|shared| shared.is_held()) && Instant::now() < end {
             std::thread::sleep(SETTLING_TIME);

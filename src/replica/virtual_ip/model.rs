@@ -56,7 +56,7 @@ struct Machine {
     has_exited: bool,
     /// The seconds for which the kernel still has the address.
     lingers: u8,
-    /// It has been usable, and been heard by all, since it took the address.
+    /// It has been usable, with a usable peer, since it was last the only holder.
     is_sound: bool,
 }
 
@@ -167,7 +167,7 @@ impl Site {
                 if at == COPY && self.bug == Some(Bug::ForgetsItsOriginal) {
                     world.record.original = None;
                 }
-                machine.process = Some(Election::new(at as u64));
+                machine.process = Some(Election::new(at as u64, machine.lingers > 0));
             }
         }
     }
@@ -189,9 +189,15 @@ impl Site {
             world.must_yield |= quorum_for.is_some() && (world.is_older || !world.record.has_held);
             if world.record.is_copy_of(Standing { cluster: 1, revision: Some(1), quorum_for }, 1 << 50) {
                 world.record.original = Some([2; 6]);
-                world.machines[COPY].process = Some(Election::new(COPY as u64));
+                world.machines[COPY].process = Some(Election::new(COPY as u64, false));
             }
         }
+    }
+
+    /// A holder that no peer can vouch for looks like one that was cut off.
+    fn is_sound(&self, world: &World, at: usize) -> bool {
+        let vouches = |other| world.exchange(at, other) && world.is_usable(other);
+        at != COPY && world.is_usable(at) && self.members().any(vouches)
     }
 
     fn decide(&self, world: &mut World, at: usize) {
@@ -212,12 +218,11 @@ impl Site {
             misses: if self.bug == Some(Bug::IgnoresFailedRequests) { Vec::new() } else { misses },
         };
         let is_in_use = world.has(Fault::Stranger) && world.is_connected(at) && world.unheld > 5;
-        let is_alone = !self.members().any(|other| other != at && world.holds(other));
         let machine = &mut world.machines[at];
+        machine.process.iter_mut().filter(|_| senses.is_deaf).for_each(Election::probe_again);
         match machine.process.as_mut().and_then(|process| process.decide(&senses)) {
             Some(Step::Take) if at == COPY => world.record.has_held = true,
             Some(Step::Take) if is_in_use => world.broken = Some(YIELDS),
-            Some(Step::Take) => machine.is_sound = is_alone,
             Some(Step::Release) if machine.is_sound => world.broken = Some(KEEPS),
             _ => {}
         }
@@ -237,10 +242,7 @@ impl Site {
             {
                 process.answered();
             }
-            // A holder that no peer can vouch for looks like one that was cut off.
-            let vouches = |other| world.has_power(other) && world.exchange(at, other) && world.is_usable(other);
-            let is_sound = at != COPY && world.is_usable(at) && self.members().any(vouches);
-            world.machines[at].is_sound &= is_sound && world.holds(at);
+            world.machines[at].is_sound &= self.is_sound(world, at) && world.holds(at);
         }
         for at in self.members().chain(self.members()) {
             self.decide(world, at);
@@ -249,6 +251,9 @@ impl Site {
         if world.has_power(COPY) && world.record.original.is_none() {
             self.decide(world, COPY);
             world.record.has_run = TICK;
+        }
+        if let [only] = Vec::from_iter(self.members().filter(|at| world.holds(*at)))[..] {
+            world.machines[only].is_sound = self.is_sound(world, only);
         }
         world.unheld = if self.members().any(|at| world.holds(at)) { 0 } else { (world.unheld + 1).min(6) };
         let is_still = before == (world.machines.clone(), world.unheld, world.record);
@@ -335,9 +340,16 @@ fn check(changes: u8) {
         let checker = Site { replicas, has_router, changes, bug: None }.checker().spawn_dfs().join();
         println!("{replicas} replicas, router: {has_router}: {} states", checker.unique_state_count());
         for (property, path) in checker.discoveries() {
-            let (last, first) = (path.last_state().clone(), path.clone().into_states().swap_remove(0));
-            let (faults, steps) = (first.faults, path.into_actions());
-            wrong.push(format!("{property} ({replicas}, {has_router}): from {faults:?} by {steps:?} to {last:?}"));
+            let (first, last) = (path.clone().into_states().swap_remove(0), path.last_state().clone());
+            let claims = |world: World| (world.faults, world.machines.map(|one| Some(one.process?.own.claim)));
+            let steps = String::from_iter(
+                path.into_actions().iter().map(|step| step.map_or(".".into(), |fault| format!(" {fault:?}"))),
+            );
+            wrong.push(format!(
+                "{property} ({replicas}, {has_router}): from {:?} by{steps} to {:?}",
+                claims(first),
+                claims(last)
+            ));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));

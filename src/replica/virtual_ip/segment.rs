@@ -45,7 +45,8 @@ pub struct Link {
     pub own: IpAddr,
     /// Linux answers on each interface for the addresses of all.
     pub all_macs: Vec<Mac>,
-    /// Whether any interface has the virtual IP.
+    /// Whether `lo` has the virtual IP, and whether another interface does, to which no replica adds it.
+    pub is_on_loopback: bool,
     pub has_address: bool,
     /// Whether there is a default route, and its router if that is on this segment.
     pub has_route: bool,
@@ -148,11 +149,13 @@ fn choose(
         IpAddr::V6(_) => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1).into(),
     };
     let route = netlink::route(far);
+    let having = || interfaces.iter().filter(|one| one.ips.iter().any(|own| own.ip() == address));
     let link = Link {
         mac: mac.octets(),
         own: own.addr(),
         all_macs: interfaces.iter().filter_map(|one| Some(one.mac?.octets())).collect(),
-        has_address: interfaces.iter().flat_map(|one| &one.ips).any(|own| own.ip() == address),
+        is_on_loopback: having().any(|one| one.is_loopback()),
+        has_address: having().any(|one| !one.is_loopback()),
         has_route: route.is_some(),
         router: route.filter(|(index, _)| *index == interface.index).and_then(|(_, router)| router),
     };
@@ -228,7 +231,7 @@ impl Segment {
         let end = Instant::now() + PROBING;
         loop {
             let (link, next) = (self.refresh().map(|_| self.link())?, Instant::now() + SILENCE);
-            let mut user = link.has_address.then(|| "this machine".to_owned());
+            let mut user = (link.has_address || link.is_on_loopback).then(|| "this machine".to_owned());
             self.send(&packets::probe(link.mac, link.own, self.address, &[0]))?;
             while let Ok(frame) = timeout_at(next, self.receive()).await {
                 let frame = frame?;

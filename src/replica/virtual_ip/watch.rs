@@ -66,10 +66,11 @@ fn take_part(shared: &Shared, runtime: &Runtime) -> Result<(), ConfigError> {
     let segment = &Segment::open(shared.address.ip(), shared.interface.clone())?;
     let record = shared.record.lock().on(segment.link().mac);
     *shared.record.lock() = record;
+    let has_just_left = record.left_at.is_some_and(|at| at.elapsed().is_ok_and(|time| time < SUCCESSION));
     let (orders, received) = sync_channel(MAX_ORDERS);
     thread::scope(|scope| {
         let holder = scope.spawn(move || holder::run(shared, segment, &received));
-        let election = Election::new(shared.id);
+        let election = Election::new(shared.id, has_just_left || segment.link().is_on_loopback);
         let watch = Watch { shared, segment, election, orders, last: Last::default() };
         let watched = runtime.block_on(watch.run(&holder));
         holder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(watched)
@@ -140,6 +141,7 @@ impl Watch<'_> {
                 _ => {}
             }
             frame.map(|frame| self.read(&frame)).transpose()?;
+            check_copy(shared)?;
             let (told, leaves) = (self.election.own.clone(), self.decide());
             if shared.is_first {
                 let record = &mut shared.record.lock();
@@ -209,13 +211,13 @@ impl Watch<'_> {
                 shared.known.lock().learn(&heard);
                 self.answered(mac, true);
             }
-            return check_copy(shared);
+            return Ok(());
         }
         shared.known.lock().learn(&heard);
         let (now, seen) = (Instant::now(), &mut shared.seen.lock());
         let beat = if is_probe { seen.peers.get(&claim.id).and_then(|peer| peer.beat) } else { Some(now) };
         seen.peers.insert(claim.id, Peer { heard: now, beat, own: heard.own, holds: claim.epoch.is_some() });
-        if heard.calls && self.election.holds() {
+        if (heard.calls || heard.opinion.sees.is_none()) && self.election.holds() {
             (self.last.is_called, self.last.is_probe_urgent) = (true, self.last.is_probe_urgent || is_probe);
         }
         self.election.hear(heard.opinion, if is_within(beat, 2 * INTERVAL) { SILENCE } else { PROBE_SILENCE });
@@ -264,6 +266,9 @@ impl Watch<'_> {
         senses.rank = shared.rank().min(if was_blocked { Rank::Blocked } else { senses.rank });
         senses.has_router = link.has_route && (link.router.is_none() || is_within(last.router_answer, PROBE_SILENCE));
         senses.is_deaf = last.router_answer.and(last.question).is_some_and(|at| at.elapsed() >= INTERVAL);
+        if senses.is_deaf && !is_within(last.question, 2 * PROBE_INTERVAL) {
+            self.election.probe_again();
+        }
         shared.is_muted.store(senses.is_deaf && senses.is_held_elsewhere != Some(false), Ordering::Relaxed);
 
         let step = self.election.decide(&senses);
