@@ -149,9 +149,17 @@ class Drill:
                 assert not member.process or member.process.poll() is None, f"{member} has exited"
             holders = answering - {self.stranger}
             # With a stranger there, replicas that have never heard the last holder leave the address alone.
-            is_right = len(holders) == 1 and holders <= allowed or not holders and (not allowed or is_contested and not sound)
+            is_right = (
+                len(holders) == 1 and holders <= allowed or not holders and (not allowed or is_contested and not sound)
+            )
             name = is_right and must_write and self.write()
-            if not is_right or holders != state.get("holders") or must_write and not name and not holders & self.having({"lossy"}):
+            if (
+                not is_right
+                or holders != state.get("holders")
+                or must_write
+                and not name
+                and not holders & self.having({"lossy"})
+            ):
                 state.update(since=time.monotonic(), holders=holders, name=None)
             state["name"] = state.get("name") or name and (name, time.monotonic())
             return time.monotonic() - state["since"] > 3 and (state["name"] or not must_write)
@@ -162,12 +170,14 @@ class Drill:
             until("a write at an own address", lambda: any(site.write(replica.ip) for replica in usable), BOUND)
         if must_write and self.idle is not None and not self.having({"lossy"}):
             name, moment = state["name"]
-            has_news = lambda: any(line is None or name in line for line in self.idle)  # noqa: E731
+            has_news = lambda: any(line is None or name in line for line in self.idle)
             until("the idle client to notice", has_news, max(0.5, moment + RESET - time.monotonic()))
         if sound in usable and self.options.idle and not is_undecided:
             assert state["holders"] == {sound}, f"the sound holder {sound} was displaced by {state['holders']}"
         for holder in state["holders"] - self.having({"route"}):
-            assert site.virtual not in holder.sh(f"ip address show eth0; ip route; ip -6 route; ip route get {site.far}")
+            assert site.virtual not in holder.sh(
+                f"ip address show eth0; ip route; ip -6 route; ip route get {site.far}"
+            )
         return next(iter(state["holders"]), None)
 
     def draw(self, holder):
@@ -265,7 +275,9 @@ def main():
     parser.add_argument("seeds", help="FIRST..END, without the last")
     parser.add_argument("--parallel", type=int, default=3)
     parser.add_argument("--idle", action="store_true", help="nothing stalls the replicas, so a sound holder must stay")
-    parser.add_argument("--upgrade-from", type=os.path.abspath, help="upgrade from this program instead of drawing faults")
+    parser.add_argument(
+        "--upgrade-from", type=os.path.abspath, help="upgrade from this program instead of drawing faults"
+    )
     parser.add_argument("--inside", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--home", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()

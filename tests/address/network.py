@@ -14,7 +14,9 @@ ROUTER, VIRTUAL = 200, 100
 
 
 def sh(script, before=(), stdin=None):
-    return subprocess.run([*before, "sh", "-ec", script], check=True, text=True, input=stdin, stdout=subprocess.PIPE).stdout
+    return subprocess.run(
+        [*before, "sh", "-ec", script], check=True, text=True, input=stdin, stdout=subprocess.PIPE
+    ).stdout
 
 
 def until(what, check, seconds):

@@ -14,7 +14,8 @@ fn replica_without_data_replaces_only_a_silent_member_and_only_with_the_flag() {
     let flags = ["--join", &url, "--token", &token, "--replace-member-after=2s"];
 
     // A second machine that was given the name by mistake doesn't evict the member at its next long reboot.
-    let mistaken = Replica::new(&fresh.path().join("mistake"), "n3");
+    let elsewhere = tempfile::tempdir().unwrap();
+    let mistaken = Replica::new(elsewhere.path(), "n3");
     mistaken.spawn(&flags).wait_for(&["the member n3 answers"]);
     drop(old);
     mistaken.spawn(&flags).wait_for(&["has run at the same time", "kontiki member remove n3"]);

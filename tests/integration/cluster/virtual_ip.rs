@@ -611,7 +611,9 @@ fn member_with_data_serves_whatever_is_wrong_with_the_address() {
     let Some(lan) = Lan::new("m", "192.168.10.") else { return };
     let start = |flags: &str| {
         let mut command = lan.on(1);
-        command.args([KONTIKI, "serve", "--pki-dir=pki", "--token-auth-file=tokens"]).args(flags.split(' '));
+        command
+            .args([KONTIKI, "serve", "--pki-dir=pki", "--token-auth-file=tokens", "--data-dir=n1"])
+            .args(flags.split(' '));
         let mut replica = Logged::start(&mut command, lan.file("n1.log"));
         replica.wait_for(&["is ready:"]);
         replica
