@@ -197,7 +197,9 @@ impl Election {
 
         let next_epoch = if self.peers.is_empty() { 0 } else { self.highest_epoch.saturating_add(1) };
         if epoch.is_none() {
-            if !rival.is_some_and(|rival| rival.rank < rank || rival.is_alone() && !lacks_router) {
+            // If its router answers and this one's doesn't, it is alone only because this replica sends nothing.
+            let is_mute = |id| !senses.has_router && self.peers.get(&id).is_some_and(|(peer, _)| peer.has_router);
+            if !rival.is_some_and(|rival| rival.rank < rank || rival.is_alone() && !is_mute(rival.id)) {
                 self.patience = 2 * PATIENCE;
             }
             let is_best = self.peers().all(|peer| peer.claim.epoch.is_some() || peer.claim < claim);

@@ -58,6 +58,8 @@ struct Machine {
     lingers: u8,
     /// It has been usable, with a usable peer, since it was last the only holder.
     is_sound: bool,
+    /// The replicas to which its requests have failed in the last second.
+    missed: Vec<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Hash)]
@@ -158,6 +160,7 @@ impl Site {
         world.calm = 0;
         for at in self.members().chain([COPY]) {
             let (has_power, held, is_answered) = (world.has_power(at), world.holds(at), world.is_answered(at));
+            world.machines[at].is_sound &= self.is_sound(world, at);
             let machine = &mut world.machines[at];
             if !has_power && machine.process.is_some() {
                 *machine =
@@ -214,7 +217,7 @@ impl Site {
             has_router: self.has_router && world.is_connected(at) && !world.has(Fault::NoRoute(at)),
             is_deaf: self.has_router && !world.is_connected(at) && heard().next().is_none(),
             is_held_elsewhere: world.is_ready(at).then(|| self.members().any(is_elsewhere)),
-            doubts: misses.clone(),
+            doubts: [&misses[..], &world.machines[at].missed].concat(),
             misses: if self.bug == Some(Bug::IgnoresFailedRequests) { Vec::new() } else { misses },
         };
         let is_in_use = world.has(Fault::Stranger) && world.is_connected(at) && world.unheld > 5;
@@ -232,6 +235,7 @@ impl Site {
         let before = (world.machines.clone(), world.unheld, world.record);
         for machine in &mut world.machines {
             machine.lingers = machine.lingers.saturating_sub(1);
+            machine.missed = machine.process.iter().flat_map(|process| process.own.misses.clone()).collect();
             machine.process.iter_mut().for_each(|process| process.pass(TICK));
         }
         self.members().for_each(|at| self.tell(world, at));

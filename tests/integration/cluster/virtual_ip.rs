@@ -88,17 +88,16 @@ impl Lan {
             lan.shell(host, "ip link set lo up");
         }
         lan.shell(0, "ip link add lan up type bridge");
-        for host in [1, 2, 3, WORKER] {
-            lan.shell(
-                0,
-                &format!("ip link add n{host} up master lan type veth peer eth0 netns {}", lan.namespace(host)),
-            );
-            lan.add_address(host, host);
-            lan.shell(host, "ip link set eth0 up");
-        }
+        [1, 2, 3, WORKER].into_iter().for_each(|host| lan.plug(host));
         std::fs::write(lan.file("tokens"), "secret,admin,admin,system:masters\n").unwrap();
         run(Command::new(KONTIKI).args(["pki", "init", "--pki-dir"]).arg(lan.file("pki"))).unwrap();
         Some(lan)
+    }
+
+    fn plug(&self, host: u8) {
+        self.shell(0, &format!("ip link add n{host} up master lan type veth peer eth0 netns {}", self.namespace(host)));
+        self.add_address(host, host);
+        self.shell(host, "ip link set lo up; ip link set eth0 up");
     }
 
     fn namespace(&self, host: u8) -> String {
@@ -583,6 +582,27 @@ fn balancer_closes_idle_connections_to_a_silent_machine() {
     };
     let serving = [1, 2, 3].into_iter().find(watches).expect("a replica with the watch");
     lan.shell(0, &format!("ip link set n{serving} down"));
+    client.wait_for(&["ended"]);
+}
+
+#[test]
+#[ignore = "tests/system: needs root"]
+fn balancer_closes_idle_connections_after_a_power_cut_of_all() {
+    let Some(lan) = Lan::new("p", "192.168.10.") else { return };
+    let replica = lan.start_among(1, &[1], &[]);
+    let mut command = lan.on(WORKER);
+    command.args([KONTIKI, "balancer", "--certificate-authority=pki/ca.crt", "--server=https://192.168.10.1:6443"]);
+    let _balancer = Logged::start(&mut command, lan.file("balancer.log"));
+    eventually(|| run(&mut lan.client(WORKER, ["get", "127.0.0.1", "6444", "/readyz"])));
+    let mut client = lan.watch(WORKER, "127.0.0.1", "6444");
+    // A new namespace knows no connections.
+    lan.shell(0, "ip link delete n1");
+    drop(replica);
+    for verb in ["delete", "add"] {
+        run(Command::new("ip").args(["netns", verb, &lan.namespace(1)])).unwrap();
+    }
+    lan.plug(1);
+    let _replica = lan.start_among(1, &[1], &[]);
     client.wait_for(&["ended"]);
 }
 
