@@ -199,7 +199,14 @@ impl Site {
 
     /// A holder that no peer can vouch for looks like one that was cut off.
     fn is_sound(&self, world: &World, at: usize) -> bool {
-        let vouches = |other| world.exchange(at, other) && world.is_usable(other);
+        let has_heard = |other: usize| {
+            world.machines[other]
+                .process
+                .as_ref()
+                .and_then(|one| one.own.sees)
+                .is_some_and(|holder| holder.id == at as u64)
+        };
+        let vouches = |other| world.exchange(at, other) && world.is_usable(other) && has_heard(other);
         at != COPY && world.is_usable(at) && self.members().any(vouches)
     }
 
