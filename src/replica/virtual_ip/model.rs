@@ -56,8 +56,8 @@ struct Machine {
     has_exited: bool,
     /// The seconds for which the kernel still has the address.
     lingers: u8,
-    /// It has been usable, with a usable peer, since it was last the only holder.
-    is_sound: bool,
+    /// It is a sound holder while it has one of these, as a bit each: peers that have vouched since it was last the only one.
+    vouchers: u8,
     /// The replicas to which its requests have failed in the last second.
     missed: Vec<u64>,
 }
@@ -160,7 +160,7 @@ impl Site {
         world.calm = 0;
         for at in self.members().chain([COPY]) {
             let (has_power, held, is_answered) = (world.has_power(at), world.holds(at), world.is_answered(at));
-            world.machines[at].is_sound &= self.is_sound(world, at);
+            world.machines[at].vouchers &= self.vouchers(world, at);
             let machine = &mut world.machines[at];
             if !has_power && machine.process.is_some() {
                 *machine =
@@ -197,17 +197,10 @@ impl Site {
         }
     }
 
-    /// A holder that no peer can vouch for looks like one that was cut off.
-    fn is_sound(&self, world: &World, at: usize) -> bool {
-        let has_heard = |other: usize| {
-            world.machines[other]
-                .process
-                .as_ref()
-                .and_then(|one| one.own.sees)
-                .is_some_and(|holder| holder.id == at as u64)
-        };
-        let vouches = |other| world.exchange(at, other) && world.is_usable(other) && has_heard(other);
-        at != COPY && world.is_usable(at) && self.members().any(vouches)
+    /// The peers with which a usable holder exchanges frames. Without any, it looks like one that was cut off.
+    fn vouchers(&self, world: &World, at: usize) -> u8 {
+        let vouches = |other: &usize| world.is_usable(at) && world.has_power(*other) && world.exchange(at, *other);
+        self.members().filter(vouches).map(|other| 1 << other).sum()
     }
 
     fn decide(&self, world: &mut World, at: usize) {
@@ -233,7 +226,7 @@ impl Site {
         match machine.process.as_mut().and_then(|process| process.decide(&senses)) {
             Some(Step::Take) if at == COPY => world.record.has_held = true,
             Some(Step::Take) if is_in_use => world.broken = Some(YIELDS),
-            Some(Step::Release) if machine.is_sound => world.broken = Some(KEEPS),
+            Some(Step::Release) if machine.vouchers != 0 => world.broken = Some(KEEPS),
             _ => {}
         }
     }
@@ -253,7 +246,6 @@ impl Site {
             {
                 process.answered();
             }
-            world.machines[at].is_sound &= self.is_sound(world, at) && world.holds(at);
         }
         for at in self.members().chain(self.members()) {
             self.decide(world, at);
@@ -264,7 +256,7 @@ impl Site {
             world.record.has_run = TICK;
         }
         if let [only] = Vec::from_iter(self.members().filter(|at| world.holds(*at)))[..] {
-            world.machines[only].is_sound = self.is_sound(world, only);
+            world.machines[only].vouchers = self.vouchers(world, only);
         }
         world.unheld = if self.members().any(|at| world.holds(at)) { 0 } else { (world.unheld + 1).min(6) };
         let is_still = before == (world.machines.clone(), world.unheld, world.record);
