@@ -22,7 +22,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The disk may hang.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn open(config: &Config, encryption: Encryption) -> anyhow::Result<Arc<History>> {
+/// If it `is_optional` and can't be opened, the result is one that is off, with the reason. The files stay as they are.
+pub(super) async fn open(
+    config: &Config,
+    encryption: Encryption,
+    is_optional: bool,
+) -> anyhow::Result<(Arc<History>, Option<String>)> {
     let directory = config.data_dir.join(DIRECTORY);
     let disk = rustix::fs::statvfs(&config.data_dir).with_context(|| config.data_dir.display().to_string())?;
     let options = Options {
@@ -34,9 +39,15 @@ pub(super) async fn open(config: &Config, encryption: Encryption) -> anyhow::Res
         max_answer_bytes: config.memory_limit.earlier_objects(),
         encryption,
     };
-    let opened = spawn_blocking(move || History::open(options, unix_micros())).await?;
+    let off = Options { directory: config.data_dir.join("no-history"), retention: Duration::ZERO, ..options.clone() };
+    let (opened, failure) = match spawn_blocking(move || History::open(options, unix_micros())).await? {
+        Err(error) if is_optional => {
+            (History::open(off, unix_micros()), Some(format!("{}: {error}", directory.display())))
+        }
+        opened => (opened, None),
+    };
     let advice = || format!("can't open the archive of changes; to start without it, delete {}", directory.display());
-    opened.map(Arc::new).with_context(advice)
+    Ok((Arc::new(opened.with_context(advice)?), failure))
 }
 
 /// The checks of [`open`]. That drops damaged files, but must be able to change them.
@@ -61,14 +72,14 @@ pub(super) fn backup(config: &Config, replica: &Replica) -> Option<Backup> {
     ))
 }
 
-/// Runs until the process ends.
-pub(super) async fn maintain(history: Arc<History>, replica: Replica) {
+/// Runs until the process ends. Files that could not be opened may still have what was purged, so no purge is reported then.
+pub(super) async fn maintain(history: Arc<History>, replica: Replica, is_opened: bool) {
     loop {
         kontiki_base::tasks::progress(super::loops::MAX_STALL);
         let (archive, has_space, own) = (history.clone(), replica.has_ample_space(), replica.clone());
         let maintained = spawn_blocking(move || {
             archive.maintain(unix_micros(), has_space);
-            archive.report(&own.store().view(), own.id())
+            archive.report(&own.store().view(), own.id()).filter(|_| is_opened)
         });
         match maintained.await {
             Ok(None) => {}

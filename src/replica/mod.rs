@@ -45,6 +45,7 @@ use kontiki_auth::nodes::NodeAuthorizer;
 use kontiki_auth::rbac::{Rbac, Rule};
 use kontiki_base::reload::{self, Failure};
 use kontiki_base::{tasks, traces};
+use kontiki_history::History;
 use kontiki_limits::compute::Pool;
 use kontiki_limits::connections::Connections;
 use kontiki_limits::descriptors::{Descriptors, raise_limit};
@@ -78,9 +79,10 @@ use crate::server::config::{Config, ConfigError};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
 use crate::server::history::Archive;
+use crate::server::status::finding::PART_MISSING;
 use crate::server::zpages::Pages;
 use crate::server::{Server, faults, listen, service};
-use checks::{Baseline, Checks, ReadFlags};
+use checks::{Baseline, Checks, Lacks, ReadFlags};
 use join::Joining;
 use keeper::Keeper;
 use loops::{Identity, legacy_tokens};
@@ -116,11 +118,12 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     let descriptors = divide_descriptors();
     memory::log_limit(&config);
     let _lock = lock(&config.data_dir).map_err(|error| no_directory(&config, error))?;
-    let identity = start_telemetry(&config)?;
+    let mut lacks = Lacks::default();
+    let identity = start_telemetry(&config, &mut lacks)?;
     let baseline = Baseline::take(&config, read_flags);
     // The next start continues an interrupted one.
     let started = tokio::select! {
-        started = Box::pin(start::start(&config, &threads)) => started?,
+        started = Box::pin(start::start(&config, &threads, &mut lacks)) => started?,
         _ = signals.next() => return Ok(()),
     };
     let Started { config, prepared, audit, data_keys, listener, replica, history, joining, notes, is_new } = started;
@@ -137,7 +140,8 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     let archive = Archive::new(history.clone()).with(history::backup(&config, &replica));
     let server = assemble(&config, &pki, &replica, parts, (audit, archive), &descriptors, &stopping)?;
     backup::prepare(&server, &config, &pki.cluster, at_rest);
-    let _checks = Checks::start(baseline, &replica, Some(server.clone()));
+    let checks = Checks::start(baseline, &replica, Some(server.clone()));
+    *checks.lacks.lock() = lacks;
     let own = server.clone();
     tasks::spawn_restarting("guards against divergence", &stopping, move || stop_serving_on_divergence(own.clone()));
     let labels = legacy_tokens::label(server.clone(), secrets_to_label);
@@ -148,6 +152,15 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     if let Some(file) = authorization_file {
         follow_authorization(&server, &config, file);
     }
+    let listener = match listener {
+        Some(listener) => listener,
+        None => tokio::select! {
+            listener = start::bind_later(&config, &threads, &replica) => listener,
+            error = failure(&replica, &config) => return close(&server, history, Err(error)).await,
+            _ = signals.next() => return close(&server, history, Ok(())).await,
+        },
+    };
+    checks.lacks.lock().remove(start::PORT_FLAG);
     let connections =
         Connections::within(config.memory_limit, descriptors.clients, threads.listener.clone(), threads.serving);
     let virtual_ip = VirtualIp::start(&config, &pki.cluster.service_account_key, &server, &identity, &listener)?;
@@ -157,7 +170,7 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     let keeper = Keeper::new(&server.context, config.clone(), in_force, notes);
     let stopped = tokio::select! {
         Err(error) = get_ready(&server, &config, &pki, &identity, (joining, is_new), keeper) => Err(error),
-        reason = checks::record_failure(&replica, &config) => Err(anyhow::anyhow!("the replicated store has failed: {reason}")),
+        error = failure(&replica, &config) => Err(error),
         signal = signals.next() => Ok(signal),
     };
     let virtual_ip = match virtual_ip {
@@ -169,11 +182,21 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
         Err(_) => drain_after_failure(&server, accepting, &connections).await,
     }
     drop(virtual_ip);
+    close(&server, history, stopped.map(drop)).await
+}
+
+async fn failure(replica: &Replica, config: &Config) -> anyhow::Error {
+    let reason = checks::record_failure(replica, config).await;
+    anyhow::anyhow!("the replicated store has failed: {reason}")
+}
+
+async fn close(server: &Server, history: Arc<History>, outcome: anyhow::Result<()>) -> anyhow::Result<()> {
+    server.stopping.cancel();
     server.audit.stop().await;
-    replica.shutdown().await;
+    server.context.replica.shutdown().await;
     history::close(history).await;
     traces::stop().await;
-    stopped.map(drop)
+    outcome
 }
 
 /// The signals that stop a replica.
@@ -205,11 +228,10 @@ fn divide_descriptors() -> Descriptors {
 }
 
 /// Starts metrics and traces, and returns the identity that they name.
-fn start_telemetry(config: &Config) -> anyhow::Result<Arc<Identity>> {
+fn start_telemetry(config: &Config, lacks: &mut Lacks) -> anyhow::Result<Arc<Identity>> {
     let tracing = match config.tracing_file.as_deref().map(traces::Configuration::read).transpose() {
-        // Its cluster may need it for a quorum.
         Err(error) if matches!(kontiki_raft::resident(&config.data_dir), Ok(Some(_))) => {
-            tracing::error!("starting without traces: {error}");
+            lacks.add(PART_MISSING, "--tracing-config-file", format!("runs without traces: {error}"));
             None
         }
         read => read?,

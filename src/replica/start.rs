@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kontiki_api::version;
 use kontiki_audit::Audit;
@@ -15,14 +16,17 @@ use kontiki_base::tasks;
 use kontiki_history::History;
 use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::egress::Egress;
-use kontiki_raft::{LEVEL, Reads, Replica, StartError, resident};
+use kontiki_raft::{LEVEL, Operation, Reads, Replica, StartError, resident};
 use kontiki_storage::Key;
 use kontiki_store::encryption::{DataKeys, Providers};
+use rand::seq::IndexedRandom;
 use rustls::ServerConfig;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::checks::Lacks;
 use super::founding::{self, Permission};
 use super::join::{self, Joining};
 use super::loops::legacy_tokens;
@@ -36,7 +40,11 @@ use crate::resources::release::{FLAG, stored};
 use crate::server::config::{Config, ConfigError};
 use crate::server::settings::Published;
 use crate::server::sni::Sni;
+use crate::server::status::finding::{NO_LISTENER, PART_MISSING};
 use crate::server::{listen, tls};
+
+pub const PORT_FLAG: &str = "--secure-port";
+const BIND_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Started {
     /// With the inherited settings.
@@ -44,7 +52,8 @@ pub struct Started {
     pub prepared: Prepared,
     pub audit: Audit,
     pub data_keys: Option<DataKeys>,
-    pub listener: TcpListener,
+    /// `None`: see [`bind_later`].
+    pub listener: Option<TcpListener>,
     pub replica: Replica,
     pub history: Arc<History>,
     pub joining: Option<Joining>,
@@ -130,7 +139,7 @@ impl Prepared {
 }
 
 /// The data directory must be locked. `told` has the flags as they were given.
-pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> {
+pub(super) async fn start(told: &Config, threads: &Threads, lacks: &mut Lacks) -> anyhow::Result<Started> {
     let resident = resident(&told.data_dir).map_err(|error| no_start(told, error))?;
     if let Some(resident) = resident.as_ref().filter(|resident| resident.is_witness) {
         let problem = format!("{} belongs to the witness {}", told.data_dir.display(), resident.name);
@@ -159,11 +168,19 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     let mut prepared = Prepared::new(&config, &egress).await?;
     offered.map(|cluster| prepared.in_force.check(cluster)).transpose()?;
     let audit = Audit::through(&egress, &config.audit, config.memory_limit.audit_events())?;
-    let listener = bind(config.listen, threads, resident.is_some())?;
+    // Others may need its vote. A replica without peers serves nobody without a port, and has the only archive.
+    let is_member = resident.is_some() && config.cluster.peer_address.is_some();
+    let listener = match bind(config.listen, threads) {
+        Err(error) if is_member => {
+            lacks.add(NO_LISTENER, PORT_FLAG, format!("only votes, and serves no clients: {error}"));
+            None
+        }
+        bound => Some(bound?),
+    };
     check_peer_listener(&config)?;
     // For a member with data, a problem of the address is only a finding.
     if resident.is_none() {
-        virtual_ip::check(&config, &prepared.pki.cluster.service_account_key, attempt.is_some()).await?;
+        virtual_ip::check(&config, &prepared.pki.cluster.service_account_key).await?;
     }
     let mut joining = match attempt {
         Some(attempt) => Some(attempt.enter(&config, &mut notes).await?),
@@ -174,12 +191,13 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     let mut raft = raft_config(&config, &prepared.pki, joining.as_ref(), permission);
     raft.hints = hints(&config, notes.past);
     raft.storage.encryption = data_keys.as_ref().map(|keys| keys.encryption().clone()).unwrap_or_default();
-    let history = history::open(&config, raft.storage.encryption.clone()).await?;
+    let (history, unopened) = history::open(&config, raft.storage.encryption.clone(), is_member).await?;
     raft.tap = Some(history.tap().clone());
     // A replica with a damaged state waits for the others.
     let replica = threads.raft.spawn(Replica::start(raft)).await?.map_err(|error| no_start(&config, error))?;
     history.belongs_to(replica.cluster());
-    tasks::spawn("archives changes", &CancellationToken::new(), history::maintain(history.clone(), replica.clone()));
+    let archiving = history::maintain(history.clone(), replica.clone(), unopened.is_none());
+    tasks::spawn("archives changes", &CancellationToken::new(), archiving);
     kubeadm::note_data(&config)?;
     if let Some(joining) = &mut joining {
         joining.note_data(&config.data_dir)?;
@@ -198,6 +216,10 @@ pub async fn start(told: &Config, threads: &Threads) -> anyhow::Result<Started> 
     }
     if let Some(keys) = &data_keys {
         prepared.in_force.encrypted = keys.encrypted();
+    }
+    if let Some(error) = unopened {
+        lacks.add(PART_MISSING, "--history-retention", format!("runs without an archive of changes: {error}"));
+        config.history_retention = Duration::ZERO;
     }
     addresses::check_service_ranges(&config);
     let is_new = resident.is_none() || joining.is_some();
@@ -241,20 +263,26 @@ fn hints(config: &Config, past: Past) -> Vec<String> {
     hints.into_iter().filter(|address| address != own).collect()
 }
 
-fn bind(address: SocketAddr, threads: &Threads, has_data: bool) -> Result<TcpListener, ConfigError> {
+fn bind(address: SocketAddr, threads: &Threads) -> Result<TcpListener, ConfigError> {
     let _runtime = threads.listener.runtime().enter();
-    let bound = match listen::bind_dual_stack(address) {
-        // The clients' network may come up later than that of the peers, which need this member's vote.
-        Err(error) if has_data && error.kind() == io::ErrorKind::AddrNotAvailable => {
-            tracing::error!(
-                "--bind-address: this machine doesn't have {}, so no client reaches it until it does",
-                address.ip()
-            );
-            listen::bind_with(address, true)
+    listen::bind_dual_stack(address).map_err(|error| no_listener(PORT_FLAG, "--bind-address", address, &error))
+}
+
+/// Waits until the port is free, and the machine has the address.
+pub async fn bind_later(config: &Config, threads: &Threads, replica: &Replica) -> TcpListener {
+    loop {
+        sleep(BIND_INTERVAL).await;
+        if let Ok(listener) = bind(config.listen, threads) {
+            return listener;
         }
-        bound => bound,
-    };
-    bound.map_err(|error| no_listener("--secure-port", "--bind-address", address, &error))
+        // It runs none of the leader's tasks. The successor is drawn, because another member may wait too.
+        let mut others = replica.members();
+        others.retain(|info| replica.is_leader() && info.voter && !info.is_witness() && info.id != replica.id());
+        let name = others.choose(&mut rand::rng()).map(|info| info.member.name.clone());
+        if name.is_some() {
+            let _ = replica.manage(Operation::Lead { name }, Instant::now() + BIND_INTERVAL).await;
+        }
+    }
 }
 
 /// Raft binds this address itself, but only after the cluster has added the member.

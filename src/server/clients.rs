@@ -12,6 +12,11 @@ use socket2::{SockRef, Socket};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
+/// The server name with which replicas try each other. Such a connection is no client's, and is neither counted nor audited.
+pub const CHECK_NAME: &str = "check.kontiki.invalid";
+/// Its request and its answer have this size at least. Each fills a frame, which finds a wrong MTU in either direction.
+pub const CHECK_BYTES: usize = 1500;
+
 pub struct Clients {
     address: IpAddr,
     state: Mutex<State>,
@@ -44,7 +49,7 @@ struct Open {
 pub struct Entry(Arc<Clients>, Option<Key>);
 
 impl Entry {
-    /// For a client that has sent something. The bare connections with which earlier releases check the address are not listed.
+    /// For a client that has sent something.
     pub fn list(&self) {
         let Some(key) = self.1 else { return };
         let mut state = self.0.state.lock();

@@ -21,7 +21,7 @@ use kontiki_limits::scheduler;
 use kontiki_limits::woken::WhenWoken;
 use rustls::ServerConfig;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::Receiver;
@@ -30,7 +30,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::clients::{Clients, Entry};
+use super::clients::{CHECK_BYTES, CHECK_NAME, Clients, Entry};
 use super::coalesce::Coalesced;
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle;
@@ -67,11 +67,6 @@ const UNSENT_BYTES: u32 = 128 << 10;
 
 /// Binds the listener. Accepted connections inherit its socket options.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    bind_with(address, false)
-}
-
-/// With `is_early`, the machine need not have the address yet.
-pub(crate) fn bind_with(address: SocketAddr, is_early: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
     socket.set_nodelay(true)?;
@@ -81,10 +76,6 @@ pub(crate) fn bind_with(address: SocketAddr, is_early: bool) -> io::Result<TcpLi
     options.set_tcp_notsent_lowat(UNSENT_BYTES)?;
     if address.is_ipv6() {
         options.set_only_v6(false)?;
-    }
-    if is_early {
-        // It holds for both families.
-        options.set_freebind_v4(true)?;
     }
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -210,8 +201,7 @@ async fn connection(
 
 type Tls = Box<TlsStream<Socket>>;
 
-/// Waits for the first bytes before allocating TLS buffers. `None` for a connection that ends without any, if there is a
-/// virtual IP: replicas of earlier releases check each other so.
+/// Waits for the first bytes before allocating TLS buffers. `None` for a check by another replica with a virtual IP.
 async fn accept(
     tls: TlsAcceptor,
     stream: TcpStream,
@@ -220,10 +210,29 @@ async fn accept(
 ) -> io::Result<Option<Tls>> {
     match &entry {
         None => stream.readable().await?,
-        Some(_) if stream.peek(&mut [0]).await? == 0 => return Ok(None),
-        Some(entry) => entry.list(),
+        Some(entry) if !is_check(&stream).await? => entry.list(),
+        Some(_) => {
+            drop(entry);
+            // The other replica reports a failure.
+            let _ = timeout(HANDSHAKE_TIMEOUT / 4, Box::pin(answer_check(tls, stream))).await;
+            return Ok(None);
+        }
     }
     Ok(Some(Box::new(tls.accept(Socket::listed(stream, own.clone(), entry)).await?)))
+}
+
+/// The ClientHello of a check is short. Earlier releases only connect.
+async fn is_check(stream: &TcpStream) -> io::Result<bool> {
+    let mut hello = [0; 512];
+    let length = stream.peek(&mut hello).await?;
+    Ok(length == 0 || hello[..length].windows(CHECK_NAME.len()).any(|name| name == CHECK_NAME.as_bytes()))
+}
+
+async fn answer_check(tls: TlsAcceptor, stream: TcpStream) -> io::Result<()> {
+    let mut stream = tls.accept(stream).await?;
+    stream.read_exact(&mut [0; CHECK_BYTES]).await?;
+    stream.write_all(&[b'-'; CHECK_BYTES]).await?;
+    stream.shutdown().await
 }
 
 /// Runs the requests of an HTTP/2 connection as its tasks.

@@ -56,6 +56,9 @@ pub struct Problem {
     /// One of [`CAUSES`].
     pub cause: String,
     pub message: String,
+    /// For its finding. Empty if it concerns all.
+    #[serde(skip)]
+    pub member: String,
 }
 
 impl Problem {
@@ -98,8 +101,8 @@ impl State {
         };
         let is_ipv4 = reports.first()?.address.is_ipv4();
         [is_ipv4, !is_ipv4].into_iter().filter_map(judge).reduce(|mut first, mut second| {
-            for Problem { cause, message } in std::mem::take(&mut second.problems) {
-                first.problems.push(Problem { cause, message: format!("At {}: {message}", second.address.ip()) });
+            for one in std::mem::take(&mut second.problems) {
+                first.problems.push(Problem { message: format!("At {}: {}", second.address.ip(), one.message), ..one });
             }
             State { second: Some(Box::new(second)), ..first }
         })
@@ -123,46 +126,49 @@ impl State {
         let holders = those(&|report| report.holds && sharing(report));
         let standbys = those(&|report| !report.holds && report.address == *address);
         let mut problems = Vec::new();
-        let mut add = |cause: &str, message: String| problems.push(Problem { cause: cause.into(), message });
+        let mut add = |cause: &str, member: &str, message| {
+            problems.push(Problem { cause: cause.into(), message, member: member.into() });
+        };
 
         let (held_by, others) = (holders.join(", "), standbys.join(", "));
         if is_unreachable(names.iter().map(|name| all[name])) {
             match holders.is_empty() {
-                true => add("no_holder", "No healthy replica holds it.".into()),
+                true => add("no_holder", "", "No healthy replica holds it.".into()),
                 false => {
                     let fix = format!("check the firewall, the MTU and --secure-port of {held_by}");
-                    add("unreachable", format!("{others} can't connect to {address}: {fix}."));
+                    add("unreachable", "", format!("{others} can't connect to {address}: {fix}."));
                 }
             }
         }
         if holders.len() > 1 {
-            add("several_holders", format!("{held_by} hold it at the same time."));
+            add("several_holders", "", format!("{held_by} hold it at the same time."));
         }
         if groups.len() > 1 {
             let groups = groups.iter().map(|(address, names)| format!("{address} on {}", names.join(", ")));
             let groups = groups.collect::<Vec<_>>().join("; ");
-            add("differs", format!("The replicas differ in --virtual-ip or --secure-port: {groups}."));
+            add("differs", "", format!("The replicas differ in --virtual-ip or --secure-port: {groups}."));
         } else if all.len() == 1 && replicas > 1 {
-            add("alone", format!("Only {} has --virtual-ip, so the address would not survive its loss.", names[0]));
+            add("alone", "", format!("Only {} has --virtual-ip, so the address would not survive its loss.", names[0]));
         }
         for (name, own) in all {
             if let Some(rival) = &own.rival {
-                add("conflict", format!("{name} holds it, but the machine {rival} answers for it too."));
+                add("conflict", name, format!("{name} holds it, but the machine {rival} answers for it too."));
             }
             if let Some(failure) = &own.failure {
-                add("failure", format!("{name} can't have it: {failure}."));
+                add("failure", name, format!("{name} can't have it: {failure}."));
             }
             let is_peer = |other: &Report| other.member != own.member && other.address == own.address;
             let deaf = those(&|other| is_peer(other) && !other.hears.contains(&own.member)).join(", ");
             if !deaf.is_empty() {
                 let fix = "check that the segment carries broadcasts, and that sa.key is the same";
-                add("unheard", format!("The heartbeats of {name} don't reach {deaf}: {fix}."));
+                add("unheard", name, format!("The heartbeats of {name} don't reach {deaf}: {fix}."));
             }
             let refused = those(&|other| is_peer(other) && other.misses.contains(&own.member)).join(", ");
             if !refused.is_empty() && !own.holds {
                 let port = own.address.port();
                 add(
                     "blocked",
+                    name,
                     format!("{refused} can't connect to port {port} of {name}: check its firewall and its MTU."),
                 );
             }

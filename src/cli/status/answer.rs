@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::server::status::finding::{
-    CREDENTIALS_DIFFER, EARLIER_RELEASE, Finding, NO_NEW_CONNECTION, SILENT, STATES_DIFFER, UNTRIED,
+    CREDENTIALS_DIFFER, EARLIER_RELEASE, Finding, NO_LISTENER, NO_NEW_CONNECTION, SILENT, STATES_DIFFER, UNTRIED,
 };
 use crate::server::status::reports::AUTHORITY;
 use crate::server::status::summary::Summary;
@@ -102,7 +102,7 @@ impl Status {
         findings.sort_by_key(|finding| finding.severity);
         for member in status.replicas.iter_mut().filter(|member| member.error.is_none() && member.problems.is_empty()) {
             let is_problem = |it: &&Finding| {
-                [NO_NEW_CONNECTION, UNTRIED, SILENT].iter().any(|kind| kind.has(it))
+                [NO_LISTENER, NO_NEW_CONNECTION, UNTRIED, SILENT].iter().any(|kind| kind.has(it))
                     || CREDENTIALS_DIFFER.has(it) && it.subject == AUTHORITY
             };
             let own = findings.iter().filter(is_problem).filter(|finding| finding.member == member.name);

@@ -38,6 +38,22 @@ use crate::server::status::reports::Report;
 const MAX_FINDINGS: usize = 100;
 const MAX_MESSAGE_CHARS: usize = 1000;
 
+/// What a member with data has started without, because its cluster may need it. Each has a flag, and what follows the
+/// member's name in the message.
+#[derive(Default)]
+pub(super) struct Lacks(BTreeMap<&'static str, (Kind, String)>);
+
+impl Lacks {
+    pub(super) fn add(&mut self, kind: Kind, flag: &'static str, text: String) {
+        tracing::error!("this replica {text}");
+        self.0.insert(flag, (kind, text));
+    }
+
+    pub(super) fn remove(&mut self, flag: &str) {
+        self.0.remove(flag);
+    }
+}
+
 pub(super) struct Checks {
     baseline: Baseline,
     replica: Replica,
@@ -50,14 +66,15 @@ pub(super) struct Checks {
     /// Of the disk and of the store.
     growth: Mutex<[Growth; 2]>,
     onsets: Mutex<Onsets>,
+    pub(super) lacks: Mutex<Lacks>,
 }
 
 impl Checks {
     /// The member reports for as long as the result lives.
     pub(super) fn start(baseline: Baseline, replica: &Replica, server: Option<Arc<Server>>) -> Arc<Checks> {
-        let (start, refusals, growth, onsets) = Default::default();
+        let (start, refusals, growth, onsets, lacks) = Default::default();
         let (replica, started) = (replica.clone(), Instant::now());
-        let checks = Arc::new(Checks { baseline, replica, server, started, start, refusals, growth, onsets });
+        let checks = Arc::new(Checks { baseline, replica, server, started, start, refusals, growth, onsets, lacks });
         let (weak, runtime) = (Arc::downgrade(&checks), Handle::current());
         checks.replica.report_with(Arc::new(move |max_age| {
             let checks = weak.upgrade();
@@ -117,6 +134,9 @@ impl Checks {
         }
         if !replica.has_ample_space() {
             all.push(DISK_SHORT.at(name, format!("the disk of {name} has less than twice its reserve left")));
+        }
+        for (flag, (kind, text)) in &self.lacks.lock().0 {
+            all.push(kind.at(name, format!("{name} {text}")).about(flag));
         }
         for (task, trouble) in tasks::troubles() {
             let (kind, what) = match trouble {

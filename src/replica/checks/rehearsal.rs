@@ -108,7 +108,9 @@ impl Checks {
         Audit::check(&egress, &config.audit)?;
         encryption::check(config.encryption_file.as_deref(), &config.data_dir, self.replica.store().encryption())
             .await?;
-        history::check(&config)?;
+        if config.cluster.peer_address.is_none() {
+            history::check(&config)?;
+        }
         self.replica.check_restart(config.cluster.peer_address.as_ref().map(|_| prepared.pki.for_peers()).as_ref())?;
         let issued = prepared.pki.replica.kubelet_client.as_ref();
         Backends::through(&egress, self.replica.cluster(), &config.kubelets, issued, 1, CancellationToken::new())?;

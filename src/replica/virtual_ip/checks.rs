@@ -24,6 +24,7 @@ use super::heartbeat::MAX_MISSES;
 use super::segment::in_use;
 use super::{METRICS, Shared, netlink};
 use crate::server::Server;
+use crate::server::clients::{CHECK_BYTES, CHECK_NAME};
 use crate::server::virtual_ip::{CAUSES, Report, State};
 
 /// The interval between requests, and their timeout.
@@ -41,11 +42,11 @@ fn count(strikes: u32, has_failed: bool) -> u32 {
     if has_failed { STRIKES.min(strikes + 1) } else { 0 }
 }
 
-/// It fills a whole frame, for a wrong MTU. Any answer will do, and any certificate, since nothing secret is sent.
+/// Any certificate will do, since nothing secret is sent. So will any answer: an earlier release takes it for HTTP.
 async fn request(to: SocketAddr) -> Option<()> {
     let tls = TlsConnector::from(Arc::new(trusting(None).ok()?.with_no_client_auth()));
-    let mut stream = tls.connect(to.ip().into(), TcpStream::connect(to).await.ok()?).await.ok()?;
-    let text = format!("GET /livez HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\nPadding: {:-<1500}\r\n\r\n", "");
+    let mut stream = tls.connect(CHECK_NAME.try_into().ok()?, TcpStream::connect(to).await.ok()?).await.ok()?;
+    let text = format!("GET /livez HTTP/1.1\r\nHost: {to}\r\nPadding: {}\r\n\r\n", "-".repeat(CHECK_BYTES));
     stream.write_all(text.as_bytes()).await.ok()?;
     stream.read_u8().await.ok().map(drop)
 }
@@ -143,13 +144,13 @@ fn log(last: Option<&Report>, report: &Report) {
     }
 }
 
-/// Writes each change, but the running time only when it has doubled.
+/// Writes each change, but the running time only when it has grown by an eighth.
 pub async fn keep_record(shared: Arc<Shared>) {
     let mut kept = *shared.record.lock();
     loop {
         sleep(super::CHECK_INTERVAL).await;
         let (record, own) = (*shared.record.lock(), shared.clone());
-        if (Record { has_run: kept.has_run, ..record }) != kept || record.has_run > 2 * kept.has_run.max(MEMORY) {
+        if (Record { has_run: kept.has_run, ..record }) != kept || record.has_run > kept.has_run * 9 / 8 + MEMORY {
             match spawn_blocking(move || own.write(record)).await {
                 Ok(true) => kept = record,
                 _ => sleep(TROUBLE).await,

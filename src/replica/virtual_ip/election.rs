@@ -143,6 +143,9 @@ impl Election {
         let is_stranger = self.rival().is_none_or(|rival| rival.is_alone());
         if is_stranger && self.holds() {
             self.contest = CONTEST;
+        } else if is_stranger && self.highest_epoch == 0 {
+            // It only remembers the address from before its restart, and a stranger may have got it since.
+            self.succession = Duration::ZERO;
         }
         is_stranger
     }

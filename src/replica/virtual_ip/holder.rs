@@ -40,8 +40,6 @@ type Connection = (SocketAddr, SocketAddr);
 pub enum Order {
     /// Add the address, or begin the announcements again.
     Hold,
-    /// Announce it once.
-    Defend,
     Release,
 }
 
@@ -118,12 +116,10 @@ pub fn run(shared: &Shared, segment: &Segment, orders: &Receiver<Order>) -> Resu
 
 fn work(shared: &Shared, segment: &Segment, orders: &Receiver<Order>) -> Result<(), ConfigError> {
     let address = shared.address.ip();
-    let announce = || segment.send(&packets::announcement(segment.link().mac, address));
     let (mut holds, mut rounds, mut next) = (false, 0_u32, Instant::now());
     loop {
         match orders.recv_timeout(next.saturating_duration_since(Instant::now())) {
             Ok(Order::Hold) => (holds, rounds, next) = (true, 0, next.min(Instant::now())),
-            Ok(Order::Defend) => announce()?,
             Ok(Order::Release) => holds = release(shared).map(|()| false)?,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
             Err(RecvTimeoutError::Timeout) => {}
@@ -151,7 +147,7 @@ fn work(shared: &Shared, segment: &Segment, orders: &Receiver<Order>) -> Result<
         } else {
             // First, because the answers to the tickles must arrive here.
             if holds && (rounds < REPETITIONS || rounds.is_multiple_of(ANNOUNCEMENT_ROUNDS)) {
-                announce()?;
+                segment.send(&packets::announcement(segment.link().mac, address))?;
             }
             rounds = rounds.wrapping_add(1);
             let orphans = shared.known.lock().due(holds);

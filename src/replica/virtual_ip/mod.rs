@@ -191,12 +191,9 @@ fn error(problem: impl Into<String>, fix: impl Into<String>) -> ConfigError {
 }
 
 /// Fails if a replica without data can't have an address of its flag. `secret` is one that all replicas share.
-pub async fn check(config: &Config, secret: &str, is_joining: bool) -> Result<(), ConfigError> {
+pub async fn check(config: &Config, secret: &str) -> Result<(), ConfigError> {
     for address in config.virtual_ips() {
-        let segment = Segment::open(address, config.virtual_ip_interface())?;
-        if !is_joining {
-            segment.check(&Key::new(secret)).await?;
-        }
+        Segment::open(address, config.virtual_ip_interface())?.check(&Key::new(secret)).await?;
     }
     Ok(())
 }

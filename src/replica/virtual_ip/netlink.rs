@@ -32,7 +32,8 @@ const ANSWER_BYTES: usize = 32 << 10;
 /// Adds the address to `lo`, or renews it. The kernel removes it after `lifetime`.
 ///
 /// On the Ethernet interface it could be the first address, which the kubelet takes for the node's own. Nor must it be the
-/// source of the machine's connections: in IPv4 it has the scope of the host, and in IPv6 it is deprecated.
+/// source of the machine's connections: in IPv6 it is deprecated, and in IPv4 it has the scope of the host, without which
+/// it would be the source on interfaces that have no address, such as those of Calico's pods.
 pub fn add(address: IpAddr, lifetime: Duration) -> io::Result<()> {
     let valid = lifetime.as_secs() as u32;
     let preferred = if address.is_ipv4() { valid } else { 0 };

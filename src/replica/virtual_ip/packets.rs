@@ -65,7 +65,8 @@ pub fn announcement(mac: Mac, address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The answer to a frame that asks for the address (RFC 826, RFC 4861 7.2.4). The kernel doesn't answer for one on `lo`.
+/// The answer to a frame that asks for the address (RFC 826, RFC 4861 7.2.4). For one on `lo`, the kernel answers only
+/// in IPv4, and only without `arp_ignore`.
 pub fn answer(frame: &[u8], mac: Mac, address: IpAddr) -> Option<Vec<u8>> {
     let packet = SlicedPacket::from_ethernet(frame).ok()?;
     match (address, packet.net?, packet.transport) {

@@ -95,7 +95,7 @@ fn packet_socket(interface: &NetworkInterface, protocol: EtherType) -> io::Resul
     UdpSocket::from_std(socket.into())
 }
 
-/// The interface that is wanted, or in whose subnet the address lies, or over which a host without a subnet reaches it. Of
+/// The interface that is wanted, or in whose subnet the address lies, or else over which a host without a subnet reaches it. Of
 /// several, one with a carrier, and then the `current` one.
 fn choose(
     address: IpAddr,
@@ -115,7 +115,7 @@ fn choose(
         fits && own.addr().is_ipv4() == address.is_ipv4()
     });
     let best = fitting.rev().max_by_key(|(interface, _, own)| {
-        (interface.is_lower_up(), Some(interface.index) == preferred, own.addr() != address, own.contains(&address))
+        (own.addr() != address, own.contains(&address), interface.is_lower_up(), Some(interface.index) == preferred)
     });
     let Some(&(interface, mac, own)) = best else {
         let known =
@@ -169,9 +169,6 @@ impl Segment {
         netlink::remove(i32::MAX as u32, address)
             .map_err(|cause| failure("add an address", "CAP_NET_ADMIN", &cause))?;
         let (interface, link) = choose(address, wanted.as_deref(), None)?;
-        if !interface.is_lower_up() {
-            return Err(error(format!("{} has no carrier", interface.name), "check its cable"));
-        }
         let join = |address| {
             let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
             socket.join_multicast_v6(&packets::solicited(address), interface.index).map(|()| socket)
@@ -196,7 +193,7 @@ impl Segment {
             // A DHCP client may remove the machine's address for a moment.
             Err(_) => Link { has_route: false, ..Link::clone(&before) },
             Ok((interface, link)) if interface.index == self.index && interface.is_lower_up() => link,
-            Ok(_) => return Err(error(format!("{} has lost its carrier or its subnet", self.name), "check its cable")),
+            Ok(_) => return Err(error(format!("{} has no carrier, or lost its subnet", self.name), "check its cable")),
         };
         let has_changed = link.mac != before.mac;
         *self.link.lock() = Arc::new(link);
@@ -226,11 +223,11 @@ impl Segment {
         frame.map_err(no_packets)
     }
 
-    /// For a first start. Fails if anything but a replica with this key has the address, for longer than a killed one would.
+    /// For a replica without data. Fails if anything but a replica with this key has the address, for longer than a killed one would.
     pub async fn check(&self, key: &Key) -> Result<(), ConfigError> {
         let end = Instant::now() + PROBING;
         loop {
-            let (link, next) = (self.refresh().map(|_| self.link())?, Instant::now() + SILENCE);
+            let (link, next) = (self.link(), Instant::now() + SILENCE);
             let mut user = (link.has_address || link.is_on_loopback).then(|| "this machine".to_owned());
             self.send(&packets::probe(link.mac, link.own, self.address, &[0]))?;
             while let Ok(frame) = timeout_at(next, self.receive()).await {
@@ -244,7 +241,7 @@ impl Segment {
             }
             match user {
                 Some(user) if next >= end => return Err(in_use(self.address, &user)),
-                Some(_) => {}
+                Some(_) => drop(self.refresh()),
                 None => return Ok(()),
             }
         }

@@ -64,6 +64,7 @@ fn take_part(shared: &Shared, runtime: &Runtime) -> Result<(), ConfigError> {
     check_copy(shared)?;
     let _runtime = runtime.enter();
     let segment = &Segment::open(shared.address.ip(), shared.interface.clone())?;
+    segment.refresh()?;
     let record = shared.record.lock().on(segment.link().mac);
     *shared.record.lock() = record;
     let has_just_left = record.left_at.is_some_and(|at| at.elapsed().is_ok_and(|time| time < SUCCESSION));
@@ -214,6 +215,10 @@ impl Watch<'_> {
             return Ok(());
         }
         shared.known.lock().learn(&heard);
+        // While it was cut off, it may have drawn clients to itself. It gives the address up before it is heard to hold it.
+        if self.election.holds() && self.election.peers().all(|peer| peer.claim.id != claim.id) {
+            self.order(Order::Hold);
+        }
         let (now, seen) = (Instant::now(), &mut shared.seen.lock());
         let beat = if is_probe { seen.peers.get(&claim.id).and_then(|peer| peer.beat) } else { Some(now) };
         seen.peers.insert(claim.id, Peer { heard: now, beat, own: heard.own, holds: claim.epoch.is_some() });
@@ -234,7 +239,8 @@ impl Watch<'_> {
             shared.seen.lock().answered(mac, is_copy);
             if holds && !is_copy && !is_within(self.last.defence, DEFEND_INTERVAL) {
                 self.last.defence = Some(Instant::now());
-                self.order(Order::Defend);
+                // The next heartbeat reports a failure.
+                let _ = self.segment.send(&packets::announcement(self.segment.link().mac, shared.address.ip()));
             }
         }
         if is_copy && !is_within(self.last.warning, DEFEND_INTERVAL) {

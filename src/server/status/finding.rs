@@ -117,6 +117,8 @@ kinds! {
     CREDENTIALS_DIFFER: Start "credentials_differ", Critical, [MachineLoss, PowerCut, SiteLoss, Next60Days],
         "Copy the files from a member that clients can use.";
     CHANGED: Start "changed", Unknown, [PowerCut], "Restart the members one by one, or take the change back.";
+    NO_LISTENER: Process "no_listener", Critical, [MachineLoss], "Free the port, or give the machine the address. It keeps trying.";
+    PART_MISSING: Process "part_missing", Warning, [], "Mend the file, and restart it.";
     FAILED: Process "failed", Warning, [],
         "Read its log. If data was damaged, replace its memory or its disk. Deleting last-failure.json ends this finding.";
     TASK_ENDED: Process "task_ended", Critical, [MachineLoss, Next60Days], "Keep its log for a bug report, and restart it.";

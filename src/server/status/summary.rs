@@ -59,7 +59,7 @@ impl Summary {
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut all = Vec::from_iter(self.no_redundancy().map(|text| STRANDED.at("", text)));
         for problem in self.virtual_ip.iter().flat_map(|state| &state.problems) {
-            let finding = VIRTUAL_IP.at("", format!("the virtual IP has a problem. {}", problem.message));
+            let finding = VIRTUAL_IP.at(&problem.member, format!("the virtual IP has a problem. {}", problem.message));
             all.push(finding.because(&problem.cause).critical_if(problem.is_outage()));
         }
         let late = self.backup.iter().filter(|report| report.is_late());

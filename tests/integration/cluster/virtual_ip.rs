@@ -233,7 +233,7 @@ impl Lan {
         for host in hosts {
             wait_until("the list of connections", || {
                 let metrics = run(&mut self.client(WORKER, ["get", &self.ip(*host), "6443", "/metrics"])).unwrap();
-                crate::support::logged::metric(&metrics, "kontiki_virtual_ip_known_connections") >= Some(connections)
+                crate::support::logged::metric(&metrics, "kontiki_virtual_ip_known_connections") == Some(connections)
             });
         }
     }
@@ -446,6 +446,10 @@ fn address_leaves_a_closed_port_and_the_service_falls_back() {
     (1..=3).for_each(|host| drop(lan.shell(host, "nft delete table inet wall")));
     lan.expect_status(1, &[]);
     lan.expect_ready_endpoints(&[VIRTUAL]);
+    // The replicas' checks of each other leave no trace.
+    let metrics = lan.get_at(1, "/metrics");
+    assert_has(&metrics, &["tls_handshake_errors_total 0"]);
+    assert!(!metrics.contains(r#""/livez""#));
 
     // A switch that drops the heartbeats. Those in the probes still arrive, so the address moves once, and to one replica.
     let holder = lan.holder(&[1, 2, 3]);
@@ -515,6 +519,18 @@ fn address_leaves_a_holder_that_receives_nothing() {
     lan.get("/api/v1/namespaces");
     lan.shell(0, "nft delete table bridge wall");
     lan.holder(&[1, 2, 3]);
+}
+
+#[test]
+#[ignore = "tests/system: needs root"]
+fn address_leaves_a_holder_whose_large_answers_are_lost() {
+    let Some(lan) = Lan::new("q", "192.168.10.") else { return };
+    let _replicas = lan.start_all();
+    let holder = lan.holder(&[1, 2, 3]);
+    let rule = format!("type filter hook forward priority 0; iifname n{holder} tcp sport 6443 meta length > 1490 drop");
+    lan.shell(0, &format!("nft 'table bridge wall {{ chain through {{ {rule}; }}; }}'"));
+    lan.holder(&others(holder));
+    lan.get("/api/v1/namespaces");
 }
 
 #[test]
@@ -647,17 +663,17 @@ fn member_with_data_serves_whatever_is_wrong_with_the_address() {
         let _replica = start(flags);
         lan.expect_status(1, &[problem]);
     }
-    let mut early = start("--bind-address=192.168.10.7 --tracing-config-file=gone");
-    early.wait_for(&["starting without traces"]);
-    lan.add_address(1, 7);
-    eventually(|| run(&mut lan.client(WORKER, ["get", &lan.ip(7), "6443", "/readyz"])));
-    drop(early);
-
-    let _replica = start("--virtual-ip=192.168.10.100");
+    let replica = start("--virtual-ip=192.168.10.100");
     lan.expect_status(1, &["192.168.10.100 is in use by"]);
     assert!(!lan.has_address(1));
     lan.shell(2, "ip address flush dev eth0");
     lan.get("/readyz");
+
+    // A stranger gets the address during a quick restart.
+    drop(replica);
+    lan.add_address(2, VIRTUAL);
+    let _replica = start("--virtual-ip=192.168.10.100");
+    lan.expect_status(1, &["192.168.10.100 is in use by"]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::json;
 
 use super::machine::{Machine, copy_files, initial_cluster, machines, run};
-use crate::support::{assert_has, free_port, wait_until};
+use crate::support::{assert_has, eventually, free_port, wait_until};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -44,6 +44,30 @@ fn grown(root: &Path) -> [Machine; 3] {
 fn start_all(machines: &mut [&mut Machine], flags: &str) {
     machines.iter_mut().for_each(|machine| machine.spawn(flags));
     machines.iter_mut().for_each(|machine| machine.wait_for("is ready"));
+}
+
+#[test]
+fn member_votes_without_its_port_its_archive_or_its_traces() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2] = machines(dir.path());
+    let flags = initial_cluster(&[&n1, &n2]);
+    start_all(&mut [&mut n1, &mut n2], &flags);
+    n2.stop();
+    fs::remove_dir_all(n2.data.join("history")).unwrap();
+    fs::write(n2.data.join("history"), "").unwrap();
+    let taken = std::net::TcpListener::bind(("127.0.0.1", n2.port)).unwrap();
+    for is_last in [false, true] {
+        n2.spawn(&format!("{flags} --tracing-config-file gone"));
+        for text in ["n2 only votes", "n2 runs without an archive of changes", "n2 runs without traces"] {
+            wait_until(text, || n1.admin("status").contains(text));
+        }
+        assert!(is_last || n2.stop().success());
+    }
+    eventually(|| n1.try_post(CONFIG_MAPS, &json!({"metadata": {"generateName": "a"}})));
+    drop(taken);
+    n2.wait_for("is ready");
+    create(&n2, "served");
+    wait_until("the end of the finding", || !n1.admin("status").contains("only votes"));
 }
 
 #[test]
