@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use kontiki_base::metrics::digest;
 use kontiki_outgoing::credentials::pem;
 use kontiki_storage::{Encryption, Keyring, Revision, Unwrap};
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::records::{Position, Record, SentKeys};
 use crate::repository::{Listing, Repository, has_kind, of_file};
+use crate::restore::Restored;
 use crate::state::State;
 
 /// The shared files without which no replica starts.
@@ -66,6 +67,12 @@ impl Version {
             }
             _ => None,
         }
+    }
+
+    /// The newest one that a state knows of.
+    fn of_state(repository: &Repository, state: &State) -> Option<Version> {
+        let sent = Some(SentKeys::of_state(state)).filter(|sent| sent.cluster == repository.cluster)?;
+        Version::parse(sent.name.strip_prefix("keys-")?)
     }
 
     fn is_readable_with(&self, repository: &Repository) -> bool {
@@ -122,6 +129,10 @@ impl Credentials {
         short_digest(Vec::from_iter(BTreeSet::from_iter(keys)).join("\n"))
     }
 
+    pub(crate) fn differs_from(&self, other: &Credentials) -> bool {
+        REQUIRED.iter().any(|name| self.file(name) != other.file(name))
+    }
+
     /// Of all its files, as earlier releases compute it.
     pub(crate) fn digest(&self) -> String {
         digest(serde_json::to_vec(self).unwrap_or_default())
@@ -132,32 +143,51 @@ impl Credentials {
     pub fn newest(
         repository: &Repository,
         listing: &Listing,
-        last: Option<&State>,
+        last: Option<&Restored>,
     ) -> anyhow::Result<anyhow::Result<Option<Credentials>>> {
         let all = Version::all(listing);
         let (unversioned, versioned): (Vec<_>, Vec<_>) = all.iter().partition(|version| version.revision == 0);
-        let sent = last.map(SentKeys::of_state).filter(|sent| sent.cluster == repository.cluster);
-        let named = sent.and_then(|sent| Version::parse(sent.name.strip_prefix("keys-")?));
+        let named = last.and_then(|last| Version::of_state(repository, &last.state));
         let newest = named.as_ref().max(versioned.first().copied());
         // An earlier release has sent last, and has said which ones it has.
-        let digest = last.map(|last| Position::of_state(last).keys).filter(|keys| keys.starts_with("sha256:"));
+        let digest = last.map(|last| Position::of_state(&last.state).keys).filter(|keys| keys.starts_with("sha256:"));
         let mut of_earlier_release = None;
         for version in unversioned.iter().filter(|it| digest.is_some() && it.is_readable_with(repository)) {
             let found = of_file(version.read(repository))?.ok();
             of_earlier_release = of_earlier_release.or(found.filter(|found| Some(found.digest()) == digest));
         }
         let Some(newest) = newest else {
-            return of_earlier_release.map_or_else(|| first_readable(repository, unversioned), |it| Ok(Ok(Some(it))));
+            // After an incomplete state, the key of the backup may have changed, and the credentials with it.
+            if of_earlier_release.is_some() && last.is_some_and(Restored::is_complete) {
+                return Ok(Ok(of_earlier_release));
+            }
+            let received = |version: &&Version| listing.entries.get(&version.name()).map(|entry| entry.received);
+            return match unversioned.into_iter().max_by_key(received) {
+                None if digest.is_some() => Ok(Err(anyhow!("{} is gone", repository.url(&repository.path("keys-…"))))),
+                latest => first_readable(repository, latest),
+            };
         };
         let same =
             versioned.iter().copied().filter(|version| version.identity == newest.identity && *version != newest);
         let found = first_readable(repository, [newest].into_iter().chain(same))?;
         Ok(found.map(|found| match (found, of_earlier_release) {
-            (Some(found), Some(later)) if REQUIRED.iter().any(|name| later.file(name) != found.file(name)) => {
+            (Some(found), Some(later)) if later.differs_from(&found) => {
                 Some(Credentials { flags: found.flags, ..later })
             }
             (found, _) => found,
         }))
+    }
+
+    /// Those that the cluster had in a state, or else the nearest ones that can be read. The state goes before the names of the
+    /// files, because whoever has taken the site can add files.
+    pub fn of_moment(
+        repository: &Repository,
+        listing: &Listing,
+        state: &State,
+    ) -> anyhow::Result<anyhow::Result<Option<Credentials>>> {
+        let (named, all) = (Version::of_state(repository, state), Version::all(listing));
+        let (later, earlier) = all.split_at(all.partition_point(|version| version.revision > state.revision));
+        first_readable(repository, named.iter().chain(earlier).chain(later.iter().rev()))
     }
 
     /// The newest ones that can be read.

@@ -10,7 +10,7 @@ use crate::repository::{PieceName, parse_snapshot};
 use crate::{Bug, SECOND};
 
 const HOUR: i64 = 3600;
-/// Each file that stays is read again after this many intervals. Damage is reported for at least as long.
+/// Each file that stays is read again after at most this many intervals. A snapshot that is gone is reported for as long.
 pub(crate) const SCRUB_INTERVALS: i64 = 24;
 /// Of snapshots that have expired and can't be deleted, and of uploads without a known outcome.
 const MAX_EXPIRED: usize = 100;
@@ -21,7 +21,7 @@ const MAX_UNFINISHED: usize = 8;
 pub struct Retention {
     /// Seconds.
     pub interval: u32,
-    /// This many snapshots stay with all changes, and as many as span that many intervals.
+    /// This many snapshots stay with all changes, and more if the oldest is not of that many intervals ago, counting the current one.
     pub keep: u16,
     /// The first snapshot stays of this many hours, days and weeks.
     pub hourly: u16,
@@ -47,6 +47,8 @@ pub(crate) struct Ledger {
     pub(crate) pinned_switch: Revision,
     /// Those of the last listing. A pin counts until two listings lack it.
     pub(crate) pins: Vec<Revision>,
+    /// A snapshot that was ahead of this cluster when it was found. Nothing is written while it exists.
+    pub(crate) foreign: Option<String>,
     /// For a command that prunes from elsewhere.
     pub(crate) retention: Retention,
     /// Sorted by revision.
@@ -107,10 +109,15 @@ impl Plan {
             let firsts = all.iter().rev().map(|taken| (taken.running.div_euclid(seconds), taken.revision));
             self.snapshots.extend(BTreeMap::from_iter(firsts).into_values().rev().take(count.into()));
         }
+        self.pin(&Vec::from_iter(all.iter().map(|taken| taken.revision)), pins);
+    }
+
+    /// Adds the last of these snapshots before each pin, and the pieces from there.
+    pub(crate) fn pin(&mut self, snapshots: &[Revision], pins: &[Revision]) {
         for pin in pins {
-            if let Some(base) = all.iter().rfind(|taken| taken.revision <= *pin) {
-                self.snapshots.insert(base.revision);
-                self.pinned.push((base.revision, *pin));
+            if let Some(base) = snapshots.iter().rfind(|revision| *revision <= pin) {
+                self.snapshots.insert(*base);
+                self.pinned.push((*base, *pin));
             }
         }
     }
@@ -166,14 +173,12 @@ impl Ledger {
         self.enter(taken);
     }
 
-    /// Nothing from the `verified` revision on expires. A damaged snapshot stands in for nothing, but it may only seem damaged, so it
-    /// stays for a while, too.
+    /// Nothing from the `verified` revision on expires. A damaged snapshot stands in for nothing. It may only seem damaged, as when
+    /// its key is disabled, so it stays for as long as a sound one would.
     pub(crate) fn plan(&self, retention: Retention, pins: &[Revision], verified: Revision) -> Plan {
-        let (mut plan, now) = (Plan { from: verified, ..Plan::default() }, self.now());
-        for patience in [None, Some(SCRUB_INTERVALS * i64::from(retention.interval))] {
-            let counts = |taken: &&Taken| taken.damage.as_ref().is_none_or(|(since, _)| Some(now - since) <= patience);
-            plan.add(&Vec::from_iter(self.finished().filter(counts)), retention, pins);
-        }
+        let mut plan = Plan { from: verified, ..Plan::default() };
+        plan.add(&Vec::from_iter(self.finished()), retention, pins);
+        plan.add(&Vec::from_iter(self.finished().filter(|taken| taken.damage.is_none())), retention, pins);
         plan
     }
 
@@ -215,9 +220,9 @@ mod tests {
     }
 
     #[test]
-    fn damaged_snapshot_stands_for_nothing() {
+    fn damaged_snapshot_stays_but_stands_for_nothing() {
         let mut ledger = ledger(1..=50);
-        ledger.get_mut("24").unwrap().damage = Some((50 * HOUR, String::new()));
+        ledger.get_mut("24").unwrap().damage = Some((24 * HOUR, String::new()));
         ledger.get_mut("49").unwrap().damage = Some((50 * HOUR, String::new()));
         assert_eq!(kept(&ledger, Retention { keep: 2, daily: 2, ..Retention::default() }, &[]), [24, 25, 48, 49, 50]);
     }

@@ -7,6 +7,7 @@
 //! changes-CLUSTER/providers-KEY-HASH
 //! changes-CLUSTER/pin-REVISION
 //! changes-CLUSTER/parent-CLUSTER
+//! probes-CLUSTER/REPLICA-REVISION-TIME.probe
 //! ```
 //!
 //! Earlier releases delete whatever begins like a snapshot and isn't one, so everything else is in the directory.
@@ -24,6 +25,8 @@ use kontiki_storage::{ArchiveError, Encryption, Revision, SnapshotHeader, Unwrap
 use crate::SECOND;
 use crate::files::{Entry, Files};
 use crate::location::cipher::{self, Key};
+
+pub(crate) const PROBE: &str = ".probe";
 
 /// Makes the function that decrypts data keys from the content of `--encryption-provider-config`.
 pub type Decode = fn(&str) -> anyhow::Result<Arc<Unwrap>>;
@@ -171,6 +174,10 @@ impl Repository {
 
     pub(crate) fn directory(&self) -> String {
         format!("changes-{:016x}", self.cluster)
+    }
+
+    pub(crate) fn probes(&self) -> String {
+        format!("probes-{:016x}", self.cluster)
     }
 
     /// Of a file in the directory.

@@ -81,8 +81,9 @@ impl Restore<'_> {
             match self.follow(&mut state, cut, Revision::MAX)? {
                 End::Cut => return Ok(Restored { state, base: base.clone(), left_out: None }),
                 End::Last(damage) => {
-                    let is_short =
-                        at.is_none_or(|at| at > state.time) || cut.is_some_and(|it| state.revision < it.after);
+                    // A snapshot stands for the end of its second, also if a piece after it ends earlier.
+                    let is_short = at.is_none_or(|at| at > state.time && at != base.file.time)
+                        || cut.is_some_and(|it| state.revision < it.after);
                     let left_out = damage.or_else(|| self.missing_after(&state)).filter(|_| is_short);
                     if left_out.is_none() || diverged.is_none() {
                         return Ok(Restored { state, base: base.clone(), left_out });
@@ -164,7 +165,10 @@ impl Restore<'_> {
         if let Some(later) = later {
             return Some(anyhow!("the changes between revision {revision} and {} are missing", later.file.entry.name));
         }
-        let (_, error) = unreadable.iter().find(|(file, _)| file.time > state.time + SECOND)?;
+        // One that the state knows is earlier, whatever its label.
+        let is_known = |name: &str| state.ledgers().any(|ledger| ledger.get(name).is_some());
+        let (_, error) =
+            unreadable.iter().find(|(it, _)| it.time > state.time + SECOND && !is_known(&it.entry.name))?;
         Some(anyhow!("a later snapshot can't be read: {error:#}"))
     }
 }

@@ -10,6 +10,7 @@ use kontiki_base::records::decode_stored;
 use kontiki_history::{Piece, Version, is_own, is_volatile};
 use kontiki_storage::{ArchiveError, Encryption, Key, Record, Revision, read_archive};
 
+use crate::ledger::Ledger;
 use crate::{Bug, SECOND, records};
 
 const ENDPOINT_SLICES: &str = "endpointslices.discovery.k8s.io";
@@ -160,6 +161,13 @@ impl State {
 
     pub fn kept(&self) -> impl Iterator<Item = &Record> {
         self.records.values().filter_map(|(_, record)| record.as_deref())
+    }
+
+    /// The cluster has one for each location that it has used.
+    pub(crate) fn ledgers(&self) -> impl Iterator<Item = Ledger> {
+        let records = self.kept().filter(|record| record.key.as_str().starts_with(records::LEDGERS));
+        let all = records.filter_map(|record| serde_json::from_slice::<Ledger>(&record.value).ok());
+        all.filter(|ledger| ledger.cluster == self.cluster)
     }
 
     pub fn get(&self, key: &str) -> Option<&Record> {

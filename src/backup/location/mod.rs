@@ -17,7 +17,7 @@ use anyhow::Context;
 use kontiki_storage::create_private_dir;
 
 use self::bucket::Bucket;
-use self::cipher::{Decrypt, Encrypt, Key, MAGIC};
+use self::cipher::Key;
 use self::directory::Directory;
 use crate::files::Files;
 
@@ -26,7 +26,8 @@ const PARTIAL: &str = ".partial";
 const UNKNOWN_URL: &str = "the only kind of URL is s3://bucket/prefix, in lower case, with the server as the S3 \
     endpoint. Mount a share and give its path. For a local name with a colon, begin with ./";
 /// With these, other backup tools name a location even without a slash, as in `b2:bucket`.
-const SCHEMES: [&str; 12] = ["azure", "b2", "file", "gs", "http", "https", "nfs", "rclone", "rest", "s3", "sftp", "swift"];
+const SCHEMES: [&str; 12] =
+    ["azure", "b2", "file", "gs", "http", "https", "nfs", "rclone", "rest", "s3", "sftp", "swift"];
 
 /// A file or a directory for snapshots. All operations block.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,21 +87,11 @@ impl Location {
 
     /// Opens a file, and decrypts it if there is a key.
     pub fn open(&self, key: Option<&Key>) -> io::Result<Box<dyn Read>> {
-        let mut file: Box<dyn Read> = match self {
+        let file: Box<dyn Read> = match self {
             Location::Local(path) => Box::new(BufReader::with_capacity(1 << 20, File::open(path)?)),
             Location::S3(bucket) => bucket.open()?,
         };
-        let mut start = Vec::with_capacity(MAGIC.len());
-        file.by_ref().take(MAGIC.len() as u64).read_to_end(&mut start)?;
-        let invalid = |why| Err(io::Error::new(io::ErrorKind::InvalidData, why));
-        match (start == MAGIC, key) {
-            (true, Some(key)) => Ok(Box::new(Decrypt::new(file, key)?)),
-            (false, None) => Ok(Box::new(io::Cursor::new(start).chain(file))),
-            (true, None) => invalid("it is encrypted: use --encryption-key-file"),
-            (false, Some(_)) if MAGIC.starts_with(&start) => invalid("it is truncated"),
-            // Anybody could have made it, so it must not be taken for a file that is authenticated by the key.
-            (false, Some(_)) => invalid("it is not encrypted: omit --encryption-key-file"),
-        }
+        cipher::open(file, key.map(std::slice::from_ref).unwrap_or_default())
     }
 
     /// Creates a file with what `fill` writes, encrypted if there is a key. The file is complete or absent.
@@ -109,14 +100,7 @@ impl Location {
         key: Option<&Key>,
         fill: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let fill = |mut file: &mut dyn Write| match key {
-            None => fill(file),
-            Some(key) => {
-                let mut encrypt = Encrypt::new(&mut file, key)?;
-                fill(&mut encrypt)?;
-                Ok(encrypt.finish()?)
-            }
-        };
+        let fill = |file: &mut dyn Write| cipher::write(file, key, fill);
         match self {
             Location::Local(path) => {
                 if let Some(parent) = path.parent() {

@@ -82,6 +82,14 @@ impl Backup {
         // Its revision orders the versions.
         let view = site.fresh_view()?;
         let Some(mut own) = self.unsent_keys(&view, place) else { return Ok(true) };
+        // The first member that is upgraded knows only its own, so it must not outvote those that an earlier release has sent.
+        if 2 * self.standbys(&view).len() < site.replicas().len() {
+            let earlier = Version::all(listing).into_iter().find(|it| it.key == repository.fingerprint());
+            let earlier = first_readable(repository, earlier.iter().filter(|it| it.revision == 0))?;
+            if earlier.is_ok_and(|earlier| earlier.is_some_and(|earlier| earlier.differs_from(&own))) {
+                return Ok(true);
+            }
+        }
         let digest = own.digest();
         let version = Version { revision: view.revision(), identity: own.identity(), key: repository.fingerprint() };
         // What an earlier version of the same keys has, stays.

@@ -109,6 +109,8 @@ pub struct Backup {
     settings: Settings,
     /// What the standby has found: the place, or why there is none. `None` at first.
     place: Mutex<Option<Result<Place, String>>>,
+    /// The id of the place whose snapshots this process has compared with its state.
+    compared: Mutex<String>,
     snapshot_claim: Claim,
     changes_claim: Claim,
     /// The changes need a snapshot to follow, or the last one is damaged.
@@ -141,6 +143,7 @@ impl Backup {
             repository,
             settings,
             place: Mutex::default(),
+            compared: Mutex::default(),
             snapshot_claim: Claim::new(snapshots::RENEWAL_INTERVAL),
             changes_claim: Claim::new(changes::RENEWAL_INTERVAL),
             wants_snapshot: false.into(),

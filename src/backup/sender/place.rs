@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{anyhow, ensure};
 use kontiki_storage::{Revision, Transaction, View};
 
 use super::Backup;
@@ -22,6 +22,9 @@ use crate::records::{self, Base, DIRECTORIES, Directory, LEDGERS, Position, Reco
 use crate::repository::{Listing, has_kind, of_file};
 use crate::restore::Restore;
 use crate::state::{FIRST_NAMESPACE, Keep, uid_of};
+
+/// So many snapshots that the ledger doesn't know are looked at at a time.
+pub(super) const MAX_UNKNOWN: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Place {
@@ -197,19 +200,49 @@ impl Backup {
         // Later than the list, so that it knows of all pieces that this cluster has written.
         let sent = position(self.site.fresh_view()?).sent;
         if let Some(foreign) = listing.pieces.last().filter(|last| last.upto > sent) {
-            bail!(
-                "another copy of this cluster has written {}: a clone of its machine, or this one before its disk was set back. \
-                 Stop a clone, and give this cluster a new --snapshot-dir",
-                repository.url(&repository.path(foreign))
-            );
+            return Err(self.other_copy(&repository.path(foreign)));
         }
         Ok(listing)
+    }
+
+    /// The same by the snapshots, which may have no piece after them. A disk is only set back while its replica is stopped, so a
+    /// process looks once. The cluster soon passes the revision of such a snapshot, so the ledger keeps its name.
+    fn ensure_latest(&self, place: &Place) -> anyhow::Result<()> {
+        let (site, repository) = (&*self.site, &self.repository);
+        if *self.compared.lock() == place.id && place.ledger(&site.view()).foreign.is_none() {
+            return Ok(());
+        }
+        let mut files = repository.snapshots()?;
+        let view = site.fresh_view()?;
+        let ledger = place.ledger(&view);
+        files.retain(|file| ledger.get(&file.entry.name).is_none());
+        let mut foreign = ledger.foreign.clone().filter(|name| files.iter().any(|file| file.entry.name == *name));
+        for name in files.into_iter().rev().take(MAX_UNKNOWN).map(|file| file.entry.name) {
+            if foreign.is_none() && of_file(repository.header_of(&name))?.is_ok_and(|it| it.revision > view.revision())
+            {
+                foreign = Some(name);
+            }
+        }
+        if foreign != ledger.foreign {
+            update(site, &place.ledger, |ledger: &mut Ledger| ledger.foreign.clone_from(&foreign))?;
+        }
+        self.compared.lock().clone_from(&place.id);
+        foreign.map_or(Ok(()), |name| Err(self.other_copy(&name)))
+    }
+
+    pub(super) fn other_copy(&self, path: &str) -> anyhow::Error {
+        anyhow!(
+            "another copy of this cluster has written {}: a clone of its machine, or this one before its disk was set back. Stop a \
+             clone, and give this cluster a new --snapshot-dir",
+            self.repository.url(path)
+        )
     }
 
     /// All checks before a write.
     pub(super) fn enter(&self) -> anyhow::Result<(Place, Listing)> {
         let place = self.place()?;
         self.ensure_first(&place)?;
+        self.ensure_latest(&place)?;
         Ok((place, self.ensure_alone()?))
     }
 

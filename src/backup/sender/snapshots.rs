@@ -72,7 +72,7 @@ impl Backup {
         let is_ready = self.place.lock().is_some() && site.uptime() >= memory.not_before && site.has_quorum();
         let goes_on = (is_due || is_wanted) && !is_claimed && is_ready;
         let waited = memory.due.running(site, goes_on.into());
-        if !goes_on || !is_wanted && waited < self.yield_delay(&schedule) {
+        if !goes_on || !is_wanted && waited < self.yield_delay(&schedule, &base) {
             return;
         }
         let last_success = schedule.last_success;
@@ -85,13 +85,14 @@ impl Backup {
         memory.due.running(site, 0);
     }
 
-    /// Followers are preferred, and the replica that took the last snapshot, because it may store them on its own disk.
-    fn yield_delay(&self, schedule: &Schedule) -> Duration {
+    /// Replicas that have the directory of the last snapshot are preferred, then followers, then the one that took it.
+    fn yield_delay(&self, schedule: &Schedule, base: &Base) -> Duration {
+        let is_elsewhere = self.is_here(&base.place) && self.known_place().is_some_and(|place| place.id != base.place);
         let is_other = !schedule.replica.is_empty() && schedule.replica != self.site.name();
         if self.is_alone() {
             Duration::ZERO
         } else {
-            YIELD_DELAY * (2 * u32::from(self.site.is_leader()) + u32::from(is_other))
+            YIELD_DELAY * (4 * u32::from(is_elsewhere) + 2 * u32::from(self.site.is_leader()) + u32::from(is_other))
         }
     }
 

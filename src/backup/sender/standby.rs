@@ -8,6 +8,7 @@ use super::claim::{put, update};
 use super::{Backup, Site, problem};
 use crate::ledger::SCRUB_INTERVALS;
 use crate::records::{self, Base, Lineage, Record, STANDBYS, Schedule, Standby};
+use crate::repository::PROBE;
 
 /// Unless snapshots are more frequent.
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -66,8 +67,11 @@ impl Backup {
         let Some(place) = self.known_place() else { return };
         let view = site.view();
         if site.uptime() >= memory.next_keys && self.has_keys_to_send(&view, &place) {
-            if let Err(error) = self.enter().and_then(|(place, listing)| self.send_keys(&place, &listing)) {
+            let sent = self.enter().and_then(|(place, listing)| self.send_keys(&place, &listing));
+            if let Err(error) = &sent {
                 tracing::warn!(error = format!("{error:#}"), "failed to send the CAs and keys to the backup");
+            }
+            if !matches!(sent, Ok(false)) && self.has_keys_to_send(&site.view(), &place) {
                 memory.next_keys = site.uptime() + self.retry_delay();
             }
         }
@@ -116,8 +120,8 @@ impl Backup {
         let (site, repository) = (&*self.site, &self.repository);
         self.enter_for_snapshot()?;
         if site.uptime() >= memory.next_write {
-            let name = format!("{}-{}", site.view().revision(), site.now());
-            let path = format!("probes-{:016x}/{}-{name}", repository.cluster, site.name());
+            let path =
+                format!("{}/{}-{}-{}{PROBE}", repository.probes(), site.name(), site.view().revision(), site.now());
             repository.create(&path, |to| to.write_all(b"\n"))?;
             // Credentials need not allow it.
             if repository.files.remove(&path).is_err() {

@@ -14,13 +14,13 @@ use kontiki_storage::{Revision, View};
 use prometheus::IntGauge;
 
 use super::claim::{Stopwatch, replace, update};
-use super::place::Place;
+use super::place::{MAX_UNKNOWN, Place};
 use super::{Backup, problem};
 use crate::catalog::Catalog;
 use crate::credentials::{Credentials, decryption};
 use crate::ledger::{Ledger, Plan, SCRUB_INTERVALS, Taken};
 use crate::prune::Expired;
-use crate::records::{Base, Position, Record, SentKeys, Verification};
+use crate::records::{Base, Position, Record, Schedule, SentKeys, Verification};
 use crate::repository::{PieceName, chain, has_kind, is_of_file, of_file};
 use crate::restore::{Observer, Restore};
 use crate::state::Keep;
@@ -28,12 +28,12 @@ use crate::{Bug, SECOND};
 
 /// What a request for a piece counts as besides its size.
 const REQUEST_BYTES: u64 = 1 << 10;
+/// What a file takes in a listing.
+const ENTRY_BYTES: u64 = 300;
 /// A backup that is small needn't wait for the budget: this much of it can be saved up.
 const BURST: Duration = Duration::from_secs(1000);
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
-/// So many snapshots that the ledger doesn't know are looked at in a round.
-const MAX_UNKNOWN: usize = 4;
 const MAX_REPORTED: usize = 3;
 /// Its revision is that of the last switch of the release of Kubernetes.
 const RELEASE: &str = "_release/current";
@@ -52,6 +52,8 @@ pub(super) struct Memory {
     /// The seconds for which downloads have used up the budget, and when that was so.
     debt: (Duration, Duration),
     has_failed: bool,
+    /// It doubles with each trial in a row that fails, because each asks for a snapshot or a file of keys.
+    pause: Duration,
     /// The place that has had a round in this process.
     place: String,
     is_swept: bool,
@@ -117,8 +119,8 @@ impl Backup {
         let is_new = last.place != place.id || place.ledger(&view).retention != self.settings.retention;
         let pause = match &last.problem {
             _ if last.place != place.id => Duration::ZERO,
-            Some(_) if last.snapshot != base.name || last.keys != keys => MIN_PAUSE,
-            Some(_) => self.retry_delay().max(MIN_PAUSE),
+            Some(_) if last.snapshot != base.name || last.keys != keys => memory.pause.max(MIN_PAUSE),
+            Some(_) => memory.pause.max(self.retry_delay()).max(MIN_PAUSE),
             None if last.snapshot != base.name || last.keys != keys || is_new && memory.place != place.id => {
                 Duration::ZERO
             }
@@ -126,7 +128,9 @@ impl Backup {
             None => self.interval() + self.interval() / 4 + MIN_PAUSE,
         };
         let pause = if last.place == place.id { pause.max(Duration::from_secs(last.cost)) } else { pause };
-        let is_ready = site.uptime() >= memory.not_before && site.has_quorum() && self.is_sender(&view);
+        let is_elsewhere = Position::of_cluster(&view, self.repository.cluster).0.place != place.id;
+        let is_in_charge = self.is_sender(&view) || is_elsewhere && Schedule::of(&view).replica == site.name();
+        let is_ready = site.uptime() >= memory.not_before && site.has_quorum() && is_in_charge;
         if age < pause.min(MAX_PAUSE)
             || !is_ready
             || self.has_keys_to_send(&view, &place) && !memory.has_failed && age < MIN_PAUSE
@@ -142,7 +146,11 @@ impl Backup {
         let cost = memory.debt.0.saturating_sub(BURST);
         let is_repeated = std::mem::replace(&mut memory.has_failed, !matches!(outcome, Ok(Some(_))));
         let found = match outcome {
-            Ok(Some(found)) => found,
+            Ok(Some(found)) => {
+                let doubled = (2 * memory.pause).max(MIN_PAUSE).min(self.interval());
+                memory.pause = if found.problem.is_some() { doubled } else { Duration::ZERO };
+                found
+            }
             Err(error) if is_repeated => Verification { problem: Some(problem(&error)), ..Verification::default() },
             // The backup is catching up, or the link may be back in a moment.
             Ok(None) | Err(_) => return memory.not_before = now + MIN_PAUSE.min(self.interval()).max(cost / 10),
@@ -177,6 +185,9 @@ impl Backup {
             self.providers.lock().take();
         }
         let restore = Restore { repository, catalog, encryption, keep: Keep::Few, observer: trial };
+        if Bug::DeletesUnverified.is_planted() {
+            round.prune(memory, &round.ledger.plan(self.settings.retention, &[], Revision::MAX))?;
+        }
         let (verified, outcome) = round.try_restore(&restore)?;
         let mut pins = catalog.listing.pins();
         if switch > round.ledger.pinned_switch && round.ledger.finished().any(|taken| taken.revision < switch) {
@@ -187,7 +198,6 @@ impl Backup {
             }
         }
         let all_pins = [std::mem::replace(&mut round.ledger.pins, pins.clone()), pins].concat();
-        let verified = if Bug::DeletesUnverified.is_planted() { Revision::MAX } else { verified };
         let plan = |round: &Round| round.ledger.plan(self.settings.retention, &all_pins, verified);
         round.scrub(&restore, &plan(&round))?;
         let plan = plan(&round);
@@ -201,7 +211,8 @@ impl Backup {
             let adopts_upto =
                 if ledger.adopts_upto == before.adopts_upto { after.adopts_upto } else { ledger.adopts_upto };
             let continuous_after = ledger.continuous_after.max(after.continuous_after);
-            *ledger = Ledger { adopts_upto, continuous_after, retention: self.settings.retention, ..after.clone() };
+            let (foreign, retention) = (ledger.foreign.take(), self.settings.retention);
+            *ledger = Ledger { adopts_upto, continuous_after, foreign, retention, ..after.clone() };
             newer.into_iter().for_each(|taken| ledger.enter(taken));
         })?;
         Ok(match outcome {
@@ -223,6 +234,7 @@ impl<'b> Round<'b> {
         let position = Position::of_cluster(view, repository.cluster).0;
         backup.note_earlier_release(&mut ledger, &place, &base);
         let (adopts_upto, mut files) = (ledger.adopts_upto.take(), repository.snapshots()?);
+        trial.bytes.fetch_add(ENTRY_BYTES * files.len() as u64, Relaxed);
         let mut unknown = if adopts_upto.is_some() { usize::MAX } else { MAX_UNKNOWN };
         let oldest = ledger.finished().map(Taken::time).min().filter(|_| adopts_upto.is_none());
         files.reverse();
@@ -233,6 +245,7 @@ impl<'b> Round<'b> {
         });
         let known = |name: &str| ledger.get(name).filter(|taken| taken.is_finished).map(|taken| taken.revision);
         let catalog = Catalog::read(repository, files, |file| known(&file.entry.name))?;
+        trial.bytes.fetch_add(ENTRY_BYTES * catalog.listing.entries.len() as u64, Relaxed);
         for snapshot in catalog.snapshots.iter().rev() {
             let (name, revision) = (snapshot.file.entry.name.clone(), snapshot.revision);
             let taken = Taken { name, revision, is_finished: true, key: repository.fingerprint(), ..Taken::default() };
@@ -249,7 +262,10 @@ impl<'b> Round<'b> {
         }
         let (now, is_mixed) = (ledger.now(), adopts_upto.is_some());
         let is_listed = |taken: &Taken| catalog.snapshots.iter().any(|it| it.file.entry.name == taken.name);
-        ledger.snapshots.retain(|taken| !is_mixed || !taken.is_finished || is_listed(taken));
+        let is_reported = |taken: &Taken| {
+            taken.damage.as_ref().is_some_and(|(since, _)| now - since > SCRUB_INTERVALS * i64::from(interval))
+        };
+        ledger.snapshots.retain(|taken| !taken.is_finished || is_listed(taken) || !is_mixed && !is_reported(taken));
         for taken in ledger.snapshots.iter_mut().filter(|taken| taken.is_finished && !is_listed(taken)) {
             taken.damage.get_or_insert((now, format!("{} is gone", repository.url(&taken.name))));
         }
@@ -289,11 +305,7 @@ impl<'b> Round<'b> {
             // A later round will know it if it is an own one that was taken meanwhile.
             let is_own = Base::of(&backup.site.fresh_view()?).revision > self.base.revision;
             let is_own = is_own || self.place.ledger(&backup.site.view()).get(&name).is_some();
-            let url = backup.repository.url(&name);
-            return Ok((
-                0,
-                if is_own { Ok(None) } else { broken(anyhow!("another copy of this cluster has written {url}")) },
-            ));
+            return Ok((0, if is_own { Ok(None) } else { broken(backup.other_copy(&name)) }));
         };
         taken.pieces_read = state.revision;
         let verified = restored.base.revision;
@@ -308,7 +320,7 @@ impl<'b> Round<'b> {
         if let Some(error) = fault.or(short) {
             return Ok((verified, broken(error)));
         }
-        let keys = Credentials::newest(&backup.repository, &self.catalog.listing, Some(state))?;
+        let keys = Credentials::newest(&backup.repository, &self.catalog.listing, Some(&restored))?;
         Ok((verified, self.gaps(keys).map(|gaps| state.is_proven.then_some(gaps))))
     }
 
@@ -333,6 +345,8 @@ impl<'b> Round<'b> {
     fn scrub(&mut self, restore: &Restore, plan: &Plan) -> anyhow::Result<()> {
         let (backup, trial, now) = (self.backup, self.trial, self.ledger.now());
         let (interval, spent) = (i64::from(backup.settings.retention.interval), || trial.bytes.load(Relaxed));
+        // Once in the life of a snapshot that expires.
+        let stale_after = interval * SCRUB_INTERVALS.min(i64::from(backup.settings.retention.keep / 2 + 1));
         let limit =
             spent() + spent().max(backup.interval().max(BURST / 4).as_secs() * backup.settings.bytes_per_second / 2);
         let (own, key) = (|it: &&Taken| plan.keeps(it.revision), backup.repository.fingerprint());
@@ -342,7 +356,7 @@ impl<'b> Round<'b> {
             let Some(snapshot) = restore.catalog.snapshots.iter().find(|it| it.file.entry.name == taken.name) else {
                 continue;
             };
-            let is_stale = taken.read.is_none_or(|read| now - read >= SCRUB_INTERVALS * interval);
+            let is_stale = taken.read.is_none_or(|read| now - read >= stale_after);
             let (mut upto, mut damaged) = (taken.pieces_read.max(taken.revision), taken.damaged_piece.clone());
             if spent() >= limit {
                 break;
@@ -372,7 +386,7 @@ impl<'b> Round<'b> {
 
     fn prune(&mut self, memory: &mut Memory, plan: &Plan) -> anyhow::Result<()> {
         let (repository, mut deleted) = (&self.backup.repository, BTreeSet::new());
-        let expired = Expired::of(&self.catalog, &self.ledger, plan);
+        let expired = Expired::of(repository, &self.catalog, &self.ledger, plan.clone())?;
         ensure!(self.backup.place()? == self.place, "{} was unmounted or replaced", repository.files);
         let outcome = expired.delete(repository, |entry| deleted.extend([entry.name.clone()]));
         EXPIRED.set(expired.snapshots.iter().filter(|entry| !deleted.contains(&entry.name)).count() as i64);

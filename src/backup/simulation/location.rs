@@ -50,6 +50,9 @@ pub(super) struct Disk {
     pub(super) pruned: Vec<Origin>,
     pub(super) verified: Vec<Origin>,
     pub(super) is_directory: bool,
+    /// Each machine has a directory of its own. Its name precedes the paths.
+    pub(super) is_on_each_machine: bool,
+    pub(super) damages_snapshots: bool,
     /// The number of files at which it is full.
     pub(super) quota: Option<usize>,
     pub(super) refuses_deletion: bool,
@@ -93,7 +96,10 @@ impl Inner {
                 self.log(&format!("created {path}: {:?}", file.origin));
                 self.check_creation(&path, &file);
                 self.disk.taken.push((path.clone(), file.origin));
-                self.disk.files.insert(path, File { received: self.now, ..file });
+                self.disk.files.insert(path.clone(), File { received: self.now, ..file });
+                if self.disk.damages_snapshots && path.ends_with(".snapshot") {
+                    self.disk.damage(&path);
+                }
             }
             Request::Remove(..) if self.disk.refuses_deletion => return Err(ErrorKind::PermissionDenied.into()),
             Request::Remove(path, cluster) => {
@@ -129,6 +135,11 @@ impl fmt::Display for Mount {
 impl Mount {
     pub(super) fn of(replica: &Arc<Replica>) -> Mount {
         Mount { world: replica.world.clone(), replica: Some(replica.clone()) }
+    }
+
+    fn root(&self) -> String {
+        let replica = self.replica.as_ref().filter(|_| self.world.0.lock().disk.is_on_each_machine);
+        replica.map(|replica| format!("n{}:", replica.machine)).unwrap_or_default()
     }
 
     /// The way of a request to the location. Returns false if it ends on the local disk.
@@ -196,8 +207,9 @@ impl Read for Download {
 
 impl Files for Mount {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>> {
-        let (is_there, disk) = (self.travel(None)?, &self.world.0.lock().disk);
+        let (is_there, root, disk) = (self.travel(None)?, self.root(), &self.world.0.lock().disk);
         let entry = |(path, file): (&String, &File)| {
+            let path = path.strip_prefix(&root)?;
             let (parent, name) = path.split_once('/').unwrap_or(("", path));
             let entry = || Entry { name: name.to_owned(), bytes: file.bytes.len() as u64, received: file.received };
             (parent == directory && name > after).then(entry)
@@ -207,8 +219,8 @@ impl Files for Mount {
     }
 
     fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>> {
-        let is_there = self.travel(None)?;
-        let file = self.world.0.lock().disk.files.get(path).filter(|_| is_there).cloned();
+        let (is_there, path) = (self.travel(None)?, self.root() + path);
+        let file = self.world.0.lock().disk.files.get(&path).filter(|_| is_there).cloned();
         let file = file.ok_or_else(|| io::Error::new(ErrorKind::NotFound, format!("{path} is not there")))?;
         let bytes = io::Cursor::new(file.bytes.clone());
         Ok(match limit {
@@ -223,13 +235,13 @@ impl Files for Mount {
         let writer = self.replica.as_ref().map(|replica| (replica.cluster, replica.machine));
         let origin = self.world.0.lock().origin_of(path, &bytes, writer);
         self.change(Request::Create(
-            path.to_owned(),
+            self.root() + path,
             File { bytes: bytes.into(), origin, received: 0, is_damaged: false },
         ))
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        self.change(Request::Remove(path.to_owned(), self.replica.as_ref().map_or(0, |replica| replica.cluster)))
+        self.change(Request::Remove(self.root() + path, self.replica.as_ref().map_or(0, |replica| replica.cluster)))
     }
 
     fn sweep(&self, _: &str, _: &dyn Fn(&str) -> bool) -> io::Result<()> {
@@ -241,7 +253,12 @@ impl Files for Mount {
             return Ok(None);
         }
         let is_mounted = self.travel(None)?;
-        Ok(Some(Mark { id: is_mounted.then(|| "share".into()), is_accepted: false, is_mounted }))
+        let root = self.root();
+        Ok(Some(Mark {
+            is_mounted: is_mounted && root.is_empty(),
+            id: is_mounted.then(|| root + "share"),
+            is_accepted: false,
+        }))
     }
 
     fn set_mark(&self, _: bool) -> io::Result<String> {

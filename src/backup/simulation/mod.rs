@@ -40,6 +40,8 @@ struct Inner {
     disk: Disk,
     retention: Retention,
     bytes_per_second: u64,
+    /// False, as with `--history-retention 0`.
+    sends_changes: bool,
     /// The chance of an accident in a tick. Requests and commits fail in proportion.
     risk: f64,
     /// The kinds of accidents of this run.
@@ -87,6 +89,7 @@ impl World {
             disk: Disk::new(rng.random_bool(0.4)),
             retention,
             bytes_per_second: [100, 1 << 20][rng.random_range(0..2)],
+            sends_changes: seed % 10 != 9,
             risk: 0.0,
             accidents: accidents::choose(&mut rng),
             has_had_wrong_clock: false,
@@ -189,14 +192,14 @@ fn later_damage_to_any_file_that_stays_becomes_a_finding() {
     for suffix in [".snapshot", ".changes"] {
         let world = World::new(1, Some(1));
         world.restart_with(|inner| {
-            (inner.retention.keep, inner.retention.interval, inner.bytes_per_second) = (40, 10, 4096)
+            (inner.retention.keep, inner.retention.interval, inner.bytes_per_second) = (24, 10, 1 << 16)
         });
         world.pass(60, 3);
         assert!(world.troubles().iter().all(|(trouble, ..)| *trouble != Trouble::Damaged));
         let victim = world.0.lock().disk.files.keys().find(|path| path.ends_with(suffix)).cloned().unwrap();
         world.0.lock().disk.damage(&victim);
-        // 24 intervals, each of which lasts until a tick.
-        world.pass(24 * 16, 3);
+        // Before it expires.
+        world.pass(17 * 10, 3);
         let is_named =
             |(trouble, _, why): &(Trouble, String, String)| *trouble == Trouble::Damaged && why.contains(&victim);
         assert!(world.troubles().iter().any(is_named), "{victim}: {:?}", world.troubles());
@@ -214,6 +217,41 @@ fn replica_that_could_not_take_over_is_named_before_it_must() {
     world.pass(50, 2);
     let named = world.troubles().into_iter().filter(|(trouble, ..)| *trouble == Trouble::NoStandby);
     assert_eq!(named.map(|(_, member, _)| member).collect::<Vec<_>>(), ["n2"]);
+    world.end().unwrap();
+}
+
+#[test]
+fn directory_on_each_machine_stays_small_through_failovers() {
+    let world = World::new(1, Some(3));
+    world.restart_with(|inner| {
+        (inner.disk.is_directory, inner.disk.is_on_each_machine) = (true, true);
+        (inner.retention.keep, inner.retention.interval, inner.bytes_per_second) = (2, 20, 1 << 20);
+    });
+    // Each becomes the sender while it is the leader, or a follower.
+    for stopped in [0, 1, 2, 0] {
+        world.0.lock().kill(0, stopped);
+        world.pass(40, 2);
+        world.start(0, stopped);
+        world.pass(200, 2);
+    }
+    for machine in ["n0:", "n1:", "n2:"] {
+        let is_counted = |path: &&String| path.starts_with(machine) && path.ends_with(".snapshot");
+        let count = world.0.lock().disk.files.keys().filter(is_counted).count();
+        assert!(count <= 4, "{machine} {count}");
+    }
+    world.end().unwrap();
+}
+
+#[test]
+fn trials_that_keep_failing_take_few_snapshots() {
+    let world = World::new(1, Some(1));
+    world.restart_with(|inner| (inner.retention.interval, inner.bytes_per_second) = (3600, 1 << 20));
+    world.0.lock().disk.damages_snapshots = true;
+    world.pass(1200, 5);
+    let count = world.0.lock().disk.files.keys().filter(|path| path.ends_with(".snapshot")).count();
+    // After 10, 20, 40 s and so on.
+    assert!((3..10).contains(&count), "{count}");
+    assert!(world.troubles().iter().any(|(trouble, ..)| *trouble == Trouble::Unrestorable));
     world.end().unwrap();
 }
 

@@ -214,7 +214,9 @@ impl World {
     pub(super) fn prune(self: &Arc<Self>) {
         let command = self.command(|all| all);
         let Ok(last) = command.restore(None).and_then(Restored::whole) else { return };
-        let Ok(expired) = Expired::from_elsewhere(&command.catalog, &last, u64::MAX) else { return };
+        let Ok(expired) = Expired::from_elsewhere(&command.repository, &command.catalog, &last, u64::MAX) else {
+            return;
+        };
         if !self.0.lock().has_copy_written() {
             let refuses = std::mem::take(&mut self.0.lock().disk.refuses_deletion);
             expired.delete(&command.repository, |_| {}).unwrap();
@@ -224,7 +226,7 @@ impl World {
 
     fn has_all_changes(process: &Process) -> bool {
         let view = process.site.view();
-        let mut report = process.backup.report(&view).unwrap();
+        let Some(mut report) = process.backup.report(&view) else { return false };
         report.confirm(process.backup.lacks_changes(&view));
         report.to_string().ends_with("has all changes")
     }
@@ -257,7 +259,8 @@ impl World {
             troubles.retain(|(trouble, _, why)| {
                 *trouble != Trouble::Damaged && !why.contains("overdue") && !why.ends_with("has no CAs and keys")
             });
-            if troubles.is_empty() && World::has_all_changes(&process) && self.restores_all() {
+            let is_complete = World::has_all_changes(&process) || process.site.history().is_none();
+            if troubles.is_empty() && is_complete && self.restores_all() {
                 return;
             }
             self.pass(30, 5);
@@ -272,7 +275,7 @@ impl World {
     fn restores_all(self: &Arc<Self>) -> bool {
         let command = self.command(|all| all.into_iter().take(1).collect());
         let Ok(last) = command.restore(None) else { return false };
-        let keys = Credentials::newest(&command.repository, &command.catalog.listing, Some(&last.state)).unwrap();
+        let keys = Credentials::newest(&command.repository, &command.catalog.listing, Some(&last)).unwrap();
         let cluster = &self.0.lock().clusters[0];
         let has_keys =
             |keys: Credentials| keys.file("ca.key") == Some(&format!("{} {SECRET}", cluster.wanted.credentials));
@@ -338,6 +341,7 @@ impl World {
             Err(error) if is_known => return Err(format!("the files allow the moment {at}, but: {error:#}")),
             Err(_) => return Ok(()),
         };
+        self.try_old_credentials(&command, &earlier)?;
         earlier.take_credentials(Some(&last.state).filter(|_| last.is_complete()));
         let (tokens, rest) = split_tokens(&objects_of(&earlier));
         if let Some(token) = tokens
@@ -353,13 +357,30 @@ impl World {
         Ok(())
     }
 
+    /// On request, a state gets those that it has recorded, whatever files were added later.
+    fn try_old_credentials(&self, command: &Command, state: &State) -> Result<(), String> {
+        let record = state.get("_snapshots/keys").map(|record| String::from_utf8_lossy(&record.value).into_owned());
+        let is_named = |path: &String| record.as_ref().is_some_and(|it| it.contains(&format!("\"{}\"", &path[25..])));
+        let files = self.0.lock().disk.files.clone();
+        let expected = files.iter().find_map(|(path, file)| match file.origin.content {
+            Content::Keys(number, _) if !file.is_damaged && is_named(path) => Some(format!("{number} {SECRET}")),
+            _ => None,
+        });
+        let found = Credentials::of_moment(&command.repository, &command.catalog.listing, state).unwrap();
+        let found = found.ok().flatten().and_then(|keys| keys.pki.get("ca.key").cloned());
+        if expected.is_some() && found != expected {
+            return Err(format!("the moment has the credentials {found:?} instead of {expected:?}"));
+        }
+        Ok(())
+    }
+
     /// Also with a key of the backup that is no longer the newest.
     fn try_credentials(self: &Arc<Self>, last: &Restored) -> Result<(), String> {
         let known_upto = if last.state.is_proven { last.state.revision } else { last.base.revision };
         let newest = self.0.lock().newest_keys(known_upto).map(|number| format!("{number} {SECRET}"));
         for skipped in 0..2 {
             let Command { repository, catalog } = self.command(|all| all.into_iter().skip(skipped).collect());
-            let found = Credentials::newest(&repository, &catalog.listing, Some(&last.state)).unwrap();
+            let found = Credentials::newest(&repository, &catalog.listing, Some(last)).unwrap();
             let found = found.map(|found| found.and_then(|keys| keys.pki.get("ca.key").cloned()));
             if found.as_ref().is_ok_and(|found| *found != newest) {
                 return Err(format!("the restore has the credentials {found:?} instead of {newest:?}"));

@@ -85,6 +85,7 @@ pub(super) struct Replica {
     pub(super) machine: usize,
     name: String,
     history: History,
+    sends_changes: bool,
     pub(super) is_dead: AtomicBool,
 }
 
@@ -261,6 +262,7 @@ impl World {
                 machine,
                 name: format!("n{machine}"),
                 history,
+                sends_changes: inner.sends_changes,
                 is_dead: false.into(),
             };
             let settings = Settings {
@@ -367,7 +369,7 @@ impl Site for Replica {
     }
 
     fn history(&self) -> Option<&History> {
-        Some(&self.history)
+        Some(&self.history).filter(|_| self.sends_changes)
     }
 
     fn encryption(&self) -> Encryption {

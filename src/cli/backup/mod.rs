@@ -115,8 +115,7 @@ struct Restore {
     /// If files are missing or damaged, restore the last state before them
     #[arg(long)]
     partial: bool,
-    /// Restore the join tokens of that moment, also those that were deleted later. If the newest CAs and keys can't be read,
-    /// use earlier ones
+    /// Restore the CAs, keys and join tokens of that moment, also those that were retired later
     #[arg(long)]
     old_credentials: bool,
     #[command(flatten)]
@@ -165,18 +164,35 @@ pub fn run(command: BackupCommand) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let _context = runtime.enter();
     match command.command {
-        Command::Status(source) => {
-            let shown = |(repository, files)| survey(&repository, &Catalog::read(&repository, files, |_| None)?);
-            let (texts, clusters): (Vec<_>, Vec<_>) =
-                source.clusters()?.into_iter().map(shown).collect::<anyhow::Result<_>>()?;
-            source.output.print(&texts.join("\n"), &json!({ "clusters": clusters }));
-            Ok(())
-        }
+        Command::Status(source) => status(&source),
         Command::Verify(flags) => verify(&flags),
         Command::Restore(flags) => restore(&flags),
         Command::Pin(flags) => pin(&flags),
         Command::Prune(flags) => prune(&flags),
     }
+}
+
+fn status(source: &Source) -> anyhow::Result<()> {
+    let (mut texts, mut clusters, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+    for (repository, files) in source.clusters()? {
+        let catalog = Catalog::read(&repository, files, |_| None)?;
+        match survey(&repository, &catalog) {
+            Ok((text, cluster)) => {
+                texts.push(text);
+                clusters.push(cluster);
+            }
+            // It may have another key.
+            Err(error) if catalog.snapshots.is_empty() => {
+                failures.push(error.context(format!("the cluster {:016x}", repository.cluster)))
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let failure = if clusters.is_empty() { failures.pop() } else { None };
+    failures.iter().for_each(|error| eprintln!("warning: {}", describe(error)));
+    failure.map_or(Ok(()), Err)?;
+    source.output.print(&texts.join("\n"), &json!({ "clusters": clusters }));
+    Ok(())
 }
 
 impl Source {
@@ -272,17 +288,18 @@ impl<'f> Opened<'f> {
 
 fn verify(flags: &Verify) -> anyhow::Result<()> {
     let opened = Opened::new(&flags.source, &flags.encryption, &flags.progress)?;
-    let (Restored { state, .. }, repository) = (opened.verify()?, &opened.repository);
+    let last = opened.verify()?;
+    let (state, repository) = (&last.state, &opened.repository);
     let (time, age) = (text_of(state.time), unix_micros().saturating_sub(state.time) / SECOND);
     let mut needs = Vec::new();
     if repository.keys.is_empty() {
         needs.push("the cluster's pki directory".to_owned());
-        needs.extend(super::own_keys::files_of_flags(&state));
+        needs.extend(super::own_keys::files_of_flags(state));
         eprintln!("warning: a backup without a key has no CAs and keys. A restore will need {}", needs.join(", and "));
     } else {
-        let found = Credentials::newest(repository, &opened.catalog.listing, Some(&state))?;
+        let found = Credentials::newest(repository, &opened.catalog.listing, Some(&last))?;
         let found = found.context("the newest CAs and keys can't be read")?;
-        keys::check(&found.with_context(|| format!("{} lacks the CAs and keys", repository.files))?, &state)?;
+        keys::check(&found.with_context(|| format!("{} lacks the CAs and keys", repository.files))?, state)?;
     }
     ensure!(
         state.time < unix_micros() + MAX_SKEW,
@@ -339,11 +356,11 @@ fn prune(flags: &Prune) -> anyhow::Result<()> {
     let opened = Opened::new(&flags.source, &flags.encryption, &flags.progress)?;
     let last = opened.verify().context("nothing is deleted, because the backup fails its verification")?;
     let cutoff = unix_micros().saturating_sub(flags.older_than.as_micros().try_into().unwrap_or(u64::MAX));
-    let expired = Expired::from_elsewhere(&opened.catalog, &last, cutoff)?;
+    let expired = Expired::from_elsewhere(&opened.repository, &opened.catalog, &last, cutoff)?;
     let (snapshots, pieces) = (expired.snapshots.len(), expired.pieces.len());
     let bytes: u64 = expired.snapshots.iter().chain(&expired.pieces).map(|entry| entry.bytes).sum();
     if !flags.dry_run {
-        let step = flags.progress.step("deleting", Unit::Items("files"), Some((snapshots + pieces) as u64));
+        let step = flags.progress.step("deleting", Unit::Items("files"), Some(expired.count() as u64));
         expired.delete(&opened.repository, |_| step.add(1))?;
     }
     let names: Vec<_> = expired.snapshots.iter().map(|entry| entry.name.as_str()).collect();
@@ -368,13 +385,14 @@ impl Restore {
             let hint = |error| anyhow::anyhow!("without --partial, nothing is left out: {error:#}");
             restored = restored.whole().map_err(hint)?;
         }
-        let later = at.map(|_| opened.restore(None, Keep::Few));
+        let later = at.filter(|_| !self.old_credentials).map(|_| opened.restore(None, Keep::Few));
         let later = later
             .map(|later| later.inspect_err(|error| eprintln!("warning: the latest state: {}", describe(error))).ok());
         let last = later.as_ref().map_or(Some(&restored), Option::as_ref);
         let newest = match repository.keys.is_empty() {
             true => Ok(None),
-            false => Credentials::newest(repository, listing, last.map(|last| &last.state))?,
+            false if self.old_credentials => Credentials::of_moment(repository, listing, &restored.state)?,
+            false => Credentials::newest(repository, listing, last)?,
         };
         let is_last_known = last.is_some_and(Restored::is_complete);
         let keys = match newest {
@@ -384,12 +402,14 @@ impl Restore {
                 None
             }
             Err(error) if self.old_credentials => {
-                eprintln!("warning: {}; using earlier CAs and keys", describe(&error));
-                Credentials::any(repository, listing)?
+                bail!(
+                    "no CAs and keys can be read: {error:#}. Copy the cluster's pki directory to {}",
+                    pki_dir.display()
+                )
             }
             Err(error) => bail!(
                 "the newest CAs and keys can't be read: {error:#}. Add the backup's newest key with --encryption-key-file, or copy \
-                 the cluster's pki directory to {}. With --old-credentials, earlier ones are used, which may refuse today's \
+                 the cluster's pki directory to {}. With --old-credentials, those of the restored moment are used, which may refuse today's \
                  clients and accept retired ones",
                 pki_dir.display()
             ),

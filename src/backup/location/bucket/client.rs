@@ -159,7 +159,8 @@ impl Client {
         Err(failure)
     }
 
-    /// The URL and all headers, with AWS's Signature Version 4.
+    /// The URL and all headers, with AWS's Signature Version 4. The signer of `object_store` only takes this machine's clock, and
+    /// the server refuses one that is wrong.
     fn prepare(
         &self,
         settings: &Settings,
@@ -189,7 +190,8 @@ impl Client {
         let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
         let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
         let canonical = format!("{}\n{}\n{query}\n{lines}\n{names}\n{body}", request.method, url.path());
-        let scope = format!("{day}/{}/s3/aws4_request", settings.region);
+        let scope =
+            format!("{day}/{}/{}/aws4_request", settings.region, if settings.is_express { "s3express" } else { "s3" });
         let signed = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(canonical.as_bytes()));
         let secret = format!("AWS4{}", credentials.secret_key).into_bytes();
         let signature = scope.split('/').chain([signed.as_str()]).fold(secret, |key, part| {

@@ -109,6 +109,8 @@ pub(super) fn probe(session: &Session, prefix: &str) -> Result<(), Failure> {
 }
 
 pub(super) fn objects(session: &Session, prefix: &str, after: &str) -> Result<Vec<Item>, Failure> {
+    // A directory bucket has no order.
+    let after = if session.client.settings()?.is_express { "" } else { after };
     let query = [("list-type", "2"), ("prefix", prefix), ("delimiter", "/"), ("start-after", after)];
     Ok(pages(session, prefix, &query)?.into_iter().flat_map(|page| page.contents).collect())
 }

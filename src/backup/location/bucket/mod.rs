@@ -79,12 +79,9 @@ impl Bucket {
     }
 
     pub(super) fn files(&self, is_command: bool) -> Objects {
-        Objects {
-            bucket: self.clone(),
-            session: Session { client: self.client.clone(), is_command },
-            has_versions: is_command.into(),
-            versions: Mutex::default(),
-        }
+        let session = Session { client: self.client.clone(), is_command };
+        settings::unused().for_each(|name| session.tell(self.path.as_ref(), &format!("{name} has no effect on it")));
+        Objects { bucket: self.clone(), session, has_versions: is_command.into(), versions: Mutex::default() }
     }
 
     pub fn open(&self) -> io::Result<Box<dyn Read>> {

@@ -24,6 +24,8 @@ pub(super) struct Settings {
     /// The URL of the bucket, without a slash at its end.
     pub url: String,
     pub is_aws: bool,
+    /// A directory bucket of S3 Express.
+    pub is_express: bool,
     pub region: String,
     pub signs_requests: bool,
     pub signs_bodies: bool,
@@ -34,6 +36,22 @@ pub(super) struct Settings {
     pub customer_key: Headers,
     /// The role of the machine, the container or the pod.
     cloud: AwsCredentialProvider,
+}
+
+/// The variables of `object_store` that are set, although the backup chooses its own time limits, checksums and protocol.
+pub(super) fn unused() -> impl Iterator<Item = &'static str> {
+    let names = [
+        "AWS_TIMEOUT",
+        "AWS_CONNECT_TIMEOUT",
+        "AWS_READ_TIMEOUT",
+        "AWS_POOL_IDLE_TIMEOUT",
+        "AWS_POOL_MAX_IDLE_PER_HOST",
+        "AWS_HTTP2_ONLY",
+        "AWS_USER_AGENT",
+        "AWS_CHECKSUM_ALGORITHM",
+        "AWS_DEFAULT_CONTENT_TYPE",
+    ];
+    names.into_iter().filter(|name| variable(&[name]).is_some())
 }
 
 /// The first of these variables that has a value. Values that come from files often end in a newline.
@@ -60,14 +78,17 @@ impl Settings {
         if !region.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/') {
             return Err("AWS_REGION is not the name of a region".into());
         }
-        if is_on("AWS_S3_EXPRESS") {
-            return Err("AWS_S3_EXPRESS is not supported: use a general purpose bucket".into());
-        }
         let named = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
         let named = named.into_iter().find_map(|name| Some((name, variable(&[name])?)));
         let endpoint = endpoint.map(|endpoint| ("the S3 endpoint", endpoint.to_owned())).or(named);
-        let is_in_host = is_on("AWS_VIRTUAL_HOSTED_STYLE_REQUEST");
-        let host = if is_in_host { format!("{bucket}.s3") } else { "s3".into() };
+        let is_express = is_on("AWS_S3_EXPRESS");
+        let is_in_host = is_on("AWS_VIRTUAL_HOSTED_STYLE_REQUEST") || is_express && endpoint.is_none();
+        let host = match bucket.strip_suffix("--x-s3").and_then(|rest| rest.rsplit_once("--")) {
+            Some((_, zone)) if is_express => format!("{bucket}.s3express-{zone}"),
+            None if is_express => return Err("AWS_S3_EXPRESS needs a bucket with a name like NAME--ZONE--x-s3".into()),
+            _ if is_in_host => format!("{bucket}.s3"),
+            _ => "s3".into(),
+        };
         let aws = ("the endpoint of AWS_REGION", format!("https://{host}.{region}.amazonaws.com"));
         let (what, endpoint) = endpoint.unwrap_or(aws);
         let server = parse_endpoint(what, &endpoint)?;
@@ -77,6 +98,7 @@ impl Settings {
             http: http_client(server.scheme() == "https")?,
             url: if is_in_host { url.into() } else { format!("{url}/{bucket}") },
             is_aws: server.host_str().is_some_and(|host| host.ends_with(".amazonaws.com")),
+            is_express,
             region,
             signs_requests: !is_on("AWS_SKIP_SIGNATURE"),
             signs_bodies: !is_on("AWS_UNSIGNED_PAYLOAD"),

@@ -90,9 +90,9 @@ fn restore_takes_several_keys_and_stops_without_the_newest_credentials() {
     wait_for_backup(dir, &n1, FROM_SHARE);
     assert!(n1.stop().success());
     run(dir, "pki init --pki-dir other --server https://127.0.0.1:1");
-    ["sa.key", "sa.pub"]
-        .iter()
-        .for_each(|name| drop(fs::copy(dir.join("other").join(name), n1.data.join("pki").join(name))));
+    for name in ["sa.key", "sa.pub"] {
+        fs::copy(dir.join("other").join(name), n1.data.join("pki").join(name)).unwrap();
+    }
     n1.start("--snapshot-dir share --snapshot-encryption-key-file next");
     wait_for_backup(dir, &n1, "share --encryption-key-file next");
     n1.kill();
@@ -103,8 +103,11 @@ fn restore_takes_several_keys_and_stops_without_the_newest_credentials() {
     assert_has(&fails(dir, &format!("{restore} a")), &["the newest CAs and keys can't be read", "--old-credentials"]);
     run(dir, &format!("{restore} a --encryption-key-file next"));
     assert_eq!(key(dir.join("a/pki")), key(dir.join("other")));
-    run(dir, &format!("{restore} b --old-credentials"));
-    assert_ne!(key(dir.join("b/pki")), key(dir.join("other")));
+    // Also if the newest can be read: an intruder may have added them.
+    for (name, flags) in [("b", ""), ("d", "--encryption-key-file next")] {
+        run(dir, &format!("{restore} {name} --old-credentials {flags}"));
+        assert_ne!(key(dir.join(name).join("pki")), key(dir.join("other")));
+    }
     copy_files(&n1.data.join("pki"), &dir.join("c/pki"));
     assert_has(&says(dir, &format!("{restore} c")), &["using the CAs and keys in c/pki"]);
     assert_eq!(restored(dir, &format!("{FROM_SHARE} --encryption-key-file next --at {moment}"))["a"], "old");
@@ -185,13 +188,17 @@ fn pins_thinning_and_the_copies_of_an_operator_outlast_the_retention() {
     put(&n1, "a", "pinned");
     wait_for_backup(dir, &n1, FROM_SHARE);
     let pin: Value = serde_json::from_str(&run(dir, &format!("backup pin {FROM_SHARE} -o json"))).unwrap();
+    let time: jiff::Timestamp = pin["time"].as_str().unwrap().parse().unwrap();
+    wait_until("the end of the snapshot's second", || jiff::Timestamp::now() > time);
     put(&n1, "a", "later");
     let old = snapshots();
     let copies = [
         old[1].with_extension("snapshot.before-upgrade"),
         PathBuf::from(old[1].to_str().unwrap().replace("-20", "-19")),
     ];
-    copies.iter().for_each(|copy| drop(fs::copy(&old[1], copy).unwrap()));
+    for copy in &copies {
+        fs::copy(&old[1], copy).unwrap();
+    }
     assert_has(&run(dir, &format!("backup prune {FROM_SHARE} --older-than 0s")), &["Deleted 0 snapshots"]);
     assert!(n1.stop().success());
 
