@@ -95,7 +95,8 @@ impl Inner {
             _ if path.starts_with("probes-") => (Content::Probe, 0),
             _ => (Content::Other, 0),
         };
-        Origin { cluster: writer.map(|(cluster, _)| cluster), content, made: self.now, provider }
+        let made = machine.filter(|_| matches!(content, Content::Snapshot(_))).map_or(self.now, |it| it.archived.2);
+        Origin { cluster: writer.map(|(cluster, _)| cluster), content, made, provider }
     }
 
     /// The newest first.

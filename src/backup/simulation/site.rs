@@ -68,8 +68,8 @@ pub(super) struct Machine {
     pub(super) keys: Keys,
     /// The key of its provider for the encryption at rest.
     pub(super) provider: u8,
-    /// The revision and the provider of its last snapshot, and the provider of its last piece.
-    pub(super) archived: (Revision, u8),
+    /// The revision, the provider and the true time of its last snapshot, and the provider of its last piece.
+    pub(super) archived: (Revision, u8, u64),
     pub(super) encoded: u8,
 }
 
@@ -138,7 +138,7 @@ impl Machine {
             isolated: None,
             keys,
             provider,
-            archived: (0, 0),
+            archived: (0, 0, 0),
             encoded: 0,
         }
     }
@@ -362,8 +362,8 @@ impl Site for Replica {
     }
 
     fn archive(&self, taken_at: u64) -> Archive {
-        self.with(|machine, state, _| {
-            machine.archived = (state.view().revision(), machine.provider);
+        self.with(|machine, state, now| {
+            machine.archived = (state.view().revision(), machine.provider, now);
             state.archive(encryption(machine.provider), CLUSTER, taken_at)
         })
     }
