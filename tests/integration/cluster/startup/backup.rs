@@ -139,6 +139,7 @@ fn backups_of_the_first_format_are_restored() {
     let fixtures = [
         ("backup-1", &["state of 2026-12-28T07:40:38.016660Z", "199 objects", "new/encryption.yaml"][..]),
         ("backup-1-gzip", &["state of 2026-12-28T10:33:29.785848Z", "198 objects"]),
+        ("backup-1-versions", &["state of 2026-12-30T17:14:46.879358Z", "204 objects", "signing-key-file-0.pem"]),
     ];
     for (name, expected) in fixtures {
         let dir = tempfile::tempdir().unwrap();
