@@ -33,6 +33,8 @@ pub struct Record {
     pub original: Option<Mac>,
     /// The interface for which the rest is true. A clone has another one.
     pub interface: Mac,
+    /// The data has been behind another one.
+    pub has_moved: bool,
     pub has_held: bool,
     pub has_run: Duration,
     /// When the replica has stopped while it had the address.
@@ -41,17 +43,22 @@ pub struct Record {
 
 impl Record {
     pub fn on(self, interface: Mac) -> Record {
-        let Record { cluster, original, .. } = self;
-        if self.interface == interface { self } else { Record { cluster, original, interface, ..Record::default() } }
+        let (Record { cluster, original, .. }, has_moved) = (self, self.interface != Mac::default());
+        if self.interface == interface {
+            self
+        } else {
+            Record { cluster, original, interface, has_moved, ..Record::default() }
+        }
     }
 
     /// Whether this replica is a copy of one with the same key: a member of another cluster, or one with its own id.
-    pub fn is_copy_of(&self, other: Standing, own_revision: u64) -> bool {
+    pub fn is_copy_of(&self, other: Standing, own_revision: u64, holds: bool) -> bool {
         let Some(quorum_for) = other.quorum_for else { return false };
         let revision = other.revision.unwrap_or(UNKNOWN_REVISION);
         let was_there_before = quorum_for > self.has_run;
         if other.cluster == self.cluster || revision.abs_diff(own_revision) < RESTORE_GAP {
-            return was_there_before;
+            // An original that returns to its machine may find a clone that has run for longer.
+            return was_there_before && (holds || self.has_moved || !self.has_held);
         }
         revision < own_revision && (was_there_before || !self.has_held)
     }

@@ -190,7 +190,11 @@ impl Site {
         if world.carries(from, COPY) && world.has_power(COPY) {
             let quorum_for = world.is_ready(from).then_some(TICK * 2 * u32::from(world.is_older));
             world.must_yield |= quorum_for.is_some() && (world.is_older || !world.record.has_held);
-            if world.record.is_copy_of(Standing { cluster: 1, revision: Some(1), quorum_for }, 1 << 50) {
+            if world.record.is_copy_of(
+                Standing { cluster: 1, revision: Some(1), quorum_for },
+                1 << 50,
+                world.holds(COPY),
+            ) {
                 world.record.original = Some([2; 6]);
                 world.machines[COPY].process = Some(Election::new(COPY as u64, false));
             }

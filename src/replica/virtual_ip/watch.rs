@@ -206,7 +206,8 @@ impl Watch<'_> {
             return Ok(());
         }
         if !is_member {
-            if shared.record.lock().is_copy_of(heard.standing, own.revision.unwrap_or_default()) {
+            if shared.record.lock().is_copy_of(heard.standing, own.revision.unwrap_or_default(), self.election.holds())
+            {
                 shared.record.lock().original = Some(mac);
             } else if claim.epoch.is_some() {
                 shared.known.lock().learn(&heard);

@@ -431,7 +431,9 @@ fn address_leaves_a_closed_port_and_the_service_falls_back() {
     let Some(lan) = Lan::new("h", "192.168.10.") else { return };
     let _replicas = lan.start_all();
     let first = lan.holder(&[1, 2, 3]);
-    assert_has(&lan.expect_status(1, &[]), &[&format!("Virtual IP 192.168.10.100:6443 (holder: n{first};")]);
+    // The status is up to a second behind the first holder.
+    let line = format!("Virtual IP 192.168.10.100:6443 (holder: n{first};");
+    wait_until(&line, || lan.expect_status(1, &[]).contains(&line));
     let closed = "iifname eth0 tcp dport 6443 drop";
     lan.firewall(first, closed);
     lan.holder(&others(first));
@@ -732,6 +734,8 @@ fn clone_leaves_the_address_to_its_original_until_told_otherwise() {
     lan.shell(2, "rm n2/virtual-ip.json");
     let _clone = start(2);
     lan.holder(&[2]);
+    // The original knows itself, although the clone has run for longer.
+    lan.shell(1, r#"sed -i 's/"secs": [0-9]*/"secs": 0/' n1/virtual-ip.json"#);
     start(1).wait_for(&["a copy of this cluster holds the virtual IP"]);
 }
 
