@@ -194,13 +194,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Image) -> io::Result<()> {
-        let Image::In(ready) = snapshot else {
+        let Image::In(ready, sender) = snapshot else {
             return Err(io::Error::other("can't install a snapshot that was exported"));
         };
         let (applied, new) = (self.store.applied().map(|position| position.index), ready.position().index);
         assert!(applied < Some(new), "a snapshot at entry {new} would undo entries up to {applied:?}");
         self.note_members(&meta.last_membership, ready.membership())?;
-        self.terms.continue_at(Some(ready.position()));
+        self.terms.inherit(sender, ready.position());
         let store = self.store.clone();
         host::blocking(move || store.install(*ready)).await.map_err(io::Error::other)?.map_err(fatal)?;
         if let Some(id) = &meta.last_log_id {

@@ -1,6 +1,7 @@
 //! The last terms whose entries this replica has applied. They outlast a purge of the log, so that histories can be
-//! compared long after they have forked.
+//! compared long after they have forked. A state from another replica comes with that replica's terms.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kontiki_storage::LogPosition;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::log::Log;
 use crate::model::config::StartError;
-use crate::model::types::{Entry, Payload, log_id, position};
+use crate::model::types::{Entry, NodeId, Payload, log_id, position};
 
 const ROW: &[u8] = b"m/terms";
 /// Earlier ones are forgotten.
@@ -18,7 +19,7 @@ const MAX_TERMS: usize = 64;
 /// The entries of one leader. They end where the next term begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Term {
-    /// The first entry that is known. A snapshot hides earlier ones.
+    /// The first entry that is known. If the list was lost, the term may have begun earlier.
     pub(crate) first: LogPosition,
     pub(crate) opening: Opening,
 }
@@ -38,12 +39,19 @@ pub(crate) struct Terms {
     log: Log,
     /// Without gaps, the latest last.
     all: Arc<Mutex<Vec<Term>>>,
+    /// What each replica has told in its last meeting.
+    told: Arc<Mutex<BTreeMap<NodeId, Told>>>,
+}
+
+struct Told {
+    terms: Vec<Term>,
+    applied: Option<LogPosition>,
 }
 
 impl Terms {
     pub(crate) fn read(log: &Log, applied: Option<LogPosition>) -> Result<Terms, StartError> {
         let all = log.row(ROW, "the list of terms")?.unwrap_or_default();
-        let terms = Terms { log: log.clone(), all: Arc::new(Mutex::new(all)) };
+        let terms = Terms { log: log.clone(), all: Arc::new(Mutex::new(all)), told: Arc::default() };
         terms.continue_at(applied);
         Ok(terms)
     }
@@ -52,17 +60,33 @@ impl Terms {
         read(&self.all.lock())
     }
 
-    /// Call when the state is at `applied` without having applied each entry here: at a start, and for a snapshot. The
-    /// list is written without waiting, so after a crash it may be ahead of the state or behind it.
+    /// Call at a start. The list is written without waiting, so after a crash it may be ahead of the state or behind it.
     pub(crate) fn continue_at(&self, applied: Option<LogPosition>) {
         let mut all = self.all.lock();
-        let Some(applied) = applied else { return all.clear() };
-        all.retain(|term| term.first.index <= applied.index);
-        match all.last_mut().filter(|last| log_id(last.first).leader_id == log_id(applied).leader_id) {
-            Some(last) if last.opening == Opening::Awaited && applied != last.first => last.opening = Opening::Unknown,
-            Some(_) => {}
-            None => *all = vec![Term { first: applied, opening: Opening::Unknown }],
+        match applied {
+            Some(applied) => end_at(&mut all, applied, false),
+            None => all.clear(),
         }
+    }
+
+    /// Notes the terms of a replica that may send its state.
+    pub(crate) fn hear(&self, replica: NodeId, terms: &[Term], applied: Option<LogPosition>) {
+        self.told.lock().insert(replica, Told { terms: terms.to_vec(), applied });
+    }
+
+    /// Call when the state of `sender` at `position` replaces this replica's. Without the opening of its term, an old image
+    /// that repeats that term would pass for a follower that lags.
+    pub(crate) fn inherit(&self, sender: NodeId, position: LogPosition) {
+        let (mut all, told) = (self.all.lock(), self.told.lock());
+        // With an earlier release, the last meeting may be older than the state.
+        let is_its_term = |term: &Term| log_id(term.first).leader_id == log_id(position).leader_id;
+        let told = told.get(&sender).filter(|told| told.terms.iter().any(is_its_term));
+        if let Some(told) = told {
+            all.clone_from(&told.terms);
+        }
+        let is_complete = told.and_then(|told| told.applied).is_some_and(|applied| applied.index >= position.index);
+        end_at(&mut all, position, is_complete);
+        self.log.note(ROW, &*all);
     }
 
     /// Call for each entry before it is applied. A witness has other bytes than the replicas.
@@ -87,5 +111,17 @@ impl Terms {
         if all.last() != before.as_ref() {
             self.log.note(ROW, &*all);
         }
+    }
+}
+
+/// Makes the list end with the term of `applied`. Unless it `is_complete`, it may have missed entries up to there.
+fn end_at(all: &mut Vec<Term>, applied: LogPosition, is_complete: bool) {
+    all.retain(|term| term.first.index <= applied.index);
+    match all.last_mut().filter(|last| log_id(last.first).leader_id == log_id(applied).leader_id) {
+        Some(last) if last.opening == Opening::Awaited && applied != last.first && !is_complete => {
+            last.opening = Opening::Unknown;
+        }
+        Some(_) => {}
+        None => *all = vec![Term { first: applied, opening: Opening::Unknown }],
     }
 }

@@ -81,7 +81,8 @@ impl fmt::Display for Entry {
 /// A snapshot that is being sent or was received.
 pub(crate) enum Image {
     Out(Export),
-    In(Box<Ready>),
+    /// With its sender.
+    In(Box<Ready>, NodeId),
 }
 
 /// A member as its peers know it.

@@ -8,7 +8,6 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use kontiki_storage::Store;
 use openraft::storage::RaftLogStorage;
 use tokio::time::{Instant, sleep};
@@ -70,6 +69,9 @@ async fn fetch(purged: u64, store: &Store, peers: &Peers) -> Result<(), StartErr
                 Err(error) => error.to_string(),
                 Ok(mut frames) => match receive(staged, &mut frames, || true).await {
                     Ok(ready) if ready.position().index >= purged => {
+                        // The terms of an earlier meeting may end before this state.
+                        peers.meet(id, true).await;
+                        peers.local().terms.inherit(id, ready.position());
                         let store = store.clone();
                         let installed = host::blocking(move || store.install(ready)).await;
                         let installed = installed.map_err(|error| StartError::Thread(error.into()))?;
@@ -93,10 +95,15 @@ async fn fetch(purged: u64, store: &Store, peers: &Peers) -> Result<(), StartErr
             };
             errors.push(format!("{}: {error}", peers.name_of(id)));
         }
-        join_all(peers.other_addresses().iter().map(|address| peers.search(address))).await;
+        // The replicas that this one remembers may have been replaced.
+        peers.discover().await;
         peers.local().check_exclusion().await?;
         if logged.is_none_or(|at| at.elapsed() >= WAITING_LOG_INTERVAL) {
-            tracing::warn!(errors = errors.join("; "), "no other replica provides the state; retrying");
+            tracing::warn!(
+                errors = errors.join("; "),
+                "no other replica provides the state; retrying. If all members have moved or were replaced, give this \
+                 replica the address of a current one with --peer-hint"
+            );
             logged = Some(Instant::now());
         }
         sleep(RETRY_INTERVAL).await;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::transport::Connection;
+use crate::model::identity::is_witness;
 use crate::model::types::{Member, NodeId};
 
 /// Further addresses from peers replace the oldest ones.
@@ -54,6 +55,10 @@ impl Book {
 
     pub(super) fn has_id(&self, id: NodeId) -> bool {
         self.0.lock().recorded.contains_key(&id)
+    }
+
+    pub(super) fn has_witness(&self) -> bool {
+        self.0.lock().recorded.keys().copied().any(is_witness)
     }
 
     pub(crate) fn hint(&self, address: String) {

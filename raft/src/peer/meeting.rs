@@ -148,6 +148,9 @@ impl Local {
         self.seat(&peer.hello, Some(peer.process), dialed).await?;
         self.book.hear(&peer.addresses);
         self.uptime.inherit(&peer.claim);
+        if !is_witness(peer.hello.node) {
+            self.terms.hear(peer.hello.node, &peer.history.terms, peer.history.applied);
+        }
         Ok(())
     }
 
@@ -178,7 +181,10 @@ impl Local {
     /// A witness may have been stolen, so a replica that knows of one takes nothing from its history that would outlast
     /// a restart. It has no need to: the witness refuses it, and a quorum without the witness has another replica to tell it.
     fn doubts(&self, peer: &Hello, own: &HistorySummary) -> bool {
-        is_witness(peer.node) && !self.is_witness() && own.members.iter().copied().any(is_witness)
+        // A replica that repairs its state has the members only in its book.
+        let knows_one =
+            own.members.iter().copied().any(is_witness) || own.members.is_empty() && self.book.has_witness();
+        is_witness(peer.node) && !self.is_witness() && knows_one
     }
 
     fn compare_histories(&self, peer: &Introduction, own: &HistorySummary) -> Result<(), Refusal> {

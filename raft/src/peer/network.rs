@@ -344,6 +344,8 @@ async fn send_snapshot(
     export: Export,
     patience: Duration,
 ) -> Result<SnapshotResponse<TypeConfig>, PeerError> {
+    // The peer inherits the terms of this state from the last meeting.
+    peer.control.meet().await;
     let basis = match peer.control.request(SNAPSHOT_BASIS, &(), peer.control.allow(BASIS_TIMEOUT)).await {
         Ok(basis) => basis,
         // An older release, which accepts only complete snapshots.

@@ -140,18 +140,30 @@ impl Peers {
         candidates
     }
 
-    /// Meets whoever answers at an address.
-    pub(crate) async fn search(&self, address: &str) {
+    /// Meets whoever answers at any known address, and counts them as members until the next update. This is for a replica
+    /// whose membership may be outdated, and which no leader can call.
+    pub(crate) async fn discover(&self) {
+        let mut addresses = self.0.local.book.candidates();
+        addresses.remove(&self.0.local.hello.announced.address);
+        let met = join_all(addresses.iter().map(|address| self.search(address))).await;
+        for (address, hello) in addresses.into_iter().zip(met) {
+            if let Some(Hello { node, name, .. }) = hello.filter(|hello| self.get(hello.node).is_none()) {
+                self.peer(node, &Member { name, address });
+            }
+        }
+    }
+
+    /// Meets whoever answers at an address, and returns its hello if both accept each other.
+    pub(crate) async fn search(&self, address: &str) -> Option<Hello> {
         let (local, within) = (&self.0.local, self.0.local.allow(CONNECT_TIMEOUT));
         let meet = async {
             let dialed = local.transport.connect(address, within, Box::new(drop)).await?;
             local.meet(&dialed).await.map_err(|error| error.to_string())
         };
-        match timeout(within, meet).await {
-            Ok(Ok(hello)) => self.retry(hello.node),
-            Ok(Err(error)) => tracing::debug!(address, error, "no member answers at an address"),
-            Err(_) => {}
-        }
+        let met = timeout(within, meet).await.ok()?;
+        let hello = met.inspect_err(|error| tracing::debug!(address, error, "no member answers at an address")).ok()?;
+        self.retry(hello.node);
+        Some(hello)
     }
 
     /// The members without a connection, as their names with the addresses at which they are expected.

@@ -74,7 +74,7 @@ async fn visit(peers: Peers, target: Target, again: bool) -> Target {
     match &target {
         Target::Member(id) => peers.meet(*id, again).await,
         Target::Probed(id) => peers.keep_probing(*id).await,
-        Target::Address(address) => peers.search(address).await,
+        Target::Address(address) => drop(peers.search(address).await),
     }
     target
 }

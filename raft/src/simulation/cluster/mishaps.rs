@@ -7,16 +7,19 @@
 
 use std::collections::BTreeMap;
 
-use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
 
+use super::failover::check;
 use super::operator::Image;
 use super::{Cluster, Fault, Plan, Report, calm};
+use crate::model::config::Limits;
+use crate::model::operation::Operation;
 use crate::replica::Replica;
-use crate::simulation::Bug;
 use crate::simulation::agreement::Agreement;
 use crate::simulation::network::Weather;
+use crate::simulation::{Bug, print_logs};
 
 /// The numbers of mishaps that happen one at a time, and in combination.
 const SINGLE_MISHAPS: usize = 3;
@@ -429,4 +432,65 @@ impl Cluster {
         let running: Vec<_> = all.into_iter().filter(|at| self.nodes[*at].replica().is_some()).collect();
         if running.len() > self.spare() / 2 { self.until_ready(&running) } else { Ok(()) }
     }
+}
+
+/// Runs a scenario on three machines and a spare one, whose logs are purged soon. All are off at first.
+fn play(has_witness: bool, scenario: impl FnOnce(&mut Cluster) -> Result<(), String>) {
+    print_logs();
+    let limits = Limits { checkpoint_entries: 10, trailing_entries: 5, ..calm().limits };
+    let mut cluster = Cluster::with_mishaps(Plan { has_witness, limits, ..calm() }, StdRng::seed_from_u64(0), None);
+    let result = scenario(&mut cluster);
+    cluster.nodes.iter_mut().for_each(super::Node::end);
+    check(result);
+}
+
+/// The image elects itself in the term in which the others have joined, so its entries have the ids of theirs. The others
+/// have never applied the start of that term: their states are from a snapshot, or from a repair.
+#[test]
+fn old_image_that_repeats_a_term_stops() {
+    for (has_witness, repairs) in [(true, false), (false, true)] {
+        play(has_witness, |cluster| {
+            cluster.nodes.iter_mut().for_each(|node| node.config.initial_cluster.clear());
+            cluster.switch_on(0);
+            cluster.until_purged(0)?;
+            let image = cluster.take_image(0);
+            cluster.until_ready(&[0])?;
+            cluster.rejoin(1, 0)?;
+            // The image must not reach the index of the last membership, which would give it away.
+            cluster.wait(2000)?;
+            cluster.rejoin(2, 0)?;
+            for at in [1, 2] {
+                if repairs {
+                    cluster.lose_state(at)?;
+                }
+                cluster.switch_off(at);
+                cluster.switch_on(at);
+                cluster.until_ready(&[0, 1, 2])?;
+            }
+            cluster.take_out(0)?;
+            cluster.agreement().suspend();
+            for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
+                cluster.begin(cluster.network.now() + 2000, Fault::Reject(from, to));
+            }
+            cluster.install(0, &image);
+            cluster.switch_on(0);
+            cluster.until_ready(&[0])?;
+            cluster.until_stopped(0)?;
+            assert!(cluster.mishaps().stopped[&0].contains("contradicts committed entries"));
+            cluster.until_ready(&[1, 2])
+        });
+    }
+}
+
+#[test]
+fn state_is_repaired_from_a_replica_that_has_joined_since() {
+    play(true, |cluster| {
+        cluster.found()?;
+        cluster.lose_state(1)?;
+        cluster.rejoin(3, 0)?;
+        cluster.manage(3, Operation::Remove { name: "n1".into() })?;
+        cluster.switch_off(0);
+        cluster.switch_on(1);
+        cluster.until_ready(&[1])
+    });
 }

@@ -9,7 +9,7 @@ use rand::Rng;
 use tokio::time::Instant;
 
 use super::witness::WITNESS;
-use super::{Cluster, RECOVERY_MILLIS};
+use super::{CALM, Cluster, RECOVERY_MILLIS};
 use crate::model::config::Config;
 use crate::model::identity::fits;
 use crate::model::operation::{ManageError, Operation, Refusal};
@@ -107,6 +107,20 @@ impl Cluster {
         parts.iter().for_each(|part| remove(&self.nodes[at].config.data_dir.join(part)));
     }
 
+    /// Switches a machine off and deletes the state, once the log no longer suffices to rebuild it.
+    pub(super) fn lose_state(&mut self, at: usize) -> Result<(), String> {
+        self.until_purged(at)?;
+        self.switch_off(at);
+        remove(&self.nodes[at].config.data_dir.join("state"));
+        Ok(())
+    }
+
+    pub(super) fn until_purged(&mut self, at: usize) -> Result<(), String> {
+        self.until("the log is purged", |cluster| {
+            cluster.nodes[at].replica().is_some_and(|it| it.log().purged().is_some())
+        })
+    }
+
     /// Switches a machine off and restores a snapshot of `source` on it, as a cluster of one with the name of `source`.
     pub(super) fn restore_backup(&mut self, at: usize, source: Replica) -> Result<(), String> {
         let (mut archive, name, mut bytes) = (source.archive(0, ""), source.name().to_owned(), Vec::new());
@@ -180,9 +194,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Repeats the operation until it is done.
-    fn manage(&mut self, through: usize, operation: Operation) -> Result<(), String> {
-        let end = self.network.now() + RECOVERY_MILLIS;
+    /// Repeats the operation until it is done. The guards rightly refuse it for as long as a link fails again and again. So
+    /// if the plan loses messages, it must be done once that has ended.
+    pub(super) fn manage(&mut self, through: usize, operation: Operation) -> Result<(), String> {
+        let (mut end, mut is_lossy) = (self.network.now() + RECOVERY_MILLIS, self.plan.weather.lost > 0.0);
         loop {
             self.until("a replica can be asked", |cluster| cluster.doors.lock()[through].is_some())?;
             let Some((replica, runs_on)) = self.doors.lock()[through].clone() else { continue };
@@ -190,11 +205,15 @@ impl Cluster {
             let attempt = runs_on.spawn(async move { replica.manage(asked, Instant::now() + ATTEMPT_TIMEOUT).await });
             self.until("an operation has ended", |_| attempt.is_finished())?;
             match self.clients.block_on(attempt) {
-                Ok(Ok(())) => return Ok(()),
+                Ok(Ok(())) => break,
                 Ok(Err(ManageError::Refused(Refusal::NotFound(_))))
                     if matches!(operation, Operation::Remove { .. }) =>
                 {
-                    return Ok(());
+                    break;
+                }
+                Ok(Err(ManageError::Refused(_))) if self.network.now() >= end && is_lossy => {
+                    self.network.weather(CALM);
+                    (end, is_lossy) = (self.network.now() + RECOVERY_MILLIS, false);
                 }
                 failed if self.network.now() >= end => {
                     return Err(format!("{operation:?} fails with {failed:?}:\n{}", self.describe()));
@@ -202,6 +221,8 @@ impl Cluster {
                 _ => self.wait(100)?,
             }
         }
+        self.network.weather(self.plan.weather);
+        Ok(())
     }
 }
 
