@@ -32,7 +32,7 @@ class Site:
     def __init__(self, home, is_ipv6, has_back):
         self.home, self.is_ipv6, self.has_back, self.rules, self.machines = home, is_ipv6, has_back, set(), []
         self.prefix, self.far = ("64 nodad", "fd99::1") if is_ipv6 else ("24", "10.99.0.1")
-        self.virtual = self.ip(VIRTUAL)
+        self.virtual, self.errors = self.ip(VIRTUAL), []
         sh(f"""ip link set lo up; echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore
             for switch in front back; do ip link add name $switch up type bridge mcast_snooping 0; done
             ip link add client address 02:00:00:00:00:c8 type veth peer name uplink
@@ -62,7 +62,8 @@ class Site:
         try:
             _, response = self.send(ip, path, body)
             return response.read() if response.status < 300 else None
-        except (OSError, http.client.HTTPException):
+        except (OSError, http.client.HTTPException) as error:
+            self.errors.append(error)
             return None
 
     def write(self, ip):

@@ -167,9 +167,9 @@ fn release(shared: &Shared) -> Result<(), ConfigError> {
     let open = shared.clients.close();
     shared.known.lock().add_orphans(open.into_iter().map(|client| (shared.address, client)));
     let removed = netlink::remove(netlink::LOOPBACK, shared.address.ip());
-    shared.is_held.store(false, Ordering::Relaxed);
-    METRICS.held.sub(shared.is_first.into());
     tracing::info!(address = %shared.address.ip(), "gave up the virtual IP");
+    METRICS.held.sub(shared.is_first.into());
+    shared.is_held.store(false, Ordering::Relaxed);
     removed.map_err(|cause| failure("remove the address", "CAP_NET_ADMIN", &cause))
 }
 

@@ -291,6 +291,11 @@ impl VirtualIp {
             }
         }
         leave(&left);
+        // While the address is here, a closed port would refuse its clients.
+        let end = Instant::now() + holder::LIFETIME;
+        while left.iter().any(|shared| shared.is_held()) && Instant::now() < end {
+            sleep(SETTLING_TIME).await;
+        }
         leaving
     }
 

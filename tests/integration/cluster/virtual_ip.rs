@@ -363,7 +363,9 @@ fn planned_stop_cuts_off_what_does_not_end() {
     let stopped = &mut replicas[usize::from(lan.holder(&[1, 2, 3])) - 1];
     run(Command::new("kill").args(["-TERM", &stopped.id().to_string()])).unwrap();
     stopped.wait_for(&["although requests still run"]);
-    stopped.wait_for(&["gave up the virtual IP"]);
+    stopped.wait_for(&["stopping", "SIGTERM"]);
+    // Only then does it close its port.
+    assert_has(stopped.log().split("SIGTERM").next().unwrap(), &["gave up the virtual IP"]);
     stream.wait_for(&["ended"]);
 }
 
