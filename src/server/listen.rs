@@ -173,9 +173,11 @@ async fn connection(
     slot: Slot,
 ) {
     let ending = Ending::new(server.context.dismissal.of_connection());
+    // With a virtual IP, a connection that has sent nothing may be a check that a firewall has cut off.
+    let mut is_client = entry.is_none();
     // The phases are boxed, so that a connection has the memory of only one of them.
     let accepted = tokio::select! {
-        accepted = Box::pin(timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, entry, &slot.connection))) => accepted,
+        accepted = Box::pin(timeout(HANDSHAKE_TIMEOUT, accept(tls, stream, entry, &slot.connection, &mut is_client))) => accepted,
         () = slot.connection.leave.cancelled() => return,
     };
     let error = match accepted {
@@ -192,6 +194,7 @@ async fn connection(
             }
             return;
         }
+        _ if !is_client => return,
         Ok(Err(error)) => error.to_string(),
         Err(_) => "timed out".into(),
     };
@@ -207,6 +210,7 @@ async fn accept(
     stream: TcpStream,
     entry: Option<Entry>,
     own: &Arc<Connection>,
+    is_client: &mut bool,
 ) -> io::Result<Option<Tls>> {
     match &entry {
         None => stream.readable().await?,
@@ -218,6 +222,7 @@ async fn accept(
             return Ok(None);
         }
     }
+    *is_client = true;
     Ok(Some(Box::new(tls.accept(Socket::listed(stream, own.clone(), entry)).await?)))
 }
 
