@@ -148,9 +148,25 @@ impl History {
 
     /// The archive up to a view of the current state.
     pub fn read(&self, view: View, now: u64) -> Result<Reader, Error> {
+        self.reader(view, now, false)
+    }
+
+    /// Also with the changes from before the clock was set back, so it is only good for [`Reader::piece`].
+    #[doc(hidden)]
+    pub fn read_for_backup(&self, view: View, now: u64) -> Result<Reader, Error> {
+        self.reader(view, now, true)
+    }
+
+    fn reader(&self, view: View, now: u64, with_retired: bool) -> Result<Reader, Error> {
         let mut state = self.state.lock();
         state.drain(&self.tap, now);
-        state.recorder.as_mut().ok_or(Error::Off)?.read(view, now)
+        state.recorder.as_mut().ok_or(Error::Off)?.read(view, now, with_retired)
+    }
+
+    /// Keeps the changes after a revision for the backup, whatever the clock does.
+    #[doc(hidden)]
+    pub fn hold_after(&self, revision: Revision) {
+        self.state.lock().recorder.iter_mut().for_each(|recorder| recorder.held_after = revision);
     }
 
     /// The last revision with a change that a backup needs. `None` while there is no archive.

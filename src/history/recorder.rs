@@ -45,6 +45,8 @@ pub(crate) struct Recorder {
     /// Of the last event that had one.
     origin: Option<Arc<Origin>>,
     has_space: bool,
+    /// Only the limit on size drops changes after this revision.
+    pub(crate) held_after: Revision,
     /// Files that should have been deleted are still there.
     pub(crate) has_remains: bool,
 }
@@ -63,6 +65,7 @@ impl Recorder {
             pending_bytes: 0,
             origin: None,
             has_space: true,
+            held_after: Revision::MAX,
             has_remains: false,
         })
     }
@@ -103,7 +106,7 @@ impl Recorder {
         let dated = origin.filter(|origin| origin.time <= now.saturating_add(MAX_SKEW));
         if let Some(origin) = dated.filter(|origin| self.origin.as_ref().is_none_or(|last| !Arc::ptr_eq(last, origin)))
         {
-            self.advance_clock(origin, revision, now);
+            self.advance_clock(origin, revision, now)?;
             self.set_undated(false, now)?;
         }
         let Some(Span { ends: time, .. }) = self.span else { return Ok(()) };
@@ -140,20 +143,24 @@ impl Recorder {
     }
 
     /// Gives each transaction a later time than the one before, so that a time names a state.
-    fn advance_clock(&mut self, origin: &Arc<Origin>, revision: Revision, now: u64) {
+    fn advance_clock(&mut self, origin: &Arc<Origin>, revision: Revision, now: u64) -> io::Result<()> {
         // A machine without a battery may start with any time, but then accepts no certificate of a client.
         let is_wrong = |span: Span| origin.is_client() && span.ends > now.max(origin.time).saturating_add(MAX_SETBACK);
-        if self.span.is_some_and(is_wrong) {
-            self.reset("clock", "the clock was set back");
+        let begins = origin.time.saturating_sub(1);
+        if let Some(span) = self.span.filter(|span| is_wrong(*span)) {
+            self.write(now)?;
+            announce_reset("clock", "the clock was set back");
+            self.segments.retire();
+            self.span = Some(Span { begins, ends: begins, is_undated: false, ..span });
         }
         if self.span.is_none() && self.has_space {
-            let begins = origin.time.saturating_sub(1);
             (self.written.0, self.last_change) = (revision - 1, revision - 1);
             self.span =
                 Some(Span { cluster: self.cluster, upto: revision - 1, begins, ends: begins, is_undated: false });
         }
         self.span.iter_mut().for_each(|span| span.ends = origin.time.max(span.ends + 1));
         self.origin = Some(origin.clone());
+        Ok(())
     }
 
     /// Events from the disk or a snapshot have no time. They get blocks of their own, which end with the next known time.
@@ -180,8 +187,11 @@ impl Recorder {
     /// The newest file stays, because it has the position. A file ends where the next one begins.
     fn shrink(&mut self, max_bytes: u64, now: u64) -> io::Result<()> {
         let oldest = now.saturating_sub(self.retention());
-        while self.segments.all().get(1).is_some_and(|next| next.begins <= oldest || self.segments.bytes() > max_bytes)
-        {
+        while let (Some(first), Some(next)) = (self.segments.all().front(), self.segments.all().get(1)) {
+            let has_expired = (first.is_retired || next.begins <= oldest) && next.after <= self.held_after;
+            if !has_expired && self.segments.bytes() <= max_bytes {
+                break;
+            }
             self.segments.drop_oldest()?;
         }
         Ok(())
@@ -217,7 +227,7 @@ impl Recorder {
         self.attempt(|this| this.write(this.written.1).and_then(|()| this.segments.sync()));
     }
 
-    pub(crate) fn read(&mut self, view: View, now: u64) -> Result<Reader, Error> {
+    pub(crate) fn read(&mut self, view: View, now: u64, with_retired: bool) -> Result<Reader, Error> {
         if !self.pending.is_empty() {
             self.attempt(|this| this.write(now));
         }
@@ -228,13 +238,14 @@ impl Recorder {
         let open = |segment @ &Segment { bytes, begins, after, .. }| {
             Ok(Part { file: Arc::new(self.segments.open_file(segment)?), bytes, begins, after })
         };
-        let files = self.segments.all().iter().map(open).collect::<io::Result<_>>()?;
+        let segments = || self.segments.all().iter().filter(|segment| with_retired || !segment.is_retired);
+        let files = segments().map(open).collect::<io::Result<_>>()?;
         Ok(Reader {
             view,
             begins,
             ends: span.ends,
             files,
-            after: self.segments.all().front().map_or(self.written.0, |oldest| oldest.after),
+            after: segments().next().map_or(self.written.0, |oldest| oldest.after),
             annexed: None,
             included: self.options.included,
             floor: 0,
@@ -247,7 +258,8 @@ impl Recorder {
 
     /// The earliest time whose state is known.
     fn begins(&self, now: u64) -> Option<u64> {
-        let first = self.segments.all().front().map_or(self.span?.begins, |oldest| oldest.begins);
+        let oldest = self.segments.all().iter().find(|segment| !segment.is_retired);
+        let first = oldest.map_or(self.span?.begins, |oldest| oldest.begins);
         Some(first.max(now.saturating_sub(self.retention())))
     }
 
@@ -263,8 +275,7 @@ impl Recorder {
     }
 
     fn reset(&mut self, reason: &str, cause: &str) {
-        tracing::warn!(cause, "the archive of changes begins anew; other replicas may still have the earlier history");
-        METRICS.resets.with_label_values(&[reason]).inc();
+        announce_reset(reason, cause);
         (self.span, self.pending, self.pending_bytes) = (None, Vec::new(), 0);
         let cleared = self.segments.clear();
         self.has_remains = cleared.is_err();
@@ -272,4 +283,9 @@ impl Recorder {
             tracing::error!(directory = %self.options.directory.display(), %error, "can't delete the archive of changes");
         }
     }
+}
+
+fn announce_reset(reason: &str, cause: &str) {
+    tracing::warn!(cause, "the archive of changes begins anew; other replicas may still have the earlier history");
+    METRICS.resets.with_label_values(&[reason]).inc();
 }

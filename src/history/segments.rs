@@ -30,6 +30,8 @@ pub(crate) struct Segment {
     pub(crate) begins: u64,
     /// It has all changes after this revision. The file doesn't say it, so after a start it is the end of the first block.
     pub(crate) after: Revision,
+    /// Its times are wrong, so it serves only the backup. The next file skips a number, so a start deletes it.
+    pub(crate) is_retired: bool,
     data_key: Option<KeyId>,
 }
 
@@ -71,7 +73,7 @@ impl Segments {
                 Ok(block) => {
                     let (span, data_key) = (block.header.span, block.header.data_key);
                     let first = found.map_or(
-                        Segment { number, bytes, begins: span.begins, after: span.upto, data_key },
+                        Segment { number, bytes, begins: span.begins, after: span.upto, is_retired: false, data_key },
                         |(first, _)| first,
                     );
                     found = Some((Segment { bytes: if is_newest { block.end() } else { bytes }, ..first }, span));
@@ -121,13 +123,14 @@ impl Segments {
     ) -> io::Result<()> {
         let data_key = block::data_key(&self.encryption);
         let block = block::encode(span, changes, &self.encryption)?;
-        let mut segment = match self.all.pop_back_if(|newest| newest.data_key == data_key && !is_full(newest)) {
+        let continues = |newest: &mut Segment| newest.data_key == data_key && !newest.is_retired && !is_full(newest);
+        let mut segment = match self.all.pop_back_if(continues) {
             Some(newest) => newest,
             None => {
                 self.sync()?;
                 self.appending = None;
-                let number = self.all.back().map_or(1, |newest| newest.number + 1);
-                Segment { number, bytes: 0, begins: span.begins, after, data_key }
+                let number = self.all.back().map_or(1, |newest| newest.number + 1 + u64::from(newest.is_retired));
+                Segment { number, bytes: 0, begins: span.begins, after, is_retired: false, data_key }
             }
         };
         // Somebody may have deleted the file to free space.
@@ -152,6 +155,10 @@ impl Segments {
 
     pub(crate) fn drop_oldest(&mut self) -> io::Result<()> {
         self.all.pop_front().map_or(Ok(()), |oldest| ignore_absent(fs::remove_file(self.path(oldest.number))))
+    }
+
+    pub(crate) fn retire(&mut self) {
+        self.all.iter_mut().for_each(|segment| segment.is_retired = true);
     }
 
     pub(crate) fn clear(&mut self) -> io::Result<()> {

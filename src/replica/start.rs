@@ -192,6 +192,10 @@ pub(super) async fn start(told: &Config, threads: &Threads, lacks: &mut Lacks) -
     raft.hints = hints(&config, notes.past);
     raft.storage.encryption = data_keys.as_ref().map(|keys| keys.encryption().clone()).unwrap_or_default();
     let (history, unopened) = history::open(&config, raft.storage.encryption.clone(), is_member).await?;
+    if config.snapshots.is_some() {
+        // Until the backup says how far it has got.
+        history.hold_after(0);
+    }
     raft.tap = Some(history.tap().clone());
     // A replica with a damaged state waits for the others.
     let replica = threads.raft.spawn(Replica::start(raft)).await?.map_err(|error| no_start(&config, error))?;

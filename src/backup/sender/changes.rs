@@ -190,7 +190,7 @@ impl Backup {
         }
         *claim = raised;
         let (base, mut position) = (Base::of(&view), Position { problem: String::new(), ..claim.clone() });
-        let reader = history.read(view, site.now()).map_err(|error| anyhow!("{error}"))?;
+        let reader = history.read_for_backup(view, site.now()).map_err(|error| anyhow!("{error}"))?;
         let lacks = |revision| revision < reader.after();
         let has_last = listing.pieces.iter().any(|piece| piece.upto == position.revision);
         let pause = CHECK_INTERVAL.min(self.idle_interval());

@@ -97,12 +97,13 @@ impl Backup {
     pub(super) fn measure(&self) {
         let (site, view) = (&*self.site, self.site.view());
         self.snapshot_age(&view);
-        if site.history().is_none() {
-            return;
-        }
+        let Some(history) = site.history() else { return };
         let (now, position) = (site.uptime(), Position::of_cluster(&view, self.repository.cluster).0);
         // A replica without a quorum doesn't know what the others have written.
         let (lacks, has_quorum) = (self.lacks_changes(&view), site.has_quorum());
+        let waited = self.lag.lock().safe.map_or(Duration::ZERO, |safe| now - safe.0);
+        let is_held = position.time > 0 && waited < self.settings.history_retention;
+        history.hold_after(if is_held { position.revision } else { Revision::MAX });
         let (lag, is_here) = (&mut *self.lag.lock(), self.is_here(&position.place));
         // After a start, changes may have been waiting for any time.
         let before = Duration::from_micros(if is_here { site.now().saturating_sub(position.time) } else { 0 });
