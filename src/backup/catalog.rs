@@ -2,7 +2,8 @@
 
 use kontiki_storage::Revision;
 
-use crate::repository::{Listing, Repository, SnapshotFile, of_file};
+use crate::credentials::decryption;
+use crate::repository::{Listing, PieceName, Repository, SnapshotFile, chain, of_file};
 use crate::state::Cut;
 use crate::{Bug, SECOND};
 
@@ -100,9 +101,24 @@ impl Catalog {
         base.is_some_and(|base| self.listing.reach(base.revision) >= revision)
     }
 
-    /// The label of the last snapshot or piece that ends at a revision or before it.
-    pub fn time_of(&self, revision: Revision) -> Option<u64> {
-        self.marks().into_iter().rfind(|mark| mark.0 <= revision).map(|mark| mark.1)
+    /// The label of a revision. If the piece that has it can't be read, it is that of the file before.
+    pub fn time_of(&self, repository: &Repository, revision: Revision) -> Option<u64> {
+        let (after, time) = self.marks().into_iter().rfind(|mark| mark.0 <= revision)?;
+        let within = || {
+            let name = *chain(&self.listing.pieces, after).first().filter(|_| after < revision)?;
+            let piece = repository.piece(name, &decryption(repository, &self.listing, None, drop).ok()?).ok()?;
+            // The changes of one transaction have one time.
+            let next = piece.changes.iter().find(|(change, _)| change.revision > revision);
+            Some(next.map_or(piece.ends, |(next, _)| next.time.saturating_sub(1)))
+        };
+        Some(within().map_or(time, |within| within.max(time)))
+    }
+
+    /// When the location has got the last snapshot or piece.
+    pub fn received(&self) -> u64 {
+        let snapshots = self.snapshots.iter().map(|it| &it.file).chain(self.unreadable.iter().map(|it| &it.0));
+        let pieces = self.listing.entries.values().filter(|entry| PieceName::parse(&entry.name).is_some());
+        snapshots.map(|file| &file.entry).chain(pieces).map(|entry| entry.received).max().unwrap_or(0)
     }
 
     /// Goes by the names of the pieces. The oldest is first.

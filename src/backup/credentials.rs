@@ -178,16 +178,24 @@ impl Credentials {
         }))
     }
 
-    /// Those that the cluster had in a state, or else the nearest ones that can be read. The state goes before the names of the
-    /// files, because whoever has taken the site can add files.
+    /// Those that the cluster had in a state. If they can't be read, `skipped` gets why, and earlier ones stand in. Later ones never
+    /// do, because whoever has taken the site can add files.
     pub fn of_moment(
         repository: &Repository,
         listing: &Listing,
         state: &State,
+        skipped: impl FnOnce(&anyhow::Error),
     ) -> anyhow::Result<anyhow::Result<Option<Credentials>>> {
         let (named, all) = (Version::of_state(repository, state), Version::all(listing));
-        let (later, earlier) = all.split_at(all.partition_point(|version| version.revision > state.revision));
-        first_readable(repository, named.iter().chain(earlier).chain(later.iter().rev()))
+        let earlier = || all.iter().filter(|version| version.revision <= state.revision);
+        // The first snapshot precedes the first version.
+        match first_readable(repository, named.as_ref().or(earlier().next()).or(all.last()))? {
+            Err(error) => {
+                let found = first_readable(repository, earlier())?.ok().flatten();
+                Ok(if found.is_some() { Ok(found.inspect(|_| skipped(&error))) } else { Err(error) })
+            }
+            found => Ok(found),
+        }
     }
 
     /// The newest ones that can be read.

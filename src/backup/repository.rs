@@ -116,6 +116,8 @@ pub(crate) fn chain(pieces: &[PieceName], after: Revision) -> Vec<PieceName> {
     while needed > after {
         let later = &pieces[pieces.partition_point(|piece| piece.upto < needed)..];
         let Some(piece) = later.iter().find(|piece| piece.after < needed) else { break };
+        // A long one may cover some that were already chosen.
+        while chain.pop_if(|chosen: &mut PieceName| chosen.upto <= piece.upto).is_some() {}
         chain.push(*piece);
         needed = piece.after;
     }
@@ -199,6 +201,22 @@ impl Repository {
         Ok(snapshot_files(&*self.files)?.remove(&self.cluster).unwrap_or_default())
     }
 
+    /// The cluster that descends from this one and has last written to the location, if that was after `received`.
+    pub fn successor(&self, received: u64) -> anyhow::Result<Option<(Repository, Vec<SnapshotFile>)>> {
+        let (mut all, mut parents) = (snapshot_files(&*self.files)?, BTreeMap::new());
+        all.remove(&self.cluster);
+        for &cluster in all.keys() {
+            parents
+                .extend(Repository { cluster, ..self.clone() }.list(Revision::MAX)?.parent().map(|it| (cluster, it)));
+        }
+        let line =
+            |cluster| std::iter::successors(Some(cluster), |it| parents.get(it).copied()).take(parents.len() + 1);
+        let last = |files: &[SnapshotFile]| files.iter().map(|file| file.entry.received).max();
+        all.retain(|cluster, files| line(*cluster).any(|it| it == self.cluster) && last(files) > Some(received));
+        let found = all.into_iter().max_by_key(|(_, files)| last(files));
+        Ok(found.map(|(cluster, files)| (Repository { cluster, ..self.clone() }, files)))
+    }
+
     /// Leaves out the pieces that end at a revision or before it.
     pub fn list(&self, after: Revision) -> anyhow::Result<Listing> {
         let entries = self.files.list(&self.directory(), &format!("{after:020}."))?;
@@ -279,6 +297,7 @@ mod tests {
         let pieces = [(1, 4), (4, 7), (4, 9), (4, 10), (11, 12), (9, 14), (15, 18), (18, 20)].map(piece);
         assert_eq!(chain(&pieces, 5), [(4, 9), (9, 14)].map(piece));
         assert_eq!(chain(&pieces, 20), []);
+        assert_eq!(chain(&[(3, 4), (1, 6), (4, 8)].map(piece), 1), [(1, 6), (4, 8)].map(piece));
         assert_eq!(PieceName::parse(&pieces[0].to_string()), Some(pieces[0]));
         assert_eq!(PieceName::parse("4-1-4.changes"), None);
     }

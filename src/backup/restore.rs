@@ -152,7 +152,19 @@ impl Restore<'_> {
 
     /// Evidence that the backup has had later changes.
     fn missing_after(&self, state: &State) -> Option<anyhow::Error> {
-        let (Catalog { snapshots, unreadable, listing }, revision) = (self.catalog, state.revision);
+        // One that the state knows is earlier, whatever its label.
+        let is_known = |name: &str| state.ledgers().any(|ledger| ledger.get(name).is_some());
+        let mut unreadable = self.catalog.unreadable.iter();
+        let unreadable = unreadable.find(|(it, _)| it.time > state.time + SECOND && !is_known(&it.entry.name));
+        let unreadable = unreadable.map(|(_, error)| anyhow!("a later snapshot can't be read: {error:#}"));
+        match (self.gap_after(state.revision), unreadable) {
+            (Some(gap), Some(unreadable)) => Some(anyhow!("{gap}, and {unreadable}")),
+            (gap, unreadable) => gap.or(unreadable),
+        }
+    }
+
+    fn gap_after(&self, revision: Revision) -> Option<anyhow::Error> {
+        let Catalog { snapshots, listing, .. } = self.catalog;
         let later = snapshots.iter().find(|it| it.revision > revision);
         let stranded = listing.pieces.iter().find(|piece| piece.after > revision);
         if let Some(next) = stranded.filter(|piece| later.is_none_or(|later| piece.after < later.revision)) {
@@ -162,14 +174,7 @@ impl Restore<'_> {
                 next.after
             ));
         }
-        if let Some(later) = later {
-            return Some(anyhow!("the changes between revision {revision} and {} are missing", later.file.entry.name));
-        }
-        // One that the state knows is earlier, whatever its label.
-        let is_known = |name: &str| state.ledgers().any(|ledger| ledger.get(name).is_some());
-        let (_, error) =
-            unreadable.iter().find(|(it, _)| it.time > state.time + SECOND && !is_known(&it.entry.name))?;
-        Some(anyhow!("a later snapshot can't be read: {error:#}"))
+        later.map(|later| anyhow!("the changes between revision {revision} and {} are missing", later.file.entry.name))
     }
 }
 

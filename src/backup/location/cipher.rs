@@ -164,7 +164,10 @@ impl<R: Read> Decrypt<R> {
     pub fn new(from: R, key: &Key) -> io::Result<Decrypt<R>> {
         let mut from = BufReader::with_capacity(CHUNK_BYTES, from);
         let mut salt = [0; SALT_BYTES];
-        from.read_exact(&mut salt)?;
+        from.read_exact(&mut salt).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "it is truncated"),
+            _ => error,
+        })?;
         let key = key.of_file(&salt)?;
         Ok(Decrypt { from, key, chunk: 0, buffer: Vec::new(), read: 0, decrypted: 0, is_last: false })
     }

@@ -51,6 +51,7 @@ pub(super) struct Memory {
     not_before: Duration,
     /// The seconds for which downloads have used up the budget, and when that was so.
     debt: (Duration, Duration),
+    next_pin: Duration,
     has_failed: bool,
     /// It doubles with each trial in a row that fails, because each asks for a snapshot or a file of keys.
     pause: Duration,
@@ -109,14 +110,21 @@ struct Round<'b> {
     trial: &'b Trial,
 }
 
+/// The revision before the last switch of the release, if the backup has it and it has no pin yet.
+fn unpinned(view: &View, ledger: &Ledger) -> Option<Revision> {
+    let switch = view.get(RELEASE).filter(|it| it.modified > it.created)?.modified;
+    (switch > ledger.pinned_switch && ledger.finished().any(|taken| taken.revision < switch)).then(|| switch - 1)
+}
+
 impl Backup {
     pub(super) fn keep_up(&self, memory: &mut Memory) {
         let (site, view) = (&*self.site, self.site.view());
         let ((last, revision), base, keys) = (Verification::read(&view), Base::of(&view), SentKeys::of(&view).name);
         let age = memory.since.age(site, revision, last.time.saturating_mul(SECOND));
         let Some(place) = self.known_place().filter(|place| place.id == base.place) else { return };
+        let ledger = place.ledger(&view);
         // A new retention can make room in a location that is too full for a snapshot.
-        let is_new = last.place != place.id || place.ledger(&view).retention != self.settings.retention;
+        let is_new = last.place != place.id || ledger.retention != self.settings.retention;
         let pause = match &last.problem {
             _ if last.place != place.id => Duration::ZERO,
             Some(_) if last.snapshot != base.name || last.keys != keys => memory.pause.max(MIN_PAUSE),
@@ -131,6 +139,19 @@ impl Backup {
         let is_elsewhere = Position::of_cluster(&view, self.repository.cluster).0.place != place.id;
         let is_in_charge = self.is_sender(&view) || is_elsewhere && Schedule::of(&view).replica == site.name();
         let is_ready = site.uptime() >= memory.not_before && site.has_quorum() && is_in_charge;
+        if let Some(pin) = unpinned(&view, &ledger).filter(|_| is_ready && site.uptime() >= memory.next_pin) {
+            memory.next_pin = site.uptime() + self.retry_delay();
+            let record = |ledger: &mut Ledger| {
+                (ledger.pinned_switch, ledger.pins) = (pin + 1, [&ledger.pins[..], &[pin]].concat())
+            };
+            let pinned = self.enter().and_then(|_| self.repository.pin(pin));
+            if let Err(error) = pinned.and_then(|()| update(site, &place.ledger, record)) {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to pin the moment before the switch of the release"
+                );
+            }
+        }
         if age < pause.min(MAX_PAUSE)
             || !is_ready
             || self.has_keys_to_send(&view, &place) && !memory.has_failed && age < MIN_PAUSE
@@ -173,7 +194,7 @@ impl Backup {
         let (place, _) = self.enter()?;
         let view = site.fresh_view()?;
         let (before, mut round) = (place.ledger(&view), Round::begin(self, place.clone(), &view, trial)?);
-        let switch = view.get(RELEASE).filter(|it| it.modified > it.created).map_or(0, |it| it.modified);
+        let unpinned = unpinned(&view, &before);
         drop(view);
         let catalog = round.catalog.snapshots.clone();
         let catalog = &Catalog { snapshots: catalog, unreadable: Vec::new(), listing: round.catalog.listing.clone() };
@@ -189,14 +210,8 @@ impl Backup {
             round.prune(memory, &round.ledger.plan(self.settings.retention, &[], Revision::MAX))?;
         }
         let (verified, outcome) = round.try_restore(&restore)?;
-        let mut pins = catalog.listing.pins();
-        if switch > round.ledger.pinned_switch && round.ledger.finished().any(|taken| taken.revision < switch) {
-            pins.push(switch - 1);
-            // Until its file exists, it counts without one.
-            if repository.pin(switch - 1).is_ok() {
-                round.ledger.pinned_switch = switch;
-            }
-        }
+        // Until its file exists, it counts without one.
+        let pins = Vec::from_iter(catalog.listing.pins().into_iter().chain(unpinned));
         let all_pins = [std::mem::replace(&mut round.ledger.pins, pins.clone()), pins].concat();
         let plan = |round: &Round| round.ledger.plan(self.settings.retention, &all_pins, verified);
         round.scrub(&restore, &plan(&round))?;

@@ -73,7 +73,7 @@ impl Disk {
         // A second accident must not mend the first.
         if !std::mem::replace(&mut file.is_damaged, true) {
             let (mut bytes, at) = (file.bytes.to_vec(), file.bytes.len() * 3 / 4);
-            if file.received % 2 == 0 {
+            if file.received.is_multiple_of(2) {
                 bytes.truncate(at)
             } else {
                 bytes[at] ^= 0x55

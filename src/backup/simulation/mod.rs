@@ -243,6 +243,24 @@ fn directory_on_each_machine_stays_small_through_failovers() {
 }
 
 #[test]
+fn clock_that_is_wrong_for_a_while_leaves_no_gap() {
+    for (seed, seconds) in [(1, 7200), (2, 30 * 86_400), (3, -7200), (4, 30 * 86_400)] {
+        let world = World::new(seed, Some(1));
+        world.restart_with(|inner| inner.retention.keep = 100);
+        world.pass(30, 1);
+        for (clock, link) in [(seconds, Link::Down), (seconds, Link::Up), (0, Link::Down), (0, Link::Up)] {
+            {
+                let machine = &mut world.0.lock().clusters[0].machines[0];
+                (machine.clock, machine.link) = (clock * SECOND as i64, link);
+            }
+            world.pass(40, 1);
+        }
+        assert_eq!(world.command(|all| all).catalog.periods().len(), 1, "{seed} {seconds}");
+        world.end().unwrap();
+    }
+}
+
+#[test]
 fn trials_that_keep_failing_take_few_snapshots() {
     let world = World::new(1, Some(1));
     world.restart_with(|inner| (inner.retention.interval, inner.bytes_per_second) = (3600, 1 << 20));

@@ -184,9 +184,9 @@ impl Inner {
 }
 
 /// What the commands have in common.
-struct Command {
+pub(super) struct Command {
     repository: Repository,
-    catalog: Catalog,
+    pub(super) catalog: Catalog,
 }
 
 impl Command {
@@ -198,7 +198,7 @@ impl Command {
 }
 
 impl World {
-    fn command(self: &Arc<Self>, keys: impl FnOnce(Vec<cipher::Key>) -> Vec<cipher::Key>) -> Command {
+    pub(super) fn command(self: &Arc<Self>, keys: impl FnOnce(Vec<cipher::Key>) -> Vec<cipher::Key>) -> Command {
         let (files, keys) = (Arc::new(Mount { world: self.clone(), replica: None }), keys(self.0.lock().backup_keys()));
         let repository = Repository { files, cluster: CLUSTER, keys, decode };
         let catalog = Catalog::read(&repository, repository.snapshots().unwrap(), |_| None).unwrap();
@@ -367,7 +367,7 @@ impl World {
             Content::Keys(number, _) if !file.is_damaged && is_named(path) => Some(format!("{number} {SECRET}")),
             _ => None,
         });
-        let found = Credentials::of_moment(&command.repository, &command.catalog.listing, state).unwrap();
+        let found = Credentials::of_moment(&command.repository, &command.catalog.listing, state, |_| {}).unwrap();
         let found = found.ok().flatten().and_then(|keys| keys.pki.get("ca.key").cloned());
         if expected.is_some() && found != expected {
             return Err(format!("the moment has the credentials {found:?} instead of {expected:?}"));

@@ -254,6 +254,7 @@ impl World {
                 encryption: Encryption::default(),
             };
             let history = History::open(options, own.now(inner.now)).unwrap();
+            history.hold_after(0);
             history.belongs_to(CLUSTER);
             inner.clusters[cluster].state.feed(history.tap());
             let site = Replica {

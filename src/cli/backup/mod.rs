@@ -220,10 +220,11 @@ impl Source {
             }
             Err(several) => {
                 let line = |(repository, snapshots): &(Repository, Vec<SnapshotFile>)| {
-                    let last = snapshots.last();
-                    let time = last.map(|last| text_of(last.time)).unwrap_or_default();
+                    let last = snapshots.iter().max_by_key(|file| file.entry.received);
                     // The latest cluster may be an empty one that was started by mistake.
                     let header = last.and_then(|last| repository.header_of(&last.entry.name).ok());
+                    let taken = header.as_ref().map(|header| header.taken_at.saturating_add(1).saturating_mul(SECOND));
+                    let time = taken.or(last.map(|last| last.time)).map(text_of).unwrap_or_default();
                     let size = header.map(|header| format!(", with {} objects", header.records)).unwrap_or_default();
                     format!("{:016x} (last snapshot at {time}{size})", repository.cluster)
                 };
@@ -262,7 +263,14 @@ impl Observer for Opened<'_> {
 
 impl<'f> Opened<'f> {
     fn new(source: &Source, given: &EncryptionFlags, progress: &'f ProgressFlag) -> anyhow::Result<Opened<'f>> {
-        let (repository, catalog) = source.cluster()?;
+        Opened::of(source.cluster()?, given, progress)
+    }
+
+    fn of(
+        (repository, catalog): (Repository, Catalog),
+        given: &EncryptionFlags,
+        progress: &'f ProgressFlag,
+    ) -> anyhow::Result<Opened<'f>> {
         let given = given.providers()?.and_then(|providers| providers.reader().keyring().unwrap.clone());
         // The state may not need the one that is damaged.
         let encryption = decryption(&repository, &catalog.listing, given, |error| eprintln!("warning: {error:#}"))?;
@@ -335,6 +343,10 @@ fn pin(flags: &Pin) -> anyhow::Result<()> {
         flags.source.output.print(&format!("Removed the pin {revision}\n"), &json!({ "revision": revision }));
         return Ok(());
     }
+    let newest = catalog.snapshots.last().map(|last| last.file.time);
+    if let Some((_, error)) = catalog.unreadable.iter().find(|(file, _)| at.is_none() && Some(file.time) > newest) {
+        bail!("the latest state is unknown, because a snapshot can't be read: {error:#}");
+    }
     let revision =
         catalog.revision_at(at).context("the backup has no such moment; `kontiki backup status` lists its periods")?;
     repository.pin(revision)?;
@@ -344,7 +356,7 @@ fn pin(flags: &Pin) -> anyhow::Result<()> {
         repository.unpin(revision)?;
         bail!("the files of that moment are gone; `kontiki backup status` lists the periods that are left");
     }
-    let time = catalog.time_of(revision).map(|time| text_of(time + 1)).unwrap_or_default();
+    let time = catalog.time_of(&repository, revision).map(|time| text_of(time + 1)).unwrap_or_default();
     flags
         .source
         .output
@@ -375,9 +387,22 @@ fn prune(flags: &Prune) -> anyhow::Result<()> {
 }
 
 impl Restore {
+    /// The cluster that has taken the place of this one, and so has the newest credentials.
+    fn successor<'f>(&'f self, opened: &Opened) -> anyhow::Result<Option<Opened<'f>>> {
+        let Some((repository, files)) = opened.repository.successor(opened.catalog.received())? else {
+            return Ok(None);
+        };
+        eprintln!(
+            "note: the CAs, keys and join tokens are those of the later cluster {:016x}, which descends from this one. \
+             --old-credentials gives this cluster's own",
+            repository.cluster
+        );
+        let catalog = Catalog::read(&repository, files, |_| None)?;
+        Opened::of((repository, catalog), &self.encryption, &self.progress).map(Some)
+    }
+
     /// The state with the newest join tokens, and the backup's newest credentials.
     fn read(&self, opened: &Opened, at: Option<u64>, pki_dir: &Path) -> anyhow::Result<(State, Option<Credentials>)> {
-        let (repository, listing) = (&opened.repository, &opened.catalog.listing);
         let mut restored = opened.restore(at, Keep::All)?;
         if let Some(error) = restored.left_out.as_ref().filter(|_| self.partial) {
             eprintln!("warning: the changes after {} are left out: {}", text_of(restored.state.time), describe(error));
@@ -385,13 +410,19 @@ impl Restore {
             let hint = |error| anyhow::anyhow!("without --partial, nothing is left out: {error:#}");
             restored = restored.whole().map_err(hint)?;
         }
-        let later = at.filter(|_| !self.old_credentials).map(|_| opened.restore(None, Keep::Few));
+        let successor = if self.old_credentials { None } else { self.successor(opened)? };
+        let is_earlier = !self.old_credentials && (at.is_some() || successor.is_some());
+        let opened = successor.as_ref().unwrap_or(opened);
+        let (repository, listing) = (&opened.repository, &opened.catalog.listing);
+        let later = is_earlier.then(|| opened.restore(None, Keep::Few));
         let later = later
             .map(|later| later.inspect_err(|error| eprintln!("warning: the latest state: {}", describe(error))).ok());
         let last = later.as_ref().map_or(Some(&restored), Option::as_ref);
         let newest = match repository.keys.is_empty() {
             true => Ok(None),
-            false if self.old_credentials => Credentials::of_moment(repository, listing, &restored.state)?,
+            false if self.old_credentials => Credentials::of_moment(repository, listing, &restored.state, |error| {
+                eprintln!("warning: {}; using earlier CAs and keys", describe(error))
+            })?,
             false => Credentials::newest(repository, listing, last)?,
         };
         let is_last_known = last.is_some_and(Restored::is_complete);
@@ -403,7 +434,7 @@ impl Restore {
             }
             Err(error) if self.old_credentials => {
                 bail!(
-                    "no CAs and keys can be read: {error:#}. Copy the cluster's pki directory to {}",
+                    "the CAs and keys of that moment can't be read: {error:#}. Copy the cluster's pki directory to {}",
                     pki_dir.display()
                 )
             }
@@ -414,7 +445,7 @@ impl Restore {
                 pki_dir.display()
             ),
         };
-        if !self.old_credentials && (at.is_some() || !is_last_known) {
+        if is_earlier || !self.old_credentials && !is_last_known {
             let last = later.flatten().filter(|_| is_last_known);
             let removed = restored.state.take_credentials(last.as_ref().map(|last| &last.state));
             if removed > 0 {

@@ -31,8 +31,11 @@ pub(super) fn survey(repository: &Repository, catalog: &Catalog) -> anyhow::Resu
         (hex(repository.cluster), listing.parent().map(hex), unix_micros().saturating_sub(last) / SECOND);
     // As values of --at, which means the state just before.
     let periods: Vec<_> = periods.iter().map(|period| (text_of(period.from + 1), text_of(period.until + 1))).collect();
-    let pins: Vec<_> =
-        listing.pins().into_iter().map(|pin| (pin, catalog.time_of(pin).map(|time| text_of(time + 1)))).collect();
+    let pins: Vec<_> = listing
+        .pins()
+        .into_iter()
+        .map(|pin| (pin, catalog.time_of(repository, pin).map(|time| text_of(time + 1))))
+        .collect();
     let (count, pieces) = (snapshots.len() + unreadable.len(), listing.pieces.len());
     let mut text = format!("Cluster {cluster}: {count} snapshots and {pieces} pieces of changes\n");
     text.extend(parent.iter().map(|parent| format!("  Descends from: {parent}\n")));

@@ -57,7 +57,7 @@ fn restore_has_the_key_that_a_flag_names_and_no_deleted_join_token() {
     (0..2).for_each(|_| drop(n1.admin("token create")));
     wait_for_backup(dir, &n1, FROM_SHARE);
     wait_for_backup(dir, &n1, FROM_SHARE);
-    let (moment, both) = (now(), tokens(&n1));
+    let (moment, both, first) = (now(), tokens(&n1), n1.cluster());
     n1.admin(&format!("token delete {}", both[0]));
     // Nothing of this reaches the backup.
     fs::remove_dir_all(dir.join("other")).unwrap();
@@ -73,6 +73,13 @@ fn restore_has_the_key_that_a_flag_names_and_no_deleted_join_token() {
     let review = n1.post("/apis/authentication.k8s.io/v1/tokenreviews", &json!({"spec": {"token": token}}));
     assert_eq!((&review["status"]["authenticated"], &tokens(&n1)[..]), (&json!(true), &both[1..]));
     wait_until("the lineage", || run(dir, &format!("backup status {FROM_SHARE}")).contains("Descends from: "));
+
+    // What the descendant has retired stays retired in a second restore of the first cluster.
+    n1.admin(&format!("token delete {}", both[1]));
+    wait_for_backup(dir, &n1, &format!("{FROM_SHARE} --cluster {}", n1.cluster()));
+    n1.lose_disk();
+    let said = says(dir, &format!("backup restore {FROM_SHARE} --cluster {first} --name n1 --data-dir n1"));
+    assert_has(&said, &["which descends from this one", "1 join tokens are left out, because they were"]);
 }
 
 #[test]
@@ -112,14 +119,15 @@ fn restore_takes_several_keys_and_stops_without_the_newest_credentials() {
     assert_has(&says(dir, &format!("{restore} c")), &["using the CAs and keys in c/pki"]);
     assert_eq!(restored(dir, &format!("{FROM_SHARE} --encryption-key-file next --at {moment}"))["a"], "old");
 
+    let mut versions = named(&dir.join("share"), "keys-");
+    versions.sort_by_key(|path| path.metadata().unwrap().modified().unwrap());
+    let newest = versions.pop().unwrap();
+    versions.iter().for_each(|path| fs::write(path, "damaged").unwrap());
+    let refused = fails(dir, &format!("{restore} e --old-credentials --encryption-key-file next"));
+    assert_has(&refused, &["the CAs and keys of that moment can't be read"]);
+
     // The state knows of the file.
-    fs::remove_file(
-        named(&dir.join("share"), "keys-")
-            .into_iter()
-            .max_by_key(|path| path.metadata().unwrap().modified().unwrap())
-            .unwrap(),
-    )
-    .unwrap();
+    fs::remove_file(newest).unwrap();
     let both = format!("{FROM_SHARE} --encryption-key-file next");
     assert_has(&fails(dir, &format!("backup verify {both}")), &["the newest CAs and keys can't be read"]);
 }
@@ -140,13 +148,19 @@ fn moment_has_its_release_and_the_upgrade_pins_the_one_before() {
     n1.admin("upgrade --finalize");
     put(&n1, "a", "after");
     assert!(n1.stop().success());
+    // The pin doesn't wait for a snapshot.
+    n1.start(SHARE);
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    wait_until("the pin", || surveyed(dir, FROM_SHARE)["pins"].as_array().unwrap().len() == 1);
+    assert!(n1.stop().success());
     n1.start(&format!("{SHARE} --snapshot-interval 2s --snapshot-keep 1"));
     wait_for_snapshots(&n1, 3);
     wait_for_backup(dir, &n1, FROM_SHARE);
     n1.kill();
-    assert_eq!(surveyed(dir, FROM_SHARE)["pins"].as_array().unwrap().len(), 1);
-    for (moment, release) in [(before, "1.35"), (after, "1.36")] {
-        let said = run(dir, &format!("backup restore {FROM_SHARE} --at {moment} --data-dir {release}"));
+    let pinned = surveyed(dir, FROM_SHARE)["pins"][0]["time"].as_str().unwrap().to_owned();
+    assert_eq!(restored(dir, &format!("{FROM_SHARE} --at {pinned}"))["a"], "before");
+    for (index, (moment, release)) in [(before, "1.35"), (pinned, "1.35"), (after, "1.36")].into_iter().enumerate() {
+        let said = run(dir, &format!("backup restore {FROM_SHARE} --at {moment} --data-dir {index}"));
         assert_has(&said, &[&format!("Its release of Kubernetes is {release}")]);
     }
 }
