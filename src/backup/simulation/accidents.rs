@@ -81,7 +81,11 @@ impl Inner {
         match accident {
             Accident::Crash => self.kill(0, index),
             Accident::PowerCut => return all,
-            Accident::Partition => machine.isolated = machine.isolated.take().xor(Some(cluster.state.clone())),
+            Accident::Partition => {
+                machine.isolated = machine.isolated.take().xor(Some(cluster.state.clone()));
+                // A store passes on its events before it shows the state.
+                cluster.feed();
+            }
             Accident::LostArchive => {
                 cluster.state.apply(kontiki_storage::Command::Compact { before: cluster.state.view().revision() });
                 self.kill(0, index);

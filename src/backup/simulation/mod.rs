@@ -181,7 +181,9 @@ fn oracle_finds_a_planted_bug_for_each_invariant() {
         (Bug::StopsAtDamagedSnapshot, "the files allow"),
     ] {
         PLANTED.set(Some(bug));
-        let found = (0..1000).find(|seed| run(*seed).is_err_and(|why| why.contains(told)));
+        // Few seeds show that one, so the search begins at a known one.
+        let first = if bug == Bug::StopsAtDamagedSnapshot { 198 } else { 0 };
+        let found = (first..1000).find(|seed| run(*seed).is_err_and(|why| why.contains(told)));
         println!("{bug:?}: seed {found:?}");
         assert!(found.is_some(), "{bug:?}");
     }
