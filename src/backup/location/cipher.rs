@@ -65,7 +65,8 @@ impl Key {
 /// Decrypts a file with one of the keys. Without keys, it must not be encrypted.
 pub(crate) fn open(mut file: Box<dyn Read>, keys: &[Key]) -> io::Result<Box<dyn Read>> {
     let mut start = Vec::new();
-    file.by_ref().take(FIRST_CHUNK_BYTES).read_to_end(&mut start)?;
+    // Only the choice of a key needs a whole chunk, which a slow link takes long to bring.
+    file.by_ref().take(if keys.len() > 1 { FIRST_CHUNK_BYTES } else { MAGIC.len() as u64 }).read_to_end(&mut start)?;
     let invalid = |why| Err(io::Error::new(io::ErrorKind::InvalidData, why));
     match (start.strip_prefix(MAGIC), keys) {
         (Some(rest), [first, others @ ..]) => {
