@@ -290,7 +290,7 @@ pub struct ServeFlags {
     #[arg(long, value_name = "duration", default_value = "1h0m0s", value_parser = duration, requires = "snapshot_dir",
           help_heading = SNAPSHOTS)]
     pub snapshot_interval: Duration,
-    /// Number of snapshots to keep with all changes, and of intervals of running time that they cover at least. Older ones are
+    /// Number of snapshots to keep with all changes, and of intervals of running time that they cover, counting the current one. Older ones are
     /// deleted after a newer one was verified
     #[arg(long, value_name = "int", default_value = "24", requires = "snapshot_dir",
           help_heading = SNAPSHOTS)]
