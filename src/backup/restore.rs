@@ -49,7 +49,7 @@ enum End {
     Cut,
     /// At the last one that can be read, perhaps before a damaged one.
     Last(Option<anyhow::Error>),
-    /// With a wrong hash, after this revision had a right one.
+    /// With a wrong hash, which doesn't concern the state up to this revision.
     Diverged(Revision, anyhow::Error),
 }
 
@@ -136,10 +136,12 @@ impl Restore<'_> {
                     let next = text_of(*ends + 1);
                     bail!("the changes around that time have no times; the next known moment is --at {next}");
                 }
+                // One that doesn't begin where the last has ended may lack the server's own records, and then disproves nothing.
+                let sound = if name.after < state.revision { state.revision } else { proven };
                 match state.apply(&piece, cut).with_context(|| self.repository.url(&self.repository.path(name))) {
                     Ok(true) => return Ok(End::Cut),
                     Ok(false) => proven = if state.is_proven { state.revision } else { proven },
-                    Err(error) => return Ok(End::Diverged(proven, error)),
+                    Err(error) => return Ok(End::Diverged(sound, error)),
                 }
                 if let Some((_, error)) = damage.take_if(|(upto, _)| *upto <= state.revision) {
                     self.observer.skipped(None, &error);

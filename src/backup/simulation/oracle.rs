@@ -46,11 +46,19 @@ pub(super) struct Origin {
 
 /// The last revision to which these files lead from a snapshot at `limit` or before it.
 fn reach(files: &[Origin], limit: Revision) -> Option<Revision> {
+    reach_with(files, limit, true)
+}
+
+/// Without `overlaps`, each piece but the first begins where the one before ends.
+fn reach_with(files: &[Origin], limit: Revision, overlaps: bool) -> Option<Revision> {
     let snapshots =
         files.iter().filter_map(|file| if let Content::Snapshot(at) = file.content { Some(at) } else { None });
     let mut reached = snapshots.filter(|at| *at <= limit).max()?;
+    let base = reached;
     let next = |reached, file: &Origin| match file.content {
-        Content::Piece(after, upto) if after <= reached && reached < upto => Some(upto),
+        Content::Piece(after, upto) if (after..upto).contains(&reached) => {
+            (overlaps || after == reached || reached == base).then_some(upto)
+        }
         _ => None,
     };
     while let Some(further) = files.iter().filter_map(|file| next(reached, file)).max() {
@@ -301,9 +309,13 @@ impl World {
             let moments: Vec<_> = inner.clusters.iter().map(|cluster| cluster.moments.clone()).collect();
             (inner.readable(""), inner.has_copy_written(), moments, !inner.has_had_wrong_clock)
         };
-        let (best, found) = (reach(&files, Revision::MAX), last.as_ref().map(|last| last.state.revision));
+        let why = last.as_ref().ok().and_then(|last| last.left_out.as_ref());
+        // Between pieces that overlap, the server's own records may be lost, and with them the hash.
+        let is_unproven = why.is_some() && last.as_ref().is_ok_and(|last| !last.state.is_proven);
+        let (best, found) =
+            (reach_with(&files, Revision::MAX, !is_unproven), last.as_ref().map(|last| last.state.revision));
         if found.as_ref().ok().copied() < best && !has_copy {
-            return Err(format!("the files allow the revision {best:?}, but the restore gives {found:?}"));
+            return Err(format!("the files allow the revision {best:?}, but the restore gives {found:?}: {why:?}"));
         }
         let Ok(last) = last else { return Ok(()) };
         let objects = objects_of(&last.state);
