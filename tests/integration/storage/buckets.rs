@@ -68,10 +68,11 @@ impl Faulty {
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         let mut body = vec![0; length.unwrap_or_default()];
         reader.read_exact(&mut body)?;
-        let fault = rules.lock().iter_mut().find(|rule| rule.1 > 0 && rule.0.iter().all(|it| head.contains(it))).map(|rule| {
-            rule.1 -= 1;
-            rule.2
-        });
+        let fault =
+            rules.lock().iter_mut().find(|rule| rule.1 > 0 && rule.0.iter().all(|it| head.contains(it))).map(|rule| {
+                rule.1 -= 1;
+                rule.2
+            });
         if let Some(Fault::Refuse(status, code)) = fault {
             return write!(client, "HTTP/1.0 {status} X\r\n\r\n<Error><Code>{code}</Code></Error>");
         }
@@ -181,7 +182,9 @@ fn credentials_of_the_site_cannot_destroy_the_backup() {
     for line in setup.map(|line| line.replace("policy.json", &policy).replace("SECRET", "site-secret")) {
         s3.mc(&line.replace("minio", "admin")).unwrap();
     }
-    let profile = |secret| format!("[other]\naws_access_key_id=a\n[b]\naws_access_key_id = site\naws_secret_access_key = {secret}\n");
+    let profile = |secret| {
+        format!("[other]\naws_access_key_id=a\n[b]\naws_access_key_id = site\naws_secret_access_key = {secret}\n")
+    };
     let credentials = file("credentials", &profile("outdated-secret"));
     let key = file("key", "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=");
     let endpoint = format!("http://{}", s3.address);
@@ -196,8 +199,8 @@ fn credentials_of_the_site_cannot_destroy_the_backup() {
 
     let replica = Replica { environment: site.clone(), ..Replica::new(dir.path(), "a") };
     let flags = ["--snapshot-dir=s3://bucket/site", "--snapshot-interval=3s", "--snapshot-keep=1"];
-    let mut process =
-        replica.start(&[&flags[..], &["--snapshot-s3-endpoint", &endpoint, "--snapshot-encryption-key-file", &key]].concat());
+    let mut process = replica
+        .start(&[&flags[..], &["--snapshot-s3-endpoint", &endpoint, "--snapshot-encryption-key-file", &key]].concat());
     process.wait_for(&["SignatureDoesNotMatch"]);
     file("credentials", &profile("site-secret"));
     let stored = |flags: &str| s3.mc(&format!("ls --recursive {flags} admin/bucket")).unwrap();

@@ -89,17 +89,22 @@ fn directory_keeps_the_contract() {
 
 #[test]
 fn what_is_meant_as_a_url_is_no_directory() {
-    let urls = "gs://b S3://b s3:/b s3:b s3:// s3://host:9000/b s3://k:secret@b host:/p me@host:p https://k:secret@host/b";
+    let urls =
+        "gs://b S3://b s3:/b s3:b s3:// s3://host:9000/b s3://k:secret@b host:/p me@host:p https://k:secret@host/b";
     for text in urls.split(' ').chain(["", " s3://b"]) {
         let error = Location::parse(text, None).expect_err(text);
         assert!(error.contains("s3://bucket/prefix") && !error.contains("secret"), "{error}");
     }
-    for endpoint in ["", "host", "host:9000", "127.0.0.1:9000", "ftp://host", "http://", "http://a b", "http://host/?a"] {
+    for endpoint in ["", "host", "host:9000", "127.0.0.1:9000", "ftp://host", "http://", "http://a b", "http://host/?a"]
+    {
         assert!(Location::parse("s3://b", Some(endpoint)).is_err(), "{endpoint}");
     }
     for text in ["./gs:", "/mnt/a:/b", "share", "backup-12:00.snapshot", "a@2026-01-01T12:00"] {
         assert_eq!(Location::parse(text, Some("unused")), Ok(Location::Local(text.into())));
     }
     let location = Location::parse("s3://tenant:b/p/", Some("https://k:secret@host")).unwrap();
-    assert_eq!((location.files().to_string(), location.files().server()), ("s3://tenant:b/p".into(), Some("host".into())));
+    assert_eq!(
+        (location.files().to_string(), location.files().server()),
+        ("s3://tenant:b/p".into(), Some("host".into()))
+    );
 }
