@@ -193,6 +193,9 @@ impl Restored {
     /// Fails if the state is older than the one that was asked for. `--at` means the state just before a time.
     pub fn whole(self) -> anyhow::Result<Restored> {
         let Some(error) = &self.left_out else { return Ok(self) };
-        bail!("{error:#}. The last moment before that is --at {}", text_of(self.state.time + 1))
+        // No moment precedes the end of the snapshot's second.
+        let (time, begins) = (self.state.time, self.base.file.time);
+        let last = if (time..time + SECOND).contains(&begins) { begins } else { time };
+        bail!("{error:#}. The last moment before that is --at {}", text_of(last + 1))
     }
 }
