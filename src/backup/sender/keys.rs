@@ -127,6 +127,11 @@ impl Backup {
         Ok(is_recorded)
     }
 
+    /// Makes the next [`Backup::send_providers`] read the file. Another replica that finds it damaged may not have its content.
+    pub(super) fn doubt_providers(&self) {
+        self.providers.lock().iter_mut().for_each(|(.., name)| name.clear());
+    }
+
     /// Adds the configuration that opens what this replica has encrypted so far. Returns whether it is a new one for this process.
     pub(super) fn send_providers(&self, place: &Place, listing: &Listing) -> anyhow::Result<bool> {
         let Some(content) = self.site.credentials().and_then(|own| own.encryption) else { return Ok(false) };

@@ -153,6 +153,7 @@ impl Backup {
             (ledger.cluster, ledger.retention) = (repository.cluster, self.settings.retention);
             ledger.enter(taken.clone());
         })?;
+        self.doubt_providers();
         self.send_providers(place, listing)?;
         if let Some(parent) = Lineage::of(&view).parent.filter(|_| ledger.is_own && listing.parent().is_none()) {
             repository.note(&format!("parent-{parent:016x}"))?;

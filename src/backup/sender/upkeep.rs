@@ -203,7 +203,7 @@ impl Backup {
         let mut unreadable = None;
         let encryption = &decryption(repository, &catalog.listing, own, |error| unreadable = Some(error))?;
         if unreadable.is_some() {
-            self.providers.lock().take();
+            self.doubt_providers();
         }
         let restore = Restore { repository, catalog, encryption, keep: Keep::Few, observer: trial };
         if Bug::DeletesUnverified.is_planted() {
