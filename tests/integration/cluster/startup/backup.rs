@@ -43,7 +43,7 @@ fn values(machine: &Machine) -> BTreeMap<String, String> {
     list["items"].as_array().unwrap().iter().filter_map(entry).collect()
 }
 
-/// Waits until the backup has what the replica has now.
+/// Waits until the backup has what the replica has now, and can restore every later moment.
 pub(super) fn wait_for_backup(dir: &Path, machine: &Machine, source: &str) {
     put(machine, "mark", &now());
     let mark: Value = serde_json::from_str(&machine.get(&format!("{MAPS}/mark")).unwrap()).unwrap();
@@ -54,6 +54,10 @@ pub(super) fn wait_for_backup(dir: &Path, machine: &Machine, source: &str) {
         let error = || format!("{shown} {}\n{}", String::from_utf8_lossy(&output.stderr), machine.log());
         (shown["revision"].as_u64() >= Some(revision)).then_some(()).ok_or_else(error)
     });
+    // A snapshot stands for the end of its second. That of a replica whose clock is ahead is not waited for.
+    let begins: jiff::Timestamp = surveyed(dir, source)["periods"][0]["from"].as_str().unwrap().parse().unwrap();
+    let left = Duration::try_from(begins.duration_since(jiff::Timestamp::now())).unwrap_or_default();
+    std::thread::sleep(left.min(Duration::from_secs(1)));
 }
 
 #[track_caller]
@@ -273,8 +277,6 @@ fn replicas_with_different_keys_at_rest_write_one_backup() {
     }
     all.iter_mut().for_each(|machine| machine.wait_for("is ready"));
     wait_for_backup(dir, &all[0], FROM_SHARE);
-    let begins: jiff::Timestamp = surveyed(dir, FROM_SHARE)["periods"][0]["from"].as_str().unwrap().parse().unwrap();
-    wait_until("the second after the first snapshot", || jiff::Timestamp::now() > begins);
     let (moment, expected, sender) = (now(), values(&all[0]), all[0].status()["backup"]["replica"].clone());
     all.sort_by_key(|machine| sender == machine.name);
     all[2].kill();

@@ -90,8 +90,6 @@ fn restore_takes_several_keys_and_stops_without_the_newest_credentials() {
     n1.start(SHARE);
     put(&n1, "a", "old");
     wait_for_backup(dir, &n1, FROM_SHARE);
-    let begins: jiff::Timestamp = surveyed(dir, FROM_SHARE)["periods"][0]["from"].as_str().unwrap().parse().unwrap();
-    wait_until("the second after the first snapshot", || jiff::Timestamp::now() > begins);
     let moment = now();
     put(&n1, "a", "new");
     wait_for_backup(dir, &n1, FROM_SHARE);
