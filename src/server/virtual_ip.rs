@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use kontiki_api::object::Fields;
-use kontiki_raft::Replica;
 use kontiki_store::decode_stored;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use super::Server;
 
 /// The keys of the Leases of the replicas.
 pub const LEASES: &str = "leases.coordination.k8s.io/kube-system/apiserver-";
@@ -74,7 +75,7 @@ pub struct State {
     /// The one that most replicas have.
     pub address: SocketAddr,
     pub holders: Vec<String>,
-    /// The other replicas with this address.
+    /// The other replicas with this address, unless they report a failure.
     pub standbys: Vec<String>,
     /// Those of both addresses.
     pub problems: Vec<Problem>,
@@ -84,15 +85,16 @@ pub struct State {
 }
 
 impl State {
-    /// Judges by the healthy replicas that are not `silent`, because the others may have left outdated reports. `None` if none of
-    /// them has a virtual IP, and without a quorum.
-    pub fn of(replica: &Replica, silent: &[&str]) -> Option<State> {
+    /// Judges by the healthy replicas that serve and are not `silent`, because the others may have left outdated reports. `None` if
+    /// none of them has a virtual IP, and without a quorum.
+    pub fn of(server: &Server, silent: &[&str]) -> Option<State> {
+        let replica = &server.context.replica;
         let (view, problems) = (replica.store().view(), replica.problems());
         let reports: Vec<Report> =
             view.prefix(LEASES).filter_map(|record| Some(Report::of(&decode_stored(record).ok()?))).flatten().collect();
         let is_up = |name: &str| !silent.contains(&name) && problems.iter().all(|problem| problem.member != name);
-        let members = replica.members();
-        let up: Vec<_> = members.iter().filter(|info| !info.is_witness() && is_up(&info.member.name)).collect();
+        let mut up = replica.members();
+        up.retain(|it| !it.is_witness() && is_up(&it.member.name) && !server.health.status.reports.only_votes(it.id));
         let judge = |is_ipv4: bool| {
             let report_of =
                 |id| reports.iter().find(|report| report.member == id && report.address.is_ipv4() == is_ipv4);
@@ -124,21 +126,22 @@ impl State {
             all.iter().filter(|(_, report)| test(report)).map(|(name, _)| name.to_string()).collect()
         };
         let holders = those(&|report| report.holds && sharing(report));
-        let standbys = those(&|report| !report.holds && report.address == *address);
+        let is_standby = |report: &Report| !report.holds && report.address == *address && report.failure.is_none();
+        let standbys = those(&is_standby);
         let mut problems = Vec::new();
         let mut add = |cause: &str, member: &str, message| {
             problems.push(Problem { cause: cause.into(), message, member: member.into() });
         };
 
         let (held_by, others) = (holders.join(", "), standbys.join(", "));
-        if is_unreachable(names.iter().map(|name| all[name])) {
-            match holders.is_empty() {
-                true => add("no_holder", "", "No healthy replica holds it.".into()),
-                false => {
-                    let fix = format!("check the firewall, the MTU and --secure-port of {held_by}");
-                    add("unreachable", "", format!("{others} can't connect to {address}: {fix}."));
-                }
-            }
+        if holders.is_empty() {
+            add("no_holder", "", "No healthy replica holds it.".into());
+        } else if is_unreachable(all.values().copied().filter(|report| is_standby(report))) {
+            let fix = match holders.iter().any(|name| all[name.as_str()].failure.is_some()) {
+                true => format!("see the failure of {held_by}"),
+                false => format!("check the firewall, the MTU and --secure-port of {held_by}"),
+            };
+            add("unreachable", "", format!("{others} can't connect to {address}: {fix}."));
         }
         if holders.len() > 1 {
             add("several_holders", "", format!("{held_by} hold it at the same time."));
@@ -154,10 +157,13 @@ impl State {
             if let Some(rival) = &own.rival {
                 add("conflict", name, format!("{name} holds it, but the machine {rival} answers for it too."));
             }
+            // A failure explains the lost heartbeats and requests of its replica, in both directions.
             if let Some(failure) = &own.failure {
-                add("failure", name, format!("{name} can't have it: {failure}."));
+                let verb = if own.holds { "may lose" } else { "can't have" };
+                add("failure", name, format!("{name} {verb} it: {failure}."));
+                continue;
             }
-            let is_peer = |other: &Report| other.member != own.member && other.address == own.address;
+            let is_peer = |it: &Report| it.member != own.member && it.address == own.address && it.failure.is_none();
             let deaf = those(&|other| is_peer(other) && !other.hears.contains(&own.member)).join(", ");
             if !deaf.is_empty() {
                 let fix = "check that the segment carries broadcasts, and that sa.key is the same";
@@ -219,9 +225,15 @@ mod tests {
         let nobody =
             |all: &mut Vec<Report>| all.iter_mut().for_each(|one| (one.holds, one.cannot_connect) = (false, true));
         assert_eq!(causes(nobody), ["no_holder"]);
+        assert_eq!(causes(|all| all[0].holds = false), ["no_holder"]);
         assert_eq!(causes(|all| all[2].hears.retain(|member| *member == 0)), ["unheard"]);
         assert_eq!(causes(|all| all[0].misses.extend([2])), ["blocked"]);
         assert_eq!(causes(|all| all[0].rival = Some("02:00:00:00:00:01".into())), ["conflict"]);
-        assert_eq!(causes(|all| all[1].failure = Some("eth0 has no carrier".into())), ["failure"]);
+        let unplugged = |all: &mut Vec<Report>| {
+            all.truncate(2);
+            (all[1].failure, all[1].cannot_connect) = (Some("eth0 has no carrier".into()), true);
+            all.iter_mut().for_each(|one| one.hears.clear());
+        };
+        assert_eq!(causes(unplugged), ["failure"]);
     }
 }

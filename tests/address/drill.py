@@ -91,9 +91,22 @@ class Drill:
         elif kind == "copy" and is_on:
             sh(f"cd {site.home}; {self.copy.binary} snapshot restore backup --data-dir n8 --name n8 2>&1")
             shutil.copytree(site.home / "pki", site.home / "n8/pki", dirs_exist_ok=True)
+            if self.random.random() < 0.5:
+                self.run_copy_on_a_bench()
             self.copy.power_on()
             until("the copy", lambda: site.ask(self.copy.ip, "/readyz"), 60)
             time.sleep(2)
+
+    def run_copy_on_a_bench(self):
+        """It holds the address where it hears nobody, as if for a day."""
+        apart, file = [f"{side}ifname {self.copy.port} drop" for side in "io"], self.site.home / "n8/virtual-ip.json"
+        self.site.filter(apart, True)
+        self.copy.power_on()
+        until("the copy to hold the address", lambda: file.exists() and json.loads(file.read_text())["hasHeld"], 60)
+        self.copy.power_off()
+        self.site.filter(apart, False)
+        file.write_text(json.dumps({**json.loads(file.read_text()), "hasRun": {"secs": 86400, "nanos": 0}}))
+        print("the copy ran on a bench", end="; ", flush=True)
 
     def cut_power(self, meanwhile):
         """The machines boot in any order, and so does a copy. None knows the old connections."""

@@ -47,6 +47,9 @@ pub struct Member {
     state_hash: Option<String>,
     pub diverged: bool,
     pub problems: Vec<String>,
+    /// Its only problem is that it serves no clients.
+    #[serde(skip)]
+    pub only_votes: bool,
     pub database_bytes: Option<u64>,
     pub written_bytes_per_day: Option<u64>,
     pub version: String,
@@ -106,7 +109,8 @@ impl Status {
                     || CREDENTIALS_DIFFER.has(it) && it.subject == AUTHORITY
             };
             let own = findings.iter().filter(is_problem).filter(|finding| finding.member == member.name);
-            member.problems = own.map(|finding| finding.message.clone()).collect();
+            member.problems = own.clone().map(|finding| finding.message.clone()).collect();
+            member.only_votes = own.map(|finding| NO_LISTENER.has(finding)).eq([true]);
         }
         Ok(Status { findings: Some(findings), ..status })
     }

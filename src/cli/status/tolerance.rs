@@ -78,7 +78,8 @@ impl Tolerance {
                 1 => format!("the failure of 1 more {kind}"),
                 more => format!("the failure of {more} more {kind}s"),
             };
-            let mut summary = match count - down.len() - named(Condition::Impaired).len() < quorum {
+            let doubtful = voters.iter().filter(|it| condition_of(it) == Condition::Impaired && !it.only_votes);
+            let mut summary = match answering - doubtful.count() < quorum {
                 true => format!(
                     "The cluster has no healthy quorum, so writes may fail (healthy voters: {healthy} of {count})."
                 ),

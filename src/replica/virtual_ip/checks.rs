@@ -60,7 +60,7 @@ pub async fn run(shared: Arc<Shared>, server: Arc<Server>, reports: Sender<BTree
     loop {
         let misses =
             BTreeSet::from_iter(at_peers.iter().filter(|(_, strikes)| **strikes == STRIKES).map(|(id, _)| *id));
-        let state = State::of(replica, &[]);
+        let state = State::of(&server, &[]);
         let own = state.iter().flat_map(State::each).find(|state| state.address.ip() == address.ip());
         let senses = Senses {
             rank: if has_routes(&shared).await { Rank::Ready } else { Rank::Blocked },
@@ -119,7 +119,7 @@ fn report(shared: &Shared, misses: BTreeSet<u64>, has_failed: bool) -> Report {
     let stranger = seen.stranger.filter(|one| one.last.elapsed() < MEMORY && one.last - one.first >= PROBING);
     let stranger = stranger
         .map(|one| format!("{}{}", MacAddr::from(one.mac), if one.is_copy { " (a copy of this cluster)" } else { "" }));
-    let failure = seen.failure.clone().filter(|(_, at)| at.elapsed() < MEMORY).map(|(text, _)| text);
+    let failure = seen.failure.as_ref().filter(|(_, at)| at.elapsed() < MEMORY).map(|(error, _)| error);
     let in_use = stranger.as_ref().filter(|_| !holds).map(|user| in_use(shared.address.ip(), user));
     Report {
         member: shared.id,
@@ -129,7 +129,7 @@ fn report(shared: &Shared, misses: BTreeSet<u64>, has_failed: bool) -> Report {
         cannot_connect: has_failed || !seen.is_kept,
         hears: seen.peers.keys().copied().collect(),
         misses,
-        failure: failure.or(in_use.map(|error| format!("{}: {}", error.problem, error.fix))),
+        failure: failure.or(in_use.as_ref()).map(|error| format!("{}: {}", error.problem, error.fix)),
         rival: stranger.filter(|_| holds),
     }
 }

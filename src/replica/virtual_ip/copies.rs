@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use super::election::{Election, Opinion};
 use super::packets::Mac;
 
 /// The [`Record`] in the data directory.
@@ -36,6 +37,8 @@ pub struct Record {
     /// The data has been behind another one.
     pub has_moved: bool,
     pub has_held: bool,
+    /// Its cluster has held the address while its original was there and didn't, as when a lost site returns.
+    pub has_succeeded: bool,
     pub has_run: Duration,
     /// When the replica has stopped while it had the address.
     pub left_at: Option<SystemTime>,
@@ -51,14 +54,18 @@ impl Record {
         }
     }
 
-    /// Whether this replica is a copy of one with the same key: a member of another cluster, or one with its own id.
-    pub fn is_copy_of(&self, other: Standing, own_revision: u64, holds: bool) -> bool {
+    /// Returns whether this replica is a copy of one with the same key: a member of another cluster, or one with its own id.
+    pub fn meet(&mut self, (own, election): (Standing, &Election), (other, opinion): (Standing, &Opinion)) -> bool {
         let Some(quorum_for) = other.quorum_for else { return false };
-        let revision = other.revision.unwrap_or(UNKNOWN_REVISION);
-        let was_there_before = quorum_for > self.has_run;
+        let (revision, own_revision) = (other.revision.unwrap_or(UNKNOWN_REVISION), own.revision.unwrap_or_default());
+        let is_theirs = opinion.claim.epoch.is_some() || opinion.sees.is_some();
+        self.has_succeeded |= !is_theirs && !election.is_vacant();
+        // However long it has run on another network, the clients of this one use the other cluster.
+        let has_come_late = is_theirs && election.is_vacant() && election.has_listened() && !self.has_succeeded;
+        let was_there_before = quorum_for > self.has_run || has_come_late;
         if other.cluster == self.cluster || revision.abs_diff(own_revision) < RESTORE_GAP {
             // An original that returns to its machine may find a clone that has run for longer.
-            return was_there_before && (holds || self.has_moved || !self.has_held);
+            return was_there_before && (election.holds() || self.has_moved || !self.has_held);
         }
         revision < own_revision && (was_there_before || !self.has_held)
     }

@@ -154,6 +154,10 @@ impl Election {
         self.own.claim.epoch.is_some()
     }
 
+    pub fn has_listened(&self) -> bool {
+        self.listening.is_zero()
+    }
+
     /// Whether no member has held the address lately.
     pub fn is_vacant(&self) -> bool {
         self.succession.is_zero()
@@ -179,7 +183,7 @@ impl Election {
     }
 
     pub fn decide(&mut self, senses: &Senses) -> Option<Step> {
-        let has_listened = self.listening.is_zero();
+        let has_listened = self.has_listened();
         self.peers.retain(|_, (_, left)| !has_listened || !left.is_zero());
         let (rival, Claim { epoch, id, .. }) = (self.rival(), self.own.claim);
         // One that receives nothing may have taken the address from a stranger.

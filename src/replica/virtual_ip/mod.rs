@@ -124,7 +124,7 @@ struct Seen {
     senses: Senses,
     /// A member has held the address lately.
     is_kept: bool,
-    failure: Option<(String, Instant)>,
+    failure: Option<(ConfigError, Instant)>,
     stranger: Option<Stranger>,
 }
 
@@ -148,6 +148,10 @@ struct Stranger {
 }
 
 impl Seen {
+    fn fail(&mut self, error: ConfigError) {
+        self.failure = Some((error, Instant::now()));
+    }
+
     fn answered(&mut self, mac: Mac, is_copy: bool) {
         let (last, before) = (Instant::now(), self.stranger.filter(|one| one.last.elapsed() < checks::MEMORY));
         self.stranger = Some(match before {

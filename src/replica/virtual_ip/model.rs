@@ -8,7 +8,7 @@ use std::time::Duration;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use super::copies::{Record, Standing};
-use super::election::{Election, Rank, SILENCE, Senses, Step};
+use super::election::{Election, Opinion, Rank, SILENCE, Senses, Step};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The seconds after the last change at which nothing moves any more.
@@ -19,6 +19,7 @@ const COPY: usize = 3;
 const SERVES: &str = "1: a member with power runs";
 const YIELDS: &str = "2: a stranger's address is not taken";
 const BARRED: &str = "3: a copy leaves the address to its original";
+const SUCCEEDS: &str = "3: a restored cluster that has kept the address from its original may take it again";
 const AGREES: &str = "4: one holder, and a usable one";
 const KEEPS: &str = "2 and 4: a sound holder stays";
 
@@ -46,6 +47,8 @@ enum Bug {
     ExitsIfInUse,
     IgnoresAnswers,
     ForgetsItsOriginal,
+    IgnoresWhoHolds,
+    ForgetsItsSuccession,
     IgnoresFailedRequests,
     AsksNoSecondOpinion,
 }
@@ -70,6 +73,8 @@ struct World {
     /// The original has had its quorum since before the copy first ran.
     is_older: bool,
     must_yield: bool,
+    /// The copy has held the address alone, and has heard a ready member meanwhile.
+    is_successor: bool,
     /// Seconds since a member has held the address, and since the last change.
     unheld: u8,
     calm: u8,
@@ -170,6 +175,7 @@ impl Site {
                 if at == COPY && self.bug == Some(Bug::ForgetsItsOriginal) {
                     world.record.original = None;
                 }
+                world.record.has_succeeded &= self.bug != Some(Bug::ForgetsItsSuccession);
                 machine.process = Some(Election::new(at as u64, machine.lingers > 0));
             }
         }
@@ -189,12 +195,17 @@ impl Site {
         }
         if world.carries(from, COPY) && world.has_power(COPY) {
             let quorum_for = world.is_ready(from).then_some(TICK * 2 * u32::from(world.is_older));
-            world.must_yield |= quorum_for.is_some() && (world.is_older || !world.record.has_held);
-            if world.record.is_copy_of(
-                Standing { cluster: 1, revision: Some(1), quorum_for },
-                1 << 50,
-                world.holds(COPY),
-            ) {
+            if quorum_for.is_some() {
+                let has_come_late = world.holds(from) && !world.holds(COPY) && !world.is_successor;
+                world.must_yield |= world.is_older || !world.record.has_held || has_come_late;
+                world.is_successor |= world.holds(COPY) && opinion.claim.epoch.is_none() && opinion.sees.is_none();
+            }
+            if self.bug == Some(Bug::IgnoresWhoHolds) {
+                opinion = Opinion::default();
+            }
+            let own = Standing { cluster: 2, revision: Some(1 << 50), quorum_for: None };
+            let other = Standing { cluster: 1, revision: Some(1), quorum_for };
+            if world.record.meet((own, world.machines[COPY].process.as_ref().unwrap()), (other, &opinion)) {
                 world.record.original = Some([2; 6]);
                 world.machines[COPY].process = Some(Election::new(COPY as u64, false));
             }
@@ -301,8 +312,16 @@ impl Model for Site {
             }
             world
         };
-        let past: [&[Fault]; 4] =
-            [&[PowerCut], &[Stranger, PowerCut], &[PowerCut, Off(COPY), Off(COPY)], &[PowerCut, Cut(COPY), Off(COPY)]];
+        let past: [&[Fault]; 6] = [
+            &[PowerCut],
+            &[Stranger, PowerCut],
+            &[PowerCut, Off(COPY), Off(COPY)],
+            &[PowerCut, Cut(COPY), Off(COPY)],
+            // The copy has run on a bench.
+            &[Off(COPY), Off(COPY), PowerCut],
+            // The copy has replaced a lost site, which has returned.
+            &[Off(COPY), PowerCut],
+        ];
         let mut all = Vec::from_iter(past.iter().map(after));
         self.change(&mut off, PowerCut);
         all.push(off);
@@ -335,6 +354,9 @@ impl Model for Site {
             }),
             Property::always(YIELDS, |_, world: &World| world.broken != Some(YIELDS)),
             Property::always(BARRED, |_, world: &World| !(world.must_yield && world.holds(COPY))),
+            Property::always(SUCCEEDS, |_, world: &World| {
+                !world.is_successor || world.must_yield || world.record.original.is_none()
+            }),
             Property::always(AGREES, Site::agrees),
             Property::always(KEEPS, |_, world: &World| world.broken != Some(KEEPS)),
         ]
@@ -379,6 +401,8 @@ fn planted_bugs_are_found() {
         (Bug::ExitsIfInUse, SERVES, 1),
         (Bug::IgnoresAnswers, YIELDS, 1),
         (Bug::ForgetsItsOriginal, BARRED, 2),
+        (Bug::IgnoresWhoHolds, BARRED, 2),
+        (Bug::ForgetsItsSuccession, SUCCEEDS, 2),
         (Bug::IgnoresFailedRequests, AGREES, 1),
         (Bug::AsksNoSecondOpinion, KEEPS, 1),
     ] {

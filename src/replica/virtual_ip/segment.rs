@@ -43,6 +43,7 @@ pub struct Link {
     pub mac: Mac,
     /// The address of this machine on the segment.
     pub own: IpAddr,
+    pub has_own: bool,
     /// Linux answers on each interface for the addresses of all.
     pub all_macs: Vec<Mac>,
     /// Whether `lo` has the virtual IP, and whether another interface does, to which no replica adds it.
@@ -153,6 +154,7 @@ fn choose(
     let link = Link {
         mac: mac.octets(),
         own: own.addr(),
+        has_own: true,
         all_macs: interfaces.iter().filter_map(|one| Some(one.mac?.octets())).collect(),
         is_on_loopback: having().any(|one| one.is_loopback()),
         has_address: having().any(|one| !one.is_loopback()),
@@ -191,7 +193,7 @@ impl Segment {
         let before = self.link();
         let link = match choose(self.address, self.wanted.as_deref(), Some(self.index)) {
             // A DHCP client may remove the machine's address for a moment.
-            Err(_) => Link { has_route: false, ..Link::clone(&before) },
+            Err(_) => Link { has_own: false, has_route: false, ..Link::clone(&before) },
             Ok((interface, link)) if interface.index == self.index && interface.is_lower_up() => link,
             Ok(_) => return Err(error(format!("{} has no carrier, or lost its subnet", self.name), "check its cable")),
         };

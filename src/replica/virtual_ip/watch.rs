@@ -47,7 +47,7 @@ pub fn start(shared: Arc<Shared>) -> io::Result<()> {
     let run = move || {
         while let Err(error) = take_part(&shared, &runtime) {
             METRICS.failures.inc();
-            shared.seen.lock().failure = Some((format!("{}: {}", error.problem, error.fix), Instant::now()));
+            shared.seen.lock().fail(error);
             thread::sleep(RETRY_INTERVAL);
         }
     };
@@ -206,8 +206,7 @@ impl Watch<'_> {
             return Ok(());
         }
         if !is_member {
-            if shared.record.lock().is_copy_of(heard.standing, own.revision.unwrap_or_default(), self.election.holds())
-            {
+            if shared.record.lock().meet((own, &self.election), (heard.standing, &heard.opinion)) {
                 shared.record.lock().original = Some(mac);
             } else if claim.epoch.is_some() {
                 shared.known.lock().learn(&heard);
@@ -265,6 +264,10 @@ impl Watch<'_> {
         let (shared, link) = (self.shared, self.segment.link());
         if link.has_address && !self.election.holds() && self.election.is_vacant() {
             self.answered(link.mac, false);
+        }
+        if !link.has_own {
+            let problem = format!("{} has lost the address {}", self.segment.name, link.own);
+            shared.seen.lock().fail(error(problem, "check the network settings and the DHCP client"));
         }
         let (last, mut senses): (_, Senses) = (&mut self.last, shared.seen.lock().senses.clone());
         // A standby is tried at its own address. If only the virtual IP is blocked, it would otherwise go round for ever.

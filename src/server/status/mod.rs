@@ -39,7 +39,7 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// What a replica remembers for the status.
 #[derive(Default)]
 pub(crate) struct Status {
-    reports: Reports,
+    pub(crate) reports: Reports,
     onsets: Mutex<Onsets>,
     pub(crate) controllers: Controllers,
     pub(crate) backup: OnceLock<Arc<Backup>>,

@@ -10,7 +10,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::finding::{CLOCKS_DIFFER, CREDENTIALS_DIFFER, EARLIER_RELEASE, Finding, NO_NEW_CONNECTION, SILENT};
+use super::finding::{
+    CLOCKS_DIFFER, CREDENTIALS_DIFFER, EARLIER_RELEASE, Finding, NO_LISTENER, NO_NEW_CONNECTION, SILENT,
+};
 
 /// How often a replica gets the reports by itself, for its log and its metric.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(30);
@@ -91,6 +93,12 @@ impl Reports {
         let all = self.0.lock();
         let received = all.get(&member)?;
         Some(received.report.as_ref().ok()?.age? + received.at.elapsed().as_secs_f64())
+    }
+
+    pub(crate) fn only_votes(&self, member: NodeId) -> bool {
+        let all = self.0.lock();
+        let report = all.get(&member).and_then(|received| received.report.as_ref().ok());
+        report.is_some_and(|report| report.findings.iter().any(|finding| NO_LISTENER.has(finding)))
     }
 
     /// Drops the reports of all other members.

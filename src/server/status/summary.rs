@@ -40,7 +40,7 @@ impl Summary {
             memory: Some(server.context.quota.report(&view)),
             settings: published.agreed,
             setting_differences,
-            virtual_ip: virtual_ip::State::of(replica, silent),
+            virtual_ip: virtual_ip::State::of(server, silent),
         }
     }
 

@@ -183,6 +183,7 @@ impl Lan {
             let output =
                 command.args([KONTIKI, "status", "--check", "--kubeconfig=pki/admin.kubeconfig"]).output().unwrap();
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(!output.status.success() || !text.contains("holder: none"), "{text}");
             let is_expected = output.status.success() == problems.is_empty() && text.contains("Virtual IP");
             if is_expected && problems.iter().all(|problem| text.contains(problem)) { Ok(text) } else { Err(text) }
         })
@@ -673,6 +674,15 @@ fn member_with_data_serves_whatever_is_wrong_with_the_address() {
     lan.shell(2, "ip address flush dev eth0");
     lan.get("/readyz");
 
+    // A stranger gets the address while the switch is off.
+    lan.shell(0, "ip link set n1 down");
+    lan.expect_status(1, &["eth0 has no carrier"]);
+    lan.add_address(2, VIRTUAL);
+    lan.shell(0, "ip link set n1 up");
+    lan.expect_status(1, &["192.168.10.100 is in use by"]);
+    lan.shell(2, "ip address flush dev eth0");
+    lan.get("/readyz");
+
     // A stranger gets the address during a quick restart.
     drop(replica);
     lan.add_address(2, VIRTUAL);
@@ -706,8 +716,36 @@ fn hosts_without_a_subnet_have_an_address_of_each_family() {
     // Neither can be taken for the node's own.
     let holder = lan.holder(&[1, 2, 3]);
     assert!(!lan.shell(holder, "ip -brief address show eth0; ip route; ip -6 route").contains("100"));
-    lan.shell(0, &format!("ip link set n{holder} down"));
+
+    let own = "fd00:10::2/128 dev eth0 nodad";
+    lan.shell(2, &format!("ip address delete {own}"));
+    wait_until("the status to blame only the lost address", || {
+        let status = lan.expect_status(1, &["eth0 has lost the address fd00:10::2"]);
+        let standbys = status.lines().filter_map(|line| line.split_once("standby: ")).find(|it| it.0.contains("fd00"));
+        !status.contains("firewall") && !standbys.unwrap().1.contains("n2")
+    });
+    lan.shell(2, &format!("ip address add {own}"));
+    lan.expect_status(1, &[]);
+
+    lan.shell(0, &format!("ip link set n{} down", lan.holder(&[1, 2, 3])));
     get_both();
+}
+
+#[test]
+#[ignore = "tests/system: needs root"]
+fn member_without_its_port_votes_but_is_no_standby() {
+    let Some(lan) = Lan::new("r", "192.168.10.") else { return };
+    let [_first, second, third] = lan.start_all();
+    lan.expect_status(1, &[]);
+    drop(second);
+    let mut command = lan.on(2);
+    command.args(["python3", "-c", &BACKEND.replace("8080", "6443").replace("server.accept()", "time.sleep(3600)")]);
+    let mut squatter = Logged::start(&mut command, lan.file("squatter.log"));
+    squatter.wait_for(&["listening"]);
+    let _second = lan.start(2);
+    drop(third);
+    let texts = ["n2 only votes", "Start or reconnect n3", "(holder: n1; standby: none)", "The cluster tolerates no"];
+    assert!(!lan.expect_status(1, &texts).contains("heartbeats"));
 }
 
 #[test]
@@ -731,7 +769,7 @@ fn clone_leaves_the_address_to_its_original_until_told_otherwise() {
     drop((original, clone));
 
     let clone = start(2);
-    lan.expect_status(2, &["this replica is a copy", "virtual-ip.json"]);
+    lan.expect_status(2, &["this replica is a copy", "virtual-ip.json", "standby: none"]);
     drop(clone);
     lan.shell(2, "rm n2/virtual-ip.json");
     let _clone = start(2);
