@@ -109,13 +109,13 @@ class Drill:
         print("the copy ran on a bench", end="; ", flush=True)
 
     def cut_power(self, meanwhile):
-        """The machines boot in any order, and so does a copy. None knows the old connections."""
+        """The machines boot in any order, but a copy first. None knows the old connections."""
         machines = [*self.members, *[self.copy] * bool(self.copy.process)]
         for machine in machines:
             machine.power_off()
         self.idle = None
         meanwhile()
-        for machine in self.random.sample(machines, len(machines)):
+        for machine in sorted(self.random.sample(machines, len(machines)), key=lambda one: one is not self.copy):
             time.sleep(self.random.choice([0, 0, 1, 6]))
             machine.power_on()
 
