@@ -437,6 +437,8 @@ fn address_leaves_a_closed_port_and_the_service_falls_back() {
     // The status is up to a second behind the first holder.
     let line = format!("Virtual IP 192.168.10.100:6443 (holder: n{first};");
     wait_until(&line, || lan.expect_status(1, &[]).contains(&line));
+    // The replicas' checks of each other leave no trace, unless a firewall cuts one off.
+    assert_has(&lan.get_at(1, "/metrics"), &["tls_handshake_errors_total 0"]);
     let closed = "iifname eth0 tcp dport 6443 drop";
     lan.firewall(first, closed);
     lan.holder(&others(first));
@@ -451,10 +453,7 @@ fn address_leaves_a_closed_port_and_the_service_falls_back() {
     (1..=3).for_each(|host| drop(lan.shell(host, "nft delete table inet wall")));
     lan.expect_status(1, &[]);
     lan.expect_ready_endpoints(&[VIRTUAL]);
-    // The replicas' checks of each other leave no trace.
-    let metrics = lan.get_at(1, "/metrics");
-    assert_has(&metrics, &["tls_handshake_errors_total 0"]);
-    assert!(!metrics.contains(r#""/livez""#));
+    assert!(!lan.get_at(1, "/metrics").contains(r#""/livez""#), "the replicas' checks are no requests");
 
     // A switch that drops the heartbeats. Those in the probes still arrive, so the address moves once, and to one replica.
     let holder = lan.holder(&[1, 2, 3]);
