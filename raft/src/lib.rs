@@ -94,9 +94,9 @@ pub use offline::recover::Survivor;
 pub use offline::resident::{Resident, resident};
 pub use offline::restore::{Created, FirstReplica, RestoreError, create_from, reserve, restore, unseen_revision};
 pub use offline::verify::{Verified, verify, verify_with_progress};
-pub use peer::{NotMember, member_name};
 #[doc(hidden)]
-pub use peer::{Reporter, inquiry::NoReport};
+pub use peer::{KeyService, Reporter, inquiry::NoReport};
+pub use peer::{NotMember, member_name};
 pub use replica::Replica;
 pub use runtime::metrics::metrics_collector;
 pub use runtime::watch;

@@ -19,6 +19,23 @@ pub fn witness_common_name(name: &str) -> String {
     format!("{WITNESS_NAME_PREFIX}{name}")
 }
 
+const PIN: &str = "# pin ";
+const GENERATION: &str = "# generation ";
+
+/// A line for [`PeerTls::ca`]: the member with this common name is accepted with this key, whoever has signed its certificate.
+/// `key_id` is the SHA-256 of the `SubjectPublicKeyInfo` in hex.
+#[doc(hidden)]
+pub fn pin_line(common_name: &str, key_id: &str) -> String {
+    format!("{PIN}{common_name} {key_id}\n")
+}
+
+/// A line for [`PeerTls::ca`]. When the number changes, open connections that are no longer trusted are closed. Other changes of the
+/// file may be mistakes, and close none.
+#[doc(hidden)]
+pub fn generation_line(number: u64) -> String {
+    format!("{GENERATION}{number}\n")
+}
+
 /// The certificates that a replica uses for connections to its peers.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PeerTls {
@@ -28,6 +45,22 @@ pub struct PeerTls {
     pub key: Vec<u8>,
     /// The cluster's CA certificate, or several during a rotation, as PEM; or one certificate as DER.
     pub ca: Vec<u8>,
+}
+
+#[doc(hidden)]
+impl PeerTls {
+    fn lines(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
+        str::from_utf8(&self.ca).unwrap_or_default().lines().filter_map(move |line| line.strip_prefix(prefix))
+    }
+
+    /// The arguments of each [`pin_line`].
+    pub fn pins(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.lines(PIN).filter_map(|line| line.split_once(' '))
+    }
+
+    pub fn generation(&self) -> u64 {
+        self.lines(GENERATION).find_map(|number| number.parse().ok()).unwrap_or(0)
+    }
 }
 
 impl fmt::Debug for PeerTls {

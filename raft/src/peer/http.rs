@@ -1,6 +1,5 @@
 //! HTTP/2 over mutual TLS: connections to peers and the listener for theirs.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -18,9 +17,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_raft_types::member::PeerTls;
 use kontiki_raft_types::trace::Trace;
 use parking_lot::Mutex;
+use rustls_pki_types::CertificateDer;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -28,6 +29,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::coalesce::Coalesced;
 use super::gate::{Gate, Isolation, Named};
 use super::group::Group;
+use super::message::KEYS;
 use super::slots::{Slot, Slots};
 use super::tls;
 use super::transport::{Body, Caller, Connection, Dialed, Ended, Handler, PeerError, Subject, Transport};
@@ -55,10 +57,35 @@ struct Ends {
     ends: tls::Ends,
 }
 
+/// The peer of an open connection.
+struct Verified {
+    chain: Vec<CertificateDer<'static>>,
+    /// Of the certificates with which the handshake began.
+    generation: u64,
+    ends: watch::Receiver<Ends>,
+}
+
+impl Verified {
+    fn is_trusted_by(&self, current: &Ends) -> bool {
+        current.tls.generation() == self.generation || current.ends.accepts(&self.chain)
+    }
+
+    /// Runs a connection until it ends, or a rotation ends the trust in its peer.
+    async fn guard(&self, connection: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+        let mut ends = self.ends.clone();
+        let is_distrusted = async move { ends.wait_for(|current| !self.is_trusted_by(current)).await.is_ok() };
+        tokio::select! {
+            biased;
+            ended = connection => ended,
+            true = is_distrusted => Err("the peer's certificate is no longer trusted".into()),
+        }
+    }
+}
+
 pub(crate) struct Http {
     own: Subject,
     /// None for a cluster of one.
-    ends: Option<Arc<Mutex<Ends>>>,
+    ends: Option<watch::Sender<Ends>>,
     listener: Mutex<Option<TcpListener>>,
     /// The runtime of the replica. It drives all connections, whichever task has opened them.
     runtime: Handle,
@@ -72,7 +99,7 @@ impl Http {
         let ends = match &config.tls {
             Some(tls) => {
                 let ends = tls::Ends::new(tls, &own)?;
-                Some(Arc::new(Mutex::new(Ends { tls: tls.clone(), ends })))
+                Some(watch::Sender::new(Ends { tls: tls.clone(), ends }))
             }
             None => None,
         };
@@ -112,14 +139,16 @@ impl Http {
         set_options(&socket).map_err(at)?;
         let socket = Gate::new(socket, self.isolation.clone());
         let name = tls::server_name().map_err(|error| error.to_string())?;
+        let generation = ends.borrow().tls.generation();
         let client = match other {
             Some(tls) => tls::Ends::new(tls, &self.own).map_err(|error| error.to_string())?.client,
-            None => ends.lock().ends.client.clone(),
+            None => ends.borrow().ends.client.clone(),
         };
         let stream = TlsConnector::from(client).connect(name, socket).await.map_err(at)?;
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let certificate = certificate.ok_or_else(|| format!("{address} has no certificate"))?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let certificate = chain.first().ok_or_else(|| format!("{address} has no certificate"))?;
         let subject = tls::subject(certificate).map_err(|error| format!("{address}: {error}"))?;
+        let peer = Verified { chain, generation, ends: ends.subscribe() };
         let (group, stream) = (Group::new(), Coalesced::new(stream));
         let (sender, connection) = hyper::client::conn::http2::Builder::new(group.clone())
             .timer(TokioTimer::new())
@@ -131,7 +160,8 @@ impl Http {
             .handshake(TokioIo::new(stream.clone()))
             .await
             .map_err(|error| format!("{address}: {error}"))?;
-        let task = tokio::spawn(async move { ended(group.run(connection, stream).await.err()) }).abort_handle();
+        let task =
+            tokio::spawn(async move { ended(peer.guard(group.run(connection, stream)).await.err()) }).abort_handle();
         Ok(Dialed { address: address.to_owned(), subject, connection: Arc::new(Outgoing { sender, task }) })
     }
 }
@@ -157,10 +187,10 @@ impl Transport for Http {
 
     fn renew(&self, tls: &PeerTls) -> Result<bool, StartError> {
         let Some(current) = &self.ends else { return Ok(false) };
-        if current.lock().tls == *tls {
+        if current.borrow().tls == *tls {
             return Ok(false);
         }
-        *current.lock() = Ends { tls: tls.clone(), ends: tls::Ends::new(tls, &self.own)? };
+        current.send_replace(Ends { tls: tls.clone(), ends: tls::Ends::new(tls, &self.own)? });
         Ok(true)
     }
 
@@ -169,7 +199,7 @@ impl Transport for Http {
     }
 
     fn serve(&self, handler: Arc<dyn Handler>, metrics: &Metrics) -> BoxFuture<'static, ()> {
-        match (self.listener.lock().take(), self.ends.clone()) {
+        match (self.listener.lock().take(), self.ends.as_ref().map(watch::Sender::subscribe)) {
             (Some(listener), Some(ends)) => {
                 accept(listener, ends, handler, metrics.clone(), self.isolation.clone()).boxed()
             }
@@ -229,7 +259,7 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, StartError> {
 
 async fn accept(
     listener: TcpListener,
-    ends: Arc<Mutex<Ends>>,
+    ends: watch::Receiver<Ends>,
     handler: Arc<dyn Handler>,
     metrics: Metrics,
     isolation: Isolation,
@@ -239,12 +269,12 @@ async fn accept(
     loop {
         match listener.accept().await {
             Ok((socket, from)) => {
-                let (tls, handler) = (TlsAcceptor::from(ends.lock().ends.server.clone()), handler.clone());
+                let (ends, handler) = (ends.clone(), handler.clone());
                 let slot = slots.enter(from.ip());
                 let (id, turns, isolation) = (slot.id(), turns.clone(), isolation.clone());
                 let exhausted = metrics.peer_rations_exhausted.clone();
                 let task = connections.spawn(async move {
-                    if let Err(error) = serve_one(socket, isolation, exhausted, tls, &turns, handler, &slot).await {
+                    if let Err(error) = serve_one(socket, isolation, exhausted, ends, &turns, handler, &slot).await {
                         tracing::debug!(%from, error, "a peer connection has ended");
                     }
                 });
@@ -283,7 +313,7 @@ async fn serve_one(
     socket: TcpStream,
     isolation: Isolation,
     exhausted: prometheus::IntCounter,
-    tls: TlsAcceptor,
+    ends: watch::Receiver<Ends>,
     turns: &Turns,
     handler: Arc<dyn Handler>,
     slot: &Slot,
@@ -291,20 +321,28 @@ async fn serve_one(
     set_options(&socket).map_err(|error| error.to_string())?;
     let named = Named::default();
     let socket = Gate::rationed(socket, isolation, named.clone(), exhausted);
+    let generation = ends.borrow().tls.generation();
+    let tls = TlsAcceptor::from(ends.borrow().ends.server.clone());
     let stream = timeout(HANDSHAKE_TIMEOUT, turns.run(tls.accept(socket))).await;
     let stream = stream.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let certificate = certificate.ok_or("there is no certificate")?;
-    let subject = tls::subject(certificate).map_err(|error| error.to_string())?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    let subject = tls::subject(chain.first().ok_or("there is no certificate")?).map_err(|error| error.to_string())?;
+    let peer = Arc::new(Verified { chain, generation, ends });
+    let guarded = peer.clone();
     let caller = named.get_or_init(|| Arc::new(Caller::new(subject))).clone();
     slot.authenticated(&caller);
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         let (handler, caller) = (handler.clone(), caller.clone());
+        // The connection may last a moment longer than the trust.
+        let is_refused = request.uri().path() == KEYS && !peer.is_trusted_by(&peer.ends.borrow());
         async move {
+            if is_refused {
+                return Err("the caller is no longer trusted");
+            }
             let (head, body) = request.into_parts();
             let body = body.map_err(io::Error::other).boxed_unsync();
             let trace = head.headers.get(TRACE_HEADER).and_then(|header| Trace::parse(header.to_str().ok()?));
-            Ok::<_, Infallible>(handler.handle(&caller, head.uri.path(), trace.map(|(trace, _)| trace), body).await)
+            Ok(handler.handle(&caller, head.uri.path(), trace.map(|(trace, _)| trace), body).await)
         }
     });
     let (group, stream) = (Group::new(), Coalesced::new(stream));
@@ -316,7 +354,7 @@ async fn serve_one(
         // A leader cancels heartbeats that took too long. This must not count as a rapid reset attack.
         .max_pending_accept_reset_streams(1024)
         .serve_connection(TokioIo::new(stream.clone()), service);
-    group.run(connection, stream).await
+    guarded.guard(group.run(connection, stream)).await
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What a status needs of the other members beyond Raft: their own reports, and whether they take a new connection.
+//! What the program needs of the other members beyond Raft: their own reports, their keys, and whether they take a new connection.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use kontiki_storage::codec;
 use tokio::time::timeout;
 
 use super::link::CONNECT_TIMEOUT;
-use super::message::{REPORT, WHO};
+use super::message::{KEYS, REPORT, WHO};
 use super::peers::Peers;
-use super::transport::{PeerError, collect, full};
+use super::transport::{MAX_MESSAGE_BYTES, PeerError, collect, full};
 use crate::model::identity::is_witness;
 use crate::model::types::NodeId;
 
@@ -52,6 +52,22 @@ impl Peers {
             Ok(Limited::new(body, MAX_REPORT_BYTES).collect().await.map_err(|error| failed(&error))?.to_bytes())
         };
         timeout(peer.bulk.allow(within), ask).await.unwrap_or_else(|_| Err(failed(&PeerError::Timeout)))
+    }
+
+    pub(crate) async fn answer_about_keys(&self, request: Bytes) -> Result<Bytes, String> {
+        self.local().key_service.get().ok_or("it is starting")?(request).await
+    }
+
+    pub(crate) async fn ask_about_keys(&self, id: NodeId, request: Bytes, within: Duration) -> Result<Bytes, String> {
+        if id == self.local().hello.node {
+            return self.answer_about_keys(request).await;
+        }
+        let peer = self.get(id).ok_or("it is no member")?;
+        let ask = async {
+            let body = peer.bulk.stream(KEYS, stream::iter([Ok(request)])).await.map_err(|error| error.to_string())?;
+            Ok(Limited::new(body, MAX_MESSAGE_BYTES).collect().await.map_err(|error| error.to_string())?.to_bytes())
+        };
+        timeout(peer.bulk.allow(within), ask).await.unwrap_or_else(|_| Err(PeerError::Timeout.to_string()))
     }
 
     /// Opens a connection to a member and closes it again. `tls` takes the place of the certificates in use.

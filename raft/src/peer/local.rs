@@ -40,6 +40,10 @@ const MAX_TERMS_AHEAD: u64 = 1 << 28;
 #[doc(hidden)]
 pub type Reporter = Arc<dyn Fn(Duration) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
+/// Answers a request about keys. Only replicas can send one.
+#[doc(hidden)]
+pub type KeyService = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
+
 /// This replica as its peers see it, and the peers that it has met.
 pub(crate) struct Local {
     pub(crate) hello: Hello,
@@ -69,6 +73,7 @@ pub(crate) struct Local {
     /// How large the log may grow while a snapshot is sent.
     pub(super) catch_up_bytes: u64,
     pub(crate) reporter: OnceLock<Reporter>,
+    pub(crate) key_service: OnceLock<KeyService>,
     pub(crate) metrics: Metrics,
 }
 
@@ -127,6 +132,7 @@ impl Local {
             pace: Arc::new(Pace::new(metrics.snapshot_pace.clone())),
             catch_up_bytes: config.limits.catch_up_bytes,
             reporter: OnceLock::new(),
+            key_service: OnceLock::new(),
             metrics,
         })
     }

@@ -51,6 +51,8 @@ pub(crate) const STATUS: &str = "/status";
 pub(crate) const WEAR: &str = "/wear";
 /// Asks for the report of the program that runs the member (`inquiry`). Earlier releases don't know it.
 pub(crate) const REPORT: &str = "/report";
+/// A request about keys between the programs that run members (`inquiry`). Known from feature level 7 on.
+pub(crate) const KEYS: &str = "/keys";
 /// Asks for the hash of the state at a revision.
 pub(crate) const STATE_HASH: &str = "/witness";
 /// Asks whether the replica can take over the leadership.

@@ -2,6 +2,7 @@
 //! [`MEMBER_ORGANIZATION`], the common name `member_common_name`, and the DNS name [`MEMBER_DNS_NAME`], valid for
 //! server and client authentication. A witness has [`WITNESS_ORGANIZATION`] and `witness_common_name` instead,
 //! so that it can't pose as a replica, also not to an earlier release. Other certificates of this CA are refused.
+//! A member that has missed the rotation of the CA is accepted by its name and key ([`PeerTls::pins`]).
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use kontiki_raft_types::member::{
     COMMON_NAME_PREFIX, MEMBER_DNS_NAME, MEMBER_ORGANIZATION, PeerTls, WITNESS_NAME_PREFIX, WITNESS_ORGANIZATION,
+    member_common_name, witness_common_name,
 };
 use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
@@ -23,6 +25,7 @@ use rustls::{
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
@@ -73,9 +76,16 @@ pub(crate) fn check_certificates(tls: &PeerTls, own: &Subject) -> Result<(), Sta
 pub(super) struct Ends {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl Ends {
+    /// Whether a peer would be accepted with these certificates now.
+    pub(super) fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let verify = |(own, issuers)| self.verifier.verify_client_cert(own, issuers, UnixTime::now()).is_ok();
+        chain.split_first().is_some_and(verify)
+    }
+
     /// Fails if the certificate is not for `own`.
     pub(super) fn new(tls: &PeerTls, own: &Subject) -> Result<Ends, StartError> {
         let wrong = |what: &str, error: &dyn fmt::Display| StartError::Tls(format!("{what}: {error}"));
@@ -99,28 +109,31 @@ impl Ends {
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| wrong("TLS", &error))?
             .dangerous()
-            .with_custom_certificate_verifier(Dated::new(verifier))
+            .with_custom_certificate_verifier(Dated::new(verifier, tls))
             .with_client_auth_cert(chain.clone(), key.clone_key())
             .map_err(|error| wrong("the member's certificate", &error))?;
         client.alpn_protocols = vec![PROTOCOL.to_vec()];
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .build()
             .map_err(|error| wrong("the cluster's CA", &error))?;
+        let verifier = Dated::new(verifier, tls);
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| wrong("TLS", &error))?
-            .with_client_cert_verifier(Dated::new(verifier))
+            .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain, key)
             .map_err(|error| wrong("the member's certificate", &error))?;
         server.alpn_protocols = vec![PROTOCOL.to_vec()];
-        Ok(Ends { client: Arc::new(client), server: Arc::new(server) })
+        Ok(Ends { client: Arc::new(client), server: Arc::new(server), verifier })
     }
 }
 
-/// Accepts what its verifier accepts. If a member's certificate is refused for its dates, it names them and the clock.
+/// Accepts what its verifier accepts, and pinned keys. If a member's certificate is refused for its dates, it names them and the clock.
 #[derive(Debug)]
 struct Dated<V: ?Sized> {
     verifier: Arc<V>,
+    /// The common name and the id of the key.
+    pins: Vec<(String, String)>,
     warned: Mutex<Option<Instant>>,
 }
 
@@ -137,8 +150,21 @@ struct OutOfDate {
 }
 
 impl<V: ?Sized> Dated<V> {
-    fn new(verifier: Arc<V>) -> Arc<Dated<V>> {
-        Arc::new(Dated { verifier, warned: Mutex::new(None) })
+    fn new(verifier: Arc<V>, tls: &PeerTls) -> Arc<Dated<V>> {
+        let pins = tls.pins().map(|(name, key)| (name.to_owned(), key.to_owned())).collect();
+        Arc::new(Dated { verifier, pins, warned: Mutex::new(None) })
+    }
+
+    fn is_pinned(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
+        let pin = || {
+            let (Subject { name, is_witness }, parsed) =
+                (subject(certificate).ok()?, X509Certificate::from_der(certificate).ok()?.1);
+            let key = Sha256::digest(parsed.public_key().raw).iter().map(|byte| format!("{byte:02x}")).collect();
+            let name = if is_witness { witness_common_name(&name) } else { member_common_name(&name) };
+            let now = ASN1Time::from_timestamp(now.as_secs().try_into().ok()?).ok()?;
+            parsed.validity().is_valid_at(now).then_some((name, key))
+        };
+        !self.pins.is_empty() && pin().is_some_and(|pin| self.pins.contains(&pin))
     }
 
     /// `verify_at` verifies the certificate at a given time.
@@ -189,6 +215,9 @@ impl ServerCertVerifier for Dated<WebPkiServerVerifier> {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.is_pinned(certificate, now) {
+            return Ok(ServerCertVerified::assertion());
+        }
         self.verify(certificate, now, |time| self.verifier.verify_server_cert(certificate, issuers, name, ocsp, time))
     }
 
@@ -226,6 +255,9 @@ impl ClientCertVerifier for Dated<dyn ClientCertVerifier> {
         issuers: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        if self.is_pinned(certificate, now) {
+            return Ok(ClientCertVerified::assertion());
+        }
         self.verify(certificate, now, |time| self.verifier.verify_client_cert(certificate, issuers, time))
     }
 

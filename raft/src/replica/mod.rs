@@ -39,7 +39,7 @@ use crate::model::types::{LEVEL, NodeId};
 use crate::offline::live::Checksums;
 use crate::peer::inquiry::NoReport;
 use crate::peer::transport::{Subject, Transport};
-use crate::peer::{Http, Peers, Reporter, check_certificates, cipher};
+use crate::peer::{Http, KeyService, Peers, Reporter, check_certificates, cipher};
 use crate::runtime::host;
 use crate::runtime::metrics::{Metrics, Scrape};
 use crate::runtime::tasks::Tasks;
@@ -336,6 +336,18 @@ impl Replica {
     #[doc(hidden)]
     pub fn report_of(&self, id: NodeId, max_age: Duration, within: Duration) -> BoxFuture<'_, Result<Bytes, NoReport>> {
         Box::pin(self.0.peers.report_of(id, max_age, within))
+    }
+
+    /// Sets what answers [`Replica::ask_about_keys`]. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn answer_about_keys(&self, service: KeyService) {
+        self.0.peers.local().key_service.get_or_init(|| service);
+    }
+
+    /// Asks a member, or this one. Neither the request nor the answer enters the log. Slow links get more time than `within`.
+    #[doc(hidden)]
+    pub fn ask_about_keys(&self, id: NodeId, request: Bytes, within: Duration) -> BoxFuture<'_, Result<Bytes, String>> {
+        Box::pin(self.0.peers.ask_about_keys(id, request, within))
     }
 
     /// Whether another member takes a new connection with these certificates, or with those in use.

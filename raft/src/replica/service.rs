@@ -38,8 +38,8 @@ use crate::model::operation::Operation;
 use crate::model::types::{Batch, Image, LogId, NodeId, SnapshotMeta, TypeConfig, Vote, log_id};
 use crate::peer::message::{
     APPEND, APPEND_STREAM, AppendAnswer, AppendCall, CAN_LEAD, DISMISS, FrameError, Frames, HELLO, Hello, Introduction,
-    MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, PROPOSE_DEFERRED, Probe, ProposeAnswer, READ_INDEX, REPORT,
-    RETENTION, Reply, Report, RetentionCall, SNAPSHOT, SNAPSHOT_BASIS, STATE, STATE_HASH, STATUS, StateCall,
+    KEYS, MANAGE, MEET, Objection, PRE_VOTE, PROBE, PROPOSE, PROPOSE_DEFERRED, Probe, ProposeAnswer, READ_INDEX,
+    REPORT, RETENTION, Reply, Report, RetentionCall, SNAPSHOT, SNAPSHOT_BASIS, STATE, STATE_HASH, STATUS, StateCall,
     StreamAnswer, TRANSFER, TransferAnswer, TransferCall, VOTE, VoteAnswer, VoteCall, WEAR, WHO, Welcome, frame,
 };
 use crate::peer::receive::{Failure, receive};
@@ -314,6 +314,7 @@ impl Service {
                 encoded(&host::blocking(move || observer.status()).await.map_err(stopped)?)
             }
             REPORT => Ok(full(self.peers.own_report(decoded(&bytes)?).await.map_err(stopped)?)),
+            KEYS => Ok(full(self.peers.answer_about_keys(bytes).await.map_err(stopped)?)),
             WEAR => encoded(&self.observer.wear.bytes_per_day()),
             MANAGE => match decoded(&bytes)? {
                 operation if !is_witness(node) || matches!(operation, Operation::Move { id, .. } if id == node) => {
@@ -631,7 +632,7 @@ fn may_ask(caller: NodeId, callee: NodeId, path: &str) -> bool {
     match (is_witness(caller), is_witness(callee)) {
         (false, false) => true,
         (true, false) => is_for_voters || matches!(path, READ_INDEX | STATE | RETENTION),
-        (false, true) => is_for_voters || matches!(path, SNAPSHOT_BASIS | SNAPSHOT | STATUS | WEAR | REPORT),
+        (false, true) => is_for_voters || matches!(path, SNAPSHOT_BASIS | SNAPSHOT | STATUS | WEAR | REPORT | KEYS),
         // One of them was removed.
         (true, true) => false,
     }
