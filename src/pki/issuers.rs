@@ -12,6 +12,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, OtherError, RootCertStore};
 use x509_parser::prelude::X509Certificate;
 
+use super::inventory::{KeyId, key_id};
 use super::x509::{Certificate, Purpose, policies};
 
 /// Maximum number of issuers that are tried for one chain, as in Go. Each may cost a signature check.
@@ -68,9 +69,21 @@ impl Issuers {
         purpose: Purpose,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
+        self.keys_of_chain(own, intermediates, purpose, now).map(drop)
+    }
+
+    /// Like [`Issuers::verify`]. Returns the keys from the certificate's own to the trusted one.
+    #[doc(hidden)]
+    pub fn keys_of_chain(
+        &self,
+        own: &Certificate,
+        intermediates: &[CertificateDer<'_>],
+        purpose: Purpose,
+        now: UnixTime,
+    ) -> Result<Vec<KeyId>, CertificateError> {
         check_dates(own, now)?;
         if self.certificates().any(|trusted| trusted.der == own.der) {
-            return check_chain(&[own], purpose, now);
+            return check_chain(&[own], purpose, now).map(|()| vec![key_id(&own.key_info)]);
         }
         let intermediates: Vec<_> = intermediates.iter().map(|der| parse(der)).collect::<Result<_, _>>()?;
         let mut search = Search {
@@ -79,9 +92,10 @@ impl Issuers {
             purpose,
             now,
             candidates: 0,
+            keys: Vec::new(),
             error: CertificateError::UnknownIssuer,
         };
-        if search.completes(&[own]) { Ok(()) } else { Err(search.error) }
+        if search.completes(&[own]) { Ok(search.keys) } else { Err(search.error) }
     }
 
     /// The next time at which one of the CAs expires.
@@ -127,6 +141,8 @@ struct Search<'c> {
     purpose: Purpose,
     now: UnixTime,
     candidates: usize,
+    /// Of the chain that was accepted.
+    keys: Vec<KeyId>,
     /// The first reason that says more than "unknown authority".
     error: CertificateError,
 }
@@ -159,7 +175,10 @@ impl<'c> Search<'c> {
 
     fn accepts(&mut self, chain: &[&Certificate]) -> bool {
         let signed = chain.windows(2).rev().try_for_each(|pair| check_signature(pair[0], pair[1]));
-        let Err(error) = signed.and_then(|()| check_chain(chain, self.purpose, self.now)) else { return true };
+        let Err(error) = signed.and_then(|()| check_chain(chain, self.purpose, self.now)) else {
+            self.keys = chain.iter().map(|certificate| key_id(&certificate.key_info)).collect();
+            return true;
+        };
         if self.error == CertificateError::UnknownIssuer {
             self.error = error;
         }

@@ -1,10 +1,11 @@
 //! Join tokens. A token contains a secret, of which the cluster stores a hash until it expires, and the hash of the
 //! public key of the cluster's CA, which lets the new replica verify the cluster (like the discovery hash of kubeadm).
 //!
+//! From feature level 7 on, the record names the CA too, so a token ends with its CA.
+//!
 //! The token of a witness ends in `.witness`. The stored hash has this mark too, so the token is void without it.
 
 use std::fmt;
-use std::fmt::Write as _;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::inventory::{first_id, hex, key_id};
 use super::{pem, text};
 
 /// The internal table that stores the tokens.
@@ -104,11 +106,21 @@ impl Token {
 
     /// Returns the transaction that stores the token, and its expiration time. The leader deletes expired tokens.
     pub fn keep(&self, lifetime: Duration) -> (Transaction, Time) {
+        self.keep_as(self.hash(), lifetime)
+    }
+
+    /// Like [`Token::keep`], but the token is void with the hash of another CA. Earlier releases don't accept it.
+    #[doc(hidden)]
+    pub fn keep_bound(&self, lifetime: Duration) -> (Transaction, Time) {
+        self.keep_as(self.bound_hash(), lifetime)
+    }
+
+    fn keep_as(&self, hash: String, lifetime: Duration) -> (Transaction, Time) {
         let expires = Time::from_unix(Time::now().seconds.saturating_add_unsigned(lifetime.as_secs()));
         let key = self.key();
         let write = Write::Put {
             key: key.clone(),
-            value: self.hash().into_bytes().into(),
+            value: hash.into_bytes().into(),
             revision_at: None,
             expires_at: u64::try_from(expires.seconds).ok(),
         };
@@ -121,12 +133,17 @@ impl Token {
 
     /// Whether the record belongs to this token and has not expired.
     pub fn is(&self, record: &Record) -> bool {
-        record.value == self.hash().as_bytes() && record.expires_at.is_some_and(|at| unix_now() < at)
+        [self.hash(), self.bound_hash()].iter().any(|hash| record.value == hash.as_bytes())
+            && record.expires_at.is_some_and(|at| unix_now() < at)
     }
 
     /// The secret is random and long, so a plain hash is safe.
     fn hash(&self) -> String {
         hex(&Sha256::digest(format!("kontiki token {}", self.secret))) + self.mark()
+    }
+
+    fn bound_hash(&self) -> String {
+        format!("{}@{}", self.authority, self.hash())
     }
 }
 
@@ -138,6 +155,14 @@ pub fn key(id: &str) -> Key {
 /// Whether the stored token with this id is that of a witness.
 pub fn is_for_witness(view: &View, id: &str) -> bool {
     view.get(key(id).as_str()).is_some_and(|record| record.value.ends_with(WITNESS_MARK.as_bytes()))
+}
+
+/// The keys of the stored tokens that are not known to be of this CA.
+#[doc(hidden)]
+pub fn of_other_authorities<'v>(view: &'v View, authority: &str) -> impl Iterator<Item = Key> + use<'v> {
+    let own = format!("{}@", first_id(authority).unwrap_or_default());
+    let others = view.prefix(&format!("{TABLE}/")).filter(move |record| !record.value.starts_with(own.as_bytes()));
+    others.map(|record| record.key.clone())
 }
 
 /// The ids and expiration times of all valid tokens.
@@ -158,15 +183,7 @@ fn signer(authority: &str) -> Result<CertificateDer<'static>, String> {
 
 fn key_hash(certificate: &CertificateDer<'_>) -> Result<String, String> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|e| format!("invalid CA certificate: {e}"))?;
-    Ok(hex(&Sha256::digest(parsed.public_key().raw)))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string can't fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    Ok(key_id(parsed.public_key().raw))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! valid there. The certificates of a single replica (`apiserver`, `front-proxy-client`, `peer`) are signed by these
 //! CAs and are in its data directory. Files are replaced atomically, and private keys have mode 0600.
 
+mod following;
 mod users;
 pub mod witness;
 
@@ -20,13 +21,17 @@ use kontiki_api::kinds::certificates::subject;
 use kontiki_api::time::Time;
 use kontiki_raft_types::member::{MEMBER_DNS_NAME, MEMBER_ORGANIZATION, member_common_name};
 use kontiki_storage::{can_create, create_private_dir};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, SerialNumber};
 use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate};
 
+#[doc(hidden)]
+pub use self::following::prepare_peer_key;
+pub(crate) use self::users::with_subject;
 use crate::dates::{self, LEAF_LIFETIME};
+use crate::inventory::{Kind, mode_of, shared_files};
 use crate::kubeconfig::Kubeconfig;
+use crate::rotation::keyring::Keyring;
+use crate::rotation::{Slot, generate};
 use crate::x509::Certificate;
 use crate::{pem, text};
 
@@ -35,9 +40,6 @@ const FRONT_PROXY_AUTHORITY: &str = "front-proxy-ca";
 pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 /// The common name of the client certificate for kubelets, as with kubeadm.
 pub const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
-/// File name and common name of the shared CAs.
-const AUTHORITIES: [(&str, &str); 3] =
-    [("ca", "kubernetes"), ("peer-ca", "kontiki-peers"), (FRONT_PROXY_AUTHORITY, FRONT_PROXY_AUTHORITY)];
 
 #[derive(Debug, thiserror::Error)]
 #[error("{path}: {problem}", path = path.display())]
@@ -46,7 +48,7 @@ pub struct Error {
     pub problem: String,
 }
 
-fn fail(path: &Path, problem: impl ToString) -> Error {
+pub(crate) fn fail(path: &Path, problem: impl ToString) -> Error {
     Error { path: path.into(), problem: problem.to_string() }
 }
 
@@ -56,6 +58,12 @@ pub struct Authority {
     path: PathBuf,
     pub certificate: String,
     issuer: Option<Issuer<'static, KeyPair>>,
+    /// Its last rotation, unless the files were replaced by hand since.
+    slot: Option<Slot>,
+    /// The length of the file's part of `certificate`.
+    own_bytes: usize,
+    /// The trust of peers, if it is their CA and has been rotated.
+    peer_trust: Option<String>,
 }
 
 /// A certificate chain and its private key in PEM.
@@ -83,11 +91,18 @@ impl Leaf<'_> {
         }
         params.distinguished_name.push(DnType::CommonName, self.name);
         params.use_authority_key_identifier_extension = true;
+        params.serial_number = Some(serial_number());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = self.uses.to_vec();
         dates::set_for_leaf(&mut params, lifetime);
         Ok(params)
     }
+}
+
+/// rcgen would derive it from the key, and so repeat it for a key that is certified again.
+pub(crate) fn serial_number() -> SerialNumber {
+    // Positive, and without a leading zero.
+    SerialNumber::from_slice(&[&[1], &rand::random::<[u8; 16]>()[..]].concat())
 }
 
 /// The type of the keys that other programs get to see: those of the administrator and of service account tokens.
@@ -99,7 +114,7 @@ pub enum KeyType {
 }
 
 impl KeyType {
-    fn generate(self, path: &Path) -> Result<KeyPair, Error> {
+    pub(crate) fn generate(self, path: &Path) -> Result<KeyPair, Error> {
         match self {
             KeyType::Rsa => generate_rsa(path),
             KeyType::Ecdsa => KeyPair::generate().map_err(|e| fail(path, e)),
@@ -138,7 +153,7 @@ impl ClusterPki {
     /// Like [`ClusterPki::create`], with this type for a new `sa.key`.
     pub fn create_with(dir: &Path, keys: KeyType) -> Result<ClusterPki, Error> {
         create_private_dir(dir).map_err(|e| fail(dir, e))?;
-        for (file, name) in AUTHORITIES {
+        for (file, name) in Kind::ALL.iter().filter_map(|kind| Some((kind.name(), kind.common_name()?))) {
             if is_absent(&dir.join(format!("{file}.crt"))) {
                 Authority::create(dir, file, name)?;
             }
@@ -320,14 +335,7 @@ impl Authority {
             tracing::warn!(path = %path.display(), "the certificate of a CA is missing: creating one for its existing key");
         }
         let key = pem::private_key(&read(&key_path)?).map_err(|e| fail(&key_path, e))?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name.remove(DnType::CommonName);
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages =
-            vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        dates::set_for_authority(&mut params);
-        let certificate = params.self_signed(&key).map_err(|e| fail(&path, e))?;
+        let certificate = generate::authority(name).self_signed(&key).map_err(|e| fail(&path, e))?;
         write(&path, &certificate.pem(), 0o644)
     }
 
@@ -349,7 +357,12 @@ impl Authority {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
             Err(e) => return Err(fail(&key_path, e)),
         };
-        Ok(Authority { path, certificate, issuer })
+        let (keyring, kind) = (Keyring::read(dir)?, Kind::ALL.into_iter().find(|kind| kind.name() == file));
+        let slot = kind.and_then(|kind| keyring.slot_of(kind, &certificate)).cloned();
+        let peer_trust = slot.as_ref().filter(|_| kind == Some(Kind::PeerCa)).map(|_| keyring.peer_trust(&certificate));
+        let own_bytes = certificate.trim_end().len();
+        let certificate = kind.map(|kind| keyring.bundle(kind, &certificate)).unwrap_or(certificate);
+        Ok(Authority { path, certificate, issuer, slot, own_bytes, peer_trust })
     }
 
     /// Fails if the certificate that signs is not valid now.
@@ -366,7 +379,7 @@ impl Authority {
         let (path, key_path) = (dir.join(format!("{file}.crt")), dir.join(format!("{file}.key")));
         let why = match (text::read(&path), text::read(&key_path)) {
             (Ok(certificate), Ok(key)) => match self.check(&certificate, &key, leaf) {
-                Ok(()) => return Ok(Pair { certificate, key }),
+                Ok(()) => return Ok(self.with_chain(Pair { certificate, key })),
                 Err(why) => why,
             },
             _ => "does not exist".to_owned(),
@@ -378,9 +391,12 @@ impl Authority {
             ));
         }
         tracing::info!(path = %path.display(), reason = why, "issuing a certificate");
-        let pair = self.issue(leaf, LEAF_LIFETIME)?;
+        let pair = match (file == "peer").then(|| self.peer_key(dir)).flatten() {
+            Some(key) => self.certify(|| Ok(key), leaf, LEAF_LIFETIME)?,
+            None => self.issue(leaf, LEAF_LIFETIME)?,
+        };
         writes.add_pair(path, key_path, pair.clone());
-        Ok(pair)
+        Ok(self.with_chain(pair))
     }
 
     fn issue(&self, leaf: &Leaf<'_>, lifetime: Duration) -> Result<Pair, Error> {
@@ -407,13 +423,13 @@ impl Authority {
     fn check(&self, certificate: &str, key: &str, leaf: &Leaf<'_>) -> Result<(), String> {
         let theirs = first_der(certificate)?;
         let theirs = X509Certificate::from_der(&theirs).map_err(|e| e.to_string())?.1;
-        let signer = key_id(&theirs, true);
+        let signer = key_identifier(&theirs, true);
         // Certificates of a CA that is being replaced are renewed if possible.
         let signing = if self.issuer.is_some() { 1 } else { usize::MAX };
         let signed = pem::chain(&self.certificate).iter().take(signing).any(|der| {
             // Old CAs of kubeadm have no key identifier, nor do their certificates.
             X509Certificate::from_der(der).is_ok_and(|(_, own)| {
-                let has_key = signer.is_some() && key_id(&own, false) == signer
+                let has_key = signer.is_some() && key_identifier(&own, false) == signer
                     || matches!([theirs.as_raw(), der].map(Certificate::parse), [Ok(theirs), Ok(own)] if theirs.is_signed_by(&own));
                 // A new certificate for the key of a CA may have another name.
                 has_key && theirs.issuer().to_string() == own.subject().to_string()
@@ -468,25 +484,13 @@ fn first_der(text: &str) -> Result<Vec<u8>, String> {
 }
 
 /// The subject key identifier, or the authority key identifier if `signer` is set.
-fn key_id(certificate: &X509Certificate<'_>, signer: bool) -> Option<Vec<u8>> {
+pub(crate) fn key_identifier(certificate: &X509Certificate<'_>, signer: bool) -> Option<Vec<u8>> {
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(id) if !signer => Some(id.0.to_vec()),
         ParsedExtension::AuthorityKeyIdentifier(id) if signer => id.key_identifier.as_ref().map(|id| id.0.to_vec()),
         _ => None,
     })
 }
-
-/// The shared files with their modes. Private keys may be missing if they are stored elsewhere.
-const SHARED: [(&str, u32); 8] = [
-    ("front-proxy-ca.key", 0o600),
-    ("front-proxy-ca.crt", 0o644),
-    ("ca.key", 0o600),
-    ("ca.crt", 0o644),
-    ("peer-ca.key", 0o600),
-    ("peer-ca.crt", 0o644),
-    ("sa.pub", 0o644),
-    ("sa.key", 0o600),
-];
 
 fn generate_rsa(path: &Path) -> Result<KeyPair, Error> {
     KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, rcgen::RsaKeySize::_2048).map_err(|e| fail(path, e))
@@ -501,16 +505,16 @@ pub fn temporary_admin(dir: &Path, name: &str) -> Result<Pair, Error> {
 
 /// Reads the shared files in `dir`, for a replica that joins.
 pub fn pack(dir: &Path) -> Result<BTreeMap<String, String>, Error> {
-    let there = SHARED.into_iter().filter(|(name, _)| dir.join(name).exists());
-    there.map(|(name, _)| Ok((name.to_owned(), read(&dir.join(name))?))).collect()
+    let there = shared_files().filter(|name| dir.join(name).exists());
+    there.map(|name| Ok((name.to_owned(), read(&dir.join(name))?))).collect()
 }
 
 /// Writes shared files. Unknown names are ignored.
 pub fn unpack(dir: &Path, files: &BTreeMap<String, String>) -> Result<(), Error> {
     create_private_dir(dir).map_err(|e| fail(dir, e))?;
-    for (name, mode) in SHARED {
+    for name in shared_files() {
         if let Some(content) = files.get(name) {
-            write(&dir.join(name), content, mode)?;
+            write(&dir.join(name), content, mode_of(name))?;
         }
     }
     Ok(())
@@ -630,7 +634,7 @@ mod tests {
         let leaf = Leaf { name: "x", organization: None, hosts: &[], uses: &[ExtendedKeyUsagePurpose::ClientAuth] };
         let issued = old.ensure(dir.path(), "x", &leaf).unwrap();
         assert_eq!(old.ensure(dir.path(), "x", &leaf).unwrap().certificate, issued.certificate);
-        let other = Authority { issuer: None, certificate: issued.certificate, path: dir.path().join("other") };
+        let other = Authority { issuer: None, certificate: issued.certificate, ..old };
         assert!(other.ensure(dir.path(), "x", &leaf).is_err());
     }
 

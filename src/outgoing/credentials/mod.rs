@@ -3,3 +3,5 @@
 pub mod client;
 
 pub use kontiki_pki::{dates, issuers, join_token, kubeconfig, pem, pki, proxy, text, tls, x509};
+#[doc(hidden)]
+pub use kontiki_pki::{inventory, rotation};

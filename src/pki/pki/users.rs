@@ -42,12 +42,12 @@ impl Authority {
         let Pair { certificate, key } = self.certify(|| generate_rsa(&self.path), &leaf, lifetime)?;
         // rcgen writes one value for each attribute, but each group is an organization.
         let der = first_der(&certificate).map_err(|error| fail(&self.path, error))?;
-        let der = with_subject(&der, &subject(user, groups), issuer.key());
-        let der = der.ok_or_else(|| fail(&self.path, "failed to sign the certificate"))?;
+        let certificate = with_subject(&der, &subject(user, groups), issuer.key());
+        let certificate = certificate.ok_or_else(|| fail(&self.path, "failed to sign the certificate"))?;
         Ok(Kubeconfig {
             server: server.to_owned(),
             certificate_authority: Some(self.certificate.clone()),
-            client: Some((to_pem(&der), key)),
+            client: Some((certificate, key)),
             ..Kubeconfig::default()
         })
     }
@@ -62,8 +62,8 @@ fn subject(user: &str, groups: &[String]) -> Vec<u8> {
     element(SEQUENCE, &groups.chain(attribute(&COMMON_NAME, user)).collect::<Vec<u8>>())
 }
 
-/// Replaces the subject of a certificate that `key` has signed, and signs it again.
-fn with_subject(certificate: &[u8], subject: &[u8], key: &impl SigningKey) -> Option<Vec<u8>> {
+/// Replaces the subject of a certificate that `key` has signed, and signs it again. Returns PEM.
+pub(crate) fn with_subject(certificate: &[u8], subject: &[u8], key: &impl SigningKey) -> Option<String> {
     let mut parts = Reader(certificate).nested(SEQUENCE)?;
     let (fields, algorithm) = (parts.take(SEQUENCE)?, parts.whole(SEQUENCE)?);
     let mut rest = Reader(fields);
@@ -75,7 +75,7 @@ fn with_subject(certificate: &[u8], subject: &[u8], key: &impl SigningKey) -> Op
     let signed = element(SEQUENCE, &[before, subject, rest.0].concat());
     // The first byte is the number of unused bits.
     let signature = element(BIT_STRING, &[vec![0], key.sign(&signed).ok()?].concat());
-    Some(element(SEQUENCE, &[signed.as_slice(), algorithm, signature.as_slice()].concat()))
+    Some(to_pem(&element(SEQUENCE, &[signed.as_slice(), algorithm, signature.as_slice()].concat())))
 }
 
 /// Encodes an element of DER.

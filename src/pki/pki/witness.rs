@@ -8,8 +8,10 @@ use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{KeyPair, SubjectPublicKeyInfo};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{Authority, Error, Leaf, SHARED, fail, first_der, is_absent, read, write};
+use super::following::NEXT_PEER_KEY;
+use super::{Authority, Error, Leaf, fail, first_der, is_absent, read, write};
 use crate::dates::LEAF_LIFETIME;
+use crate::inventory::{Kind, first_id};
 use crate::pem;
 
 const KEY: &str = "peer.key";
@@ -29,7 +31,8 @@ impl PublicKey {
 ///
 /// A witness has no key of a CA and no access to the API, so it can't renew its certificate. That ends with the CA's.
 pub fn certify(dir: &Path, name: &str, key: &PublicKey) -> Result<(String, String), Error> {
-    let Authority { path, certificate: authority, issuer } = Authority::open(dir, "peer-ca")?;
+    let signer = Authority::open(dir, "peer-ca")?;
+    let Authority { path, certificate: authority, issuer, .. } = &signer;
     let Some(issuer) = issuer else {
         let problem =
             "is missing, so the certificate of a witness can't be signed: put it there until the join has ended";
@@ -41,12 +44,11 @@ pub fn certify(dir: &Path, name: &str, key: &PublicKey) -> Result<(String, Strin
         hosts: &[MEMBER_DNS_NAME.to_owned()],
         uses: &[ServerAuth, ClientAuth],
     };
-    let mut params = leaf.params(LEAF_LIFETIME).map_err(|e| fail(&path, e))?;
-    let der = first_der(&authority).map_err(|e| fail(&path, e))?;
-    params.not_after =
-        X509Certificate::from_der(&der).map_err(|e| fail(&path, e))?.1.validity().not_after.to_datetime();
-    let certificate = params.signed_by(&key.0, &issuer).map_err(|e| fail(&path, e))?;
-    Ok((certificate.pem(), authority))
+    let mut params = leaf.params(LEAF_LIFETIME).map_err(|e| fail(path, e))?;
+    let der = first_der(authority).map_err(|e| fail(path, e))?;
+    params.not_after = X509Certificate::from_der(&der).map_err(|e| fail(path, e))?.1.validity().not_after.to_datetime();
+    let certificate = params.signed_by(&key.0, issuer).map_err(|e| fail(path, e))?;
+    Ok((certificate.pem() + &signer.chain(), signer.peer_trust().to_owned()))
 }
 
 /// The public key of the witness whose credentials are in `dir`, in PEM. The first call creates the key.
@@ -65,14 +67,36 @@ pub fn store(dir: &Path, certificate: &str, authority: &str) -> Result<(), Error
     write(&dir.join(CERTIFICATE), certificate, 0o644)
 }
 
+/// Stores what a replica sends during a rotation. The certificate is for the key of [`super::prepare_peer_key`].
+#[doc(hidden)]
+pub fn follow(dir: &Path, certificate: Option<&str>, trust: &str) -> Result<(), Error> {
+    let before = open(dir)?;
+    // After a crash, the next key may be the one in use.
+    if read(&dir.join(KEY))?.as_bytes() != before.key {
+        write(&dir.join(KEY), &String::from_utf8_lossy(&before.key), 0o600)?;
+    }
+    if before.ca != trust.as_bytes() {
+        write(&dir.join(AUTHORITY), trust, 0o644)?;
+    }
+    let Some(certificate) = certificate else { return Ok(()) };
+    let key = read(&dir.join(NEXT_PEER_KEY))?;
+    if first_id(&key) != first_id(certificate) {
+        return Err(fail(&dir.join(NEXT_PEER_KEY), "is not the key of the new certificate"));
+    }
+    write(&dir.join(CERTIFICATE), certificate, 0o644)?;
+    write(&dir.join(KEY), &key, 0o600)
+}
+
 pub fn open(dir: &Path) -> Result<PeerTls, Error> {
-    let bytes = |name| read(&dir.join(name)).map(String::into_bytes);
-    Ok(PeerTls { chain: bytes(CERTIFICATE)?, key: bytes(KEY)?, ca: bytes(AUTHORITY)? })
+    let chain = read(&dir.join(CERTIFICATE))?;
+    let next = read(&dir.join(NEXT_PEER_KEY)).ok().filter(|key| first_id(key) == first_id(&chain));
+    let key = next.map_or_else(|| read(&dir.join(KEY)), Ok)?;
+    Ok(PeerTls { chain: chain.into(), key: key.into(), ca: read(&dir.join(AUTHORITY))?.into() })
 }
 
 /// A private key in `dir` that only replicas may have.
 pub fn shared_key(dir: &Path) -> Option<PathBuf> {
-    SHARED.iter().filter(|(name, _)| name.ends_with(".key")).map(|(name, _)| dir.join(name)).find(|path| path.exists())
+    Kind::ALL.iter().map(|kind| dir.join(kind.files()[1])).find(|path| path.exists())
 }
 
 #[cfg(test)]
