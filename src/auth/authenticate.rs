@@ -15,10 +15,13 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::aggregate;
 use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::inventory::KeyId;
 use kontiki_outgoing::credentials::issuers::unix;
-use kontiki_outgoing::credentials::pki::KUBELET_CLIENT;
+use kontiki_outgoing::credentials::pki::{Authority, KUBELET_CLIENT};
+use kontiki_outgoing::credentials::rotation::Slot;
 use kontiki_outgoing::credentials::{pem, text};
 use kontiki_outgoing::egress::Egress;
+use kontiki_outgoing::external::Revocable;
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -27,12 +30,14 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::certificates::{self, Authorities, Handshake};
+use super::holders::{self, Event, Holders, Holding};
 use super::jwt::Token;
 use super::jwt::configuration::Anonymous;
 use super::jwt::issuers::{Configuration, Issuers};
 use super::metrics::TOKENS;
-use super::recent::{InUse, NOTE_INTERVAL, RecentClients};
+use super::recent::{InUse, JOINING_REPLICA, NOTE_INTERVAL, RecentClients};
 use super::relayed;
+use super::revocations::{Credential, Proof};
 use super::service_accounts::ServiceAccounts;
 use super::token_cache::TokenCache;
 use super::token_webhook::TokenWebhook;
@@ -49,10 +54,10 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Peer {
     pub address: SocketAddr,
     /// The client's certificate, followed by intermediate certificates.
-    chain: Vec<CertificateDer<'static>>,
+    chain: Arc<[CertificateDer<'static>]>,
     identity: ArcSwap<Identity>,
     /// The user of a connection within this process, which needs no credentials.
-    in_process_user: Option<Arc<User>>,
+    in_process_user: Option<Arc<Credential>>,
 }
 
 impl Peer {
@@ -72,15 +77,16 @@ struct Identity {
     /// The CAs that the certificate was checked against.
     trust: Arc<Trust>,
     certificate: Option<Certificate>,
-    is_front_proxy: bool,
+    /// The keys of the chain, if it is that of a front proxy.
+    front_proxy: Option<Vec<KeyId>>,
     /// The check must be repeated after this time, because a certificate or a CA has expired, or to note the client again.
     valid_until: Option<UnixTime>,
-    _in_use: [Option<InUse>; 2],
+    _in_use: Vec<InUse>,
 }
 
 enum Certificate {
-    /// The user, and the time at which the certificate expires in Unix seconds.
-    Good(Arc<User>, i64),
+    /// With the time at which it expires, in Unix seconds.
+    Good(Arc<Credential>, i64),
     Bad,
 }
 
@@ -98,7 +104,12 @@ pub struct OwnAuthorities<'a> {
 }
 
 impl Trust {
-    fn read(config: &Authentication, own: OwnAuthorities<'_>) -> std::result::Result<Trust, ConfigError> {
+    /// `proxies` is the CA of `own.front_proxies`, if it may have been rotated.
+    fn read(
+        config: &Authentication,
+        own: OwnAuthorities<'_>,
+        proxies: Option<&Authority>,
+    ) -> std::result::Result<Trust, ConfigError> {
         const CLIENTS: &str = "--client-ca-file";
         const PROXIES: &str = "--requestheader-client-ca-file";
         let error = |flag, problem| ConfigError { flag, problem, fix: "use a PEM file with CA certificates".into() };
@@ -116,6 +127,9 @@ impl Trust {
             clients.extend(file(CLIENTS, path)?);
         }
         let front_proxies = match &config.front_proxy.client_ca_file {
+            Some(path) if proxies.zip(text::read(path).ok()).is_some_and(|(own, given)| own.succeeds(&given)) => {
+                [own_of(PROXIES, own.front_proxies)?, file(PROXIES, path)?].concat()
+            }
             Some(path) => file(PROXIES, path)?,
             None => own_of(PROXIES, own.front_proxies)?,
         };
@@ -163,7 +177,7 @@ impl Refusal {
 
 pub struct Authenticator {
     anonymous: Anonymous,
-    anonymous_user: Arc<User>,
+    anonymous_user: Arc<Credential>,
     config: Authentication,
     trust: ArcSwap<Trust>,
     tokens: tokens::Tokens,
@@ -176,6 +190,13 @@ pub struct Authenticator {
     used_secrets: mpsc::Sender<Key>,
     gates: Gates,
     recent: RecentClients,
+}
+
+/// Why nobody has accepted a token.
+struct Invalid {
+    message: String,
+    /// The webhook has answered, if there is one.
+    is_certain: bool,
 }
 
 const INVALID: &str = "invalid bearer token";
@@ -195,8 +216,8 @@ impl Authenticator {
         let webhook = config.token_webhook.as_ref().map(|webhook| TokenWebhook::new(egress, webhook, audiences));
         Ok(Authenticator {
             anonymous: configuration.anonymous.clone(),
-            anonymous_user: Arc::new(anonymous),
-            trust: ArcSwap::from_pointee(Trust::read(config, own)?),
+            anonymous_user: Credential::new(Arc::new(anonymous), Proof::None, Vec::new()),
+            trust: ArcSwap::from_pointee(Trust::read(config, own, None)?),
             tokens: config.token_file.as_deref().map(tokens::read).transpose()?.unwrap_or_default(),
             webhook: webhook.transpose()?,
             issuers: Arc::default(),
@@ -223,7 +244,7 @@ impl Authenticator {
 
     /// Checks the certificate of a new connection, once for all its requests.
     pub fn peer(&self, address: SocketAddr, chain: Option<&[CertificateDer<'_>]>) -> Peer {
-        let chain: Vec<_> = chain.unwrap_or_default().iter().cloned().map(CertificateDer::into_owned).collect();
+        let chain: Arc<[_]> = chain.unwrap_or_default().iter().cloned().map(CertificateDer::into_owned).collect();
         let identity = self.identify(address, &chain);
         Peer { address, chain, identity: ArcSwap::from_pointee(identity), in_process_user: None }
     }
@@ -232,59 +253,65 @@ impl Authenticator {
     pub fn in_process_peer(&self, address: SocketAddr) -> Peer {
         let groups = vec![AUTHENTICATED.into(), MASTERS.into()];
         let user = User { name: "system:apiserver".into(), groups, ..User::default() };
-        Peer { in_process_user: Some(Arc::new(user)), ..self.peer(address, None) }
+        Peer {
+            in_process_user: Some(Credential::new(Arc::new(user), Proof::None, Vec::new())),
+            ..self.peer(address, None)
+        }
     }
 
-    fn identify(&self, address: SocketAddr, chain: &[CertificateDer<'_>]) -> Identity {
+    fn identify(&self, address: SocketAddr, chain: &Arc<[CertificateDer<'static>]>) -> Identity {
         let trust = self.trust.load_full();
-        let Some(own) = chain.first() else {
-            return Identity {
-                trust,
-                certificate: None,
-                is_front_proxy: false,
-                valid_until: None,
-                _in_use: [None, None],
-            };
+        let nobody = |trust, certificate| Identity {
+            trust,
+            certificate,
+            front_proxy: None,
+            valid_until: None,
+            _in_use: Vec::new(),
         };
+        let Some(own) = chain.first() else { return nobody(trust, None) };
         let now = UnixTime::now();
         let refused = |error: &String| tracing::debug!(%address, error, "refused a client certificate");
         if chain.len() > MAX_CHAIN {
             refused(&format!("the chain has more than {MAX_CHAIN} certificates"));
-            return Identity {
-                trust,
-                certificate: Some(Certificate::Bad),
-                is_front_proxy: false,
-                valid_until: None,
-                _in_use: [None, None],
-            };
+            return nobody(trust, Some(Certificate::Bad));
         }
         let named = certificates::name_with(own, self.gates).and_then(refuse_kubelet_client).inspect_err(refused).ok();
         let is_allowed = |named: &certificates::Named| {
             let names = &self.config.front_proxy.allowed_names;
             names.is_empty() || named.user.as_ref().is_some_and(|user| names.contains(&user.name))
         };
-        let is_front_proxy = named.as_ref().is_some_and(is_allowed) && trust.front_proxies.verify(chain, now).is_ok();
+        let front_proxy =
+            named.as_ref().filter(|it| is_allowed(it)).and_then(|_| trust.front_proxies.keys_of_chain(chain, now).ok());
         let expiries = [&trust.clients, &trust.front_proxies].map(|all| all.next_expiry(chain, now));
         let seconds = now.as_secs() as i64;
         let valid_until = expiries.into_iter().flatten().chain([unix(seconds + NOTE_INTERVAL.as_secs() as i64)]).min();
-        let verified = trust.clients.verify(chain, now).inspect_err(refused);
-        let mut in_use = [None, None];
+        let verified = trust.clients.keys_of_chain(chain, now).inspect_err(refused);
+        let mut in_use = Vec::new();
         if let Some(certificates::Named { user: Some(user), .. }) = &named {
             // Anybody can show a certificate with any name and dates, so only one that was once valid counts.
             let expired = || chain.iter().filter_map(certificates::expiry).min().filter(|end| *end < seconds);
             if verified.is_ok() || expired().is_some_and(|end| trust.clients.verify(chain, unix(end)).is_ok()) {
-                in_use = self.recent.note(&user.name, chain, seconds);
+                in_use.extend(self.recent.note(&user.name, chain, seconds).into_iter().flatten());
             }
         }
+        if let Some(certificates::Named { user: Some(User { name, .. }), expires }) = &named
+            && let Some([key, .., issuer]) = verified.as_deref().ok().or(front_proxy.as_deref())
+            && !name.starts_with(JOINING_REPLICA)
+        {
+            let holding =
+                Holding { user: name.clone(), issuer: issuer.clone(), key: Some(key.clone()), expires: *expires };
+            in_use.extend(self.holders().note(holders::of_certificate(name, address.ip()), holding, Event::Connects));
+        }
         let certificate = match (verified, named) {
-            (Ok(()), Some(certificates::Named { user: Some(user), expires })) => {
-                Some(Certificate::Good(Arc::new(user), expires))
+            (Ok(keys), Some(certificates::Named { user: Some(user), expires })) => {
+                let proof = Proof::Certificate { chain: chain.clone(), is_of_proxy: false };
+                Some(Certificate::Good(Credential::new(Arc::new(user), proof, keys), expires))
             }
             // A certificate without a common name counts as no certificate.
-            (Ok(()), Some(_)) => None,
+            (Ok(_), Some(_)) => None,
             _ => Some(Certificate::Bad),
         };
-        Identity { trust, certificate, is_front_proxy, valid_until, _in_use: in_use }
+        Identity { trust, certificate, front_proxy, valid_until, _in_use: in_use }
     }
 
     /// The verifier for client certificates in TLS handshakes.
@@ -298,6 +325,11 @@ impl Authenticator {
         &self.recent
     }
 
+    #[doc(hidden)]
+    pub fn holders(&self) -> &Holders {
+        &self.service_accounts.holders
+    }
+
     /// The current trusted CAs.
     pub fn trust(&self) -> Arc<Trust> {
         self.trust.load_full()
@@ -309,7 +341,29 @@ impl Authenticator {
 
     /// Reloads the CA files, also for open connections. Returns whether they have changed.
     pub fn renew(&self, own: OwnAuthorities<'_>) -> std::result::Result<bool, ConfigError> {
-        let trust = Trust::read(&self.config, own)?;
+        self.renew_with(own, None)
+    }
+
+    /// Reloads the keys of tokens. `own` is `sa.key`, and `slot` its last rotation.
+    #[doc(hidden)]
+    pub fn renew_token_keys(&self, own: &str, slot: Option<&Slot>) -> std::result::Result<(), ConfigError> {
+        self.service_accounts.renew(&self.config.service_accounts, own, slot).map(|()| self.forget_tokens())
+    }
+
+    /// For tokens that must end before the cache would drop them.
+    #[doc(hidden)]
+    pub fn forget_tokens(&self) {
+        self.verified.clear();
+    }
+
+    /// [`Authenticator::renew`] with the CA of front proxies, which a flag's file follows if it has an earlier one.
+    #[doc(hidden)]
+    pub fn renew_with(
+        &self,
+        own: OwnAuthorities<'_>,
+        proxies: Option<&Authority>,
+    ) -> std::result::Result<bool, ConfigError> {
+        let trust = Trust::read(&self.config, own, proxies)?;
         let certificates = |trust: &Trust| [&trust.clients, &trust.front_proxies].map(|a| a.certificates().to_vec());
         let changed = certificates(&trust) != certificates(&self.trust.load());
         if changed {
@@ -327,20 +381,54 @@ impl Authenticator {
         replica: &Replica,
         warnings: &mut Vec<String>,
     ) -> Result<Arc<User>> {
-        let user = self.user(peer, path, headers, replica, warnings).await?;
-        front_proxy::remove_credentials(&self.config.front_proxy, headers);
-        remove_websocket_token(headers);
-        Ok(user)
+        self.credential(peer, path, headers, replica, warnings).await.map(|credential| credential.user.clone())
     }
 
-    async fn user(
+    /// [`Authenticator::authenticate`], with what has proved the user.
+    #[doc(hidden)]
+    pub async fn credential(
+        &self,
+        peer: &Peer,
+        path: &str,
+        headers: &mut HeaderMap,
+        replica: &Replica,
+        warnings: &mut Vec<String>,
+    ) -> Result<Arc<Credential>> {
+        let credential = self.find(peer, path, headers, replica, warnings).await?;
+        if credential.is_revoked(&replica.store().view()) && Box::pin(is_still_revoked(&credential, replica)).await {
+            tracing::debug!(address = %peer.address, user = credential.user.name, "refused a revoked credential");
+            return Err(ApiError::unauthorized());
+        }
+        front_proxy::remove_credentials(&self.config.front_proxy, headers);
+        remove_websocket_token(headers);
+        Ok(credential)
+    }
+
+    /// Whether a credential that was accepted has expired, or has lost its CA, its key or its account. False if that is unknown.
+    #[doc(hidden)]
+    pub async fn is_withdrawn(&self, credential: &Credential, replica: &Replica) -> bool {
+        match &credential.proof {
+            Proof::None => false,
+            Proof::Certificate { chain, is_of_proxy } => {
+                let trust = self.trust();
+                if *is_of_proxy { &trust.front_proxies } else { &trust.clients }.verify(chain, UnixTime::now()).is_err()
+            }
+            Proof::Token(token) if self.verified.get(token, std::time::Instant::now()).is_some() => false,
+            Proof::Token(token) => matches!(
+                self.verify(token, &self.service_accounts.audiences, replica).await,
+                Ok(Err(Invalid { is_certain: true, .. }))
+            ),
+        }
+    }
+
+    async fn find(
         &self,
         peer: &Peer,
         path: &str,
         headers: &HeaderMap,
         replica: &Replica,
         warnings: &mut Vec<String>,
-    ) -> Result<Arc<User>> {
+    ) -> Result<Arc<Credential>> {
         if let Some(user) = &peer.in_process_user {
             return Ok(user.clone());
         }
@@ -354,10 +442,11 @@ impl Authenticator {
             identity = Arc::new(self.identify(peer.address, &peer.chain));
             peer.identity.store(identity.clone());
         }
-        if identity.is_front_proxy
+        if let Some(keys) = &identity.front_proxy
             && let Some(user) = front_proxy::user(&self.config.front_proxy, headers)
         {
-            return Ok(Arc::new(user));
+            let proof = Proof::Certificate { chain: peer.chain.clone(), is_of_proxy: true };
+            return Ok(Credential::new(Arc::new(user), proof, keys.clone()));
         }
         if let Some(Certificate::Good(user, until)) = &identity.certificate {
             METRICS.certificates.observe((*until - now.as_secs() as i64) as f64);
@@ -376,23 +465,33 @@ impl Authenticator {
         }
     }
 
-    async fn bearer(&self, token: &str, replica: &Replica, warnings: &mut Vec<String>) -> Result<Arc<User>> {
+    async fn bearer(&self, token: &str, replica: &Replica, warnings: &mut Vec<String>) -> Result<Arc<Credential>> {
         let known = self.verified.get(token, std::time::Instant::now());
         TOKENS.looked_up(known.is_some());
         let verified = match known {
             Some(verified) => verified,
             None => {
-                let verified = self.token(token, &self.service_accounts.audiences, replica).await?;
-                let verified = Arc::new(verified.map_err(|error| {
-                    tracing::debug!(error, "refused a bearer token");
+                let verified = self.verify(token, &self.service_accounts.audiences, replica).await?;
+                let (Verified { user, warnings, .. }, signer) = verified.map_err(|invalid| {
+                    tracing::debug!(error = invalid.message, "refused a bearer token");
                     ApiError::unauthorized()
-                })?);
+                })?;
+                let moving = signer.clone().filter(|_| self.service_accounts.is_rotating());
+                if let Some((issuer, holder)) = moving.and_then(|issuer| Some((issuer, holders::of_token(&user)?))) {
+                    self.holders().note(
+                        holder,
+                        Holding { user: user.name.clone(), issuer, ..Holding::default() },
+                        Event::UsesToken,
+                    );
+                }
+                let verified =
+                    Arc::new((Credential::new(user, Proof::Token(token.into()), Vec::from_iter(signer)), warnings));
                 self.verified.insert(token, verified.clone(), std::time::Instant::now());
                 verified
             }
         };
-        warnings.extend(verified.warnings.iter().cloned());
-        Ok(verified.user.clone())
+        warnings.extend(verified.1.iter().cloned());
+        Ok(verified.0.clone())
     }
 
     /// Verifies a token for one of the audiences. The inner error says why the token is invalid, in the words of a
@@ -403,21 +502,37 @@ impl Authenticator {
         audiences: &[String],
         replica: &Replica,
     ) -> Result<std::result::Result<Verified, String>> {
+        Ok(self.verify(text, audiences, replica).await?.map_err(|invalid| invalid.message).and_then(
+            |(verified, signer)| {
+                let credential =
+                    Credential::new(verified.user.clone(), Proof::Token("".into()), Vec::from_iter(signer));
+                if credential.is_revoked(&replica.store().view()) { Err(INVALID.into()) } else { Ok(verified) }
+            },
+        ))
+    }
+
+    /// [`Authenticator::token`] without regard to revocations. Also returns the key of service account tokens that has signed it.
+    async fn verify(
+        &self,
+        text: &str,
+        audiences: &[String],
+        replica: &Replica,
+    ) -> Result<std::result::Result<(Verified, Option<KeyId>), Invalid>> {
         // kube-apiserver reports the result of its service account authenticators first, which always have this error.
         let mut errors = vec![INVALID.to_owned()];
         let is_ours = |audience: &&String| self.service_accounts.audiences.contains(audience);
         let ours: Vec<String> = audiences.iter().filter(is_ours).cloned().collect();
         let for_us = |user| Verified { user, audiences: ours.clone(), warnings: Vec::new(), used_secret: None };
         if let Some(user) = self.tokens.get(text).filter(|_| !ours.is_empty()) {
-            return Ok(Ok(for_us(user.clone())));
+            return Ok(Ok((for_us(user.clone()), None)));
         }
         let token = Token::parse(text);
         if let Some(token) = token.as_ref().filter(|token| self.service_accounts.issued(token)) {
             match self.service_accounts.signed_claims(token).await {
-                Ok(shown) => {
+                Ok((shown, signer)) => {
                     let check = |view: &View| self.service_accounts.check(view, text, &shown, audiences);
                     match self.check(replica, check).await? {
-                        Ok(verified) => return Ok(Ok(verified)),
+                        Ok(verified) => return Ok(Ok((verified, signer))),
                         Err(error) => errors.push(error),
                     }
                 }
@@ -427,25 +542,29 @@ impl Authenticator {
             let refusal = || Refusal::of_state(INVALID.into());
             let check = |view: &View| bootstrap_tokens::verify(view, text).map(for_us).ok_or_else(refusal);
             if let Ok(verified) = self.check(replica, check).await? {
-                return Ok(Ok(verified));
+                return Ok(Ok((verified, None)));
             }
         }
         // Other servers are asked last, and only if the token may be theirs.
         if let Some(token) = token.filter(|_| !ours.is_empty()) {
             match self.issuers.verify(&token).await {
-                Some(Ok(user)) => return Ok(Ok(for_us(Arc::new(user)))),
+                Some(Ok(user)) => return Ok(Ok((for_us(Arc::new(user)), None))),
                 Some(Err(error)) => errors.push(error),
                 None => {}
             }
         }
+        let mut is_certain = true;
         if let Some(webhook) = &self.webhook {
             match webhook.authenticate(text, audiences).await {
-                Ok(Some((user, audiences))) => return Ok(Ok(Verified { audiences, ..for_us(user) })),
+                Ok(Some((user, audiences))) => return Ok(Ok((Verified { audiences, ..for_us(user) }, None))),
                 Ok(None) => {}
-                Err(error) => errors.push(error.to_string()),
+                Err(error) => {
+                    is_certain = false;
+                    errors.push(error.to_string());
+                }
             }
         }
-        Ok(Err(aggregate(&errors)))
+        Ok(Err(Invalid { message: aggregate(&errors), is_certain }))
     }
 
     /// Checks a token against the state. A refusal is confirmed by the newest state, because another replica may have
@@ -469,6 +588,12 @@ impl Authenticator {
         }
         Ok(verified.map_err(|refusal| refusal.message))
     }
+}
+
+/// A successor may have been admitted a moment ago. Without a quorum, the local state counts.
+async fn is_still_revoked(credential: &Credential, replica: &Replica) -> bool {
+    let current = replica.read_barrier(Instant::now() + kontiki_store::round_timeout(replica)).await;
+    current.map_or(true, |view| credential.is_revoked(&view))
 }
 
 /// Refuses the client certificate that API servers use for kubelets. Otherwise a user who can write the address of a

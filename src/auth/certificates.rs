@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use kontiki_api::features::{Gate, Gates};
+use kontiki_outgoing::credentials::inventory::KeyId;
 use kontiki_outgoing::credentials::issuers::{Issuers, unix};
 use kontiki_outgoing::credentials::pem;
 use kontiki_outgoing::credentials::tls::{schemes, verify_handshake};
@@ -47,12 +48,19 @@ impl Authorities {
     /// Verifies that one of the CAs has signed a client certificate, directly or through the intermediate certificates
     /// that follow it.
     pub fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), String> {
+        self.keys_of_chain(chain, now).map(drop)
+    }
+
+    /// Like [`Authorities::verify`]. Returns the keys from the certificate's own to the trusted one.
+    pub(crate) fn keys_of_chain(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<Vec<KeyId>, String> {
         let (own, issuers) = chain.split_first().ok_or("there is no certificate")?;
-        self.issuers.verify(&Certificate::parse(own)?, issuers, Purpose::Client, now).map_err(|error| match error {
-            CertificateError::UnknownIssuer => "the certificate is not signed by a trusted CA".into(),
-            CertificateError::Other(why) => why.to_string(),
-            error => error.to_string(),
-        })
+        self.issuers.keys_of_chain(&Certificate::parse(own)?, issuers, Purpose::Client, now).map_err(
+            |error| match error {
+                CertificateError::UnknownIssuer => "the certificate is not signed by a trusted CA".into(),
+                CertificateError::Other(why) => why.to_string(),
+                error => error.to_string(),
+            },
+        )
     }
 }
 

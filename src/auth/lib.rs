@@ -16,6 +16,8 @@ pub mod escalation;
 pub mod explain;
 mod external_signer;
 mod front_proxy;
+#[doc(hidden)]
+pub mod holders;
 pub mod impersonate;
 pub mod jwt;
 pub mod legacy_tokens;
@@ -27,6 +29,8 @@ pub mod recent;
 pub mod relayed;
 #[path = "../released/auth.rs"]
 mod released;
+#[doc(hidden)]
+pub mod revocations;
 pub mod service_accounts;
 mod token_cache;
 mod token_webhook;

@@ -35,6 +35,7 @@ pub struct Metrics {
     pub certificates: Histogram,
     pub tokens_waiting: IntGauge,
     pub denials_waiting: IntGauge,
+    pub(crate) holders: IntGauge,
 }
 
 impl Metrics {
@@ -80,6 +81,10 @@ impl Metrics {
                     360.0 * DAY,
                 ]),
             )),
+            holders: gauge(
+                "kontiki_credential_holders",
+                "Number of holders of certificates and tokens that the replica keeps in memory.",
+            ),
             denials_waiting: gauge("kontiki_denials_waiting", "Number of denials that wait for a read barrier."),
             tokens_waiting: gauge(
                 "kontiki_tokens_waiting_for_keys",

@@ -24,7 +24,7 @@ const MEMORY: Duration = NOTE_INTERVAL.saturating_mul(2);
 const MAX_EXPIRING: usize = 256;
 const MAX_CHAINS: usize = 32;
 /// A replica that joins with kubeadm's CA uses such a name once.
-const JOINING_REPLICA: &str = "kontiki:replica:";
+pub(crate) const JOINING_REPLICA: &str = "kontiki:replica:";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expiry {

@@ -2,10 +2,16 @@
 //! object that it is bound to exist.
 
 use std::path::Path;
+use std::sync::Arc;
 
+use arc_swap::ArcSwap;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
 use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::inventory::{KeyId, hex};
+use kontiki_outgoing::credentials::rotation::{Phase, Slot};
 use kontiki_outgoing::credentials::text;
 use kontiki_storage::View;
 use serde::{Deserialize, Serialize};
@@ -14,8 +20,9 @@ use serde_json::{Value, json};
 use super::authenticate::{Refusal, Verified};
 use super::escalation::quoted;
 use super::external_signer::ExternalSigner;
+use super::holders::{Event, Holders, Holding};
 use super::jwt::Token;
-use super::jwt::key_cache::{Unverified, is_signed};
+use super::jwt::key_cache::Unverified;
 use super::jwt::keys::{Key, PrivateKey};
 use super::{CREDENTIAL_ID, User, legacy_tokens};
 use crate::config::{self};
@@ -28,7 +35,10 @@ const LEEWAY: i64 = 60;
 /// The lifetime of pods' default tokens if it is extended, in seconds.
 const EXTENDED_EXPIRATION: i64 = 365 * 24 * 3600;
 /// The time for which clients may cache the public keys, in seconds.
-const KEYS_MAX_AGE: u64 = 3600;
+#[doc(hidden)]
+pub const KEYS_MAX_AGE: u64 = 3600;
+/// Whoever gets a token for longer than this many seconds is remembered as its holder.
+const LASTING: i64 = KEYS_MAX_AGE as i64;
 
 pub struct ServiceAccounts {
     pub issuers: Vec<String>,
@@ -40,12 +50,25 @@ pub struct ServiceAccounts {
     pub extended_expiration: Option<i64>,
     jwks_uri: Option<String>,
     signer: Signer,
+    pub(crate) holders: Holders,
 }
 
 enum Signer {
-    /// The private key, and the public keys that verify tokens. Its own public key is the first.
-    Files(Box<PrivateKey>, Vec<Key>),
+    Files(ArcSwap<Files>),
     External(Box<ExternalSigner>),
+}
+
+struct Files {
+    signer: PrivateKey,
+    /// The keys that verify tokens. That of the signer is the first.
+    keys: Vec<Key>,
+    /// Holders are moving to the signer.
+    is_rotating: bool,
+}
+
+/// The id of a key from a file is the same hash in base64.
+fn key_id(key: &Key) -> KeyId {
+    hex(&BASE64_URL_SAFE_NO_PAD.decode(key.id()).unwrap_or_default())
 }
 
 /// The claims of a token that is signed here, in upstream's format.
@@ -139,7 +162,7 @@ impl ServiceAccounts {
         let mut max_expiration = flags.max_expiration.map(|max| i64::try_from(max.as_secs()).unwrap_or(i64::MAX));
         let mut extended_expiration = flags.extend_expiration.then_some(EXTENDED_EXPIRATION);
         let signer = match &flags.signing_endpoint {
-            None => Signer::of_files(flags, own_key)?,
+            None => Signer::Files(ArcSwap::from_pointee(Files::read(flags, own_key, None)?)),
             Some(socket) => {
                 let signer = ExternalSigner::connect(socket).await?;
                 let limit = signer.max_expiration;
@@ -162,7 +185,45 @@ impl ServiceAccounts {
             extended_expiration,
             jwks_uri: flags.jwks_uri.clone(),
             signer,
+            holders: Holders::default(),
         })
+    }
+
+    /// Reads the keys again. `slot` is the last rotation of them.
+    pub(crate) fn renew(
+        &self,
+        flags: &config::ServiceAccounts,
+        own: &str,
+        slot: Option<&Slot>,
+    ) -> Result<(), ConfigError> {
+        if let Signer::Files(files) = &self.signer {
+            files.store(Arc::new(Files::read(flags, own, slot)?));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_rotating(&self) -> bool {
+        matches!(&self.signer, Signer::Files(files) if files.load().is_rotating)
+    }
+
+    /// The key that has signed a token, if it is one of the files.
+    #[doc(hidden)]
+    pub fn signer_of(&self, token: &str) -> Option<KeyId> {
+        let Signer::Files(files) = &self.signer else { return None };
+        files.load().signer_of(&Token::parse(token)?).ok()
+    }
+
+    fn note_holder(&self, files: &Files, claims: &Claims) {
+        let (Private { namespace, pod, serviceaccount, .. }, issuer) = (&claims.kubernetes, key_id(&files.keys[0]));
+        let (holder, event) = match pod {
+            Some(pod) if files.is_rotating => (format!("pod/{namespace}/{}", pod.name), Event::GetsPodToken),
+            // A later token doesn't replace it.
+            None if claims.exp - claims.iat > LASTING => {
+                (format!("account/{namespace}/{}@{issuer:.8}", serviceaccount.name), Event::GetsLastingToken)
+            }
+            _ => return,
+        };
+        self.holders.note(holder, Holding { user: claims.sub.clone(), issuer, key: None, expires: claims.exp }, event);
     }
 
     pub async fn sign(&self, grant: Grant) -> Result<String, String> {
@@ -178,7 +239,11 @@ impl ServiceAccounts {
             kubernetes: Private { namespace, node, pod, secret, serviceaccount: account, warnafter: warn_after },
         };
         match &self.signer {
-            Signer::Files(key, _) => key.sign(&claims),
+            Signer::Files(files) => {
+                let files = files.load();
+                self.note_holder(&files, &claims);
+                files.signer.sign(&claims)
+            }
             Signer::External(signer) => signer.sign(&claims).await,
         }
     }
@@ -188,18 +253,16 @@ impl ServiceAccounts {
         token.issuer == legacy_tokens::ISSUER || self.issuers.contains(&token.issuer)
     }
 
-    /// Returns the claims of a token if one of the keys has signed it.
-    pub(super) async fn signed_claims(&self, token: &Token<'_>) -> Result<Shown, String> {
-        match &self.signer {
-            Signer::Files(_, keys) if !keys.iter().any(|key| token.may_be_of(key)) => return Err(NO_KEY.into()),
-            Signer::Files(_, keys) if !is_signed(token, keys) => return Err(BAD_SIGNATURE.into()),
-            Signer::Files(..) => {}
-            Signer::External(signer) => signer.keys.verify(token).await.map_err(|why| match why {
+    /// Returns the claims of a token if one of the keys has signed it, and that key unless an external signer has it.
+    pub(super) async fn signed_claims(&self, token: &Token<'_>) -> Result<(Shown, Option<KeyId>), String> {
+        let key = match &self.signer {
+            Signer::Files(files) => Some(files.load().signer_of(token)?),
+            Signer::External(signer) => signer.keys.verify(token).await.map(|()| None).map_err(|why| match why {
                 Unverified::Wrong => BAD_SIGNATURE,
                 Unverified::NoKeys | Unverified::Unavailable(_) => NO_KEY,
             })?,
-        }
-        token.claims().map_err(|error| error.to_string())
+        };
+        Ok((token.claims().map_err(|error| error.to_string())?, key))
     }
 
     /// Checks a token whose signature was verified: whether it is for one of `audiences`, and whether its account and the
@@ -232,7 +295,7 @@ impl ServiceAccounts {
 
     fn with_keys<T>(&self, read: impl FnOnce(&[Key]) -> T) -> T {
         match &self.signer {
-            Signer::Files(_, keys) => read(keys),
+            Signer::Files(files) => read(&files.load().keys),
             Signer::External(signer) => read(&signer.keys.keys().unwrap_or_default()),
         }
     }
@@ -272,8 +335,15 @@ impl ServiceAccounts {
     }
 }
 
-impl Signer {
-    fn of_files(flags: &config::ServiceAccounts, own_key: &str) -> Result<Signer, ConfigError> {
+impl Files {
+    fn signer_of(&self, token: &Token<'_>) -> Result<KeyId, &'static str> {
+        let mut candidates = self.keys.iter().filter(|key| token.may_be_of(key)).peekable();
+        candidates.peek().ok_or(NO_KEY)?;
+        candidates.find(|key| token.is_signed_by(key)).map(key_id).ok_or(BAD_SIGNATURE)
+    }
+
+    /// A key of a flag that a rotation knows follows it like `sa.key`.
+    fn read(flags: &config::ServiceAccounts, own_key: &str, slot: Option<&Slot>) -> Result<Files, ConfigError> {
         const SIGNS: &str = "--service-account-signing-key-file";
         const VERIFIES: &str = "--service-account-key-file";
         let error = |flag: &'static str, path: &Path, problem: String| ConfigError {
@@ -282,16 +352,23 @@ impl Signer {
             fix: "give a file with RSA or ECDSA keys in PEM".into(),
         };
         let read = |flag, path: &Path| text::read(path).map_err(|e| error(flag, path, e.to_string()));
-        let (path, private) = match &flags.signing_key_file {
-            Some(path) => (path.as_path(), read(SIGNS, path)?),
-            None => (Path::new("sa.key"), own_key.to_owned()),
-        };
+        let knows = |key: &str| slot.is_some_and(|slot| slot.knows(key));
+        let given = flags.signing_key_file.as_deref().map(|path| Ok((path, read(SIGNS, path)?))).transpose()?;
+        let given = given.filter(|(_, key)| !(knows(key) && knows(own_key)));
+        let (path, private) = given.unwrap_or_else(|| (Path::new("sa.key"), own_key.to_owned()));
         let signer = PrivateKey::of_pem(&private).map_err(|problem| error(SIGNS, path, problem))?;
         let mut keys = vec![Key::of_private_pem(&private).map_err(|problem| error(SIGNS, path, problem))?];
         for path in &flags.key_files {
             keys.extend(Key::all_of_pem(&read(VERIFIES, path)?).map_err(|problem| error(VERIFIES, path, problem))?);
         }
-        Ok(Signer::Files(Box::new(signer), keys))
+        let slot = slot.filter(|_| knows(&private));
+        let of = |texts: &mut dyn Iterator<Item = &str>| Vec::from_iter(texts.flat_map(Key::of_pem));
+        if let Some(slot) = slot {
+            let (known, verifying) = (of(&mut slot.all()), keys.split_off(1));
+            keys.extend(verifying.into_iter().filter(|key| known.iter().all(|it| it.id() != key.id())));
+            keys.extend(of(&mut slot.trusted()));
+        }
+        Ok(Files { signer, keys, is_rotating: slot.is_some_and(|slot| slot.phase == Phase::Issue) })
     }
 }
 

@@ -6,11 +6,14 @@ use std::time::{Duration, Instant};
 use kontiki_api::cache::Cache;
 use sha2::{Digest, Sha256};
 
-use super::authenticate::Verified;
+use super::revocations::Credential;
 
 /// The time for which a verified token is not checked again. kube-apiserver uses the same.
 const LIFETIME: Duration = Duration::from_secs(10);
 const MAX_ENTRIES: usize = 16_384;
+
+/// A credential, and the warnings for its user.
+pub type Verified = (Arc<Credential>, Vec<String>);
 
 /// Caches tokens by their digests.
 pub struct TokenCache(Cache<[u8; 32], (Arc<Verified>, Instant)>);
@@ -25,6 +28,11 @@ impl TokenCache {
         (now < until).then_some(verified)
     }
 
+    /// For a change of the keys.
+    pub fn clear(&self) {
+        self.0.retain(|_| false);
+    }
+
     pub fn insert(&self, token: &str, verified: Arc<Verified>, now: Instant) {
         self.0.insert(digest(token), (verified, now + LIFETIME));
     }
@@ -37,12 +45,12 @@ fn digest(token: &str) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::User;
+    use crate::revocations::Proof;
 
     #[test]
     fn token_is_cached_until_its_lifetime_ends() {
         let (cache, start) = (TokenCache::new(), Instant::now());
-        let verified = Arc::new(Verified::from(User::default()));
+        let verified = Arc::new((Credential::new(Arc::default(), Proof::None, Vec::new()), Vec::new()));
         let at = |seconds| start + Duration::from_secs(seconds);
         cache.insert("a", verified.clone(), at(9));
         cache.insert("b", verified, at(11));

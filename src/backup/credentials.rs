@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use kontiki_base::metrics::digest;
+use kontiki_outgoing::credentials::inventory::required_files;
 use kontiki_outgoing::credentials::pem;
 use kontiki_storage::{Encryption, Keyring, Revision, Unwrap};
 use serde::{Deserialize, Serialize};
@@ -16,8 +17,6 @@ use crate::repository::{Listing, Repository, has_kind, of_file};
 use crate::restore::Restored;
 use crate::state::State;
 
-/// The shared files without which no replica starts.
-const REQUIRED: [&str; 3] = ["ca.crt", "peer-ca.crt", "sa.key"];
 pub const SIGNING_KEY_FLAG: &str = "service-account-signing-key-file";
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +83,7 @@ impl Version {
         ensure!(self.is_readable_with(repository), "{url} is encrypted with another key");
         let found: Credentials = serde_json::from_str(&repository.read_text(&self.name())?).context(url.clone())?;
         ensure!(found.cluster == repository.cluster, "{url} belongs to the cluster {:016x}", found.cluster);
-        match REQUIRED.into_iter().find(|name| !found.pki.contains_key(*name)) {
+        match required_files().find(|name| !found.pki.contains_key(*name)) {
             Some(name) => bail!("{url} lacks {name}"),
             None => Ok(found),
         }
@@ -122,15 +121,16 @@ impl Credentials {
             let keys: Vec<_> = pem::blocks(text).filter_map(|block| block.public_key().ok()).map(digest).collect();
             if keys.is_empty() { vec![digest(text)] } else { keys }
         };
-        let shared = REQUIRED.map(|name| (name, self.pki.get(name).map(std::slice::from_ref).unwrap_or_default()));
-        let roles = shared.into_iter().chain(self.flags.iter().map(|(flag, files)| (flag.as_str(), &files[..])));
+        let shared =
+            required_files().map(|name| (name, self.pki.get(name).map(std::slice::from_ref).unwrap_or_default()));
+        let roles = shared.chain(self.flags.iter().map(|(flag, files)| (flag.as_str(), &files[..])));
         let keys =
             roles.flat_map(|(role, files)| files.iter().flat_map(keys_in).map(move |key| format!("{role} {key}")));
         short_digest(Vec::from_iter(BTreeSet::from_iter(keys)).join("\n"))
     }
 
     pub(crate) fn differs_from(&self, other: &Credentials) -> bool {
-        REQUIRED.iter().any(|name| self.file(name) != other.file(name))
+        required_files().any(|name| self.file(name) != other.file(name))
     }
 
     /// Of all its files, as earlier releases compute it.

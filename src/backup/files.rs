@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 
 /// A complete file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,5 +62,52 @@ pub trait Files: Display + Send + Sync {
     /// The server of a bucket, without credentials, unless it is AWS or the environment names it.
     fn server(&self) -> Option<String> {
         None
+    }
+}
+
+/// A location at which no file is created while `check` fails. The content of a file is chosen before it is created, so nothing from
+/// after the cause gets there.
+pub struct Guarded<F> {
+    pub files: Arc<dyn Files>,
+    pub check: F,
+}
+
+impl<F> Display for Guarded<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.files.fmt(f)
+    }
+}
+
+impl<F: Fn() -> io::Result<()> + Send + Sync> Files for Guarded<F> {
+    fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>> {
+        self.files.list(directory, after)
+    }
+
+    fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>> {
+        self.files.open(path, limit)
+    }
+
+    fn create(&self, path: &str, fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+        (self.check)().and_then(|()| self.files.create(path, fill))
+    }
+
+    fn remove(&self, path: &str) -> io::Result<()> {
+        self.files.remove(path)
+    }
+
+    fn sweep(&self, directory: &str, is_abandoned: &dyn Fn(&str) -> bool) -> io::Result<()> {
+        self.files.sweep(directory, is_abandoned)
+    }
+
+    fn mark(&self) -> io::Result<Option<Mark>> {
+        self.files.mark()
+    }
+
+    fn set_mark(&self, ends_acceptance: bool) -> io::Result<String> {
+        self.files.set_mark(ends_acceptance)
+    }
+
+    fn server(&self) -> Option<String> {
+        self.files.server()
     }
 }

@@ -22,7 +22,10 @@ pub(crate) const FIRST_NAMESPACE: &str = "namespaces/kube-system";
 pub const AUTHENTICATION: &str = "configmaps/kube-system/extension-apiserver-authentication";
 /// The table of join tokens.
 pub(crate) const TOKENS: &str = "_tokens";
-const CLUSTER_INFO: &str = "configmaps/kube-public/cluster-info";
+/// That of revoked keys and users.
+pub(crate) const REVOCATIONS: &str = "_revocations";
+/// The CA for nodes that join with a bootstrap token.
+pub const CLUSTER_INFO: &str = "configmaps/kube-public/cluster-info";
 
 /// Which records a state keeps. Of the others it has only the hash, so it takes little memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +61,7 @@ fn is_token(key: &str) -> bool {
 }
 
 fn is_credential(key: &str) -> bool {
-    is_token(key) || [AUTHENTICATION, CLUSTER_INFO].contains(&key)
+    is_token(key) || key.starts_with(REVOCATIONS) || [AUTHENTICATION, CLUSTER_INFO].contains(&key)
 }
 
 pub(crate) fn uid_of(record: Option<&Record>) -> Option<String> {
@@ -134,7 +137,7 @@ impl State {
         keys.len()
     }
 
-    /// Replaces the join tokens and the published CAs by those of the cluster's last state, so that what was retired stays retired.
+    /// Replaces the join tokens, the revocations and the published CAs by those of the cluster's last state, so that what was retired stays retired.
     /// If that state is unknown, any token may have been deleted, so none stays. Returns the number of tokens that have gone.
     pub fn take_credentials(&mut self, last: Option<&State>) -> usize {
         if Bug::RestoresDeletedTokens.is_planted() {
@@ -142,6 +145,7 @@ impl State {
         }
         let is_gone = |key: &Key| is_token(key.as_str()) && last.is_none_or(|last| last.get(key.as_str()).is_none());
         let removed = self.remove(is_gone, "");
+        self.remove(|_| last.is_some(), REVOCATIONS);
         for record in last.iter().flat_map(|last| last.kept()).filter(|record| is_credential(record.key.as_str())) {
             self.set(record.key.clone(), Version::of(Some(record)).record(record.key.clone()));
         }

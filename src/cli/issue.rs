@@ -23,8 +23,8 @@ const ADMIN: &str = "admin.kubeconfig";
 
 #[derive(Args)]
 #[command(after_help = "\
-    The cluster's CA signs the certificate, so no replica needs to run. A certificate can't be revoked: it is valid \
-    until it expires.\n\n\
+    The cluster's CA signs the certificate, so no replica needs to run. It is valid until it expires, or until \
+    `kontiki revoke` refuses it.\n\n\
     Examples:\n  \
     kontiki kubeconfig controller-manager --pki-dir ./data/pki --file controller-manager.conf\n  \
     kontiki kubeconfig scheduler --pki-dir ./data/pki --file scheduler.conf\n  \

@@ -29,6 +29,8 @@ mod progress;
 mod recover;
 #[cfg(test)]
 pub(crate) mod reference;
+mod revoke;
+mod rotate;
 mod runtime_config;
 mod serve;
 mod snapshot;
@@ -93,6 +95,10 @@ enum Command {
     Pki(pki::PkiCommand),
     /// Issue credentials for the controller manager, the scheduler, a node or a user
     Kubeconfig(issue::KubeconfigCommand),
+    /// Refuse a kubeconfig, a certificate, a user or a node
+    Revoke(revoke::RevokeCommand),
+    /// Replace the cluster's CAs and keys while it runs, as planned or after a theft
+    Rotate(rotate::RotateCommand),
     /// Show the role, term, applied index, revision, lag and size of every replica
     Status(status::StatusFlags),
     /// Move the cluster to the next release of Kubernetes, or back
@@ -162,6 +168,8 @@ pub fn run() -> ExitCode {
         Command::Balancer(flags) => balancer_flags::run(flags, &notes.warnings),
         Command::Pki(command) => pki::run(command),
         Command::Kubeconfig(command) => issue::run(command),
+        Command::Revoke(command) => revoke::run(command),
+        Command::Rotate(command) => rotate::run(command),
         Command::Status(flags) => status::run(flags),
         Command::Upgrade(flags) => upgrade::run(flags),
         Command::Member(command) => member::run_member(command),

@@ -10,7 +10,7 @@ use kontiki_backup::state::{AUTHENTICATION, State};
 use kontiki_outgoing::credentials::{pem, pki};
 use kontiki_store::decode_stored;
 
-use crate::server::settings::{self, EXTERNAL_SIGNER, Published};
+use crate::server::settings::{self, EXTERNAL_SIGNER, Published, TOKEN_KEYS};
 
 /// Fails for a CA that the cluster didn't trust. Another key for tokens is only a warning, because flags may name the right one.
 /// A directory without a CA passes.
@@ -46,13 +46,19 @@ pub(super) fn trusts(state: &State, authority: &str) -> Option<bool> {
 }
 
 /// The first release doesn't record any.
+fn published(state: &State) -> Option<Published> {
+    serde_json::from_slice(&state.get(settings::KEY)?.value).ok()
+}
+
 fn setting(state: &State, flag: &str) -> Option<Vec<String>> {
-    serde_json::from_slice::<Published>(&state.get(settings::KEY)?.value).ok()?.agreed.remove(flag)
+    published(state)?.agreed.remove(flag)
 }
 
 /// Whether the cluster has accepted the tokens of a private key. `None` if the state doesn't tell.
 pub(super) fn verifies(state: &State, signer: Option<&str>) -> Option<bool> {
-    let ids = setting(state, "service-account-key-file").filter(|ids| *ids != [EXTERNAL_SIGNER])?;
+    let mut ids = setting(state, TOKEN_KEYS[1]).filter(|ids| *ids != [EXTERNAL_SIGNER])?;
+    // The members don't agree while one of them has missed a rotation.
+    ids.extend(published(state)?.members.into_values().flat_map(|mut values| values.remove(TOKEN_KEYS[1])).flatten());
     let own = signer.and_then(|text| Key::of_private_pem(text).ok());
     Some(own.is_some_and(|own| ids.iter().any(|id| id == own.id())))
 }

@@ -45,10 +45,11 @@ impl Body {
         Body::Stream(Box::pin(stream))
     }
 
-    /// Keeps `running` until a streamed response ends.
+    /// Keeps `running` until a streamed response ends, and ends the response with it.
     pub fn keeping(self, running: Running) -> Body {
         let until_end = |chunks: Chunks| -> Chunks {
-            Box::pin(chunks.map(move |chunk| {
+            let end = running.end().cloned().unwrap_or_default().cancelled_owned();
+            Box::pin(chunks.take_until(end).map(move |chunk| {
                 let _ = &running;
                 chunk
             }))

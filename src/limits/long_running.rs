@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use kontiki_base::metrics::Counted;
 use kontiki_base::user::{MASTERS, NODE_PREFIX, User};
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 /// The number of watches that a user may have if there are no nodes.
 pub const MAX_WATCHES_OF_SINGLE_USER: usize = 16_384;
@@ -43,6 +44,20 @@ pub struct Running {
     _counted: Counted,
     /// Delays the last audit event.
     _open: Box<dyn Send + Sync>,
+    end: Option<CancellationToken>,
+}
+
+#[doc(hidden)]
+impl Running {
+    /// Makes the response end when this is cancelled.
+    pub fn until(mut self, end: CancellationToken) -> Running {
+        self.end = Some(end);
+        self
+    }
+
+    pub fn end(&self) -> Option<&CancellationToken> {
+        self.end.as_ref()
+    }
 }
 
 impl LongRunning {
@@ -80,7 +95,14 @@ impl LongRunning {
         }
         requests.by_user.insert(name.clone(), own + weight);
         requests.nodes += usize::from(own == 0 && name.starts_with(NODE_PREFIX));
-        Some(Running { requests: self.clone(), user: name, weight, _counted: counted, _open: Box::new(open) })
+        Some(Running {
+            requests: self.clone(),
+            user: name,
+            weight,
+            _counted: counted,
+            _open: Box::new(open),
+            end: None,
+        })
     }
 }
 

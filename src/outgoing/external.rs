@@ -91,6 +91,13 @@ impl Question {
 pub struct Calls {
     state: Arc<Mutex<State>>,
     trace: Option<Trace>,
+    credential: Option<Arc<dyn Revocable>>,
+}
+
+/// The credential of a request. Like the answers of webhooks, it must hold for each attempt at a decision.
+#[doc(hidden)]
+pub trait Revocable: Send + Sync {
+    fn is_revoked(&self, view: &kontiki_storage::View) -> bool;
 }
 
 #[derive(Default)]
@@ -110,6 +117,20 @@ impl Calls {
     /// `trace`: the span to which the calls belong.
     pub fn new(trace: Option<Trace>) -> Calls {
         Calls { trace, ..Calls::default() }
+    }
+
+    #[doc(hidden)]
+    pub fn with_credential(self, credential: Arc<dyn Revocable>) -> Calls {
+        Calls { credential: Some(credential), ..self }
+    }
+
+    /// Fails if the request's credential is revoked in this state.
+    #[doc(hidden)]
+    pub fn check_credential(&self, view: &kontiki_storage::View) -> Result<()> {
+        match self.credential.as_ref().is_some_and(|credential| credential.is_revoked(view)) {
+            true => Err(ApiError::unauthorized()),
+            false => Ok(()),
+        }
     }
 
     pub fn trace(&self) -> Option<Trace> {

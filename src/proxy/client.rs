@@ -14,7 +14,7 @@ use kontiki_base::metrics::Counted;
 use kontiki_limits::long_running::{LongRunning, Running};
 use kontiki_limits::scheduler;
 use kontiki_outgoing::client::{Outgoing, PooledClient, Route, SendError};
-use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::credentials::pki::{Authority, Pair};
 use kontiki_outgoing::credentials::tls::{Trust, client_config};
 use kontiki_outgoing::credentials::{pem, text};
 use kontiki_outgoing::egress::{Egress, Network};
@@ -54,7 +54,7 @@ pub struct Backends {
     /// The number of permits in `permits`.
     max_requests: u32,
     /// Cancelled when the replica stops.
-    pub(super) stopping: CancellationToken,
+    stopping: CancellationToken,
 }
 
 pub(super) struct Clients {
@@ -72,6 +72,8 @@ pub struct Permit {
     _permit: OwnedSemaphorePermit,
     _requests: Counted,
     _long_running: Option<Running>,
+    /// Cancelled when the replica stops, or the client's access ends.
+    pub(super) end: CancellationToken,
 }
 
 impl Backends {
@@ -99,7 +101,21 @@ impl Backends {
 
     /// Reloads the certificates. Returns whether they have changed.
     pub fn renew(&self, issued: Option<&Pair>) -> std::result::Result<bool, ConfigError> {
-        let material = material(&self.config, issued)?;
+        self.renew_with(issued, None)
+    }
+
+    /// With the cluster's CA, which the files of flags follow if they are of an earlier one.
+    pub(crate) fn renew_with(
+        &self,
+        issued: Option<&Pair>,
+        own: Option<&Authority>,
+    ) -> std::result::Result<bool, ConfigError> {
+        let mut material = material(&self.config, issued)?;
+        if let Some(own) = own {
+            let given = material.0.take_if(|_| self.config.files.is_some());
+            material.0 = given.map(|given| own.follow(given, issued)).or(material.0);
+            material.1.iter_mut().filter(|it| own.succeeds(it)).for_each(|it| *it += &format!("\n{}", own.certificate));
+        }
         let changed = material != self.clients.load().material;
         if changed {
             self.clients.store(Arc::new(Clients::new(
@@ -116,7 +132,13 @@ impl Backends {
     pub fn permit(&self, long_running: Option<Running>) -> Result<Permit> {
         let permit = self.permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| ApiError::too_many_requests(TOO_MANY))?;
-        Ok(Permit { _permit: permit, _requests: Counted::new(BACKENDS.requests.clone()), _long_running: long_running })
+        let end = long_running.as_ref().and_then(Running::end).unwrap_or(&self.stopping).clone();
+        Ok(Permit {
+            _permit: permit,
+            _requests: Counted::new(BACKENDS.requests.clone()),
+            _long_running: long_running,
+            end,
+        })
     }
 
     /// Waits until all requests have ended. No request can start after that.

@@ -128,9 +128,9 @@ impl Backends {
             Some(decoder) => {
                 headers.remove(CONTENT_LENGTH);
                 headers.remove(CONTENT_ENCODING);
-                Body::Remote(Box::pin(Html::new(Relay::new(body, permit, &self.stopping, endless), links, decoder)))
+                Body::Remote(Box::pin(Html::new(Relay::new(body, permit, endless), links, decoder)))
             }
-            None => relay(body, permit, &self.stopping, endless),
+            None => relay(body, permit, endless),
         };
         head.headers = headers;
         Response::from_parts(head, body)

@@ -46,7 +46,7 @@ impl Backends {
             failed(&target.url(), &error)
         })?;
         let response = check(response, name).await?;
-        let body = Relay::new(response.into_body(), permit, &self.stopping, follow);
+        let body = Relay::new(response.into_body(), permit, follow);
         let Some((protocols, upgrade)) = offered else {
             let mut response =
                 Response::new(if follow { Body::stream(until_lost(body)) } else { Body::Remote(Box::pin(body)) });

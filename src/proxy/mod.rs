@@ -42,7 +42,6 @@ use kontiki_limits::body::{Body, BoxError};
 use kontiki_limits::long_running::Running;
 use kontiki_outgoing::client::Outgoing;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use tokio_util::sync::CancellationToken;
 
 pub use client::{Backends, Via};
 pub use delegate::ApiServer;
@@ -188,7 +187,7 @@ impl Target {
 /// Timeout for responses that are in progress when the replica stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The body of a backend's response, streamed to the client. When the replica stops, streaming responses (`endless`)
+/// The body of a backend's response, streamed to the client. When the replica stops or access ends, streaming responses (`endless`)
 /// end immediately. Other responses may continue for [`DRAIN_TIMEOUT`] and are then aborted with an error.
 struct Relay {
     body: Incoming,
@@ -198,8 +197,8 @@ struct Relay {
 }
 
 impl Relay {
-    fn new(body: Incoming, permit: Permit, stopping: &CancellationToken, endless: bool) -> Relay {
-        let stopping = stopping.clone();
+    fn new(body: Incoming, permit: Permit, endless: bool) -> Relay {
+        let stopping = permit.end.clone();
         let stop = async move {
             stopping.cancelled().await;
             if !endless {
@@ -218,11 +217,12 @@ impl http_body::Body for Relay {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<std::result::Result<Frame<Bytes>, BoxError>>> {
-        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
-            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+        // First, because a backend may never pause.
+        if self.stop.as_mut().poll(cx).is_ready() {
+            self.stop = Box::pin(std::future::ready(()));
+            return Poll::Ready((!self.endless).then(|| Err("the server stops".into())));
         }
-        std::task::ready!(self.stop.as_mut().poll(cx));
-        Poll::Ready((!self.endless).then(|| Err("the server stops".into())))
+        Pin::new(&mut self.body).poll_frame(cx).map_err(Into::into)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -234,8 +234,8 @@ impl http_body::Body for Relay {
     }
 }
 
-fn relay(body: Incoming, permit: Permit, stopping: &CancellationToken, endless: bool) -> Body {
-    Body::Remote(Box::pin(Relay::new(body, permit, stopping, endless)))
+fn relay(body: Incoming, permit: Permit, endless: bool) -> Body {
+    Body::Remote(Box::pin(Relay::new(body, permit, endless)))
 }
 
 #[cfg(test)]

@@ -146,12 +146,12 @@ impl Backends {
         count(response.status().as_u16());
         if !speaks_spdy(&response) {
             *response.headers_mut() = without_hops(response.headers());
-            return Ok(response.map(|body| relay(body, permit, &self.stopping, false)));
+            return Ok(response.map(|body| relay(body, permit, false)));
         }
         let chosen = response.headers().get(PROTOCOL_VERSION).and_then(|name| name.to_str().ok()).unwrap_or_default();
         let accepted = websocket::accept(&client.headers, &format!("{TUNNEL_PREFIX}{chosen}"))?;
         let backend = hyper::upgrade::on(&mut response);
-        let stopping = self.stopping.clone();
+        let stopping = permit.end.clone();
         scheduler::spawn(async move {
             if let (Some(client), Ok(backend)) = tokio::join!(websocket::open(upgrade), backend) {
                 tokio::select! {
@@ -174,7 +174,7 @@ impl Backends {
         let permit = self.permit(client.long_running)?;
         let request = target.request(Method::POST, spdy_headers(HeaderMap::new(), &OFFERED))?;
         let clients = self.clients();
-        let stopping = self.stopping.clone();
+        let stopping = permit.end.clone();
         scheduler::spawn(async move {
             let Some(client) = websocket::open(upgrade).await else { return };
             let (mut to_client, from_client) = client.split();

@@ -67,11 +67,11 @@ impl Backends {
             }
             _ => {
                 *response.headers_mut() = without_hops(response.headers());
-                return Ok(response.map(|body| relay(body, permit, &self.stopping, false)));
+                return Ok(response.map(|body| relay(body, permit, false)));
             }
         }
         let backend = hyper::upgrade::on(&mut response);
-        let stopping = self.stopping.clone();
+        let stopping = permit.end.clone();
         scheduler::spawn(async move {
             if let (Ok(client), Ok(backend)) = tokio::join!(upgrade, backend) {
                 join(TokioIo::new(client), TokioIo::new(backend), &stopping).await;

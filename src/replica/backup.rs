@@ -11,13 +11,18 @@ use kontiki_api::time::unix_micros;
 use kontiki_api::version;
 use kontiki_backup::Retention;
 use kontiki_backup::credentials::{Credentials, SIGNING_KEY_FLAG};
+use kontiki_backup::files::{Files, Guarded};
 use kontiki_backup::location::Location;
+use kontiki_backup::location::cipher::Key;
+use kontiki_backup::repository::Repository;
 use kontiki_backup::sender::{Backup, Job, PIECE_INTERVAL, Settings, Site, TICK, declare_misconfigured};
 use kontiki_base::tasks;
 use kontiki_history::History;
+use kontiki_outgoing::credentials::inventory::{Kind, key_ids};
 use kontiki_outgoing::credentials::pki::{self, ClusterPki};
+use kontiki_outgoing::credentials::rotation::keyring::Keyring;
 use kontiki_raft::Replica;
-use kontiki_storage::{Archive, Encryption, Outcome, Revision, Transaction, View};
+use kontiki_storage::{Archive, Encryption, Outcome, Revision, Store, Transaction, View};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -27,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use super::loops::{MAX_STALL, WRITE_TIMEOUT};
 use crate::server::Server;
 use crate::server::config::{Config, Snapshots};
+use crate::server::keys::is_backup_key_revoked;
 
 /// What verifications may download from a bucket, perhaps over a narrow link, and from a directory.
 const BUCKET_BYTES_PER_SECOND: u64 = 4 << 10;
@@ -164,24 +170,64 @@ pub(super) fn prepare(
     if history.is_none() {
         tracing::warn!("with --history-retention 0, this replica sends only snapshots to {location}");
     }
-    note_credentials(server, config, pki);
+    note_credentials(server, config, pki, true);
     let directories =
         if let Location::Local(dir) = location { Some([dir.clone(), config.data_dir.clone()]) } else { None };
     let machine = Arc::new(Machine { history, configuration, directories, ..Machine::of(server) });
-    let backup =
-        Backup::new(machine, snapshots.repository(server.context.replica.cluster()), settings(snapshots, Some(config)));
-    server.health.status.backup.get_or_init(|| Arc::new(backup));
+    let mut repository = snapshots.repository(server.context.replica.cluster());
+    let (store, files) = (server.context.replica.store().clone(), repository.files.clone());
+    repository.files = guarded(store, files, snapshots.key.as_ref());
+    server.health.status.backup.store(Some(Arc::new(Backup::new(
+        machine,
+        repository,
+        settings(snapshots, Some(config)),
+    ))));
+}
+
+fn has_revoked(store: &Store, key: Option<&Key>) -> bool {
+    key.is_some_and(|key| is_backup_key_revoked(&store.view(), &key.fingerprint()))
+}
+
+/// Nothing new is sent under a key that a thief has.
+fn guarded(store: Store, files: Arc<dyn Files>, key: Option<&Key>) -> Arc<dyn Files> {
+    let key = key.cloned();
+    let check = move || match has_revoked(&store, key.as_ref()) {
+        true => Err(std::io::Error::other("the backup's key was on a stolen machine")),
+        false => Ok(()),
+    };
+    Arc::new(Guarded { files, check })
+}
+
+/// Takes the key that the operator has put in the place of a revoked one.
+pub(super) fn renew_key(server: &Server, config: &Config) {
+    let (store, current) = (server.context.replica.store(), &server.health.status.backup);
+    let Some(paused) = current.load_full().filter(|backup| has_revoked(store, backup.repository.keys.first())) else {
+        return;
+    };
+    let key = config.flags.get("snapshot-encryption-key-file").and_then(|path| Key::read(Path::new(path)).ok());
+    let Some((key, snapshots)) = key.filter(|key| !has_revoked(store, Some(key))).zip(config.snapshots.as_ref()) else {
+        return;
+    };
+    server.archive.backup.iter().for_each(|annex| annex.later_keys.lock().push(key.clone()));
+    let files = guarded(store.clone(), snapshots.location.files(), Some(&key));
+    current.store(Some(Arc::new(paused.with(Repository { files, keys: vec![key], ..paused.repository.clone() }))));
+    tracing::info!("the backup continues with its new key");
 }
 
 /// For a program that has only these settings. It sends no changes and no credentials.
 pub(super) fn start_snapshots(server: &Server, snapshots: &Snapshots) {
     let repository = snapshots.repository(server.context.replica.cluster());
-    run(server, &Arc::new(Backup::new(Arc::new(Machine::of(server)), repository, settings(snapshots, None))));
+    let backup = Arc::new(Backup::new(Arc::new(Machine::of(server)), repository, settings(snapshots, None)));
+    run(server, move || Some(backup.clone()));
 }
 
-pub(super) fn start(server: &Server, config: &Config) {
-    if let Some(backup) = server.health.status.backup.get() {
-        return run(server, backup);
+pub(super) fn start(server: &Arc<Server>, config: &Config) {
+    if server.health.status.backup.load().is_some() {
+        let own = server.clone();
+        let is_paused = move |backup: &Backup, server: &Server| {
+            has_revoked(server.context.replica.store(), backup.repository.keys.first())
+        };
+        return run(server, move || own.health.status.backup.load_full().filter(|backup| !is_paused(backup, &own)));
     }
     let why = config.backup_error().map(|error| error.to_string()).unwrap_or_default();
     if !why.is_empty() {
@@ -199,20 +245,22 @@ pub(super) fn start(server: &Server, config: &Config) {
     });
 }
 
-fn run(server: &Server, backup: &Arc<Backup>) {
+/// `backup` gives `None` while it pauses.
+fn run(server: &Server, backup: impl Fn() -> Option<Arc<Backup>> + Clone + Send + Sync + 'static) {
     for job in Job::ALL {
         let backup = backup.clone();
         tasks::spawn_restarting(job.name(), &server.context.serving, move || repeat(backup.clone(), job));
     }
 }
 
-async fn repeat(backup: Arc<Backup>, job: Job) {
+async fn repeat(backup: impl Fn() -> Option<Arc<Backup>>, job: Job) {
     loop {
         if matches!(job, Job::Claims | Job::Metrics) {
             tasks::progress(MAX_STALL);
         }
-        let own = backup.clone();
-        if let Err(Ok(panic)) = spawn_blocking(move || own.step(job)).await.map_err(|error| error.try_into_panic()) {
+        if let Some(own) = backup()
+            && let Err(Ok(panic)) = spawn_blocking(move || own.step(job)).await.map_err(|error| error.try_into_panic())
+        {
             std::panic::resume_unwind(panic);
         }
         sleep(TICK).await;
@@ -220,10 +268,10 @@ async fn repeat(backup: Arc<Backup>, job: Job) {
 }
 
 /// Call it whenever the replica has begun to use these shared files. If they can't be read again, the backup keeps the last ones.
-pub(super) fn note_credentials(server: &Server, config: &Config, in_use: &ClusterPki) {
+pub(super) fn note_credentials(server: &Server, config: &Config, in_use: &ClusterPki, with_token_keys: bool) {
     if config.snapshots.is_some() {
         let credentials = &server.health.status.credentials;
-        let before = credentials.borrow().clone();
+        let before = credentials.borrow().clone().filter(|_| !with_token_keys);
         match read_credentials(server.context.replica.cluster(), config, in_use, before) {
             Ok(found) => drop(credentials.send_replace(Some(found))),
             Err(error) => {
@@ -249,9 +297,10 @@ fn read_credentials(
         dir.display()
     );
     let read = |paths: &[&PathBuf]| paths.iter().map(|path| pki::read(Path::new(path))).collect::<Result<Vec<_>, _>>();
-    let accounts = &config.authentication.service_accounts;
+    let (accounts, keyring) = (&config.authentication.service_accounts, Keyring::read(dir)?);
+    let is_rotated = |kind, content: &str| keyring.slot_of(kind, content).is_some() && key_ids(content).count() == 1;
     let mut flags = match before {
-        // Only a start reads the keys of tokens.
+        // The keys of tokens were not read again.
         Some(before) => {
             files.retain(|name, _| !name.starts_with("sa."));
             files.extend(before.pki.into_iter().filter(|(name, _)| name.starts_with("sa.")));
@@ -261,14 +310,16 @@ fn read_credentials(
             let [signs, verify] = [Vec::from_iter(&accounts.signing_key_file), Vec::from_iter(&accounts.key_files)];
             let flags =
                 [(SIGNING_KEY_FLAG.to_owned(), read(&signs)?), ("service-account-key-file".to_owned(), read(&verify)?)];
-            let is_shared =
-                |content: &String| ["sa.key", "sa.pub"].iter().any(|name| files.get(*name) == Some(content));
+            let is_shared = |content: &String| {
+                is_rotated(Kind::Tokens, content)
+                    || Kind::Tokens.files().iter().any(|name| files.get(*name) == Some(content))
+            };
             let are_shared = flags.iter().all(|(_, contents)| contents.iter().all(is_shared));
             BTreeMap::from_iter(flags.into_iter().filter(|_| !are_shared))
         }
     };
     let mut clients = read(&Vec::from_iter(&config.authentication.client_ca_file))?;
-    clients.retain(|content| files.get("ca.crt") != Some(content));
+    clients.retain(|content| files.get("ca.crt") != Some(content) && !is_rotated(Kind::Ca, content));
     flags.insert(CLIENT_CA_FLAG.to_owned(), clients);
     flags.retain(|_, contents| !contents.is_empty());
     Ok(Credentials { cluster, pki: files, encryption: None, flags })
@@ -276,7 +327,7 @@ fn read_credentials(
 
 /// Gives the backup time for the changes so far, before this replica stops. It may be the last one.
 pub(super) async fn finish(server: &Server) {
-    let Some(backup) = server.health.status.backup.get() else { return };
+    let Some(backup) = server.health.status.backup.load_full() else { return };
     let then = server.context.replica.store().view();
     let waiting = async {
         loop {

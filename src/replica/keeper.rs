@@ -14,8 +14,8 @@ use super::memory::Monitor;
 use super::records::{MemberRecord, Notes, Past, hex};
 use super::release::Follower;
 use super::settings::InForce;
-use crate::resources::Context;
 use crate::resources::release::stored;
+use crate::server::Server;
 use crate::server::config::Config;
 use crate::server::settings::{Difference, Published, shown};
 
@@ -25,7 +25,7 @@ const REWRITE_INTERVAL: Duration = Duration::from_secs(60);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Keeper {
-    context: Arc<Context>,
+    server: Arc<Server>,
     replica: Replica,
     memory: Monitor,
     config: Config,
@@ -41,14 +41,14 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    pub fn new(context: &Arc<Context>, config: Config, in_force: InForce, notes: Notes) -> Keeper {
-        let replica = context.replica.clone();
+    pub fn new(server: &Arc<Server>, config: Config, in_force: InForce, notes: Notes) -> Keeper {
+        let replica = server.context.replica.clone();
         let former_addresses = MemberRecord::former_addresses(&MemberRecord::all(&config), replica.cluster());
         let (failures, differences) = Default::default();
         let alone_in = MemberRecord::alone_in(&config);
         Keeper {
             replica,
-            context: context.clone(),
+            server: server.clone(),
             memory: Monitor::default(),
             config,
             in_force,
@@ -81,14 +81,15 @@ impl Keeper {
 
     /// Writes the values of this replica to the store if they have changed, and logs differences.
     pub async fn publish(&mut self) {
-        self.in_force.adopt(&self.context.types.releases().current().chosen);
+        self.in_force.adopt(&self.server.context.types.releases().current().chosen);
+        self.in_force.adopt_keys(&self.server);
         if let Err(error) = self.try_publish().await
             && self.replica.has_quorum()
         {
             tracing::warn!(%error, "failed to publish the settings of this replica");
         }
         let (published, differences) = Published::of(&self.replica);
-        self.memory.check(&self.replica, self.config.memory_limit, &published, &self.context.quota);
+        self.memory.check(&self.replica, self.config.memory_limit, &published, &self.server.context.quota);
         for difference in differences.iter().filter(|difference| !self.differences.contains(difference)) {
             tracing::warn!("the members differ in a setting that must agree: {difference}");
         }
@@ -107,7 +108,9 @@ impl Keeper {
             // With an outdated list of members, the values of a new one would be dropped.
             let view = kontiki_store::fresh_view(replica, deadline).await?;
             let Some((before, after)) = change(&view) else { break };
-            if let Outcome::Committed { .. } = self.context.proposer.propose(after.replace(&view)?, deadline).await? {
+            if let Outcome::Committed { .. } =
+                self.server.context.proposer.propose(after.replace(&view)?, deadline).await?
+            {
                 for (setting, old) in &before.agreed {
                     if let Some(new) = after.agreed.get(setting).filter(|new| *new != old) {
                         tracing::warn!(

@@ -12,7 +12,9 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use http::{Method, StatusCode};
 use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
+use kontiki_outgoing::credentials::inventory::Kind;
 use kontiki_outgoing::credentials::pki::{self, Pair};
+use kontiki_outgoing::credentials::rotation::keyring::Keyring;
 use kontiki_outgoing::credentials::tls::{Trust, client_config};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
@@ -160,6 +162,13 @@ pub(super) fn files_to_adopt(config: &Config, kubeadm: &Kubeadm) -> anyhow::Resu
     }
     let dir = config.own_pki();
     let (mut theirs, own) = (pki::pack(&kubeadm.pki_dir)?, pki::pack(&dir)?);
+    // The replica's copies are ahead of kubeadm's files until the operator has brought those along.
+    let keyring = Keyring::read(&dir)?;
+    for kind in Kind::ALL {
+        if kind.files().iter().any(|name| theirs.get(*name).is_some_and(|text| keyring.slot_of(kind, text).is_some())) {
+            theirs.retain(|name, _| !kind.files().contains(&name.as_str()));
+        }
+    }
     if let Some((theirs, own)) = theirs.get("ca.crt").zip(own.get("ca.crt"))
         && !share_a_certificate(theirs.as_bytes(), own.as_bytes())
     {

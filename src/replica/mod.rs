@@ -11,6 +11,7 @@ mod founding;
 mod history;
 pub mod join;
 mod keeper;
+mod keys;
 mod kubeadm;
 pub mod loops;
 mod memory;
@@ -33,7 +34,6 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use kontiki_api::openapi::OpenApi;
 use kontiki_api::release::Release;
 use kontiki_api::version;
@@ -58,7 +58,6 @@ use kontiki_raft::{BarrierError, Replica, StartError, TransferError, lock};
 use kontiki_storage::Store;
 use kontiki_store::Proposer;
 use kontiki_store::quota::Quota;
-use rustls::ServerConfig;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
@@ -82,6 +81,7 @@ use crate::server::history::Archive;
 use crate::server::status::finding::PART_MISSING;
 use crate::server::zpages::Pages;
 use crate::server::{Server, faults, listen, service};
+use certificates::Reloader;
 use checks::{Baseline, Checks, Lacks, ReadFlags};
 use join::Joining;
 use keeper::Keeper;
@@ -132,14 +132,17 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
 
     let stopping = CancellationToken::new();
     let at_rest = data_keys.as_ref().map(|keys| keys.configuration());
-    if let Some(keys) = data_keys {
+    let data_keys = data_keys.map(Arc::new);
+    if let Some(keys) = data_keys.clone() {
         keys.delete_unused().await?;
-        tasks::spawn("follows the keys of the encryption", &stopping, keys.follow());
+        tasks::spawn("follows the keys of the encryption", &stopping, async move { keys.keep_current().await });
     }
     let egress = parts.egress.clone();
     let archive = Archive::new(history.clone()).with(history::backup(&config, &replica));
     let server = assemble(&config, &pki, &replica, parts, (audit, archive), &descriptors, &stopping)?;
     backup::prepare(&server, &config, &pki.cluster, at_rest);
+    let reloader = Reloader::new(&server, &config, &pki, tls)?;
+    let keys = keys::Follower::new(reloader.clone(), data_keys, is_new);
     let checks = Checks::start(baseline, &replica, Some(server.clone()));
     *checks.lacks.lock() = lacks;
     let own = server.clone();
@@ -163,13 +166,13 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     checks.lacks.lock().remove(start::PORT_FLAG);
     let connections =
         Connections::within(config.memory_limit, descriptors.clients, threads.listener.clone(), threads.serving);
-    let virtual_ip = VirtualIp::start(&config, &pki.cluster.service_account_key, &server, &identity, &listener)?;
+    let virtual_ip = VirtualIp::start(&config, &pki.heartbeat_secret()?, &server, &identity, &listener)?;
     let listener = (listener, virtual_ip.as_ref().map(VirtualIp::clients).unwrap_or_default());
-    let accepting = accept(&server, &egress, &config, listener, tls, &threads.listener, &connections)?;
+    let accepting = accept(&server, &egress, &config, listener, reloader, &threads.listener, &connections)?;
 
-    let keeper = Keeper::new(&server.context, config.clone(), in_force, notes);
+    let keeper = Keeper::new(&server, config.clone(), in_force, notes);
     let stopped = tokio::select! {
-        Err(error) = get_ready(&server, &config, &pki, &identity, (joining, is_new), keeper) => Err(error),
+        Err(error) = get_ready(&server, &config, &pki, &identity, (joining, is_new), (keeper, keys)) => Err(error),
         error = failure(&replica, &config) => Err(error),
         signal = signals.next() => Ok(signal),
     };
@@ -374,15 +377,14 @@ fn accept(
     egress: &Egress,
     config: &Config,
     (listener, clients): (TcpListener, Vec<Arc<Clients>>),
-    tls: ServerConfig,
+    reloader: Arc<Reloader>,
     threads: &Scheduler,
     connections: &Connections,
 ) -> io::Result<JoinHandle<()>> {
-    let tls = Arc::new(ArcSwap::from_pointee(tls));
     let accepting = listen::serve_listing(
         server.clone(),
         listener,
-        tls.clone(),
+        reloader.tls.clone(),
         config.http2_streams,
         connections.clone(),
         clients,
@@ -392,8 +394,7 @@ fn accept(
     let in_process = listen::serve_in_process(server.clone(), egress.listen(), connections.clone());
     // Running requests may still need it while the replica stops.
     tokio::spawn(tasks::supervise("serves the replica's own requests", server.stopping.clone(), in_process));
-    let renewing = certificates::renew(server.clone(), Arc::new(config.clone()), tls, signal(SignalKind::hangup())?);
-    tasks::spawn("renews certificates", &server.stopping, renewing);
+    tasks::spawn("renews certificates", &server.stopping, reloader.run(signal(SignalKind::hangup())?));
     tracing::info!(address = %config.listen, "serving");
     Ok(accepting)
 }
@@ -472,7 +473,7 @@ async fn get_ready(
     pki: &Pki,
     identity: &Arc<Identity>,
     (joining, is_new): (Option<Joining>, bool),
-    mut keeper: Keeper,
+    (mut keeper, mut keys): (Keeper, keys::Follower),
 ) -> anyhow::Result<Infallible> {
     let replica = &server.context.replica;
     let progress = joining.is_some().then(|| catch_up::log_progress(replica));
@@ -490,6 +491,9 @@ async fn get_ready(
     // No write is acknowledged before the credentials know their cluster.
     keeper.write_files().await;
     let mut follower = release::Follower::begin(server, config, is_new).await?;
+    // It may have missed a rotation. If it can't follow now, it keeps trying, and the status tells.
+    keys.step().await;
+    tasks::spawn("follows revocations and rotations", &server.context.serving, keys.run());
     server.health.set_caught_up();
     if let Some(joining) = joining {
         tasks::spawn_finite("finishes the join", &server.stopping, joining.finish(server.clone(), config.clone()));

@@ -1,12 +1,16 @@
 //! The certificates and keys of a replica. Its own certificates are renewed. The shared CAs and keys are created once,
-//! with the permission of `founding`, or received from the cluster. They are never made anew and never overwritten.
+//! with the permission of `founding`, or received from the cluster. Only a rotation (`keys`) replaces them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use kontiki_auth::authenticate::OwnAuthorities;
+use kontiki_outgoing::credentials::inventory::{KEYRING, required_files};
 use kontiki_outgoing::credentials::pki::{self, ClusterPki, Pair, ReplicaPki, Writes};
+use kontiki_outgoing::credentials::rotation::keyring::Keyring;
+use kontiki_outgoing::credentials::x509::Certificate;
+use kontiki_outgoing::credentials::x509::names::Name;
 use kontiki_raft::PeerTls;
 use rustls::pki_types::CertificateDer;
 
@@ -15,8 +19,6 @@ use crate::server::config::{Config, ConfigError};
 use crate::server::metrics::METRICS;
 use crate::server::tls::read_pair;
 
-/// The shared files without which a replica can't run. The private keys of CAs may be stored elsewhere.
-const REQUIRED: [&str; 3] = ["ca.crt", "peer-ca.crt", "sa.key"];
 const FRONT_PROXY: &str = "front-proxy-ca.crt";
 
 /// All certificates and keys of this replica.
@@ -35,12 +37,18 @@ impl Pki {
         }
     }
 
+    /// What the key of the virtual IP's heartbeats derives from. No rotation changes it.
+    pub(super) fn heartbeat_secret(&self) -> anyhow::Result<String> {
+        let first = Keyring::read(&self.cluster.dir)?.first_token_key;
+        Ok(first.unwrap_or_else(|| self.cluster.service_account_key.clone()))
+    }
+
     /// The certificates for connections between replicas.
     pub fn for_peers(&self) -> PeerTls {
         PeerTls {
             chain: self.replica.peer.certificate.clone().into_bytes(),
             key: self.replica.peer.key.clone().into_bytes(),
-            ca: self.cluster.peer_authority.certificate.clone().into_bytes(),
+            ca: self.cluster.peer_authority.peer_trust().into(),
         }
     }
 
@@ -95,6 +103,7 @@ impl Pki {
 
     /// Reads the shared files, and issues the certificates of this replica where necessary.
     pub fn open(config: &Config) -> anyhow::Result<Pki> {
+        Keyring::recover(&config.shared_pki())?;
         let cluster = open_shared(config)?;
         // kubeadm's serving certificate is not valid for 127.0.0.1.
         let url = if config.kubeadm.is_some() { format!("https://{}", config.advertise) } else { config.local_url() };
@@ -103,7 +112,7 @@ impl Pki {
             Some(_) => (cluster.admin_kubeconfig(), None),
         };
         let made = cluster.ensure_admin_with(&admin, server.as_deref(), key_type(config));
-        let replica = ReplicaPki::ensure(&config.own_pki(), &cluster, &config.name, &config.serving_hosts())?;
+        let replica = ReplicaPki::ensure(&config.own_pki(), &cluster, &config.name, &serving_hosts(config, &cluster))?;
         let kubelet_client =
             replica.kubelet_client.as_ref().map(|pair| ("apiserver-kubelet-client", &pair.certificate));
         let others = [
@@ -123,16 +132,34 @@ impl Pki {
     /// [`Pki::open`] without its actions, and without the kubeconfig.
     pub(super) fn plan(config: &Config, writes: &mut Writes) -> anyhow::Result<Pki> {
         let cluster = open_shared(config)?;
-        let replica = ReplicaPki::plan(&config.own_pki(), &cluster, &config.name, &config.serving_hosts(), writes)?;
+        let replica =
+            ReplicaPki::plan(&config.own_pki(), &cluster, &config.name, &serving_hosts(config, &cluster), writes)?;
         Ok(Pki { cluster, replica, admin: Ok(PathBuf::new()) })
     }
+}
+
+/// The replica's own certificate takes the place of `--tls-cert-file` when the CA of that is rotated, so it has the same names.
+fn serving_hosts(config: &Config, cluster: &ClusterPki) -> Vec<String> {
+    let given = config.serving_files.as_ref().and_then(|(path, _)| pki::read(path).ok());
+    let given = given.filter(|given| cluster.dir.join(KEYRING).exists() && cluster.authority.governs(given));
+    let given = given.and_then(|given| Certificate::parse(certificates(given.as_bytes()).first()?).ok());
+    let mut hosts = config.serving_hosts();
+    for name in given.into_iter().flat_map(|given| given.extensions.names) {
+        let host = match name {
+            Name::Dns(name) => name,
+            Name::Ip(network) => network.addr().to_string(),
+            _ => continue,
+        };
+        hosts.extend(Some(host).filter(|host| !hosts.contains(host)));
+    }
+    hosts
 }
 
 fn open_shared(config: &Config) -> anyhow::Result<ClusterPki> {
     // Clusters of older releases have no shared CA for front proxies. Each replica then creates its own, once.
     let has = |name| config.own_pki().join(name).exists();
     let front_proxy = (has("front-proxy-client.crt") && !has(FRONT_PROXY)).then_some(FRONT_PROXY);
-    check_shared(&config.shared_pki(), REQUIRED.into_iter().chain(front_proxy))?;
+    check_shared(&config.shared_pki(), required_files().chain(front_proxy))?;
     Ok(ClusterPki::open(&config.shared_pki())?)
 }
 
@@ -149,7 +176,7 @@ fn key_type(config: &Config) -> pki::KeyType {
 /// Creates the missing shared files in `dir`. Once a cluster has used it, a CA can get a new certificate, but no new key.
 pub fn init(dir: &Path) -> anyhow::Result<ClusterPki> {
     if !MemberRecord::files(dir).is_empty() {
-        check_shared(dir, REQUIRED.into_iter().filter(|name| !dir.join(name).with_extension("key").exists()))?;
+        check_shared(dir, required_files().filter(|name| !dir.join(name).with_extension("key").exists()))?;
     }
     Ok(ClusterPki::create(dir)?)
 }

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use crate::admission::Plugins;
 use crate::resources::release::Chosen;
+use crate::server::Server;
 use crate::server::config::{Authorization, AuthorizationMode, Config, ConfigError};
 use crate::server::settings::{BACKUP, EXTERNAL_SIGNER, Values, shown, value_of};
 
@@ -213,6 +214,14 @@ fn sorted<'a>(items: impl IntoIterator<Item = &'a String>) -> Vec<String> {
     items.into_iter().cloned().collect::<std::collections::BTreeSet<_>>().into_iter().collect()
 }
 
+fn token_keys(config: &Config, authenticator: &Authenticator) -> Vec<String> {
+    if config.authentication.service_accounts.signing_endpoint.is_some() {
+        return vec![EXTERNAL_SIGNER.into()];
+    }
+    let (set, _) = authenticator.service_accounts.key_set();
+    set.list_at(&["keys"]).iter().map(|key| key.text_at(&["kid"]).to_owned()).collect()
+}
+
 /// What a replica runs with.
 pub struct InForce {
     config: Config,
@@ -232,13 +241,7 @@ impl InForce {
         authorizers: watch::Receiver<Vec<String>>,
         encrypted: Vec<String>,
     ) -> InForce {
-        let keys = match config.authentication.service_accounts.signing_endpoint {
-            Some(_) => vec![EXTERNAL_SIGNER.into()],
-            None => {
-                let (set, _) = authenticator.service_accounts.key_set();
-                set.list_at(&["keys"]).iter().map(|key| key.text_at(&["kid"]).to_owned()).collect()
-            }
-        };
+        let keys = token_keys(config, authenticator);
         let (configured_plugins, encrypted) = (admission.configured.clone(), watch::channel(encrypted).1);
         InForce { config: config.clone(), keys, configured_plugins, authorizers, encrypted }
     }
@@ -247,6 +250,14 @@ impl InForce {
     pub fn adopt(&mut self, chosen: &Chosen) {
         let settings = &mut self.config.settings;
         (settings.gates, settings.runtime_config) = (chosen.gates, chosen.runtime_config.clone());
+    }
+
+    /// The keys may have been replaced.
+    pub fn adopt_keys(&mut self, server: &Server) {
+        self.keys = token_keys(&self.config, &server.context.authenticator);
+        if let Some((snapshots, backup)) = self.config.snapshots.as_mut().zip(server.health.status.backup.load_full()) {
+            snapshots.key = backup.repository.keys.first().cloned();
+        }
     }
 
     pub fn values(&self) -> Values {

@@ -14,7 +14,9 @@ use kontiki_auth::{Authenticator, authorization_config};
 use kontiki_base::config::file::File;
 use kontiki_base::tasks;
 use kontiki_history::History;
+use kontiki_outgoing::credentials::inventory::Kind;
 use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_outgoing::credentials::rotation::keyring::Keyring;
 use kontiki_outgoing::egress::Egress;
 use kontiki_raft::{LEVEL, Operation, Reads, Replica, StartError, resident};
 use kontiki_storage::Key;
@@ -120,6 +122,11 @@ impl Prepared {
         )
         .await?
         .with_gates(config.settings.gates)?;
+        let keyring = Keyring::read(&pki.cluster.dir)?;
+        if !keyring.rotation.slots.is_empty() {
+            authenticator.renew_with(pki.authorities(), Some(&pki.replica.front_proxy_authority))?;
+            authenticator.renew_token_keys(own_key, keyring.rotation.slots.get(&Kind::Tokens))?;
+        }
         let sni = Sni::read(&config.sni_certificates)?;
         let certificate = tls::Certificate::with_sni(tls::certified_key(&serving).map_err(anyhow::Error::msg)?, sni);
         let clients = authenticator.handshake();
@@ -180,7 +187,7 @@ pub(super) async fn start(told: &Config, threads: &Threads, lacks: &mut Lacks) -
     check_peer_listener(&config)?;
     // For a member with data, a problem of the address is only a finding.
     if resident.is_none() {
-        virtual_ip::check(&config, &prepared.pki.cluster.service_account_key).await?;
+        virtual_ip::check(&config, &prepared.pki.heartbeat_secret()?).await?;
     }
     let mut joining = match attempt {
         Some(attempt) => Some(attempt.enter(&config, &mut notes).await?),

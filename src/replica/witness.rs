@@ -48,6 +48,7 @@ async fn serve(config: &Config, witness: &Witness, read_flags: Option<ReadFlags>
         started = Box::pin(start(config, witness)) => started?,
         _ = signals.next() => return Ok(()),
     };
+    let _keys = super::keys::witness::serve(&replica, config.own_pki());
     let _checks = Checks::start(baseline, &replica, None);
     let ready = CancellationToken::new();
     if let Some(scraped) = scraped {
@@ -152,7 +153,7 @@ async fn get_ready(
     pending().await
 }
 
-/// Reads the files again, periodically and on SIGHUP. An operator replaces `peer-ca.crt` to rotate that CA.
+/// Reads the files again, periodically and on SIGHUP.
 async fn reload_certificates(config: &Config, replica: &Replica, mut hangup: Signal) -> Infallible {
     loop {
         let _ = timeout(certificates::CHECK_INTERVAL, hangup.recv()).await;

@@ -91,6 +91,7 @@ pub async fn commit(
         if request.context.quota.can_make_room(&view) && !deletes(request) {
             view = Box::pin(request.context.quota.make_room(&request.context.proposer, request.deadline)).await?;
         }
+        request.calls.check_credential(&view)?;
         if request.resource.custom().is_none() {
             // The release must not be older than the view, on whose rules the transaction depends.
             request.renew_resource()?;

@@ -20,6 +20,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
 use kontiki_audit::{Received, Trail};
 use kontiki_auth::impersonate::impersonated;
+use kontiki_auth::revocations::Credential;
 use kontiki_auth::{Attributes, Decision, MASTERS, Peer, User};
 use kontiki_base::metrics::Counted;
 use kontiki_base::request::negotiate::Offer;
@@ -28,9 +29,12 @@ use kontiki_base::request::{Accept, Query, RequestInfo, Verb};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::connections::Connection;
 use kontiki_limits::long_running::Running;
-use kontiki_outgoing::external::Calls;
+use kontiki_outgoing::external::{Calls, Revocable};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
+use super::keys::streams::Access;
+use super::keys::{revocations, rotation};
 use super::outgoing::panicked;
 use super::release::report::Report;
 use super::work;
@@ -97,6 +101,7 @@ pub async fn handle(
         audit_id: audit_id.clone(),
         known: false,
         answered: false,
+        access: None,
         trail: None,
         span: Span::default(),
     };
@@ -175,6 +180,8 @@ struct Exchange {
     /// Whether the path exists. Metrics of unknown paths have no path labels.
     known: bool,
     answered: bool,
+    /// `None` until the request is authenticated.
+    access: Option<Access>,
     /// The audit of the request. `None` until its user is known.
     trail: Option<Trail>,
     /// Begins when the user is known.
@@ -224,7 +231,8 @@ impl Exchange {
             let answered = tokio::time::timeout_at(end, joining).await;
             return answered.unwrap_or_else(|_| Err(ApiError::timeout("timed out adding the replica")));
         }
-        let mut user = self.authenticate(peer).await?;
+        let credential = self.authenticate(peer).await?;
+        let mut user = credential.user.clone();
         // On the listener threads, connections belong to their address.
         if self.connection.has_left_listener() {
             self.connection.belongs_to(Some(&user));
@@ -238,11 +246,15 @@ impl Exchange {
         let Context { authorizer, replica, .. } = &*self.server.context;
         let (calls, remembered) = (Calls::default(), &self.server.impersonation);
         remembered.adopt(self.server.context.gates());
+        let impersonates = long_running && self.head.headers.contains_key("impersonate-user");
+        let (headers, mut impersonation) = (impersonates.then(|| self.head.headers.clone()), None);
         let impersonated = impersonated(&asked, &mut self.head.headers, authorizer, replica, &calls, remembered);
         if let Some((other, constraint)) = in_time(end, impersonated).await? {
             user = Arc::new(other);
             trail.impersonates(&user, &constraint);
+            impersonation = headers.map(|headers| Box::new((user.clone(), headers)));
         }
+        self.access = Some(Access { credential: credential.clone(), impersonation });
         let trace = self.begin_span(&user, peer);
         let calls = Calls::new(trace);
         // A watch occupies seats until it starts.
@@ -257,6 +269,12 @@ impl Exchange {
         let served = Box::pin(self.serve(user, peer, body, deadline, queue_timeout));
         // The backends of proxied requests have their own timeouts.
         let answered = if connects { Ok(served.await) } else { tokio::time::timeout_at(end, served).await };
+        // A replica that was behind has learned of a revocation by now. These two check their caller, and may revoke it themselves.
+        if credential.is_revoked(&self.server.context.replica.store().view())
+            && ![revocations::PATH, rotation::PATH].iter().any(|path| self.info.path.starts_with(path))
+        {
+            return Err(ApiError::unauthorized());
+        }
         answered.unwrap_or_else(|_| {
             self.terminated(504);
             Err(ApiError::timeout(kontiki_store::TIMED_OUT))
@@ -283,21 +301,21 @@ impl Exchange {
         Some(trace)
     }
 
-    async fn authenticate(&mut self, peer: &Peer) -> Result<Arc<User>> {
+    async fn authenticate(&mut self, peer: &Peer) -> Result<Arc<Credential>> {
         let began = Instant::now();
         let Context { authenticator, replica, .. } = &*self.server.context;
         let (path, headers) = (self.head.uri.path(), &mut self.head.headers);
-        let user = authenticator.authenticate(peer, path, headers, replica, &mut self.warnings).await;
-        let result = match &user {
+        let credential = authenticator.credential(peer, path, headers, replica, &mut self.warnings).await;
+        let result = match &credential {
             Ok(_) => "success",
             Err(_) if peer.has_credentials(headers) => "error",
             Err(_) => "failure",
         };
         METRICS.authentication.count(result, began.elapsed());
-        if let Ok(user) = &user {
-            METRICS.user(&user.name);
+        if let Ok(credential) = &credential {
+            METRICS.user(&credential.user.name);
         }
-        user
+        credential
     }
 
     /// Begins the audit of the request. `user` is `None` if the request was refused before it had one.
@@ -389,6 +407,7 @@ impl Exchange {
                 Err(rejected) => return Ok(self.reject(rejected)),
             };
             self.head.extensions.insert(user);
+            self.head.extensions.insert(self.access()?.credential.clone());
             let answered = Box::pin(paths::answer(&self.server, &self.head, &self.info, &self.query)).await;
             self.known = matches!(&answered, Ok(Some(_)));
             return answered.map(|response| response.unwrap_or_else(not_found));
@@ -438,7 +457,8 @@ impl Exchange {
             Ok(seat) => seat,
             Err(rejected) => return Ok(self.reject(rejected)),
         };
-        let (seed, calls) = (Seed::default(), Calls::new(self.span.trace()));
+        let (seed, calls) =
+            (Seed::default(), Calls::new(self.span.trace()).with_credential(self.access()?.credential.clone()));
         let request = Request {
             context: self.server.context.clone(),
             info: self.info.clone(),
@@ -494,6 +514,10 @@ impl Exchange {
                 Ok(plain(StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", error.message)))
             }
         })
+    }
+
+    fn access(&self) -> Result<&Access> {
+        self.access.as_ref().ok_or_else(ApiError::unauthorized)
     }
 
     fn accept(&self) -> Option<&str> {
@@ -558,7 +582,12 @@ impl Exchange {
         let requests = if self.info.verb == Verb::Watch { watches } else { &backends.requests };
         let open = self.trail.clone().unwrap_or_default().open();
         let selectors = ["labelSelector", "fieldSelector"].map(|name| self.query.text(name).len());
-        requests.begin(user, selectors.iter().sum(), counted, open).ok_or_else(|| {
+        // The server's own watches end within a grace period when it stops.
+        let is_relayed = self.info.verb != Verb::Watch || self.server.aggregator.route(&self.info.path).is_some();
+        let end = if is_relayed { self.server.stopping.child_token() } else { CancellationToken::new() };
+        let (streams, store) = (&self.server.health.keys.streams, self.server.context.replica.store());
+        let open = (open, streams.open(store, self.access()?.clone(), self.info.clone(), end.clone()));
+        requests.begin(user, selectors.iter().sum(), counted, open).map(|running| running.until(end)).ok_or_else(|| {
             self.terminated(429);
             ApiError::too_many_requests(kontiki_store::TOO_MANY)
         })

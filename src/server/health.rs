@@ -19,6 +19,8 @@ pub struct Health {
     bootstrapped: AtomicBool,
     terminating: AtomicBool,
     pub(crate) status: super::status::Status,
+    /// It is here because programs construct a `Server`.
+    pub(crate) keys: super::keys::Keys,
 }
 
 /// The condition that a check tests.

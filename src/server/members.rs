@@ -12,13 +12,15 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::time::parse_duration;
+use kontiki_auth::revocations::Credential;
 use kontiki_base::request::Query;
 use kontiki_limits::MemoryLimit;
 use kontiki_limits::sizing::MIN_LIMIT_BYTES;
+use kontiki_outgoing::credentials::inventory::Kind;
 use kontiki_outgoing::credentials::join_token::{self, Token};
 use kontiki_outgoing::credentials::pki;
 use kontiki_raft::{BarrierError, Invitation, ManageError, MemberInfo, Operation, Refusal};
-use kontiki_storage::{Outcome, level};
+use kontiki_storage::{Outcome, View, level};
 use kontiki_store::internal;
 use kontiki_store::quota::{self, Pressure, Usage};
 use serde::de::DeserializeOwned;
@@ -29,16 +31,16 @@ use tokio::time::Instant;
 use super::faults::{self, FAULTS};
 use super::health::CLUSTER_HEADER;
 use super::paths::{pretty, with_type};
-use super::settings::{Published, Values};
-use super::witness;
+use super::settings::{Published, TOKEN_KEYS, Values};
+use super::{keys, witness};
 use crate::resources::release;
 use crate::resources::respond::Body;
 use crate::server::Server;
 use crate::server::config::{is_address, is_name, is_wildcard};
 
-/// How long a join waits for the membership to get the address of the first replica, and how often it looks.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
-const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a request waits for the feature level, or for the address of the first replica, and how often it looks.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub const MEMBERS: &str = "/kontiki/members";
 pub const LEADER: &str = "/kontiki/leader";
@@ -100,8 +102,9 @@ pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) ->
     }
     if path == WITNESS_TOKENS {
         allow(head, &Method::POST)?;
-        witness::check_level(server).await?;
-        return create_token(server, query, Token::for_witness).await.map(Some);
+        // No replica of an older release ever sees the token of a witness.
+        check_level(server, level::WITNESSES, "a witness needs").await?;
+        return create_token(server, head, query, Token::for_witness).await.map(Some);
     }
     if let Some(id) = path.strip_prefix(TOKENS).and_then(|rest| rest.strip_prefix('/')) {
         allow(head, &Method::DELETE)?;
@@ -117,7 +120,7 @@ pub async fn answer(server: &Server, head: &Parts, path: &str, query: &Query) ->
         (TOKENS, _) if head.method == Method::GET => return tokens(server).await.map(Some),
         (TOKENS, _) => {
             allow(head, &Method::POST)?;
-            return create_token(server, query, |token| token).await.map(Some);
+            return create_token(server, head, query, |token| token).await.map(Some);
         }
         (LEADER, _) => {
             allow(head, &Method::POST)?;
@@ -179,7 +182,12 @@ pub(super) async fn manage(server: &Server, operation: Operation) -> Result<()> 
     })
 }
 
-async fn create_token(server: &Server, query: &Query, restrict: fn(Token) -> Token) -> Result<Response<Body>> {
+async fn create_token(
+    server: &Server,
+    head: &Parts,
+    query: &Query,
+    restrict: fn(Token) -> Token,
+) -> Result<Response<Body>> {
     let lifetime = match query.text("ttl") {
         "" => TOKEN_LIFETIME,
         text => parse_duration(text)
@@ -189,19 +197,22 @@ async fn create_token(server: &Server, query: &Query, restrict: fn(Token) -> Tok
             .filter(|lifetime| lifetime.as_secs() > 0)
             .ok_or_else(|| ApiError::bad_request(format!("ttl: {text:?} is not a duration like 90s, 5m or 24h")))?,
     };
-    let authority = pki::read(&server.shared_pki.join("ca.crt")).map_err(ApiError::internal)?;
-    let token = restrict(Token::new(&authority).map_err(ApiError::internal)?);
-    let (transaction, expires) = token.keep(lifetime);
-    match server.context.replica.propose(transaction, Instant::now() + OPERATION_TIMEOUT).await {
-        Ok(Outcome::Committed { .. }) => {}
-        Ok(other) => return Err(ApiError::internal(format!("failed to store the token: {other:?}"))),
-        Err(error) => return Err(ApiError::unavailable(error.to_string())),
-    }
+    let token = restrict(Token::new(&authority(server)?).map_err(ApiError::internal)?);
+    let keep =
+        |view: &View| Ok(if view.level() >= level::KEYS { token.keep_bound(lifetime) } else { token.keep(lifetime) });
+    let caller = head.extensions.get::<Arc<Credential>>().map(Arc::as_ref);
+    let (_, expires) = keys::transact(server, caller, keep).await?;
     Ok(pretty(&json!({
         "token": token.to_string(),
         "expires": expires.to_string(),
         "server": format!("https://{}", server.address),
     })))
+}
+
+/// The CA that signs, followed by the others that a rotation trusts.
+fn authority(server: &Server) -> Result<String> {
+    let own = pki::read(&server.shared_pki.join("ca.crt")).map_err(ApiError::internal)?;
+    Ok(server.health.keys.in_use.load().keyring.bundle(Kind::Ca, &own))
 }
 
 /// Lists the ids of the valid join tokens. Their secrets are not stored.
@@ -235,8 +246,8 @@ pub fn is_for_joining(path: &str) -> bool {
 pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incoming) -> Result<Response<Body>> {
     if path == AUTHORITY {
         allow(head, &Method::GET)?;
-        let authority = pki::read(&server.shared_pki.join("ca.crt")).map_err(ApiError::internal)?;
-        let (mut response, replica) = (with_type("application/x-pem-file", authority.into()), &server.context.replica);
+        let (mut response, replica) =
+            (with_type("application/x-pem-file", authority(server)?.into()), &server.context.replica);
         let (cluster, address) = (format!("{:016x}", replica.cluster()), replica.status().announced.address);
         for (name, value) in [(CLUSTER_HEADER, cluster), (PEER_ADDRESS_HEADER, address)] {
             response.headers_mut().extend(HeaderValue::try_from(value).ok().map(|value| (name, value)));
@@ -250,22 +261,9 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     if !is_promotion && !is_replacement {
         allow(head, &Method::POST).or_else(|_| allow(head, &Method::GET))?;
     }
-    let unknown = || {
-        let text =
-            "unknown token: it has expired or belongs to another cluster; create a new one with `kontiki token create`";
-        ApiError::new(401, "Unauthorized", text)
-    };
-    let token = token.ok_or_else(unknown)?;
-    let view =
-        server.context.replica.read_barrier(Instant::now() + OPERATION_TIMEOUT).await.map_err(|error| match error {
-            BarrierError::Timeout => ApiError::unavailable("no leader confirmed the token"),
-            error => ApiError::unavailable(error.to_string()),
-        })?;
-    if !view.get(token.key().as_str()).is_some_and(|record| token.is(record)) {
-        return Err(unknown());
-    }
-    let (published, cluster) = (Published::read(&view), server.context.replica.cluster());
-    if !server.health.is_caught_up() || published.cluster != cluster {
+    let token = token.ok_or_else(unknown_token)?;
+    let view = check_token(server, &token).await?;
+    if !server.health.is_caught_up() || Published::read(&view).cluster != server.context.replica.cluster() {
         return Err(ApiError::unavailable("this replica is starting"));
     }
     let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
@@ -273,26 +271,68 @@ pub async fn joining(server: &Arc<Server>, head: &Parts, path: &str, body: Incom
     // Sequential and only with a valid token, because a response contains the keys of the cluster and nobody needs many
     // of them.
     let _turn = server.joining.lock().await;
-    if token.is_for_witness() {
-        return witness::admit(server, &token, &head.method, &body).await;
+    // The client chooses how long its body takes.
+    check_token(server, &token).await?;
+    let response = admit(server, (&token, &view), &head.method, &body).await?;
+    // An emergency may have put new keys into the files meanwhile. A promotion has deleted its token, and gets none.
+    if !is_promotion {
+        check_token(server, &token).await?;
     }
-    if is_replacement {
-        return json(&super::replacement::answer(server, parse(&body)?).await?);
+    Ok(response)
+}
+
+fn unknown_token() -> ApiError {
+    let text =
+        "unknown token: it has expired or belongs to another cluster; create a new one with `kontiki token create`";
+    ApiError::new(401, "Unauthorized", text)
+}
+
+async fn check_token(server: &Server, token: &Token) -> Result<View> {
+    let view =
+        server.context.replica.read_barrier(Instant::now() + OPERATION_TIMEOUT).await.map_err(|error| match error {
+            BarrierError::Timeout => ApiError::unavailable("no leader confirmed the token"),
+            error => ApiError::unavailable(error.to_string()),
+        })?;
+    let has_authority = token.authority(authority(server)?.as_bytes()).is_ok_and(|found| found.is_some());
+    if !has_authority || !view.get(token.key().as_str()).is_some_and(|record| token.is(record)) {
+        return Err(unknown_token());
+    }
+    if keys::current(server, &view).is_some_and(|rotation| rotation.is_emergency()) {
+        return Err(ApiError::unavailable("nobody joins until the emergency has ended: see `kontiki rotate status`"));
+    }
+    Ok(view)
+}
+
+async fn admit(
+    server: &Arc<Server>,
+    (token, view): (&Token, &View),
+    method: &Method,
+    body: &[u8],
+) -> Result<Response<Body>> {
+    if token.is_for_witness() {
+        return witness::admit(server, token, method, body).await;
+    }
+    if method == Method::DELETE {
+        return json(&super::replacement::answer(server, parse(body)?).await?);
     }
     let files = pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
-    if head.method == Method::GET {
-        let mut settings = published.agreed;
+    if method == Method::GET {
+        let (replica, Published { agreed: mut settings, mut members, .. }) =
+            (&server.context.replica, Published::read(view));
+        // It gets this replica's keys, on which the members don't agree while one of them has missed a rotation.
+        let own = members.remove(&replica.id()).filter(|_| keys::has_rotated(view)).unwrap_or_default();
+        settings.extend(own.into_iter().filter(|(name, _)| TOKEN_KEYS.contains(&name.as_str())));
         // Gates and API versions are relative to it.
         settings.insert(release::FLAG.into(), vec![server.context.gates().release().to_string()]);
-        return json(&Offer { cluster, voters: voters(server), settings, files });
+        return json(&Offer { cluster: replica.cluster(), voters: voters(server), settings, files });
     }
-    let request = parse(&body)?;
+    let request = parse(body)?;
     check_request(server, &request).await?;
     let Request { name, peer_address: address, incarnation, memory_limit, .. } = request;
     // A join that will be refused must not cost the history.
     let is_taken = |info: &MemberInfo| info.voter && (info.member.name == name || info.member.address == address);
     if let Some(limit) = memory_limit.filter(|_| !server.context.replica.members().iter().any(is_taken)) {
-        prepare_for(server, Usage::new(&view, name.clone(), MemoryLimit(limit.max(MIN_LIMIT_BYTES)))).await?;
+        prepare_for(server, Usage::new(view, name.clone(), MemoryLimit(limit.max(MIN_LIMIT_BYTES)))).await?;
     }
     tracing::info!(name, address, ?token, "a replica is joining");
     manage(server, Operation::Add { name, address, incarnation }).await?;
@@ -308,12 +348,12 @@ pub(super) async fn check_request(server: &Server, request: &Request) -> Result<
     let replica = &server.context.replica;
     let without_address = || replica.members().into_iter().find(|info| info.member.address.is_empty());
     // A replica that has just got the flag is ready a moment before the membership has its address.
-    let end = Instant::now() + ADDRESS_TIMEOUT;
+    let end = Instant::now() + CHANGE_TIMEOUT;
     while without_address().is_some() && !replica.status().announced.address.is_empty() {
         if Instant::now() >= end {
             return Err(ApiError::unavailable("the membership doesn't have the peer address of this replica yet"));
         }
-        tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     if let Some(info) = without_address() {
         let name = &info.member.name;
@@ -329,6 +369,28 @@ pub(super) async fn check_request(server: &Server, request: &Request) -> Result<
             "the cluster is at feature level {needed}, which the release of {name} lacks: upgrade it, or remove its --max-feature-level"
         );
         return Err(ApiError::new(409, "Conflict", text));
+    }
+    Ok(())
+}
+
+/// Fails unless the cluster has a feature level, or gets it in a moment. `what` is followed by the level in the message.
+pub(super) async fn check_level(server: &Server, needed: u32, what: &str) -> Result<()> {
+    let (replica, deadline) = (&server.context.replica, Instant::now() + CHANGE_TIMEOUT);
+    while replica.store().level() < needed {
+        let statuses = replica.cluster_status().await.into_iter();
+        let causes: Vec<String> = statuses
+            .filter_map(|status| match status {
+                Ok(status) if status.level >= needed => None,
+                Ok(status) => Some(format!("; upgrade {}", status.name)),
+                Err(missing) => Some(format!("; {} does not answer", missing.name)),
+            })
+            .collect();
+        if !causes.is_empty() || Instant::now() >= deadline {
+            let (has, causes) = (replica.store().level(), causes.concat());
+            let text = format!("{what} feature level {needed}, and the cluster is at level {has}{causes}");
+            return Err(ApiError::new(409, "Conflict", text));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ pub mod handle;
 pub mod health;
 pub mod history;
 pub mod isolation;
+pub(crate) mod keys;
 pub mod listen;
 pub mod members;
 pub mod metrics;

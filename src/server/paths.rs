@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::handle::plain;
 use super::history::{self, HISTORY, HISTORY_SECRETS, USAGE};
+use super::keys::{revocations, rotation};
 use super::members::{self, LEADER, MEMBERS, TOKENS};
 use super::release::{self, RELEASE, WAY_BACK, report};
 use super::{discovery, openapi, settings, status};
@@ -109,6 +110,10 @@ pub async fn answer(
         }
         RELEASE | WAY_BACK => return release::answer(&server.context, head, path, query).await.map(Some),
         _ if path == USAGE || path.starts_with(HISTORY) => return history::answer(server, head, path, query).await,
+        revocations::PATH => return revocations::answer(server, head, query).await.map(Some),
+        _ if path.starts_with(rotation::PATH) => {
+            return rotation::answer(server, head, &path[rotation::PATH.len()..], query).await;
+        }
         _ if path.starts_with("/kontiki/") => return members::answer(server, head, path, query).await,
         _ if path.starts_with("/openapi/") => {
             only_get(head)?;
@@ -191,6 +196,8 @@ fn index(server: &Server) -> Response<Body> {
         LEADER,
         MEMBERS,
         RELEASE,
+        revocations::PATH,
+        rotation::PATH,
         SNAPSHOT,
         STATUS,
         TOKENS,

@@ -20,6 +20,9 @@ pub type Values = BTreeMap<String, Vec<String>>;
 /// Stands for the keys of tokens. An external signer rotates them by itself.
 pub(crate) const EXTERNAL_SIGNER: &str = "an external signer";
 
+/// The settings with the ids of the key that signs tokens, and of those that verify them.
+pub(crate) const TOKEN_KEYS: [&str; 2] = ["service-account-signing-key-file", "service-account-key-file"];
+
 /// The settings that say where the backup goes, and with which key.
 pub(crate) const BACKUP: [&str; 2] = ["snapshot-dir", "snapshot-encryption-key-file"];
 

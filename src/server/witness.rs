@@ -3,24 +3,16 @@
 //! GET returns an [`Offer`], POST adds the witness as a learner and certifies its key, and PUT promotes it. A witness
 //! can't ask the leader for that itself. The promotion deletes the token, which stays in the witness's configuration.
 
-use std::time::Duration;
-
 use http::{Method, Response};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_outgoing::credentials::join_token::Token;
 use kontiki_outgoing::credentials::pki::witness::{self, PublicKey};
 use kontiki_raft::{Invitation, Operation, Refusal};
-use kontiki_storage::level::WITNESSES;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
 
 use super::Server;
 use super::members::{Offer, Request, check_request, delete_token, json, manage, parse, voters};
 use crate::resources::respond::Body;
-
-/// The time in which a cluster raises its feature level, after its start or the last upgrade.
-const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -41,28 +33,6 @@ pub struct WitnessWelcome {
 #[derive(Serialize, Deserialize)]
 pub struct Promotion {
     pub name: String,
-}
-
-/// Fails if the cluster can't have a witness yet. So no replica of an older release ever sees the token of a witness.
-pub(super) async fn check_level(server: &Server) -> Result<()> {
-    let (replica, deadline) = (&server.context.replica, Instant::now() + RAISE_TIMEOUT);
-    while replica.store().level() < WITNESSES {
-        let statuses = replica.cluster_status().await.into_iter();
-        let causes: Vec<String> = statuses
-            .filter_map(|status| match status {
-                Ok(status) if status.level >= WITNESSES => None,
-                Ok(status) => Some(format!("; upgrade {}", status.name)),
-                Err(missing) => Some(format!("; {} does not answer", missing.name)),
-            })
-            .collect();
-        if !causes.is_empty() || Instant::now() >= deadline {
-            let (has, causes) = (replica.store().level(), causes.concat());
-            let text = format!("a witness needs feature level {WITNESSES}, and the cluster is at level {has}{causes}");
-            return Err(ApiError::new(409, "Conflict", text));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
 }
 
 /// The token has been verified.

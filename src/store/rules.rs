@@ -1,5 +1,5 @@
 //! Makes writes depend on the rules that decided on them: policies, webhook configurations, classes, limits, service
-//! ranges and the release of Kubernetes.
+//! ranges, revocations and the release of Kubernetes.
 //!
 //! A replica that lags decides by old rules, so its transactions must fail if the rules have changed. A rule that is
 //! new has no revision to depend on. Therefore each write to a rule also rewrites one internal record, and all other
@@ -31,6 +31,10 @@ const TABLES: &[&str] = &[
 #[doc(hidden)]
 pub const RELEASE: &str = "_release/current";
 
+/// The table of revoked keys and users.
+#[doc(hidden)]
+pub const REVOCATIONS: &str = "_revocations";
+
 /// The record that changes with every rule. No resource has a table of this name.
 const MARK: &str = "_rules/changed";
 
@@ -57,6 +61,7 @@ pub(super) fn mark(transaction: &mut Transaction) {
         match (write.key().table(), write) {
             ("limitranges", _) => namespace().map(put),
             ("namespaces", Write::Delete { .. }) => namespace().map(|key| Write::Delete { key }),
+            (REVOCATIONS, _) => Some(put(MARK.into())),
             _ if write.key().as_str() == RELEASE => Some(put(MARK.into())),
             (table, _) => TABLES.contains(&table).then(|| put(MARK.into())),
         }
@@ -93,6 +98,7 @@ mod tests {
             ("limitranges/a/2", true),
             ("runtimeclasses.node.k8s.io/1", false),
             (RELEASE, false),
+            ("_revocations/user/a", false),
         ] {
             let lagging = store.view();
             assert!(write("pods/a/p", pod(&lagging, "a")), "no rule has changed");

@@ -24,6 +24,9 @@ pub const DIFFERENCES: u32 = 5;
 /// The delta of an update may consist of ranges of the old value, which reach any distance.
 #[doc(hidden)]
 pub const RANGES: u32 = 6;
+/// Replicas refuse revoked credentials, and follow the rotation of keys.
+#[doc(hidden)]
+pub const KEYS: u32 = 7;
 
 /// The level in the record with [`KEY`].
 pub(crate) fn of(record: Option<&Kept>) -> u32 {

@@ -303,6 +303,9 @@ def fill(cluster: Cluster) -> Json:
     # From feature level 6 on, the log has this update as ranges.
     cluster.create(f"{CORE}/configmaps", "updated", data={"numbers": str(list(range(12_000)))})
     cluster.ask("PATCH", f"{CORE}/configmaps/updated", {"data": {"added": "1"}}, "n2")
+    if json.loads(cluster.kontiki("status", "-o", "json"))["featureLevel"] >= 7:
+        cluster.kontiki("revoke", "user", "revoked", "--yes")
+        cluster.kontiki("rotate", "start", "peer-ca", "data-keys")
     history = write_history(cluster)
     late = cluster.record()
     keep_scheduled_snapshot(cluster, late["revision"])

@@ -253,6 +253,28 @@ def restore(cluster: Cluster) -> None:
     check(n1.run(components) == processes, "no component has restarted")
 
 
+def rotate(cluster: Cluster) -> None:
+    """Everything is rotated twice. The replica doesn't restart, and the pods continue."""
+    (n1,) = cluster.start(1, [INSTALLED])
+    cluster.follow("Create the cluster")
+    cluster.deploy(1)
+    pods, replica = cluster.pods(), n1.run("pidof kube-apiserver")
+    # Only `kubeadm init` has used the second one.
+    finish = f"kontiki rotate finish --waive short-tokens --waive user/kubernetes-super-admin {ADMIN}"
+    for _ in range(2):
+        authority = n1.run("cat /etc/kubernetes/pki/ca.crt")
+        check("kubeadm certs renew all" in cluster.follow("Rotate the CAs"), "the command prints kubeadm's steps")
+        wait_for("all holders to move", lambda: n1.run(finish))
+        check(n1.run("cat /etc/kubernetes/pki/ca.crt") != authority, "the CA is another one")
+        wait_for("a call of the kubelet", lambda: cluster.kubectl("exec deployment/web -- busybox hostname"))
+    check((cluster.pods(), n1.run("pidof kube-apiserver")) == (pods, replica), "nothing else has restarted")
+    cluster.deploy(2)
+    n1.switch_off()
+    n1.switch_on()
+    cluster.wait_until_ready("n1")
+    cluster.deploy(3)
+
+
 def three(cluster: Cluster) -> None:
     """The life of a control plane of three machines."""
     machines = cluster.start(3, [INSTALLED, UPGRADED])
@@ -384,4 +406,5 @@ def main(scenarios: dict[str, Callable[[Cluster], None]], has_balancer: bool) ->
 
 
 if __name__ == "__main__":
-    sys.exit(main({"one": one, "restore": restore, "three": three, "move": move}, has_balancer=True))
+    scenarios = {"one": one, "restore": restore, "rotate": rotate, "three": three, "move": move}
+    sys.exit(main(scenarios, has_balancer=True))

@@ -159,6 +159,11 @@ impl Backup {
         }
     }
 
+    /// The same site with another key.
+    pub fn with(&self, repository: Repository) -> Backup {
+        Backup::new(self.site.clone(), repository, self.settings)
+    }
+
     /// Does what is due, which may take long.
     pub fn step(&self, job: Job) {
         match job {

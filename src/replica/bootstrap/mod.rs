@@ -15,7 +15,9 @@ use kontiki_api::time;
 use kontiki_auth::Authenticator;
 use kontiki_auth::certificates::{Authorities, to_pem};
 use kontiki_auth::rbac::{Role, Rule};
-use kontiki_storage::{Condition, Outcome, Record, Transaction};
+use kontiki_auth::revocations::is_key_revoked;
+use kontiki_outgoing::credentials::inventory::first_id;
+use kontiki_storage::{Condition, Outcome, Record, Transaction, View};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde::Deserialize;
@@ -120,7 +122,7 @@ fn wanted(server: &Server) -> Vec<Value> {
     }));
     wanted.push(service_range(&server.context.settings));
     wanted.push(token_tracking());
-    wanted.push(authentication(&server.context.authenticator));
+    wanted.push(authentication(&server.context.authenticator, &server.context.replica.store().view()));
     for object in &mut wanted {
         for condition in object.items_mut(&["status", "conditions"]) {
             condition.set(&["lastTransitionTime"], now.clone());
@@ -208,9 +210,12 @@ fn token_tracking() -> Value {
 }
 
 /// The ConfigMap from which aggregated API servers learn how to authenticate clients and this server.
-fn authentication(authenticator: &Authenticator) -> Value {
+fn authentication(authenticator: &Authenticator, view: &View) -> Value {
     let trust = authenticator.trust();
-    let bundle = |authorities: &Authorities| authorities.certificates().iter().map(to_pem).collect::<String>();
+    let is_trusted = |text: &String| first_id(text).is_none_or(|id| !is_key_revoked(view, &id));
+    let bundle = |authorities: &Authorities| {
+        authorities.certificates().iter().map(to_pem).filter(is_trusted).collect::<String>()
+    };
     let FrontProxy { allowed_names, username_headers, uid_headers, group_headers, extra_header_prefixes, .. } =
         authenticator.front_proxy();
     let mut data = json!({

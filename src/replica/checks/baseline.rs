@@ -18,8 +18,8 @@ use crate::server::config::Config;
 /// Reads the command line and the file of `--config` again.
 pub(crate) type ReadFlags = Arc<dyn Fn() -> anyhow::Result<Config> + Send + Sync>;
 
-/// The flags whose files a running replica reads again. `--config` is compared by its flags.
-const RELOADED: [&str; 15] = [
+/// The flags whose files a running replica reads again. `--config` is compared by its flags, and keys by their ids.
+const RELOADED: [&str; 18] = [
     "audit-policy-file",
     "authentication-config",
     "authorization-config",
@@ -32,6 +32,9 @@ const RELOADED: [&str; 15] = [
     "proxy-client-cert-file",
     "proxy-client-key-file",
     "requestheader-client-ca-file",
+    "service-account-key-file",
+    "service-account-signing-key-file",
+    "snapshot-encryption-key-file",
     "tls-cert-file",
     "tls-private-key-file",
     "tls-sni-cert-key",

@@ -25,12 +25,9 @@ use crate::replica::{certificates, history, kubeadm, release, settings, witness}
 use crate::server::Server;
 use crate::server::browsers::BrowserHeaders;
 use crate::server::config::Config;
-use crate::server::settings::Published;
+use crate::server::settings::{Published, TOKEN_KEYS};
 use crate::server::status::finding::{CHANGED, Finding, STATE_DAMAGED, WOULD_NOT_START, WOULD_REFUSE};
 use crate::server::status::reports::AUTHORITY;
-
-/// The settings with the ids of the key that signs tokens, and of those that verify them.
-const TOKEN_KEYS: [&str; 2] = ["service-account-signing-key-file", "service-account-key-file"];
 
 #[derive(Clone, Default)]
 pub(super) struct Outcome {

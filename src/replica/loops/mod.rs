@@ -73,7 +73,7 @@ pub(super) fn start_watching(server: &Arc<Server>) {
 
 /// Resolves when one of the tables changes after this call. A task that waited for any revision would wake the serving threads
 /// of every replica for every write.
-fn change_of(tables: &[News]) -> impl Future {
+pub(super) fn change_of(tables: &[News]) -> impl Future {
     select_all(tables.iter().map(|news| Box::pin(news.next())))
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use kontiki_backup::location::cipher::Key;
 use kontiki_backup::repository::{PieceName, Repository};
 use kontiki_history::{Annex, Reader};
 use kontiki_storage::{Encryption, Revision};
@@ -26,6 +27,8 @@ pub(super) enum Since {
 
 pub(crate) struct Backup {
     pub(crate) repository: Repository,
+    /// Those that have replaced the repository's since the start.
+    pub(crate) later_keys: Mutex<Vec<Key>>,
     directory: PathBuf,
     encryption: Encryption,
     /// Locked during a download, which continues when its client has given up.
@@ -51,7 +54,7 @@ impl Since {
 
 impl Backup {
     pub(crate) fn new(repository: Repository, directory: PathBuf, encryption: Encryption) -> Backup {
-        Backup { repository, directory, encryption, fetched: Arc::default() }
+        Backup { repository, later_keys: Mutex::default(), directory, encryption, fetched: Arc::default() }
     }
 
     /// Lets the reader reach back to a moment, or as far as the backup has all changes.
@@ -98,8 +101,10 @@ impl Backup {
         let max_bytes = disk.f_bavail.saturating_mul(disk.f_frsize) / DISK_SHARE;
         // The data keys of other replicas must not become this one's.
         let encryption = self.encryption.frozen();
+        let mut repository = self.repository.clone();
+        repository.keys.extend(self.later_keys.lock().clone());
         for name in needed.into_iter().rev() {
-            annex.append(self.repository.piece(name, &encryption)?)?;
+            annex.append(repository.piece(name, &encryption)?)?;
             ensure!(
                 annex.bytes() <= max_bytes,
                 "that period takes more than a quarter of this replica's free disk space"

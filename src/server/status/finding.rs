@@ -127,6 +127,9 @@ kinds! {
     NOT_VALID: Certificates "not_valid", Critical, [MachineLoss, PowerCut, Next60Days],
         "If the clock is right, replace it: see docs/certificates.md.";
     ENDS_SOON: Certificates "ends_soon", Warning, [Next60Days], "Replace it: see docs/certificates.md.";
+    ROTATING: Certificates "rotating", Warning, [], "See `kontiki rotate status`.";
+    LACKS_KEYS: Certificates "lacks_keys", Warning, [], "Start it, and it follows. If it is gone for good, remove it.";
+    NODE_LOCKED_OUT: Clients "locked_out", Warning, [], "See \"A node that was away\" in docs/certificates.md.";
     CLIENT_REFUSED: Clients "refused", Critical, [Next60Days], "Give it a new certificate: see `kontiki kubeconfig --help`.";
     CLIENT_ENDS_SOON: Clients "ends_soon", Warning, [Next60Days], "Give it a new certificate: see `kontiki kubeconfig --help`.";
     CLOCKS_DIFFER: Clocks "differ", Warning, [MachineLoss, PowerCut, Next60Days],
@@ -145,6 +148,8 @@ kinds! {
     DAMAGED: Backup "damaged", Warning, [], "Find out what damages or deletes files there. The latest state is not affected.";
     CANNOT_SEND: Backup "cannot_send", Warning, [], "Give it the mount or the credentials that the sender has.";
     MISCONFIGURED: Backup "misconfigured", Critical, [SiteLoss], "Mend the flag or its file, and restart the replica.";
+    BACKUP_PAUSED: Backup "paused", Critical, [SiteLoss],
+        "Put a new key into the file of --snapshot-encryption-key-file on every replica, and keep a copy off the site.";
     MEMORY_SHORT: Memory "short", Warning, [Next60Days], "See docs/memory.md.";
     MEMORY_FILLS: Memory "fills", Warning, [Next60Days], "`kontiki usage` shows what grows.";
     DISK_SHORT: Disk "short", Warning, [Next60Days], "Free or add space.";

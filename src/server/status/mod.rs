@@ -13,9 +13,10 @@ pub(crate) mod summary;
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use kontiki_backup::credentials::Credentials;
 use kontiki_backup::sender::{Backup, Trouble};
 use kontiki_base::metrics::family;
@@ -42,15 +43,21 @@ pub(crate) struct Status {
     pub(crate) reports: Reports,
     onsets: Mutex<Onsets>,
     pub(crate) controllers: Controllers,
-    pub(crate) backup: OnceLock<Arc<Backup>>,
+    /// It is replaced with its key.
+    pub(crate) backup: ArcSwapOption<Backup>,
     /// Those in use, for the backup.
     pub(crate) credentials: watch::Sender<Option<Credentials>>,
 }
 
 impl Status {
+    /// The fingerprint of the one in use.
+    pub(crate) fn backup_key(&self) -> Option<String> {
+        Some(self.backup.load_full()?.repository.keys.first()?.fingerprint())
+    }
+
     /// Whether the backup lacks changes that this replica has. `None` if that is unknown after this time.
     pub(crate) async fn lacks_changes(&self, replica: &Replica, limit: Duration) -> Option<bool> {
-        let (backup, view) = (self.backup.get()?.clone(), replica.store().view());
+        let (backup, view) = (self.backup.load_full()?, replica.store().view());
         tokio::time::timeout(limit, tokio::task::spawn_blocking(move || backup.lacks_changes(&view)))
             .await
             .ok()?
@@ -86,6 +93,7 @@ fn findings(server: &Server, summary: &Summary) -> Vec<Finding> {
     undated.extend(summary.findings());
     undated.extend(status.controllers.findings(replica, &status.reports));
     undated.extend(backup_findings(server));
+    undated.extend(super::keys::findings(server));
     status.onsets.lock().date(&mut undated);
     all.append(&mut undated);
     all.sort_by(|one, other| (one.severity, one.part, &one.member).cmp(&(other.severity, other.part, &other.member)));
@@ -96,7 +104,7 @@ fn backup_findings(server: &Server) -> Vec<Finding> {
     let (replica, view) = (&server.context.replica, server.context.replica.store().view());
     let members: Vec<_> = replica.members().into_iter().map(|info| info.member.name).collect();
     let mut all = Trouble::misconfigured(&view, replica.cluster(), &members);
-    all.extend(server.health.status.backup.get().map(|backup| backup.troubles(&view)).unwrap_or_default());
+    all.extend(server.health.status.backup.load_full().map(|backup| backup.troubles(&view)).unwrap_or_default());
     let finding = |(index, (trouble, member, message)): (usize, (Trouble, String, String))| {
         let kind = match trouble {
             Trouble::Behind => finding::BEHIND,
@@ -165,7 +173,7 @@ pub(super) async fn answer(server: &Server, checks: bool) -> Value {
         "reportedBy": replica.name(),
         "replicas": describe(server, &members, &wear),
         "findings": findings(server, &summary),
-        "restore": server.health.status.backup.get().map(restore),
+        "restore": server.health.status.backup.load().as_ref().map(restore),
     });
     if let (Some(all), Value::Object(fields)) = (answer.as_object_mut(), json!(summary)) {
         all.extend(fields);

@@ -45,6 +45,9 @@ const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct StoredKeys {
     keys: Vec<StoredKey>,
+    /// The last request for new keys that was fulfilled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    renewal: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -142,6 +145,11 @@ impl Providers {
 
     /// Creates missing data keys, and encrypts all of them with providers that encrypt.
     async fn arrange(&self, stored: StoredKeys) -> Result<(StoredKeys, Keyring), String> {
+        self.arrange_with(stored, false).await
+    }
+
+    /// If it `renews`, each provider gets a new data key.
+    async fn arrange_with(&self, stored: StoredKeys, renews: bool) -> Result<(StoredKeys, Keyring), String> {
         let writers = self.writers().await?;
         let mut keys = Vec::new();
         for key in &stored.keys {
@@ -152,14 +160,14 @@ impl Providers {
         }
         let is_current = |key: &StoredKey| writers.iter().any(|writer| writer.has_encrypted(key));
         let (mut all, earlier): (Vec<_>, Vec<_>) = keys.into_iter().partition(|(key, _)| is_current(key));
-        let mut current = Vec::new();
+        let (mut current, outdated) = (Vec::new(), if renews { all.len() } else { 0 });
         for writer in &writers {
             if matches!(writer.provider, Provider::Identity) {
                 current.push(None);
                 continue;
             }
             // The last one is the newest.
-            let id = match all.iter().rfind(|(key, _)| writer.has_encrypted(key)) {
+            let id = match all[outdated..].iter().rfind(|(key, _)| writer.has_encrypted(key)) {
                 Some((key, _)) => key.id,
                 None => {
                     let (id, secret) = (rand::random(), rand::random::<[u8; DATA_KEY_BYTES]>());
@@ -190,7 +198,7 @@ impl Providers {
             })),
             unwrap: Some(self.unwrap()),
         };
-        Ok((StoredKeys { keys: kept.into_iter().map(|(key, _)| key).collect() }, keyring))
+        Ok((StoredKeys { keys: kept.into_iter().map(|(key, _)| key).collect(), ..stored }, keyring))
     }
 }
 
@@ -308,9 +316,30 @@ impl DataKeys {
         Ok(())
     }
 
+    /// Creates new data keys, once for each `request`, and lets all data be encrypted with them.
+    #[doc(hidden)]
+    pub async fn renew(&self, request: u64) -> Result<(), String> {
+        let mut state = self.state.lock().await;
+        if state.1.renewal.unwrap_or(0) != request {
+            let (new, keyring) =
+                state.0.arrange_with(StoredKeys { renewal: Some(request), ..state.1.clone() }, true).await?;
+            save(&self.path, &state.1, &new).map_err(|error| format!("{error:#}"))?;
+            state.1 = new;
+            self.encryption.replace(keyring);
+            tracing::info!("encrypting stored data with new data keys");
+        }
+        Ok(())
+    }
+
     /// Follows changes of the configuration and of the keys of key management services. Never returns.
     pub async fn follow(self) {
-        let this = &self;
+        self.keep_current().await;
+    }
+
+    /// [`DataKeys::follow`] for keys that others use too.
+    #[doc(hidden)]
+    pub async fn keep_current(&self) {
+        let this = self;
         let apply = |content: Vec<u8>| async move {
             let providers = Providers::decode(&this.configuration, &content);
             let providers = providers.map_err(|error| Failure::Invalid(error.to_string()))?;

@@ -6,6 +6,7 @@ mod backup_accidents;
 mod founding;
 mod gates;
 mod joining;
+mod keys;
 mod machine;
 mod mishaps;
 mod releases;

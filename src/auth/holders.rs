@@ -1,0 +1,127 @@
+//! Who holds credentials of which key, as this replica has seen. A rotation drops a key only when its holders have moved.
+//!
+//! A holder is `node/NAME`, `user/NAME@ADDRESS`, `pod/NAMESPACE/NAME` or `account/NAMESPACE/NAME`. The components of all machines
+//! have the same names, so users are told apart by their address.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use kontiki_outgoing::credentials::inventory::KeyId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::metrics::METRICS;
+use crate::recent::InUse;
+use crate::{NODE_PREFIX, User, split_account};
+
+/// A token counts as in use for this long.
+const USE_LASTS: Duration = Duration::from_secs(60);
+/// Beyond it, new holders aren't noted. Nodes and pods then count as not moved.
+const MAX_HOLDERS: usize = 1 << 16;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Holding {
+    pub user: String,
+    /// The CA, or the key of tokens.
+    pub issuer: KeyId,
+    /// That of a certificate.
+    pub key: Option<KeyId>,
+    /// Unix seconds.
+    pub expires: i64,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Event {
+    Connects,
+    UsesToken,
+    GetsPodToken,
+    /// It may lie unused for months.
+    GetsLastingToken,
+}
+
+struct Entry {
+    holding: Holding,
+    used: Option<Instant>,
+    connections: Weak<()>,
+    is_unstored: bool,
+}
+
+impl Entry {
+    fn is_in_use(&self) -> bool {
+        self.connections.strong_count() > 0 || self.used.is_some_and(|at| at.elapsed() < USE_LASTS)
+    }
+}
+
+/// By the holder and the issuer.
+#[derive(Default)]
+pub struct Holders(Mutex<BTreeMap<(String, KeyId), Entry>>);
+
+pub(crate) fn of_certificate(user: &str, address: IpAddr) -> String {
+    match user.strip_prefix(NODE_PREFIX) {
+        Some(node) => format!("node/{node}"),
+        None => format!("user/{user}@{}", address.to_canonical()),
+    }
+}
+
+pub(crate) fn of_token(user: &User) -> Option<String> {
+    let (namespace, name) = split_account(&user.name)?;
+    Some(match user.extra.get("authentication.kubernetes.io/pod-name").and_then(|names| names.first()) {
+        Some(pod) => format!("pod/{namespace}/{pod}"),
+        None => format!("account/{namespace}/{name}"),
+    })
+}
+
+impl Holders {
+    /// A connection keeps the result for as long as it lasts.
+    pub(crate) fn note(&self, holder: String, holding: Holding, event: Event) -> Option<InUse> {
+        let mut all = self.0.lock();
+        if event == Event::UsesToken {
+            let own = all.range_mut((holder.clone(), String::new())..).take_while(|((name, _), _)| *name == holder);
+            own.for_each(|(_, entry)| entry.used = None);
+        }
+        let key = (holder, holding.issuer.clone());
+        if all.len() >= MAX_HOLDERS && !all.contains_key(&key) {
+            return None;
+        }
+        let new = || Entry { holding: holding.clone(), used: None, connections: Weak::new(), is_unstored: false };
+        let entry = all.entry(key).or_insert_with(new);
+        entry.is_unstored |= matches!(event, Event::Connects | Event::GetsLastingToken);
+        entry.used = (event == Event::UsesToken).then(Instant::now).or(entry.used);
+        if holding.expires >= entry.holding.expires {
+            entry.holding = holding;
+        }
+        let connection = (event == Event::Connects).then(|| entry.connections.upgrade().unwrap_or_default())?;
+        entry.connections = Arc::downgrade(&connection);
+        Some(connection)
+    }
+
+    /// Those that the store should know. They are returned once, unless [`Holders::return_unstored`] gets them.
+    pub fn take_unstored(&self, keeps_pods: bool) -> Vec<(String, Holding)> {
+        let (mut all, mut unstored) = (self.0.lock(), Vec::new());
+        all.retain(|(holder, _), entry| {
+            let is_new = std::mem::take(&mut entry.is_unstored);
+            unstored.extend(is_new.then(|| (holder.clone(), entry.holding.clone())));
+            is_new || entry.is_in_use() || keeps_pods && holder.starts_with("pod/")
+        });
+        METRICS.holders.set(all.len() as i64);
+        unstored
+    }
+
+    pub fn return_unstored(&self, unstored: Vec<(String, Holding)>) {
+        let mut all = self.0.lock();
+        for (holder, holding) in unstored {
+            all.entry((holder, holding.issuer)).and_modify(|entry| entry.is_unstored = true);
+        }
+    }
+
+    /// Each holder that `selects` takes, by its holding and whether that is in use.
+    pub fn select(&self, selects: impl Fn(&str, &Holding, bool) -> bool) -> Vec<String> {
+        let all = self.0.lock();
+        let selected = all.iter().filter(|((holder, _), entry)| selects(holder, &entry.holding, entry.is_in_use()));
+        selected.map(|((holder, _), _)| holder.clone()).collect()
+    }
+}

@@ -1,0 +1,270 @@
+//! `kontiki revoke`: refuses a key, a user or a node on all replicas, and takes that back.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use http::{Method, StatusCode};
+use kontiki_auth::NODE_PREFIX;
+use kontiki_auth::revocations::{Revocation, Subject};
+use kontiki_outgoing::credentials::client::Failed;
+use kontiki_outgoing::credentials::inventory::{hex, key_id};
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::x509::Certificate;
+use kontiki_outgoing::credentials::{pem, pki};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::console::kubeconfig::{KubeconfigFlag, ask};
+use crate::console::output::OutputFlag;
+use crate::console::terminal::{confirm, inline};
+use crate::console::{block_on, table};
+use crate::proxy::encode_query;
+use crate::server::keys::revocations::{Effect, PATH};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Args)]
+#[command(after_help = "\
+    It shows whom it will hit, and asks. Exit code 0 means that every replica has confirmed.\n\n\
+    Examples:\n  \
+    kontiki revoke kubeconfig leaked.conf\n  \
+    kontiki revoke node w1\n  \
+    # Let a new machine be w1\n  \
+    kontiki revoke admit --node w1\n  \
+    kontiki revoke list")]
+pub struct RevokeCommand {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Refuse the key of a kubeconfig's current context, whatever certificate it has
+    Kubeconfig(File),
+    /// Refuse the key of a certificate in PEM, and all that it has signed
+    Certificate(File),
+    /// Refuse a user with every key and token
+    User(Name),
+    /// Refuse a node and the tokens of its pods, and delete all bootstrap tokens
+    Node(Name),
+    /// List the revocations, and the keys that rotations have retired
+    List(Common),
+    /// Let a revoked user or node have a successor. Its earlier keys stay refused
+    Admit(Admit),
+    /// Take back a revocation that was a mistake
+    Lift(Lift),
+}
+
+#[derive(Args)]
+pub(super) struct Common {
+    #[command(flatten)]
+    pub(super) kubeconfig: KubeconfigFlag,
+    #[command(flatten)]
+    pub(super) output: OutputFlag,
+}
+
+#[derive(Args)]
+struct Caution {
+    /// Only show whom it would hit
+    #[arg(long)]
+    dry_run: bool,
+    /// Don't ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Go on even if it hits the credential of this command
+    #[arg(long)]
+    include_self: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Args)]
+struct File {
+    /// The file that has leaked, or a copy of it
+    file: PathBuf,
+    #[command(flatten)]
+    caution: Caution,
+}
+
+#[derive(Args)]
+struct Name {
+    /// Its name
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    name: String,
+    #[command(flatten)]
+    caution: Caution,
+}
+
+#[derive(Args)]
+struct Admit {
+    /// The successor's kubeconfig
+    #[arg(required_unless_present = "node", conflicts_with = "node")]
+    file: Option<PathBuf>,
+    /// A node whose successor will join with a new bootstrap token
+    #[arg(long, value_name = "name")]
+    node: Option<String>,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Args)]
+struct Lift {
+    /// As `kontiki revoke list` shows it: key/ID, user/NAME or node/NAME
+    subject: String,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub(super) type Parameters = Vec<(&'static str, String)>;
+
+pub(super) fn request<T: DeserializeOwned>(
+    access: &Kubeconfig,
+    method: Method,
+    path: &str,
+    parameters: Parameters,
+) -> anyhow::Result<T> {
+    let path = format!("{path}?{}", encode_query(parameters));
+    let answer = block_on(ask(access, method, &path, Bytes::new(), REQUEST_TIMEOUT));
+    // Only the path's handler answers with a Status.
+    let is_unknown =
+        |failed: &Failed| failed.code == StatusCode::NOT_FOUND && failed.to_string().contains("page not found");
+    if answer.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(is_unknown)) {
+        bail!("the server runs a release without revocation and rotation: upgrade all replicas first");
+    }
+    Ok(serde_json::from_value(answer?)?)
+}
+
+pub fn run(command: RevokeCommand) -> anyhow::Result<()> {
+    match command.command {
+        Command::Kubeconfig(File { file, caution }) => revoke_key(&of_kubeconfig(&file)?, &caution),
+        Command::Certificate(File { file, caution }) => revoke_key(&parse(&pki::read(&file)?, &file)?, &caution),
+        Command::User(Name { name, caution }) => revoke_user(name, &caution),
+        Command::Node(Name { name, caution }) => revoke_user(format!("{NODE_PREFIX}{name}"), &caution),
+        Command::List(common) => list(&common),
+        Command::Admit(Admit { file, node, common }) => {
+            let successor = file.as_deref().map(of_kubeconfig).transpose()?;
+            let user = successor.as_ref().map(|it| it.subject.common_name.clone());
+            let user = user.unwrap_or_else(|| format!("{NODE_PREFIX}{}", node.unwrap_or_default()));
+            let mut parameters = vec![("user", user.clone()), ("admit", "true".into())];
+            parameters.extend(successor.map(|it| ("successor", key_id(&it.key_info))));
+            let effect = request(&common.kubeconfig.read()?, Method::DELETE, PATH, parameters)?;
+            conclude(&common, &effect, &format!("Admitted a successor of {}", inline(&user)))
+        }
+        Command::Lift(Lift { subject, common }) => {
+            let parameter = match subject.split_once('/') {
+                Some(("key", id)) => ("key", id.to_owned()),
+                Some(("user", name)) => ("user", name.to_owned()),
+                Some(("node", name)) => ("user", format!("{NODE_PREFIX}{name}")),
+                _ => bail!("expected key/ID, user/NAME or node/NAME, as `kontiki revoke list` shows it"),
+            };
+            let effect = request(&common.kubeconfig.read()?, Method::DELETE, PATH, vec![parameter])?;
+            conclude(&common, &effect, &format!("Lifted the revocation of {}", inline(&subject)))
+        }
+    }
+}
+
+fn parse(text: &str, file: &Path) -> anyhow::Result<Certificate> {
+    let der = pem::chain(text).into_iter().next().ok_or_else(|| pem::lacks(text, "certificate"));
+    der.and_then(|der| Certificate::parse(&der)).map_err(anyhow::Error::msg).with_context(|| file.display().to_string())
+}
+
+/// It runs no plugin of the file, which may be a stranger's.
+fn of_kubeconfig(file: &Path) -> anyhow::Result<Certificate> {
+    const TOKEN: &str = "A token has no key to revoke. Delete its service account or Secret, remove it from the token file or its \
+                         issuer, or run `kontiki revoke user`";
+    let Kubeconfig { client, token, .. } = Kubeconfig::read(file)?;
+    let Some((certificate, _)) = client else { bail!("{} has no client certificate. {TOKEN}", file.display()) };
+    if token.is_some() {
+        eprintln!("warning: {} also has a token. {TOKEN}", file.display());
+    }
+    if pki::read(file)?.matches("client-certificate").count() > 1 {
+        eprintln!("warning: {} has several certificates. Only that of its current context counts", file.display());
+    }
+    parse(&certificate, file)
+}
+
+fn revoke_key(certificate: &Certificate, caution: &Caution) -> anyhow::Result<()> {
+    let (id, owner) = (key_id(&certificate.key_info), certificate.subject.common_name.clone());
+    let signed = if certificate.extensions.is_authority { ", and every certificate that it has signed" } else { "" };
+    let what = format!("the key {id} of {}{signed}", inline(&owner));
+    let parameters = vec![("key", id), ("owner", owner), ("certificate", hex(&Sha256::digest(&certificate.der)))];
+    revoke(parameters, &what, "Other keys and tokens that its holder has obtained stay valid.", caution)
+}
+
+fn revoke_user(user: String, caution: &Caution) -> anyhow::Result<()> {
+    let what = format!("{}, with every key and token", inline(&user));
+    revoke(
+        vec![("user", user)],
+        &what,
+        "A token file or an outside issuer still vouches for it to other servers.",
+        caution,
+    )
+}
+
+fn revoke(mut parameters: Parameters, what: &str, limit: &str, caution: &Caution) -> anyhow::Result<()> {
+    let (access, output) = (caution.common.kubeconfig.read()?, &caution.common.output);
+    let preview: Effect =
+        request(&access, Method::POST, PATH, [&parameters[..], &[("dryRun", "true".into())]].concat())?;
+    let mut text = format!("This revokes {what}.\n");
+    text.extend(preview.holders.iter().map(|holder| format!("  used by {}\n", inline(holder))));
+    text.extend(preview.deleted.iter().map(|key| format!("  deletes {}\n", inline(key))));
+    text.extend(preview.reissued.iter().map(|path| format!("  the replica issues {path} again\n")));
+    text += if preview.holders.is_empty() { "  no replica has seen such a certificate\n" } else { "" };
+    text += &format!(
+        "{limit} Kubelets and aggregated API servers accept a certificate at their own ports until the CA is rotated.\n"
+    );
+    if caution.dry_run {
+        output.print(&text, &json!(preview));
+        return Ok(());
+    }
+    eprint!("{text}");
+    ensure!(
+        caution.include_self || !preview.hits_caller,
+        "it is the credential of this command: use another one, or --include-self"
+    );
+    if !caution.yes {
+        confirm("Revoke it?")?;
+    }
+    parameters.push(("includeCaller", caution.include_self.to_string()));
+    conclude(&caution.common, &request(&access, Method::POST, PATH, parameters)?, "Revoked")
+}
+
+fn conclude(common: &Common, effect: &Effect, done: &str) -> anyhow::Result<()> {
+    let others = Vec::from_iter(effect.unconfirmed.iter().map(|(name, why)| format!("{name} ({why})"))).join(", ");
+    let confirmed = if others.is_empty() { ". Every replica has confirmed it" } else { "" };
+    common.output.print(&format!("{done}{confirmed}.\n"), &json!(effect));
+    ensure!(
+        others.is_empty(),
+        "not confirmed by {others}. A replica follows when it has caught up. Until then, it may serve stale reads"
+    );
+    Ok(())
+}
+
+fn list(common: &Common) -> anyhow::Result<()> {
+    #[derive(Deserialize)]
+    struct Row {
+        subject: Subject,
+        revocation: Revocation,
+    }
+    let answer: Value = request(&common.kubeconfig.read()?, Method::GET, PATH, Vec::new())?;
+    let row = |Row { subject, revocation: Revocation { time, by, owner, is_final, admitted } }| {
+        let subject = match subject {
+            Subject::Key(id) => format!("key/{id}"),
+            Subject::User(name) => {
+                name.strip_prefix(NODE_PREFIX).map_or(format!("user/{name}"), |node| format!("node/{node}"))
+            }
+            Subject::BackupKey(fingerprint) => format!("backup-key/{fingerprint}"),
+        };
+        let state = if is_final { "retired" } else { admitted.map_or("revoked", |_| "has a successor") };
+        [subject, owner, state.to_owned(), time, by]
+    };
+    let rows = Vec::<Row>::deserialize(&answer["revocations"])?.into_iter().map(row);
+    common.output.print(&table(["SUBJECT", "OWNER", "STATE", "SINCE", "BY"], rows), &answer);
+    Ok(())
+}

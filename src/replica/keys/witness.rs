@@ -1,0 +1,88 @@
+//! A witness has no state, so the leader tells it whom to trust, certifies its next key, and reports for it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, bail, ensure};
+use futures_util::FutureExt;
+use kontiki_api::time::Time;
+use kontiki_outgoing::credentials::inventory::{Kind, first_id};
+use kontiki_outgoing::credentials::pki::prepare_peer_key;
+use kontiki_outgoing::credentials::pki::witness::{self as credentials, PublicKey};
+use kontiki_outgoing::credentials::rotation::{Member, Report, Rotation};
+use kontiki_raft::{PeerTls, Replica};
+use kontiki_storage::Transaction;
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+
+use crate::server::Server;
+use crate::server::keys::{self, Call, REPORTS};
+
+/// Its certificate, and the public key for its next one.
+type Answer = (String, Option<String>);
+
+/// On the leader, which has this rotation in force.
+pub(super) async fn bring_along(server: &Server, rotation: &Rotation, witness: &Member) -> anyhow::Result<()> {
+    if witness.report.as_ref().is_some_and(|report| report.serial >= rotation.serial) {
+        return Ok(());
+    }
+    let (replica, in_use) = (&server.context.replica, server.health.keys.in_use.load_full());
+    let own = in_use.signers.get(&Kind::PeerCa).context("there is no peer CA")?;
+    let slot = in_use.keyring.slot_of(Kind::PeerCa, own);
+    let (trust, signer) = (slot.map(|_| in_use.keyring.peer_trust(own)), slot.and_then(|slot| slot.signer()));
+    let call = |certificate| Call::Witness { trust: trust.clone(), signer: signer.map(str::to_owned), certificate };
+    let (certificate, next): Answer = keys::ask(replica, witness.id, &call(None)).await?;
+    let first = || Report { cluster: replica.cluster(), since: Time::now().seconds, ..Report::default() };
+    let mut report = witness.report.clone().unwrap_or_else(first);
+    let write = async |report: &Report| {
+        let writes = vec![keys::put(&format!("{REPORTS}{}", witness.id), report)];
+        let is_same = |view: &_| keys::current(server, view).is_some_and(|now| now.serial == rotation.serial);
+        let decide = |view: &_| Ok((Transaction { conditions: Vec::new(), writes: writes.clone() }, is_same(view)));
+        anyhow::Ok(keys::transact(server, None, decide).await?.1)
+    };
+    report.peer_keys = [&certificate].into_iter().chain(&next).filter_map(|text| first_id(text)).collect();
+    if let Some(next) = next {
+        // An emergency that is committed before this report would not pin the key.
+        if !write(&report).await? {
+            return Ok(());
+        }
+        let (dir, name, key) = (server.shared_pki.clone(), witness.name.clone(), PublicKey::from_pem(&next));
+        let key = key.map_err(anyhow::Error::msg)?;
+        let (certificate, _) = spawn_blocking(move || credentials::certify(&dir, &name, &key)).await??;
+        let (_, further): Answer = keys::ask(replica, witness.id, &call(Some(certificate))).await?;
+        ensure!(further.is_none(), "it has not taken its new certificate");
+        report.peer_keys = first_id(&next).into_iter().collect();
+    }
+    write(&Report { serial: rotation.serial, ..report }).await.map(drop)
+}
+
+/// On the witness. Calls that arrive after the result is dropped fail.
+pub(in crate::replica) fn serve(replica: &Replica, dir: PathBuf) -> Arc<Mutex<(Replica, PathBuf)>> {
+    let own = Arc::new(Mutex::new((replica.clone(), dir)));
+    let weak = Arc::downgrade(&own);
+    replica.answer_about_keys(Arc::new(move |request| {
+        let own = weak.upgrade();
+        let answer = spawn_blocking(move || {
+            let own = own.context("it stops")?;
+            let (replica, dir) = &*own.lock();
+            anyhow::Ok(serde_json::to_vec(&answer(replica, dir, serde_json::from_slice(&request)?)?)?.into())
+        });
+        answer
+            .map(|answer| answer.unwrap_or_else(|panic| Err(panic.into())).map_err(|error| format!("{error:#}")))
+            .boxed()
+    }));
+    own
+}
+
+fn answer(replica: &Replica, dir: &Path, call: Call) -> anyhow::Result<Answer> {
+    let Call::Witness { trust, signer, certificate } = call else { bail!("a witness has no keys of the cluster") };
+    if let Some(trust) = trust {
+        let before = credentials::open(dir)?;
+        let offered = PeerTls { ca: trust.clone().into(), ..before.clone() };
+        ensure!(offered.generation() >= before.generation(), "it has followed a later rotation");
+        credentials::follow(dir, certificate.as_deref(), &trust)?;
+        replica.renew_tls(&credentials::open(dir)?)?;
+    }
+    let next = signer.map(|signer| prepare_peer_key(dir, &signer)).transpose()?.flatten();
+    Ok((String::from_utf8(credentials::open(dir)?.chain)?, next))
+}

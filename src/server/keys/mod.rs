@@ -1,0 +1,220 @@
+//! Revocation and rotation, as the API sees them (docs/design/keys.md).
+//!
+//! `revocations` and `rotation` are the endpoints, `streams` ends what outlives its access, `holders` finds who still needs a key, and
+//! `advice` says what only the operator can do. `replica::keys` makes each member follow the records.
+
+mod advice;
+pub(crate) mod holders;
+pub(crate) mod revocations;
+pub(crate) mod rotation;
+pub(crate) mod streams;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::join_all;
+use kontiki_api::error::{ApiError, Result};
+use kontiki_auth::revocations::{Credential, Subject};
+use kontiki_auth::service_accounts::KEYS_MAX_AGE;
+use kontiki_outgoing::credentials::inventory::{KeyId, Kind};
+use kontiki_outgoing::credentials::rotation::keyring::{Keyring, PrivateKeys};
+use kontiki_outgoing::credentials::rotation::{Member, Report, Rotation, Slot};
+use kontiki_outgoing::external::Revocable;
+use kontiki_raft::{NodeId, Replica};
+use kontiki_storage::{Condition, Outcome, Revision, Transaction, View, Write, level};
+use kontiki_store::rules;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use self::streams::Streams;
+use super::Server;
+use super::status::finding::{BACKUP_PAUSED, Finding, LACKS_KEYS, ROTATING};
+
+/// The table of the rotation and of the members' reports.
+pub(crate) const TABLE: &str = "_keys";
+const ROTATION: &str = "_keys/rotation";
+pub(crate) const REPORTS: &str = "_keys/members/";
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Keys {
+    pub(crate) in_use: ArcSwap<InUse>,
+    /// Those that this replica has made or fetched, until its files have them.
+    pub(crate) unsaved: Mutex<PrivateKeys>,
+    pub(crate) streams: Streams,
+    /// The serial at which the key of tokens has entered its phase, and when this process has seen that. No clock shortens it.
+    phase_of_tokens: Mutex<Option<(u64, Instant)>>,
+}
+
+/// What the last reload of the files has put into force.
+#[derive(Default)]
+pub(crate) struct InUse {
+    pub(crate) keyring: Keyring,
+    /// In PEM. There is none for an external signer of tokens.
+    pub(crate) signers: BTreeMap<Kind, String>,
+    /// The private key of `--service-account-signing-key-file`.
+    pub(crate) of_flag: Option<String>,
+    /// The CAs of clients and front proxies.
+    pub(crate) trusted: BTreeSet<KeyId>,
+    pub(crate) peer_key: Option<KeyId>,
+    /// The files with the certificates that this replica has issued for itself, apart from that for peers.
+    pub(crate) own: Vec<(PathBuf, KeyId)>,
+    pub(crate) admin: Option<PathBuf>,
+    pub(crate) kubeadm: Option<PathBuf>,
+    /// The flags that name certificates or keys which no rotation replaces.
+    pub(crate) outside: Vec<&'static str>,
+    pub(crate) is_encrypted: bool,
+}
+
+impl Keys {
+    /// Whether the key of tokens has been in this phase for as long as verifiers cache keys, and short tokens last.
+    pub(crate) fn has_waited(&self, slot: Option<&Slot>) -> bool {
+        let (mut phase, since) = (self.phase_of_tokens.lock(), slot.map_or(0, |slot| slot.since));
+        let seen = phase.take().filter(|(known, _)| *known == since).unwrap_or((since, Instant::now()));
+        phase.insert(seen).1.elapsed().as_secs() > KEYS_MAX_AGE
+    }
+
+    /// The private keys that are in no shared file.
+    pub(crate) fn outside_files(&self) -> PrivateKeys {
+        let of_flag = self.in_use.load().of_flag.clone();
+        let of_flag = of_flag.and_then(|key| Some((kontiki_outgoing::credentials::inventory::first_id(&key)?, key)));
+        self.unsaved.lock().clone().into_iter().chain(of_flag).collect()
+    }
+}
+
+pub(crate) fn read<T: DeserializeOwned>(view: &View, key: &str) -> Option<T> {
+    serde_json::from_slice(&view.get(key)?.value).ok()
+}
+
+pub(crate) fn put(key: &str, value: &impl Serialize) -> Write {
+    let value = serde_json::to_vec(value).unwrap_or_default().into();
+    Write::Put { key: key.into(), value, revision_at: None, expires_at: None }
+}
+
+pub(crate) fn unchanged(view: &View, key: &str) -> Condition {
+    view.get(key).map_or_else(|| Condition::Absent(key.into()), |record| Condition::At(key.into(), record.modified))
+}
+
+/// `None` after a restore or a recovery, until the leader has taken it from its files.
+pub(crate) fn current(server: &Server, view: &View) -> Option<Rotation> {
+    let cluster = server.context.replica.cluster();
+    let in_files = server.health.keys.in_use.load().keyring.rotation.serial > 0;
+    match read::<Rotation>(view, ROTATION) {
+        Some(rotation) => Some(rotation).filter(|rotation| rotation.cluster == cluster),
+        None => (!in_files).then(|| Rotation { cluster, ..Rotation::default() }),
+    }
+}
+
+/// Whether the members are told to follow a rotation.
+pub(crate) fn has_rotated(view: &View) -> bool {
+    view.get(ROTATION).is_some()
+}
+
+pub(crate) fn members(replica: &Replica, view: &View) -> Vec<Member> {
+    let problems = replica.problems();
+    let member = |info: kontiki_raft::MemberInfo| Member {
+        id: info.id,
+        is_voter: info.voter,
+        is_witness: info.is_witness(),
+        is_reachable: !problems.iter().any(|it| it.member == info.member.name && it.cause == "unreachable"),
+        report: read(view, &format!("{REPORTS}{}", info.id)).filter(|it: &Report| it.cluster == replica.cluster()),
+        name: info.member.name,
+    };
+    replica.members().into_iter().map(member).collect()
+}
+
+/// Decides on the current state until the transaction is committed, and returns its revision. It is never committed after a
+/// revocation of `caller`.
+pub(crate) async fn transact<T>(
+    server: &Server,
+    caller: Option<&Credential>,
+    mut decide: impl FnMut(&View) -> Result<(Transaction, T)>,
+) -> Result<(Revision, T)> {
+    let deadline = Instant::now() + WRITE_TIMEOUT;
+    loop {
+        let view = kontiki_store::fresh_view(&server.context.replica, deadline).await?;
+        if caller.is_some_and(|caller| caller.is_revoked(&view)) {
+            return Err(ApiError::unauthorized());
+        }
+        let (mut transaction, result) = decide(&view)?;
+        if transaction.writes.is_empty() {
+            return Ok((view.revision(), result));
+        }
+        transaction.conditions.extend(rules::unchanged(&view, "", ""));
+        if let Outcome::Committed { revision } = server.context.proposer.propose(transaction, deadline).await? {
+            server.context.replica.store().wait_for(revision).await;
+            return Ok((revision, result));
+        }
+    }
+}
+
+fn conflict(text: impl Into<String>) -> ApiError {
+    ApiError::new(409, "Conflict", text.into())
+}
+
+/// A replica of an earlier release would ignore the records.
+async fn check_level(server: &Server) -> Result<()> {
+    super::members::check_level(server, level::KEYS, "revocation and rotation need").await
+}
+
+fn caller(head: &http::request::Parts) -> Result<Arc<Credential>> {
+    head.extensions.get().cloned().ok_or_else(ApiError::unauthorized)
+}
+
+/// What a replica asks of a member. It is JSON, so that releases can add fields.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Call {
+    /// Answered with those of them that it has.
+    PrivateKeys(Vec<KeyId>),
+    /// Answered when the revocations up to this revision are in force.
+    Confirm(Revision),
+    /// Answered with a [`holders::Seen`], after the store has got the holders that it should know.
+    Holders,
+    /// Answered with the witness's certificate and the key that it has prepared, if it is not of `signer`.
+    Witness { trust: Option<String>, signer: Option<String>, certificate: Option<String> },
+}
+
+pub(crate) async fn ask<T: DeserializeOwned>(replica: &Replica, id: NodeId, call: &Call) -> anyhow::Result<T> {
+    let answer = replica.ask_about_keys(id, serde_json::to_vec(call)?.into(), ANSWER_TIMEOUT).await;
+    Ok(serde_json::from_slice(&answer.map_err(anyhow::Error::msg)?)?)
+}
+
+/// The answers of all replicas, by their names.
+async fn ask_all<T: DeserializeOwned>(replica: &Replica, call: &Call) -> Vec<(String, anyhow::Result<T>)> {
+    let replicas = replica.members().into_iter().filter(|info| !info.is_witness());
+    join_all(replicas.map(async |info| (info.member.name, ask(replica, info.id, call).await))).await
+}
+
+pub(crate) fn is_backup_key_revoked(view: &View, fingerprint: &str) -> bool {
+    Subject::BackupKey(fingerprint.to_owned()).revocation(view).is_some()
+}
+
+pub(super) fn findings(server: &Server) -> Vec<Finding> {
+    let (replica, view) = (&server.context.replica, server.context.replica.store().view());
+    let (rotation, mut all) = (current(server, &view).unwrap_or_default(), holders::locked_out_nodes(&view));
+    for (kind, _) in rotation.pending() {
+        all.push(ROTATING.at("", format!("the rotation of {kind} is not finished")).about(kind));
+    }
+    for member in members(replica, &view) {
+        let Member { name, report, .. } = &member;
+        let lacking = rotation.slots.iter().filter(|(kind, slot)| member.uses(**kind) && !member.has(slot));
+        let lacking = Vec::from_iter(lacking.map(|(kind, _)| kind.name())).join(", ");
+        let problem = report.as_ref().and_then(|report| report.problem.as_ref());
+        if !lacking.is_empty() && (problem.is_some() || !member.is_reachable) {
+            let why = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+            all.push(LACKS_KEYS.at(name, format!("{name} has not followed the rotation of {lacking}{why}")));
+        }
+        if report.iter().flat_map(|report| &report.backup_key).any(|key| is_backup_key_revoked(&view, key)) {
+            all.push(
+                BACKUP_PAUSED.at(name, format!("{name} sends no backup, because its key was on a stolen machine")),
+            );
+        }
+    }
+    all
+}

@@ -1,0 +1,276 @@
+//! The endpoint of `kontiki revoke`. Its parameters are in the URL, so that any audit level records them.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use http::request::Parts;
+use http::{Method, Response};
+use kontiki_api::error::{ApiError, Result};
+use kontiki_api::object::Fields;
+use kontiki_api::time::Time;
+use kontiki_auth::revocations::{self, Credential, Revocation, Subject};
+use kontiki_auth::{ANONYMOUS, NODE_PREFIX};
+use kontiki_base::request::Query;
+use kontiki_outgoing::credentials::inventory::{KeyId, key_ids, requested};
+use kontiki_storage::{Key, Revision, Transaction, View, Write};
+use kontiki_store::decode_stored;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{Call, ask_all, caller, check_level, conflict, current, holders, members, put, transact, unchanged};
+use crate::resources::respond::Body;
+use crate::server::Server;
+use crate::server::paths::pretty;
+
+pub(crate) const PATH: &str = "/kontiki/revocations";
+pub(crate) const SIGNING_REQUESTS: &str = "certificatesigningrequests.certificates.k8s.io";
+pub(super) const BOOTSTRAP_TOKENS: &str = "secrets/kube-system/bootstrap-token-";
+/// The user of every replica's `admin.kubeconfig`.
+const ADMIN: &str = "kubernetes-admin";
+const MAX_NAME_BYTES: usize = 512;
+/// The objects that one transaction deletes.
+pub(super) const MAX_DELETIONS: usize = 1000;
+/// A node renews its key about once a year.
+const MAX_ADMITTED: usize = 32;
+
+/// Whom a revocation hits.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Effect {
+    /// The known holders of its certificates.
+    pub(crate) holders: Vec<String>,
+    /// The signing requests and bootstrap tokens that go with it, by their keys in the store.
+    pub(crate) deleted: Vec<String>,
+    pub(crate) hits_caller: bool,
+    /// The file that this replica issues again.
+    pub(crate) reissued: Option<String>,
+    /// The replicas that have not confirmed, with the reason.
+    pub(crate) unconfirmed: BTreeMap<String, String>,
+}
+
+struct Order {
+    subject: Subject,
+    owner: String,
+    /// The `credential-id` of the certificate with the key, by which its signing requests are known.
+    credential_id: String,
+}
+
+impl Order {
+    fn read(query: &Query) -> Result<Order> {
+        let subject = match (query.text("user"), query.text("key")) {
+            ("", key) if is_key_id(key) => Subject::Key(key.to_owned()),
+            (user, "") if (1..=MAX_NAME_BYTES).contains(&user.len()) => Subject::User(user.to_owned()),
+            _ => return Err(ApiError::bad_request("name a user, or a key by its SHA-256 in 64 lower case hex digits")),
+        };
+        let owner = if let Subject::User(user) = &subject { user } else { query.text("owner") };
+        let owner = owner[..owner.floor_char_boundary(MAX_NAME_BYTES)].to_owned();
+        Ok(Order { subject, owner, credential_id: format!("X509SHA256={}", query.text("certificate")) })
+    }
+
+    /// What the cluster needs for itself has a way that locks nobody out.
+    fn check(&self, server: &Server, view: &View) -> Result<()> {
+        let reports: Vec<_> = members(&server.context.replica, view).into_iter().filter_map(|it| it.report).collect();
+        let rotation = current(server, view).unwrap_or_default();
+        let signers = reports.iter().flat_map(|report| report.signers.values().map(String::as_str));
+        let mut signers = signers.chain(rotation.slots.values().flat_map(|slot| slot.trusted())).flat_map(key_ids);
+        Err(conflict(match &self.subject {
+            Subject::User(user) if user == ADMIN => {
+                format!(
+                    "{ADMIN} is the user of every replica's admin.kubeconfig. Revoke a copy by its file, or rotate the CA"
+                )
+            }
+            Subject::User(user) if user == ANONYMOUS => {
+                "anonymous requests have no credential: see --anonymous-auth".into()
+            }
+            Subject::Key(id) if signers.any(|signer| signer == *id) => {
+                "that is a key with which the cluster signs: see `kontiki rotate --help`".into()
+            }
+            Subject::Key(id) if reports.iter().any(|report| report.peer_keys.contains(id)) => {
+                "that is the key of a member: remove the member, and rotate peer-ca".into()
+            }
+            _ => return Ok(()),
+        }))
+    }
+
+    /// Whether a signing request would give it a successor, or has.
+    fn has_requested(&self, request: &Value, (key, name): &(KeyId, String)) -> bool {
+        let ids = request.list_at(&["spec", "extra", "authentication.kubernetes.io/credential-id"]);
+        match &self.subject {
+            Subject::Key(id) => key == id || ids.iter().any(|it| *it == self.credential_id.as_str()),
+            _ => request["spec"]["username"] == self.owner.as_str() || *name == self.owner,
+        }
+    }
+
+    fn plan(&self, server: &Server, view: &View, caller: &Credential) -> (Transaction, Effect) {
+        let is_hit = |user: &str, key: Option<&KeyId>| match &self.subject {
+            Subject::Key(id) => key == Some(id),
+            _ => user == self.owner,
+        };
+        let (mut effect, mut subjects) =
+            (Effect::default(), BTreeMap::from([(self.subject.clone(), self.owner.clone())]));
+        for (holder, holding) in holders::stored(view, "").filter(|(_, it)| is_hit(&it.user, it.key.as_ref())) {
+            effect.holders.push(holder.to_owned());
+            // They stay revoked when the name gets a successor.
+            subjects.extend(holding.key.map(|key| (Subject::Key(key), holding.user)));
+        }
+        let requests = signing_requests(view).filter(|(_, request, asked)| self.has_requested(request, asked));
+        for (key, _, (id, name)) in requests.take(MAX_DELETIONS) {
+            effect.deleted.push(key.to_string());
+            subjects.insert(Subject::Key(id), name);
+        }
+        // Each of them yields the certificate of any node.
+        if matches!(&self.subject, Subject::User(user) if user.starts_with(NODE_PREFIX)) {
+            let waits = |request: &Value| {
+                request.text_at(&["spec", "username"]).starts_with("system:bootstrap:")
+                    && request.at(&["status", "certificate"]).is_none()
+            };
+            let waiting = signing_requests(view)
+                .filter(|(_, request, asked)| waits(request) && !self.has_requested(request, asked));
+            let keys = view.prefix(BOOTSTRAP_TOKENS).map(|it| &it.key).chain(waiting.map(|(key, ..)| key));
+            effect.deleted.extend(keys.take(MAX_DELETIONS).map(Key::to_string));
+        }
+        let hits = |id: &KeyId| subjects.contains_key(&Subject::Key(id.clone()));
+        effect.hits_caller = is_hit(&caller.user.name, None) || caller.keys.iter().any(hits);
+        let in_use = server.health.keys.in_use.load();
+        effect.reissued = in_use.own.iter().find(|(_, id)| hits(id)).map(|(path, _)| path.display().to_string());
+
+        let is_in_force = |subject: &Subject| subject.revocation(view).is_some_and(|found| found.admitted.is_none());
+        let record = |owner| Revocation {
+            time: Time::now().to_string(),
+            by: caller.user.name.clone(),
+            owner,
+            ..Revocation::default()
+        };
+        let puts = subjects.into_iter().filter(|(subject, _)| !is_in_force(subject));
+        let puts = puts.map(|(subject, owner)| put(&subject.key(), &record(owner)));
+        let writes = puts.chain(effect.deleted.iter().map(|key| Write::Delete { key: key.as_str().into() })).collect();
+        (Transaction { conditions: Vec::new(), writes }, effect)
+    }
+}
+
+fn is_key_id(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Each with the key and the user that it asks for.
+fn signing_requests(view: &View) -> impl Iterator<Item = (&Key, Value, (KeyId, String))> {
+    view.prefix(&format!("{SIGNING_REQUESTS}/")).filter_map(|record| {
+        let request = decode_stored(record).ok()?;
+        let text = BASE64_STANDARD.decode(request.text_at(&["spec", "request"])).ok()?;
+        let asked = requested(&String::from_utf8_lossy(&text))?;
+        Some((&record.key, request, asked))
+    })
+}
+
+pub(in crate::server) async fn answer(server: &Server, head: &Parts, query: &Query) -> Result<Response<Body>> {
+    let caller = caller(head)?;
+    let (revision, mut effect) = match head.method {
+        Method::GET => {
+            let show =
+                |(subject, revocation): (Subject, Revocation)| json!({ "subject": subject, "revocation": revocation });
+            let list =
+                |view: &View| Ok((Transaction::default(), Value::from_iter(revocations::list(view, "").map(show))));
+            return Ok(pretty(&json!({ "revocations": transact(server, Some(&caller), list).await?.1 })));
+        }
+        Method::POST => revoke(server, &caller, query).await?,
+        Method::DELETE => (take_back(server, &caller, query).await?, Effect::default()),
+        _ => return Err(ApiError::method_not_allowed()),
+    };
+    if !query.flag("dryRun") {
+        let answers = ask_all::<()>(&server.context.replica, &Call::Confirm(revision)).await.into_iter();
+        effect.unconfirmed =
+            answers.filter_map(|(name, answer)| Some((name, format!("{:#}", answer.err()?)))).collect();
+    }
+    Ok(pretty(&json!(effect)))
+}
+
+async fn revoke(server: &Server, caller: &Credential, query: &Query) -> Result<(Revision, Effect)> {
+    let order = Order::read(query)?;
+    check_level(server).await?;
+    // They store the holders that they have seen lately. One that doesn't answer is named in the end.
+    if query.flag("dryRun") {
+        ask_all::<holders::Seen>(&server.context.replica, &Call::Holders).await;
+    }
+    let decide = |view: &View| {
+        order.check(server, view)?;
+        match order.plan(server, view, caller) {
+            (_, effect) if query.flag("dryRun") => Ok((Transaction::default(), effect)),
+            (_, effect) if effect.hits_caller && !query.flag("includeCaller") => {
+                Err(conflict("that would revoke the credential of this request"))
+            }
+            planned => Ok(planned),
+        }
+    };
+    let (mut revision, mut effect) = transact(server, Some(caller), decide).await?;
+    // It may have made signing requests until the commit.
+    while !query.flag("dryRun") {
+        let later = transact(server, None, |view| Ok(order.plan(server, view, caller))).await?;
+        revision = later.0;
+        if later.1.deleted.is_empty() {
+            break;
+        }
+        effect.deleted.extend(later.1.deleted);
+    }
+    Ok((revision, effect))
+}
+
+/// Lifts a revocation, or with `admit` lets a revoked user have a successor. `successor` is the id of its key, if it has one yet.
+async fn take_back(server: &Server, caller: &Credential, query: &Query) -> Result<Revision> {
+    let (Order { subject, .. }, successor) = (Order::read(query)?, query.get("successor"));
+    let decide = |view: &View| {
+        let key = subject.key();
+        let mut found =
+            subject.revocation(view).ok_or_else(|| ApiError::new(404, "NotFound", "that is not revoked"))?;
+        if found.is_final {
+            return Err(conflict("a rotation has retired that key, which can't be taken back"));
+        }
+        let writes = match &subject {
+            Subject::User(_) if query.flag("admit") => {
+                if successor.is_some_and(|id| !is_key_id(id) || revocations::is_key_revoked(view, id)) {
+                    return Err(conflict("the successor's key is revoked too: issue a new kubeconfig"));
+                }
+                admit(&mut found, successor.map(str::to_owned));
+                vec![put(&key, &found)]
+            }
+            _ => {
+                // The keys that were revoked along with a user have its time.
+                let is_part = |other: &Revocation| (&other.owner, &other.time) == (&found.owner, &found.time);
+                let parts = revocations::list(view, "key/").filter(|_| matches!(subject, Subject::User(_)));
+                let parts = parts.filter(|(_, other)| is_part(other)).map(|(other, _)| other.key());
+                parts.chain([key]).map(|key| Write::Delete { key: key.into() }).collect()
+            }
+        };
+        Ok((Transaction { conditions: Vec::new(), writes }, ()))
+    };
+    Ok(transact(server, Some(caller), decide).await?.0)
+}
+
+fn admit(revocation: &mut Revocation, keys: impl IntoIterator<Item = KeyId>) {
+    let admitted = revocation.admitted.get_or_insert_default();
+    for key in keys {
+        if !admitted.contains(&key) {
+            admitted.push(key);
+        }
+    }
+    admitted.drain(..admitted.len().saturating_sub(MAX_ADMITTED));
+}
+
+/// Admits the keys for which the successor of a revoked user gets certificates, by joining or by renewal. The revoked credentials can
+/// request none.
+pub(crate) fn admit_requested(view: &View) -> Transaction {
+    let mut transaction = Transaction::default();
+    for (subject, before) in revocations::list(view, "user/").filter(|(_, found)| found.admitted.is_some()) {
+        let is_approved =
+            |request: &Value| request.list_at(&["status", "conditions"]).iter().any(|it| it["type"] == "Approved");
+        let requests =
+            signing_requests(view).filter(|(_, request, (_, name))| *name == before.owner && is_approved(request));
+        let mut after = before.clone();
+        admit(&mut after, requests.map(|(.., (key, _))| key).take(MAX_ADMITTED));
+        if after != before {
+            transaction.conditions.push(unchanged(view, &subject.key()));
+            transaction.writes.push(put(&subject.key(), &after));
+        }
+    }
+    transaction
+}

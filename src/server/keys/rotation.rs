@@ -1,0 +1,420 @@
+//! The endpoint of `kontiki rotate`: the steps that an operator takes. `replica::keys::leader` takes the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use http::request::Parts;
+use http::{Method, Response};
+use kontiki_api::error::{ApiError, Result};
+use kontiki_api::object::Fields;
+use kontiki_api::time::Time;
+use kontiki_auth::revocations::{Credential, Revocation, Subject, is_key_revoked};
+use kontiki_base::request::Query;
+use kontiki_outgoing::credentials::inventory::{DATA_KEYS, KEYRING, Kind, first_id, key_ids};
+use kontiki_outgoing::credentials::join_token;
+use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::credentials::rotation::keyring::Keyring;
+use kontiki_outgoing::credentials::rotation::{Member, Phase, Rotation, Successor, generate, is_quorum};
+use kontiki_raft::Operation;
+use kontiki_storage::{Transaction, View, Write, can_create};
+use kontiki_store::decode_stored;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use super::holders::{self, Remaining};
+use super::revocations::{BOOTSTRAP_TOKENS, MAX_DELETIONS, SIGNING_REQUESTS};
+use super::{
+    REPORTS, ROTATION, advice, caller, check_level, conflict, current, members, put, read, transact, unchanged,
+};
+use crate::resources::respond::Body;
+use crate::server::Server;
+use crate::server::members::manage;
+use crate::server::paths::pretty;
+
+/// GET shows the rotation. POST to a path below it takes a step, and shows it too.
+pub(crate) const PATH: &str = "/kontiki/rotation";
+/// The controller manager's copy of the CA for pods, and its name among holders.
+const PODS_CA: (&str, &str) = ("configmaps/default/kube-root-ca.crt", "pods");
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Shown {
+    pub(crate) keys: Vec<ShownKey>,
+    pub(crate) members: Vec<ShownMember>,
+    pub(crate) is_emergency: bool,
+    /// What only the operator can do.
+    pub(crate) steps: Vec<String>,
+    /// The replica that answers, its `admin.kubeconfig`, and the id of the key in that.
+    pub(crate) replica: String,
+    pub(crate) admin: Option<(String, String)>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ShownKey {
+    pub(crate) name: Kind,
+    pub(crate) phase: Phase,
+    pub(crate) is_aborted: bool,
+    pub(crate) is_cross_signed: bool,
+    /// The holders that keep it in its phase, with the reason.
+    pub(crate) waits_for: BTreeMap<String, String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ShownMember {
+    pub(crate) name: String,
+    pub(crate) id: u64,
+    pub(crate) joined: String,
+    pub(crate) is_reachable: bool,
+    /// It has followed every step so far.
+    pub(crate) is_current: bool,
+    pub(crate) problem: Option<String>,
+}
+
+pub(in crate::server) async fn answer(
+    server: &Arc<Server>,
+    head: &Parts,
+    step: &str,
+    query: &Query,
+) -> Result<Option<Response<Body>>> {
+    if head.method != if step.is_empty() { Method::GET } else { Method::POST } {
+        return Err(ApiError::method_not_allowed());
+    }
+    let caller = &*caller(head)?;
+    check_level(server).await?;
+    let waived: Vec<String> = query.all("waive").map(str::to_owned).collect();
+    match step {
+        "" => {}
+        "/start" => start(server, caller, query, waived).await?,
+        "/finish" => finish(server, caller, waived).await?,
+        "/abort" => abort(server, caller).await?,
+        "/end-cross-signing" => end_cross_signing(server, caller, &waived).await?,
+        "/emergency" => emergency(server, caller, query).await?,
+        _ => return Ok(None),
+    }
+    Ok(Some(pretty(&json!(show(server, query.flag("brief")).await?))))
+}
+
+fn stored(server: &Server, view: &View) -> Result<Rotation> {
+    current(server, view).ok_or_else(|| ApiError::unavailable("the leader is still reading its keys").retry_after(1))
+}
+
+async fn fresh(server: &Server) -> Result<(Rotation, Vec<Member>)> {
+    let both =
+        |view: &View| Ok((Transaction::default(), (stored(server, view)?, members(&server.context.replica, view))));
+    Ok(transact(server, None, both).await?.1)
+}
+
+/// Writes the next version of the rotation, and revokes the keys that it has retired.
+pub(crate) fn write(view: &View, rotation: &Rotation, by: &str) -> Transaction {
+    let mut writes = vec![put(ROTATION, rotation)];
+    for id in rotation.retired().into_iter().filter(|id| !is_key_revoked(view, id)) {
+        let has =
+            |slot: &kontiki_outgoing::credentials::rotation::Slot| slot.all().flat_map(key_ids).any(|it| it == id);
+        let owner = rotation.slots.iter().find(|(_, slot)| has(slot)).map_or("", |(kind, _)| kind.name());
+        writes.push(retire(&Subject::Key(id.clone()), owner, by));
+    }
+    Transaction { conditions: vec![unchanged(view, ROTATION)], writes }
+}
+
+fn retire(subject: &Subject, owner: &str, by: &str) -> Write {
+    let (time, by, owner) = (Time::now().to_string(), by.to_owned(), owner.to_owned());
+    put(&subject.key(), &Revocation { time, by, owner, is_final: true, admitted: None })
+}
+
+/// The first of the tokens and signing requests by which a thief could get a credential of the new keys.
+pub(crate) fn ways_back(view: &View) -> Vec<Write> {
+    let prefixes = [join_token::key("").to_string(), BOOTSTRAP_TOKENS.to_owned(), format!("{SIGNING_REQUESTS}/")];
+    let records = prefixes.iter().flat_map(|prefix| view.prefix(prefix)).take(MAX_DELETIONS);
+    records.map(|record| Write::Delete { key: record.key.clone() }).collect()
+}
+
+/// Makes the next keys. This replica keeps their private parts in memory until a record names them.
+pub(crate) async fn generate(
+    server: &Arc<Server>,
+    rotation: &Rotation,
+    kinds: Vec<Kind>,
+    is_stolen: bool,
+) -> Result<Vec<Successor>> {
+    let (server, rotation) = (server.clone(), rotation.clone());
+    let generate = move || {
+        let (dir, keys) = (&server.shared_pki, &server.health.keys);
+        let writable = can_create(&dir.join(KEYRING));
+        writable.map_err(|error| conflict(format!("{} can't take new keys: {error}", dir.display())))?;
+        let (keyring, in_use) = (Keyring::read(dir).map_err(ApiError::internal)?, keys.in_use.load());
+        let private = |public: &str| keyring.private_key(dir, public, &keys.outside_files());
+        let successor = |kind: Kind| {
+            let old = in_use.signers.get(&kind).ok_or_else(|| conflict("an external signer has the key of tokens"))?;
+            let made = generate::successor(&rotation, (kind, old), is_stolen, private);
+            let (successor, key) = made.map_err(|why| conflict(advice::no_cross_signing(kind, &why)))?;
+            keys.unsaved.lock().extend(first_id(&key).map(|id| (id, key)));
+            Ok(successor)
+        };
+        kinds.into_iter().map(successor).collect()
+    };
+    spawn_blocking(generate).await.map_err(ApiError::internal)?
+}
+
+/// Commits a change that was decided on `before`, unless the rotation has moved on.
+async fn change(
+    server: &Server,
+    caller: &Credential,
+    before: &Rotation,
+    change: impl Fn(&View, &[Member], &mut Rotation) -> Result<Transaction>,
+) -> Result<()> {
+    let decide = |view: &View| {
+        let (now, members) = (stored(server, view)?, members(&server.context.replica, view));
+        let keys = |rotation: &Rotation| Vec::from_iter(rotation.slots.values().map(|slot| slot.new.clone()));
+        if keys(&now) != keys(before) {
+            return Err(conflict("somebody else has changed the rotation meanwhile: see `kontiki rotate status`"));
+        }
+        let mut next = now.next();
+        let mut transaction = change(view, &members, &mut next)?;
+        if next != now.next() {
+            let own = write(view, &next, &caller.user.name);
+            transaction.conditions.extend(own.conditions);
+            transaction.writes.extend(own.writes);
+        }
+        Ok((transaction, ()))
+    };
+    transact(server, Some(caller), decide).await.map(drop)
+}
+
+async fn start(server: &Arc<Server>, caller: &Credential, query: &Query, waived: Vec<String>) -> Result<()> {
+    let (in_use, names) = (server.health.keys.in_use.load_full(), BTreeSet::from_iter(query.all("key")));
+    let is_known =
+        |name: &&&str| ["all", DATA_KEYS].contains(name) || Kind::ALL.iter().any(|kind| kind.name() == **name);
+    if names.is_empty() || !names.iter().all(|name| is_known(&name)) {
+        return Err(ApiError::bad_request("key: expected ca, front-proxy-ca, peer-ca, tokens, data-keys or all"));
+    }
+    if names.contains(DATA_KEYS) && !in_use.is_encrypted {
+        return Err(conflict("there are no data keys without --encryption-provider-config"));
+    }
+    let is_named =
+        |kind: &Kind| names.contains(kind.name()) || names.contains("all") && in_use.signers.contains_key(kind);
+    let (kinds, (before, members)) = (Vec::from_iter(Kind::ALL.into_iter().filter(is_named)), fresh(server).await?);
+    if let Some((kind, _)) = before.pending().find(|(kind, _)| kinds.contains(kind) || before.is_emergency()) {
+        return Err(conflict(format!(
+            "{kind} is being rotated: see `kontiki rotate status`, and finish or abort that"
+        )));
+    }
+    check_own_keys(server, &before, &kinds, &members)?;
+    let successors = generate(server, &before, kinds, false).await?;
+    change(server, caller, &before, |_, members, next| {
+        successors.iter().for_each(|successor| next.begin(successor.clone(), false, members));
+        if in_use.is_encrypted && (names.contains(DATA_KEYS) || names.contains("all")) {
+            next.data_keys = next.serial;
+        }
+        next.waived.extend(waived.iter().cloned());
+        Ok(Transaction::default())
+    })
+    .await
+}
+
+/// What this replica signs with becomes the old key of all, so no member may have one that would be lost.
+fn check_own_keys(server: &Server, rotation: &Rotation, kinds: &[Kind], members: &[Member]) -> Result<()> {
+    let (in_use, retired) = (server.health.keys.in_use.load(), rotation.retired());
+    for (kind, own) in in_use.signers.iter().filter(|(kind, _)| kinds.contains(kind)) {
+        if first_id(own).is_some_and(|id| retired.contains(&id)) {
+            return Err(conflict(format!("this replica lacks the current {kind}: ask another one")));
+        }
+        // A front-proxy CA of a single replica has signed only that replica's certificate.
+        let is_known =
+            |text: &str| *kind == Kind::FrontProxyCa || rotation.slots.get(kind).is_some_and(|slot| slot.knows(text));
+        let differs = |text: &String| !key_ids(text).eq(key_ids(own)) && !is_known(text);
+        if let Some(Member { name, .. }) =
+            members.iter().find(|it| it.report.iter().flat_map(|it| it.signers.get(kind)).any(differs))
+        {
+            return Err(conflict(format!(
+                "{name} has another {kind} than this replica: give both the same files first"
+            )));
+        }
+    }
+    Ok(())
+}
+
+async fn finish(server: &Arc<Server>, caller: &Credential, waived: Vec<String>) -> Result<()> {
+    let (mut before, _) = fresh(server).await?;
+    before.waived.extend(waived.iter().cloned());
+    let remaining = holders::remaining(server, &before).await?;
+    change(server, caller, &before, |view, members, next| {
+        let mut transaction = Transaction::default();
+        if next.pending().next().is_some() {
+            next.waived.extend(waived.iter().cloned());
+        }
+        for (kind, _) in remaining.iter().filter(|(_, holders)| holders.is_empty()) {
+            // One may have joined since.
+            let holds = |it: &Member| it.uses(*kind) && !it.has(&next.slots[kind]) && !next.is_waived(&it.holder());
+            if members.iter().any(holds) {
+                continue;
+            }
+            next.drop_old(*kind, members);
+            if *kind == Kind::Ca {
+                let void = join_token::of_other_authorities(view, &next.slots[kind].new);
+                transaction.writes.extend(void.map(|key| Write::Delete { key }));
+            }
+        }
+        Ok(transaction)
+    })
+    .await
+}
+
+async fn abort(server: &Arc<Server>, caller: &Credential) -> Result<()> {
+    let (before, _) = fresh(server).await?;
+    if before.is_emergency() {
+        return Err(conflict("an emergency can't be aborted"));
+    }
+    let (own, slots) = (server.clone(), Vec::from_iter(before.pending().map(|(kind, slot)| (kind, slot.clone()))));
+    let cross_sign = move || {
+        let (dir, more) = (&own.shared_pki, own.health.keys.outside_files());
+        let keyring = Keyring::read(dir).map_err(ApiError::internal)?;
+        let mut crosses = BTreeMap::new();
+        for (kind, slot) in slots.into_iter().filter(|(_, slot)| !slot.is_aborted) {
+            let cross = match [&slot.old, &slot.new].map(|public| keyring.private_key(dir, public, &more)) {
+                [None, _] if slot.phase == Phase::Issue => {
+                    return Err(conflict(format!("this replica lacks the old key of {kind}: ask another one")));
+                }
+                [Some(old), Some(new)] if kind != Kind::Tokens => {
+                    generate::cross(&slot.old, &old, &slot.new, &new).ok()
+                }
+                _ => None,
+            };
+            crosses.insert(kind, cross);
+        }
+        Ok(crosses)
+    };
+    let crosses = spawn_blocking(cross_sign).await.map_err(ApiError::internal)??;
+    if crosses.is_empty() {
+        return Err(conflict("there is no rotation to abort"));
+    }
+    change(server, caller, &before, |_, _, next| {
+        crosses.iter().for_each(|(kind, cross)| next.abort(*kind, cross.clone()));
+        Ok(Transaction::default())
+    })
+    .await
+}
+
+async fn end_cross_signing(server: &Server, caller: &Credential, waived: &[String]) -> Result<()> {
+    change(server, caller, &fresh(server).await?.0, |view, _, next| {
+        let serial = next.serial;
+        for (kind, slot) in next.slots.iter_mut().filter(|(kind, slot)| **kind != Kind::PeerCa && !slot.cross.is_empty()) {
+            if slot.phase != Phase::Done {
+                return Err(conflict(format!("finish the rotation of {kind} first")));
+            }
+            let published = view.get(PODS_CA.0).and_then(|record| decode_stored(record).ok());
+            let lacks = |map: &serde_json::Value| !key_ids(map.text_at(&["data", "ca.crt"])).any(|id| Some(id) == first_id(&slot.new));
+            if *kind == Kind::Ca && published.as_ref().is_some_and(lacks) && !waived.iter().any(|it| it == PODS_CA.1) {
+                return Err(conflict(
+                    "pods don't trust the new CA yet: restart the controller manager with it as --root-ca-file, or use --waive pods",
+                ));
+            }
+            (slot.cross, slot.since) = (Vec::new(), serial);
+        }
+        Ok(Transaction::default())
+    })
+    .await
+}
+
+/// `keep` has the ids of the members that stay.
+async fn emergency(server: &Arc<Server>, caller: &Credential, query: &Query) -> Result<()> {
+    let (replica, in_use) = (&server.context.replica, server.health.keys.in_use.load_full());
+    let ids: BTreeSet<u64> = query.all("keep").filter_map(|id| id.parse().ok()).collect();
+    let stays = |member: &Member| ids.contains(&member.id);
+    let check = |members: &[Member]| {
+        if !ids.contains(&replica.id()) || ids.iter().any(|id| members.iter().all(|member| member.id != *id)) {
+            return Err(conflict(format!(
+                "the members that stay must exist, and include {}, which was asked",
+                replica.name()
+            )));
+        }
+        match members.iter().find(|member| stays(member) && member.report.is_none()) {
+            Some(Member { name, .. }) => {
+                Err(conflict(format!("the key of {name} is not known: start it, or let it go")))
+            }
+            None => Ok(()),
+        }
+    };
+    replica.cluster_status().await;
+    let (before, mut members) = fresh(server).await?;
+    check(&members)?;
+    // First, so that a replica that can't store keys changes nothing.
+    let successors = generate(server, &before, in_use.signers.keys().copied().collect(), true).await?;
+    // The others will be cut off at once, so those that stay must be a quorum without them, and have the leader.
+    if replica.members().iter().any(|info| info.leader && !ids.contains(&info.id))
+        && let Err(error) = manage(server, Operation::Lead { name: Some(replica.name().to_owned()) }).await
+    {
+        tracing::warn!(%error, "failed to take the leadership before the emergency");
+    }
+    while !is_quorum(&members, |member| stays(member) && member.is_reachable) {
+        let stranger = members.iter().position(|member| member.is_voter && !stays(member));
+        let stranger = stranger
+            .ok_or_else(|| conflict("the members that stay and answer are no quorum: see `kontiki recover`"))?;
+        manage(server, Operation::Remove { name: members.remove(stranger).name }).await?;
+    }
+    let decide = |view: &View, members: &[Member], next: &mut Rotation| {
+        check(members)?;
+        // Those of members that were removed count too.
+        let reports = view.prefix(REPORTS).map(|record| read(view, record.key.as_str()));
+        let all = Vec::from_iter(reports.map(|report| Member { report, ..Member::default() }));
+        successors.iter().for_each(|successor| next.begin(successor.clone(), true, &all));
+        next.confirm(&Vec::from_iter(members.iter().filter(|member| stays(member)).cloned()));
+        (next.data_keys, next.waived) = (next.serial, BTreeSet::new());
+        let backup_keys: BTreeSet<_> = all.iter().filter_map(|it| it.report.as_ref()?.backup_key.clone()).collect();
+        let mut writes = ways_back(view);
+        writes.extend(backup_keys.into_iter().map(|key| retire(&Subject::BackupKey(key), "backup", &caller.user.name)));
+        let conditions = ids.iter().map(|id| unchanged(view, &format!("{REPORTS}{id}"))).collect();
+        Ok(Transaction { conditions, writes })
+    };
+    change(server, caller, &before, decide).await
+}
+
+/// If it `is_brief`, no replica is asked for holders. Nor is a quorum needed, which an emergency interrupts for a moment.
+async fn show(server: &Arc<Server>, is_brief: bool) -> Result<Shown> {
+    let (replica, keys) = (&server.context.replica, &server.health.keys);
+    let view = replica.store().view();
+    let (rotation, members) =
+        if is_brief { (stored(server, &view)?, members(replica, &view)) } else { fresh(server).await? };
+    let mut remaining = if is_brief { BTreeMap::new() } else { holders::remaining(server, &rotation).await? };
+    let shown_keys = rotation.slots.iter().map(|(kind, slot)| {
+        let awaited = || rotation.awaited(*kind, slot, &members, keys.has_waited(rotation.slots.get(&Kind::Tokens)));
+        let waits_for = match slot.phase {
+            Phase::Trust => {
+                Remaining::from_iter(awaited().into_iter().map(|it| (it.clone(), advice::awaited(&it).to_owned())))
+            }
+            _ => remaining.remove(kind).unwrap_or_default(),
+        };
+        let is_cross_signed = *kind != Kind::PeerCa && !slot.cross.is_empty();
+        ShownKey { name: *kind, phase: slot.phase, is_aborted: slot.is_aborted, is_cross_signed, waits_for }
+    });
+    let shown_keys = shown_keys.collect();
+    let member = |member: &Member| {
+        let report = member.report.clone().unwrap_or_default();
+        let has_data_keys = member.is_witness || report.data_keys == rotation.data_keys;
+        ShownMember {
+            name: member.name.clone(),
+            id: member.id,
+            joined: match (&member.report, report.has_joined) {
+                (None, _) => "unknown".to_owned(),
+                (_, true) => Time::from_unix(report.since).to_string(),
+                (_, false) => format!("before {}", Time::from_unix(report.since)),
+            },
+            is_reachable: member.is_reachable,
+            is_current: has_data_keys
+                && rotation.slots.iter().all(|(kind, slot)| !member.uses(*kind) || member.has(slot)),
+            problem: report.problem,
+        }
+    };
+    let path = keys.in_use.load().admin.clone();
+    let admin =
+        move || Some((path.as_ref()?.display().to_string(), first_id(&Kubeconfig::read(&path?).ok()?.client?.0)?));
+    Ok(Shown {
+        keys: shown_keys,
+        members: members.iter().map(member).collect(),
+        is_emergency: rotation.is_emergency(),
+        steps: advice::steps(server, &rotation),
+        replica: replica.name().to_owned(),
+        admin: spawn_blocking(admin).await.map_err(ApiError::internal)?,
+    })
+}
