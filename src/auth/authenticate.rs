@@ -291,7 +291,12 @@ impl Authenticator {
             // Anybody can show a certificate with any name and dates, so only one that was once valid counts.
             let expired = || chain.iter().filter_map(certificates::expiry).min().filter(|end| *end < seconds);
             if verified.is_ok() || expired().is_some_and(|end| trust.clients.verify(chain, unix(end)).is_ok()) {
-                in_use.extend(self.recent.note(&user.name, chain, seconds).into_iter().flatten());
+                in_use.extend(
+                    self.recent
+                        .note(&user.name, chain, verified.as_deref().unwrap_or_default(), seconds)
+                        .into_iter()
+                        .flatten(),
+                );
             }
         }
         if let Some(certificates::Named { user: Some(User { name, .. }), expires }) = &named

@@ -7,14 +7,17 @@ use std::time::Duration;
 
 use kontiki_api::time::Time;
 use kontiki_outgoing::credentials::dates::{DAY, RENEW_BEFORE};
+use kontiki_outgoing::credentials::inventory::KeyId;
 use kontiki_outgoing::credentials::issuers::unix;
 use kontiki_outgoing::credentials::x509::Certificate;
+use kontiki_storage::View;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use crate::certificates::Authorities;
+use crate::revocations::is_key_revoked;
 
 /// The certificate of an open connection is checked and noted again after this time.
 pub(crate) const NOTE_INTERVAL: Duration = Duration::from_secs(3600);
@@ -37,8 +40,11 @@ pub struct Expiry {
 #[derive(Default)]
 pub struct RecentClients {
     expiring: Mutex<List<Expiry>>,
-    chains: Mutex<List<Vec<CertificateDer<'static>>>>,
+    chains: Mutex<List<Accepted>>,
 }
+
+/// A chain, and its keys with that of its CA.
+type Accepted = (Vec<CertificateDer<'static>>, Vec<KeyId>);
 
 /// Held by a connection for as long as it uses a certificate.
 pub(crate) type InUse = Arc<()>;
@@ -87,7 +93,13 @@ impl<T: Clone> List<T> {
 
 impl RecentClients {
     /// The chain is valid, except perhaps for having expired.
-    pub(crate) fn note(&self, name: &str, chain: &[CertificateDer<'_>], now: i64) -> [Option<InUse>; 2] {
+    pub(crate) fn note(
+        &self,
+        name: &str,
+        chain: &[CertificateDer<'_>],
+        keys: &[KeyId],
+        now: i64,
+    ) -> [Option<InUse>; 2] {
         let parsed = chain.iter().filter_map(|der| Certificate::parse(der).ok());
         let first = parsed.min_by_key(|certificate| certificate.not_after);
         let Some(first) = first.filter(|_| !name.starts_with(JOINING_REPLICA)) else { return [None, None] };
@@ -97,7 +109,8 @@ impl RecentClients {
             tracing::warn!(client = name, expired = %Time::from_unix(expiry.at), "refused an expired client certificate");
         }
         let due = is_due(name, first.not_before, first.not_after, now).then_some(expiry);
-        let accepted = (!expiry.was_refused).then(|| chain.iter().map(|der| der.clone().into_owned()).collect());
+        let accepted =
+            (!expiry.was_refused).then(|| (chain.iter().map(|der| der.clone().into_owned()).collect(), keys.to_vec()));
         [
             expiring.note(name, &chain[0], due, MAX_EXPIRING),
             self.chains.lock().note(name, &chain[0], accepted, MAX_CHAINS),
@@ -111,14 +124,16 @@ impl RecentClients {
         all
     }
 
-    /// The clients that were accepted, and that these CAs would refuse although their certificates are valid.
-    pub fn refused_by(&self, authorities: &Authorities, now: i64) -> BTreeSet<String> {
-        let chains = self.chains.lock().current();
+    /// The clients that were accepted, and that these CAs would refuse although their certificates are valid. Those whose
+    /// key or CA was revoked are refused on purpose.
+    pub fn refused_by(&self, authorities: &Authorities, view: &View, now: i64) -> BTreeSet<String> {
+        let mut chains = self.chains.lock().current();
+        chains.retain(|(_, (_, keys))| !keys.iter().any(|id| is_key_revoked(view, id)));
         let is_refused = |chain: &[CertificateDer<'_>]| {
             let is_valid = |der| Certificate::parse(der).is_ok_and(|it| (it.not_before..=it.not_after).contains(&now));
             chain.iter().all(|der| is_valid(der)) && authorities.verify(chain, unix(now)).is_err()
         };
-        chains.into_iter().filter(|(_, chain)| is_refused(chain)).map(|(name, _)| name).collect()
+        chains.into_iter().filter(|(_, (chain, _))| is_refused(chain)).map(|(name, _)| name).collect()
     }
 }
 

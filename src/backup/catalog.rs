@@ -133,7 +133,7 @@ impl Catalog {
             let stranded = later.first().filter(|piece| rest.first().is_none_or(|next| piece.upto <= next.revision));
             periods.push(Period {
                 from: first.file.time,
-                until: last.map_or(first.file.time, |piece| piece.ends),
+                until: last.map_or(0, |piece| piece.ends).max(first.file.time),
                 gap: stranded.map(|piece| (reached + 1, piece.after)),
             });
         }

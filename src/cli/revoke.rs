@@ -215,7 +215,11 @@ fn revoke(mut parameters: Parameters, what: &str, limit: &str, caution: &Caution
     text.extend(preview.holders.iter().map(|holder| format!("  used by {}\n", inline(holder))));
     text.extend(preview.deleted.iter().map(|key| format!("  deletes {}\n", inline(key))));
     text.extend(preview.reissued.iter().map(|path| format!("  the replica issues {path} again\n")));
-    text += if preview.holders.is_empty() { "  no replica has seen such a certificate\n" } else { "" };
+    text += if preview.holders.is_empty() {
+        "  no replica has seen such a certificate: check the name or the file\n"
+    } else {
+        ""
+    };
     text += &format!(
         "{limit} Kubelets and aggregated API servers accept a certificate at their own ports until the CA is rotated.\n"
     );

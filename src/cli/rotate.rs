@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
-use http::Method;
+use http::{Method, StatusCode};
+use kontiki_outgoing::credentials::client::Failed;
 use kontiki_outgoing::credentials::inventory::{DATA_KEYS, Kind, Remedy, SECRETS, first_id};
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use kontiki_outgoing::credentials::rotation::Phase;
@@ -116,14 +117,15 @@ fn post(access: &Kubeconfig, step: &str, mut parameters: Parameters) -> anyhow::
 
 /// Whether nothing more happens until the operator acts, or time passes.
 fn is_settled(shown: &Shown) -> bool {
+    let follows = |member: &ShownMember| member.is_reachable && !member.is_stuck;
     let is_absent =
-        |holder: &String| !shown.members.iter().any(|it| it.is_reachable && *holder == format!("member/{}", it.name));
+        |holder: &String| !shown.members.iter().any(|it| follows(it) && *holder == format!("member/{}", it.name));
     let waits =
         |key: &ShownKey| key.phase != Phase::Trust || !key.waits_for.is_empty() && key.waits_for.keys().all(is_absent);
     let has_waiting = shown.keys.iter().any(|key| key.phase == Phase::Trust);
     shown.keys.iter().all(waits)
         && (!shown.is_emergency || has_waiting)
-        && shown.members.iter().all(|it| it.is_current || !it.is_reachable)
+        && shown.members.iter().all(|it| it.is_current || !follows(it))
 }
 
 /// Waits until the members that answer have followed. `access` is asked each time, because a replica reissues its kubeconfig.
@@ -144,7 +146,8 @@ fn take_step(common: &Common, step: &str, parameters: Parameters) -> anyhow::Res
     post(&common.kubeconfig.read()?, step, parameters)?;
     let shown = settle(|| common.kubeconfig.read())?;
     print(common, &shown);
-    ensure!(is_settled(&shown), "not all members have followed yet. They keep trying");
+    let is_stuck = shown.members.iter().any(|member| member.is_reachable && member.is_stuck);
+    ensure!(is_settled(&shown) && !is_stuck, "not all members have followed yet. They keep trying");
     Ok(shown)
 }
 
@@ -234,12 +237,15 @@ fn emergency(Emergency { keep, yes, common }: &Emergency) -> anyhow::Result<()> 
         confirm("Replace all keys?")?;
     }
     let kept = before.members.iter().filter(|member| keep.contains(&member.name));
-    post(&access, "emergency", kept.map(|member| ("keep", member.id.to_string())).collect()).with_context(|| {
-        format!(
-            "the emergency was not confirmed. If it has begun, `kontiki rotate status --kubeconfig {admin}` shows it"
-        )
-    })?;
-    let mut shown = settle(|| {
+    if let Err(error) = post(&access, "emergency", kept.map(|member| ("keep", member.id.to_string())).collect()) {
+        return Err(match error.downcast_ref().is_some_and(|failed: &Failed| failed.code == StatusCode::CONFLICT) {
+            true => error.context("no key was replaced"),
+            false => error.context(format!(
+                "the emergency was not confirmed. If it has begun, `kontiki rotate status --kubeconfig {admin}` shows it"
+            )),
+        });
+    }
+    let shown = settle(|| {
         let Kubeconfig { client, certificate_authority: own, .. } = read_admin()?;
         // The replica may serve a certificate of an outside CA.
         let authority =
@@ -252,6 +258,10 @@ fn emergency(Emergency { keep, yes, common }: &Emergency) -> anyhow::Result<()> 
         };
         next.options.server_name.clone_from(&access.options.server_name);
         Ok(next)
+    });
+    let mut shown = shown.with_context(|| {
+        let kept = keep.join(", ");
+        format!("the emergency continues while a quorum of {kept} runs. If they are lost, see `kontiki recover`")
     })?;
     shown.steps.insert(0, format!("Use {admin} from now on."));
     let of_operator =

@@ -144,7 +144,7 @@ pub const SECRETS: [Secret; 11] = [
         name: "the backup's key",
         gives: "all objects and keys in the backup",
         remedy: Remedy::Operator(
-            "If there is a backup, put a new key into the file of --snapshot-encryption-key-file on every replica, and keep a copy off the site.",
+            "If there is a backup, put a new key into the file of --snapshot-encryption-key-file on every replica, and keep a copy off the site. Until then, a restore brings the stolen keys back.",
         ),
     },
     Secret {

@@ -117,6 +117,11 @@ impl Member {
         !self.is_witness || kind == Kind::PeerCa
     }
 
+    /// It has never reported its key, as when it was switched off just after it had joined.
+    pub fn is_unknown(&self) -> bool {
+        self.report.is_none()
+    }
+
     pub fn has(&self, slot: &Slot) -> bool {
         self.report.as_ref().is_some_and(|report| report.serial >= slot.since)
     }
@@ -286,10 +291,14 @@ impl Rotation {
         Some(next).filter(|next| *next != self.next())
     }
 
-    /// Drops the old key of a slot in its second phase. The caller has checked its holders.
+    /// Drops the old key of a slot in its second phase. The caller has checked its holders. No waiver drops the peer CA of a member
+    /// that could not be pinned.
     pub fn drop_old(&mut self, kind: Kind, members: &[Member]) {
         let Some(slot) = self.slots.get_mut(&kind).filter(|slot| slot.phase == Phase::Issue) else { return };
         let behind: Vec<_> = members.iter().filter(|member| kind == Kind::PeerCa && !member.has(slot)).collect();
+        if behind.iter().any(|member| member.is_unknown()) {
+            return;
+        }
         (slot.phase, slot.since) = (Phase::Done, self.serial);
         behind.into_iter().for_each(|member| self.pin(member));
     }

@@ -100,7 +100,12 @@ impl World {
             let member = Member { id, name, is_voter: true, is_witness, ..Member::default() };
             let mut machine = Machine { member, dir, tls: None, serving: String::new(), unsaved: PrivateKeys::new() };
             machine.load();
-            machine.report(0, None);
+            // It is switched off just after it has joined.
+            if id == 2 && seed.is_multiple_of(3) {
+                machine.stop()
+            } else {
+                machine.report(0, None)
+            }
             machine
         };
         let (machines, client) = ((0..3).map(machine).collect(), Some(first.authority.certificate));
@@ -131,7 +136,7 @@ impl World {
         let (serial, leader) = (self.rotation.serial, self.machines[leader].dir.clone());
         let wanted = self.rotation.slots.get(&Kind::PeerCa).and_then(Slot::signer);
         let next = wanted.and_then(|wanted| pki::prepare_peer_key(&dir, wanted).unwrap());
-        let reported = &self.machines[index].member.report.as_ref().unwrap().peer_keys;
+        let reported = self.machines[index].member.report.clone().unwrap_or_default().peer_keys;
         if next.as_ref().is_some_and(|key| !reported.contains(&first_id(key).unwrap())) {
             return self.machines[index].report(0, next);
         }
@@ -225,6 +230,7 @@ impl World {
                     }
                 }
             }
+            _ if members.iter().any(Member::is_unknown) => return None,
             _ => {
                 self.steal(&dir);
                 next = self.begin(index, &Kind::ALL, true, &members)?;
@@ -304,7 +310,7 @@ fn run(seed: u64) {
     CRASHES.set(false);
     world.machines.iter_mut().for_each(Machine::load);
     let is_over = |world: &World| {
-        let has_all = |it: &Machine| it.member.report.as_ref().unwrap().serial == world.rotation.serial;
+        let has_all = |it: &Machine| it.member.report.as_ref().is_some_and(|it| it.serial == world.rotation.serial);
         let is_waiting =
             world.rotation.is_emergency() || world.rotation.pending().any(|(_, slot)| slot.phase == Phase::Trust);
         !is_waiting && world.machines.iter().all(has_all)

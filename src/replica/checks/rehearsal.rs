@@ -128,7 +128,8 @@ impl Checks {
             refuse("tokens", "would refuse the tokens that it has signed: the key is another one".into());
         }
         let (trust, now) = (prepared.parts.authenticator.trust(), Time::now().seconds);
-        let clients = server.context.authenticator.recent_clients().refused_by(&trust.clients, now);
+        let view = server.context.replica.store().view();
+        let clients = server.context.authenticator.recent_clients().refused_by(&trust.clients, &view, now);
         if !clients.is_empty() {
             refuse(
                 "clients",

@@ -148,6 +148,9 @@ pub(super) async fn remaining(server: &Arc<Server>, rotation: &Rotation) -> Resu
                 Kind::FrontProxyCa | Kind::PeerCa => {}
             }
             all.retain(|holder, _| !rotation.is_waived(holder));
+            let unknown = members(&server.context.replica, &view).into_iter().filter(|it| it.is_unknown());
+            let why = "has never reported its key, so it could not come back: start it, or remove it";
+            all.extend(unknown.filter(|_| kind == Kind::PeerCa).map(|member| (member.holder(), why.to_owned())));
             (kind, all)
         };
         moving(&rotation).map(of_slot).collect()

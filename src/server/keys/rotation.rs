@@ -71,6 +71,8 @@ pub(crate) struct ShownMember {
     /// It has followed every step so far.
     pub(crate) is_current: bool,
     pub(crate) problem: Option<String>,
+    /// It won't follow until its problem is mended.
+    pub(crate) is_stuck: bool,
 }
 
 pub(in crate::server) async fn answer(
@@ -287,7 +289,10 @@ async fn abort(server: &Arc<Server>, caller: &Credential) -> Result<()> {
     };
     let crosses = spawn_blocking(cross_sign).await.map_err(ApiError::internal)??;
     if crosses.is_empty() {
-        return Err(conflict("there is no rotation to abort"));
+        return Err(conflict(match before.pending().next() {
+            Some(_) => "the rotation is aborted already: `kontiki rotate finish` drops the new keys",
+            None => "there is no rotation to abort",
+        }));
     }
     change(server, caller, &before, |_, _, next| {
         crosses.iter().for_each(|(kind, cross)| next.abort(*kind, cross.clone()));
@@ -329,16 +334,25 @@ async fn emergency(server: &Arc<Server>, caller: &Credential, query: &Query) -> 
                 replica.name()
             )));
         }
-        match members.iter().find(|member| stays(member) && member.report.is_none()) {
+        match members.iter().find(|member| stays(member) && member.is_unknown()) {
             Some(Member { name, .. }) => {
                 Err(conflict(format!("the key of {name} is not known: start it, or let it go")))
             }
             None => Ok(()),
         }
     };
-    replica.cluster_status().await;
     let (before, mut members) = fresh(server).await?;
     check(&members)?;
+    // The detector may not have missed a member that has just died.
+    let silent = Vec::from_iter(replica.cluster_status().await.into_iter().filter_map(|it| Some(it.err()?.name)));
+    members.iter_mut().for_each(|member| member.is_reachable &= !silent.contains(&member.name));
+    let kept = Vec::from_iter(members.iter().filter(|member| stays(member)).cloned());
+    if !is_quorum(&kept, |member| member.is_reachable) {
+        let absent = Vec::from_iter(kept.iter().filter(|it| !it.is_reachable).map(|it| it.name.as_str())).join(", ");
+        return Err(conflict(format!(
+            "the members that stay are no quorum without those that don't answer ({absent}): start them, or keep fewer"
+        )));
+    }
     // First, so that a replica that can't store keys changes nothing.
     let successors = generate(server, &before, in_use.signers.keys().copied().collect(), true).await?;
     // The others will be cut off at once, so those that stay must be a quorum without them, and have the leader.
@@ -347,10 +361,11 @@ async fn emergency(server: &Arc<Server>, caller: &Credential, query: &Query) -> 
     {
         tracing::warn!(%error, "failed to take the leadership before the emergency");
     }
-    while !is_quorum(&members, |member| stays(member) && member.is_reachable) {
-        let stranger = members.iter().position(|member| member.is_voter && !stays(member));
-        let stranger = stranger
-            .ok_or_else(|| conflict("the members that stay and answer are no quorum: see `kontiki recover`"))?;
+    // Those that don't answer go first, so that each removal has a quorum.
+    members.sort_by_key(|member| member.is_reachable);
+    while !is_quorum(&members, |member| stays(member) && member.is_reachable)
+        && let Some(stranger) = members.iter().position(|member| member.is_voter && !stays(member))
+    {
         manage(server, Operation::Remove { name: members.remove(stranger).name }).await?;
     }
     let decide = |view: &View, members: &[Member], next: &mut Rotation| {
@@ -404,6 +419,7 @@ async fn show(server: &Arc<Server>, is_brief: bool) -> Result<Shown> {
             is_current: has_data_keys
                 && rotation.slots.iter().all(|(kind, slot)| !member.uses(*kind) || member.has(slot)),
             problem: report.problem,
+            is_stuck: report.is_stuck,
         }
     };
     let path = keys.in_use.load().admin.clone();

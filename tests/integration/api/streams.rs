@@ -7,10 +7,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-use crate::support::{Cluster, Running, repository, skip, wait_until};
+use crate::support::{Cluster, Running, benchmark, repository, skip, wait_until};
 
 /// A cluster that verifies the certificates of two kubelets: `new` supports the current protocols, `old` those before
 /// Kubernetes 1.36. Each node has a pod with its name.
@@ -257,4 +258,40 @@ fn streams_end_only_with_their_replica() {
     // The end of followed logs is a success, an interrupted command is a failure.
     assert!(logs.0.wait().unwrap().success());
     assert!(!exec.0.wait().unwrap().success());
+}
+
+#[test]
+fn revocation_ends_the_streams_of_its_user_alone() {
+    let nodes = Nodes::start_with(1, "");
+    let (cluster, file) = (&nodes.cluster, nodes.cluster.dir.path().join("alice.conf"));
+    let mut issue = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    issue.args(["kubeconfig", "user", "alice", "--server", &cluster.urls()[0], "--pki-dir"]).arg(cluster.pki());
+    assert!(issue.arg("--file").arg(&file).output().unwrap().status.success());
+    cluster.kubectl(&["create", "clusterrolebinding", "alice", "--clusterrole=cluster-admin", "--user=alice"]);
+    let open = |websockets, args: &[&str]| {
+        let mut command = nodes.kubectl(websockets, args);
+        let mut child = Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+        writeln!(child.0.stdin.as_ref().unwrap(), "before").unwrap();
+        assert_eq!(
+            child.0.stdout.as_mut().unwrap().read(&mut [0; 7]).map(|read| read > 0).ok(),
+            Some(true),
+            "{args:?}"
+        );
+        child
+    };
+    let (as_alice, mut all) = (format!("--kubeconfig={}", file.display()), Vec::new());
+    for (pod, websockets) in [("new", true), ("new", false), ("old", true)] {
+        let commands =
+            [&["exec", "-i", pod, "--", "cat"][..], &["attach", "-q", "-i", pod], &["port-forward", pod, ":80"]];
+        all.extend(commands.map(|args| open(websockets, &[&[as_alice.as_str()], args].concat())));
+    }
+    all.push(open(true, &[&as_alice, "logs", "-f", "new"]));
+    let mut other = open(true, &["exec", "-i", "new", "--", "cat"]);
+
+    let began = Instant::now();
+    assert!(cluster.kontiki(0, &["revoke", "user", "alice", "--yes"]).output().unwrap().status.success());
+    wait_until("the end of the streams", || all.iter_mut().all(|child| child.0.try_wait().unwrap().is_some()));
+    benchmark::limit("the revocation", began.elapsed(), Duration::from_secs(1));
+    writeln!(other.0.stdin.as_ref().unwrap(), "after").unwrap();
+    assert!(BufReader::new(other.0.stdout.take().unwrap()).lines().any(|line| line.unwrap() == "after"));
 }

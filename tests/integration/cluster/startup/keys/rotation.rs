@@ -142,6 +142,18 @@ fn replica_that_missed_the_first_phase_is_ready_with_the_new_keys() {
 }
 
 #[test]
+fn replica_that_cannot_store_keys_is_named_and_follows_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let [n1, _n2, n3] = cluster(dir.path(), false, "");
+    let obstacle = n3.data.join("pki/rotation.json");
+    fs::create_dir(&obstacle).unwrap();
+    assert_has(&n1.admin_fails("rotate start ca"), &["n3 has not followed", "rotation.json"]);
+    fs::remove_dir(obstacle).unwrap();
+    settle(&n1);
+    assert_eq!(file(&n3, "ca.key"), file(&n1, "ca.key"));
+}
+
+#[test]
 fn abort_keeps_the_holders_of_both_keys() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, [mut n1, mut n2, mut n3]) = (dir.path(), machines(dir.path()));
@@ -156,7 +168,7 @@ fn abort_keeps_the_holders_of_both_keys() {
     assert!(read("ca.key") != before[0] && read("sa.key") == before[3]);
     assert_has(&n1.admin("rotate abort"), &["has dropped the new key", "issues from the old key"]);
     assert_eq!([old.get(SECRETS).code, new.get(SECRETS).code], [200; 2]);
-    assert_has(&n1.admin_fails("rotate abort"), &["no rotation to abort"]);
+    assert_has(&n1.admin_fails("rotate abort"), &["aborted already"]);
     n1.admin("rotate finish --waive user/kubernetes-admin");
     assert_eq!([old.get(SECRETS).code, new.get(SECRETS).code], [200, 401]);
     assert_eq!(KEYS.map(read), before);

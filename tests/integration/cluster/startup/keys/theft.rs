@@ -118,7 +118,9 @@ fn nothing_from_a_stolen_machine_works_after_the_emergency() {
         assert!(new.iter().all(|key| !text.contains(key.lines().nth(2).unwrap())), "{}", path.display());
     }
 
-    assert_has(&n1.admin("status"), &["n1 sends no backup, because its key was on a stolen machine"]);
+    let status = n1.admin("status");
+    assert_has(&status, &["n1 sends no backup, because its key was on a stolen machine"]);
+    assert!(!status.contains("would refuse"), "{status}");
     fs::write(dir.join("key"), STANDARD.encode([9; 32])).unwrap();
     [&n1, &n2].iter().for_each(|machine| machine.signal("-HUP"));
     wait_for_backup(dir, &n1, FROM_SHARE);
@@ -135,4 +137,24 @@ fn nothing_from_a_stolen_machine_works_after_the_emergency() {
     n3.start("--enable-bootstrap-token-auth");
     assert!(admin.at(n3.port).get(&format!("{SECRETS}/later")).is_ok());
     assert_eq!(works(&n3), [0; 2]);
+}
+
+#[test]
+fn emergency_that_would_leave_no_quorum_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let [n1, _n2, mut n3] = cluster(dir.path(), false, "");
+    n1.admin("leader transfer n1");
+    let (admin, id) = (n1.client(), |index: usize| shown(&n1)["members"][index]["id"].to_string());
+    let is_kept = |index: &usize| shown(&n1)["members"][*index]["name"] != "n2";
+    let keep = Vec::from_iter((0..3).filter(is_kept).map(|index| format!("keep={}", id(index)))).join("&");
+    // Before the detector has missed it.
+    n3.kill();
+    let refusal = n1.request("POST", &format!("/kontiki/rotation/emergency?{keep}"), &Value::Null).unwrap_err();
+    assert_has(&refusal, &["don't answer (n3)"]);
+    assert_has(&n1.admin_fails("rotate emergency --keep n1,n3 --yes"), &["no key was replaced", "keep fewer"]);
+    assert!(admin.get(SECRETS).is_ok() && n1.members().len() == 3);
+
+    n1.admin("rotate emergency --keep n1 --yes");
+    assert_eq!([admin.get(SECRETS).code, n1.client().get(SECRETS).code], [401, 200]);
+    assert_eq!(n1.members(), [n1.as_voter()]);
 }
