@@ -237,9 +237,10 @@ fn directory_on_each_machine_stays_small_through_failovers() {
         world.pass(200, 2);
     }
     for machine in ["n0:", "n1:", "n2:"] {
-        let is_counted = |path: &&String| path.starts_with(machine) && path.ends_with(".snapshot");
-        let count = world.0.lock().disk.files.keys().filter(is_counted).count();
-        assert!(count <= 4, "{machine} {count}");
+        let files = Vec::from_iter(world.0.lock().disk.files.keys().filter(|path| path.starts_with(machine)).cloned());
+        // Each switch of the release pins a snapshot.
+        let [snapshots, pins] = [".snapshot", "/pin-"].map(|kind| files.iter().filter(|it| it.contains(kind)).count());
+        assert!(snapshots <= 3 + pins, "{files:?}");
     }
     world.end().unwrap();
 }
