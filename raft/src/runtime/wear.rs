@@ -14,6 +14,8 @@ use tokio::time::Instant;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The shortest time between two samples, which limits their number.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(3600);
+/// Over a shorter time, the writes of a start would look like gigabytes a day.
+const MIN_PERIOD: Duration = Duration::from_secs(600);
 
 /// The bytes since the process began, without those of files that were deleted before they reached the device. None if the
 /// kernel doesn't count them.
@@ -49,7 +51,7 @@ impl Wear {
             samples.pop_front();
         }
         let (since, before) = samples.front().filter(|(at, _)| *at < now)?;
-        Some((written.saturating_sub(*before) as f64 * DAY.div_duration_f64(now - *since)) as u64)
+        Some((written.saturating_sub(*before) as f64 * DAY.div_duration_f64(MIN_PERIOD.max(now - *since))) as u64)
     }
 }
 
@@ -67,6 +69,7 @@ mod tests {
     fn rate_forgets_what_is_older_than_a_day() {
         let (wear, start) = (Wear(Arc::default()), Instant::now());
         assert_eq!(wear.rate(start, 0), None);
+        assert_eq!(wear.rate(start + Duration::from_secs(1), 900), Some(900 * 144));
         // A burst at the start, then 100 bytes an hour.
         let rates: Vec<_> =
             (1..=48).map(|hour| wear.rate(start + SAMPLE_INTERVAL * hour, u64::from(900 + 100 * hour))).collect();
