@@ -9,11 +9,12 @@ use clap::{Args, Subcommand};
 use kontiki_api::codec::from_yaml;
 use kontiki_api::kinds::names::dns_subdomain;
 use kontiki_base::config::ConfigError;
+use kontiki_outgoing::credentials::dates::DAY;
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use kontiki_outgoing::credentials::pki::{self, Authority};
 use serde_json::Value;
 
-use super::Output;
+use super::{Output, bootstrap_token};
 use crate::console::duration;
 use crate::console::terminal::inline;
 
@@ -39,9 +40,9 @@ pub struct KubeconfigCommand {
     /// URL of the API server: a replica, or a load balancer. Default: that of the admin.kubeconfig in or beside --pki-dir
     #[arg(long, global = true, value_name = "url", value_parser = super::pki::server)]
     server: Option<String>,
-    /// Time until the certificate expires
-    #[arg(long, global = true, value_name = "duration", default_value = "8760h", value_parser = lifetime)]
-    ttl: Duration,
+    /// Time until the credential expires. Default: 8760h for a certificate, 24h for a bootstrap token
+    #[arg(long, global = true, value_name = "duration", value_parser = lifetime)]
+    ttl: Option<Duration>,
     /// File to write, which only its owner can read. Default: stdout
     #[arg(long, global = true, value_name = "file")]
     file: Option<PathBuf>,
@@ -64,6 +65,10 @@ enum Holder {
         #[arg(value_parser = node_name)]
         name: String,
     },
+    /// For kubelets that join: a token with which each gets a certificate, and renews it
+    ///
+    /// The replicas must run with --enable-bootstrap-token-auth.
+    Bootstrap,
     /// For a person or a program, whose permissions come from role bindings
     User {
         /// Name of the user
@@ -76,14 +81,15 @@ enum Holder {
 }
 
 impl Holder {
-    /// The user and its groups.
-    fn identity(self) -> (String, Vec<String>) {
-        match self {
+    /// The user and the groups of its certificate, if it gets one.
+    fn identity(self) -> Option<(String, Vec<String>)> {
+        Some(match self {
+            Holder::Bootstrap => return None,
             Holder::ControllerManager => ("system:kube-controller-manager".into(), Vec::new()),
             Holder::Scheduler => ("system:kube-scheduler".into(), Vec::new()),
             Holder::Node { name } => (format!("system:node:{name}"), vec!["system:nodes".into()]),
             Holder::User { name, groups } => (name, groups),
-        }
+        })
     }
 }
 
@@ -94,7 +100,7 @@ fn node_name(text: &str) -> Result<String, String> {
 
 fn lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = duration(text)?;
-    if lifetime.as_secs() > 0 { Ok(lifetime) } else { Err("a certificate must be valid for at least a second".into()) }
+    if lifetime.as_secs() > 0 { Ok(lifetime) } else { Err("a credential must be valid for at least a second".into()) }
 }
 
 pub fn run(command: KubeconfigCommand) -> anyhow::Result<()> {
@@ -107,8 +113,19 @@ pub fn run(command: KubeconfigCommand) -> anyhow::Result<()> {
         eprintln!("warning: {error}");
     }
     let server = command.server.map_or_else(|| server_of_admin(&command.pki_dir), Ok)?;
-    let (user, groups) = command.holder.identity();
-    let kubeconfig = authority.kubeconfig(&server, &user, &groups, command.ttl).context("--pki-dir")?;
+    let (user, kubeconfig) = match command.holder.identity() {
+        Some((user, groups)) => {
+            let kubeconfig = authority.kubeconfig(&server, &user, &groups, command.ttl.unwrap_or(365 * DAY));
+            (user, kubeconfig.context("--pki-dir")?)
+        }
+        None => {
+            let path =
+                admin_file(&command.pki_dir).with_context(|| format!("--pki-dir: {ADMIN} is not in or beside it"))?;
+            let admin = Kubeconfig::read(&path)?;
+            let token = Some(bootstrap_token::create(&admin, command.ttl.unwrap_or(DAY))?);
+            ("bootstrap".into(), Kubeconfig { server, client: None, token, ..admin })
+        }
+    };
     // In quotes, any name is a string to YAML.
     let yaml = kubeconfig.to_yaml(&Value::from(&*inline(&user)).to_string());
     let text = match command.output {
@@ -130,8 +147,12 @@ pub fn run(command: KubeconfigCommand) -> anyhow::Result<()> {
 }
 
 /// A shared directory contains the admin kubeconfig. That of a single replica is beside it.
+fn admin_file(pki_dir: &Path) -> Option<PathBuf> {
+    [pki_dir.join(ADMIN), pki_dir.join("..").join(ADMIN)].into_iter().find(|path| path.exists())
+}
+
 fn server_of_admin(pki_dir: &Path) -> anyhow::Result<String> {
-    match [pki_dir.join(ADMIN), pki_dir.join("..").join(ADMIN)].into_iter().find(|path| path.exists()) {
+    match admin_file(pki_dir) {
         Some(path) => Ok(Kubeconfig::read(&path).context("the default of --server")?.server),
         None => {
             let problem = format!("there is no {ADMIN} in or beside {}", pki_dir.display());

@@ -115,6 +115,7 @@ fn command() -> Command {
     let help = "Directory for the Raft log, the objects and the certificates of this replica. With --cert-dir, the default \
                 is the directory kontiki within it";
     let serve = Flags::augment_args(ServeFlags::augment_args(Command::new("serve")))
+        .mut_args(|flag| flag.hide_short_help(false))
         .mut_arg("data_dir", |flag| flag.required(false).default_value(DATA_DIR).help(help))
         .about("Kontiki in the place of kube-apiserver and etcd. --version prints the version of Kubernetes")
         .override_usage("kube-apiserver [flags]")

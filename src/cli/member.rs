@@ -77,7 +77,7 @@ pub struct TokenCommand {
 enum Token {
     /// Create a join token. Without --witness, it gives access to the cluster's keys: keep it secret
     #[command(
-        after_help = "Examples:\n  kontiki token create\n  kontiki token create --ttl 10m\n  kontiki token create --witness"
+        after_help = "Examples:\n  kontiki token create\n  TOKEN=$(kontiki token create --quiet --ttl 10m)\n  kontiki token create --witness"
     )]
     Create(Create),
     /// List the valid join tokens by their ids
@@ -102,6 +102,9 @@ struct Create {
     /// Create a token that admits one witness, and gives access to no keys
     #[arg(long)]
     witness: bool,
+    /// Print only the token
+    #[arg(short, long, conflicts_with = "output")]
+    quiet: bool,
     #[command(flatten)]
     common: Common,
 }
@@ -168,16 +171,19 @@ pub fn run_token(command: TokenCommand) -> anyhow::Result<()> {
         Token::Create(create) => create_token(create),
         Token::List(common) => common.run(Method::GET, TOKENS, tokens),
         Token::Delete(Deleted { token, common }) => {
-            let id = token.split('.').next().unwrap_or_default();
+            let id = token.trim().split('.').next().unwrap_or_default();
             common.run(Method::DELETE, &format!("{TOKENS}/{}", escaped(id)), |_| format!("token {id} deleted\n"))
         }
     }
 }
 
-fn create_token(Create { ttl, witness, common }: Create) -> anyhow::Result<()> {
+fn create_token(Create { ttl, witness, quiet, common }: Create) -> anyhow::Result<()> {
     let (path, kind, flag) = if witness { (WITNESS_TOKENS, "witness", " --witness") } else { (TOKENS, "replica", "") };
     let created = common.run(Method::POST, &format!("{path}?ttl={}s", ttl.as_secs()), |answer| {
         let (token, server) = (answer.text_at(&["token"]), answer.text_at(&["server"]));
+        if quiet {
+            return format!("{token}\n");
+        }
         format!(
             "{token}\n\nValid until {}. On the machine of the new {kind}, run:\n\n  \
              kontiki serve{flag} --name NAME --data-dir DIR --peer-address HOST:PORT \\\n    \

@@ -6,6 +6,7 @@ mod auth;
 mod authentication_flags;
 mod backup;
 mod balancer_flags;
+mod bootstrap_token;
 mod config_file;
 mod configure;
 mod container;
@@ -45,6 +46,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use regex::Regex;
 
 pub use configure::configure;
 pub use serve::ServeFlags;
@@ -197,7 +199,12 @@ pub fn run() -> ExitCode {
 
 /// Prints an error in the command line. `--help` also ends up here, with exit code 0.
 fn usage(error: clap::Error) -> ExitCode {
-    let _ = error.print();
+    // clap repeats an argument that it can't use, which may be a join token or a part of one.
+    let (text, secret) = (error.to_string(), Regex::new(r"\.[0-9a-f]{16,}"));
+    match secret.ok().filter(|secret| secret.is_match(&text)) {
+        Some(secret) => eprint!("{}", secret.replace_all(&text, ".(hidden)")),
+        None => drop(error.print()),
+    }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
 }
 

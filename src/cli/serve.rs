@@ -28,8 +28,38 @@ use crate::replica::checks::ReadFlags;
 use crate::replica::threads::Runtimes;
 use crate::server::config::{AuthorizationMode, Config, TlsVersion, serving};
 
+/// The flags that `-h` shows. `--help` has all.
+const COMMON: [&str; 12] = [
+    "config",
+    "data-dir",
+    "name",
+    "peer-address",
+    "join",
+    "token",
+    "virtual-ip",
+    "witness",
+    "memory-limit",
+    "secure-port",
+    "tls-san",
+    "snapshot-dir",
+];
+
+fn show_briefly(flag: Arg) -> Arg {
+    let is_common = flag.get_long().is_some_and(|name| COMMON.contains(&name));
+    flag.hide_short_help(!is_common)
+}
+
+/// Also takes all that `kontiki token create` prints, which has the token twice.
+fn token(text: &str) -> Result<Token, String> {
+    let mut found = text.split_whitespace().filter_map(|word| word.parse::<Token>().ok());
+    match found.next() {
+        Some(first) if found.all(|other| other == first) => Ok(first),
+        _ => text.parse(),
+    }
+}
+
 #[derive(Args)]
-#[command(after_help = "Examples:\n  \
+#[command(mut_args = show_briefly, after_help = "Examples:\n  \
     kontiki serve --data-dir ./data --secure-port 6443\n\n  \
     kontiki serve --name n1 --data-dir ./n1 --secure-port 6443 --pki-dir ./pki \\\n      \
     --peer-address 127.0.0.1:7001 \\\n      \
@@ -70,7 +100,7 @@ pub struct ServeFlags {
     #[arg(long, value_name = "url", requires = "token", conflicts_with = "initial_cluster", help_heading = REPLICA)]
     pub join: Option<String>,
     /// Join token printed by `kontiki token create`
-    #[arg(long, value_name = "string", requires = "join", help_heading = REPLICA)]
+    #[arg(long, value_name = "string", value_parser = token, requires = "join", help_heading = REPLICA)]
     pub token: Option<Token>,
     /// Join as a permanent learner, which serves requests but has no vote
     #[arg(long, requires = "join", help_heading = REPLICA)]

@@ -357,8 +357,10 @@ pub(super) async fn check_request(server: &Server, request: &Request) -> Result<
     }
     if let Some(info) = without_address() {
         let name = &info.member.name;
+        let host = server.address.rsplit_once(':').map_or("HOST", |(host, _)| host);
         let text = format!(
-            "{name} was started without --peer-address: restart it with this flag, so that others can reach it"
+            "{name} was started without --peer-address, so others can't reach it: stop it, and repeat its command with \
+             `--peer-address {host}:7001`. It keeps its data"
         );
         return Err(ApiError::new(409, "Conflict", text));
     }

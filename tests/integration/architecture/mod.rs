@@ -67,6 +67,7 @@ const KIND_SPECIFIC: &[(&str, &str)] = &[
     ("src/audit", "audit events"),
     ("src/auth", "roles, bindings, and objects that kubelets may read"),
     ("src/cli/auth.rs", "the access review that explains a decision"),
+    ("src/cli/bootstrap_token.rs", "the bindings by which nodes get their certificates"),
     ("src/etcd/gaps.rs", "the references that show that an import lacks a kind"),
     ("src/replica/bootstrap", "objects that every cluster has"),
     ("src/replica/loops", "objects that the server maintains"),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::machine::{Machine, copy_files, machines, run};
+use super::machine::{Machine, command, copy_files, machines, run};
 use crate::support::{assert_has, free_port, wait_until};
 
 /// The flags of an invitation, with a target that doesn't answer.
@@ -191,5 +191,29 @@ fn join_that_the_library_has_begun_is_finished_by_a_start() {
     let joining = tokio::runtime::Runtime::new().unwrap().block_on(kontiki::replica::join::begin(&config));
     assert!(joining.unwrap().unwrap().invitation.is_some());
     n2.join("");
+    assert_eq!(n1.members(), [n1.as_voter(), n2.as_voter()]);
+}
+
+#[test]
+fn single_replica_grows_with_the_flag_that_the_error_names_and_no_error_shows_a_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [mut n1, mut n2]) = (dir.path(), machines(dir.path()));
+    let peer = std::mem::take(&mut n1.peer);
+    n1.start("");
+    let (quiet, printed) = (n1.admin("token create --quiet"), n1.admin("token create"));
+    let (quiet, join) = (quiet.trim_end(), format!("--join https://127.0.0.1:{}", n1.port));
+    assert_has(&n2.refused(&format!("{join} --token {quiet}")), &["`--peer-address 127.0.0.1:7001`"]);
+    n1.stop();
+    n1.peer = peer;
+    n1.start("");
+    let secret = quiet.split('.').nth(1).unwrap();
+    for wrong in [format!("serve --data-dir d {join} --token {}", &quiet[..60]), format!("serve --data-dir d {quiet}")]
+    {
+        let output = command(dir, &wrong).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && !said.contains(secret), "{said}");
+    }
+    fs::write(dir.join("config"), serde_json::json!({ "token": printed }).to_string()).unwrap();
+    n2.join(&format!("{join} --config config"));
     assert_eq!(n1.members(), [n1.as_voter(), n2.as_voter()]);
 }

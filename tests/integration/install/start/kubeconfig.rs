@@ -48,6 +48,25 @@ fn holders_have_the_identities_that_kubeadm_gives() {
 }
 
 #[test]
+fn bootstrap_token_is_checked_and_may_only_request_a_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, replica) = (dir.path(), Replica::new(dir.path(), "n1"));
+    let issue = || run(&mut kontiki(dir, "kubeconfig bootstrap --pki-dir n1/pki --file issued"));
+    let running = replica.start(&[]);
+    assert!(issue().unwrap_err().contains("--enable-bootstrap-token-auth") && !dir.join("issued").exists());
+    assert_eq!(kubectl(&dir.join("n1/admin.kubeconfig"), "get secrets -A -o name").unwrap(), "");
+    drop(running);
+
+    let _running = replica.start(&["--enable-bootstrap-token-auth"]);
+    // The second one finds the bindings.
+    assert_eq!([issue().unwrap(), issue().unwrap()], ["", ""]);
+    assert_eq!(Kubeconfig::read(&dir.join("issued")).unwrap().client, None);
+    let may = |what: &str| kubectl(&dir.join("issued"), &format!("auth can-i {what}")).is_ok();
+    assert!(may("create csr --subresource nodeclient") && may("create csr"));
+    assert!(!may("get secrets") && !may("create nodes") && !may("post /kontiki/tokens"));
+}
+
+#[test]
 fn errors_name_the_flag() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -61,7 +80,7 @@ fn errors_name_the_flag() {
         ("scheduler --pki-dir public --server https://a", "--pki-dir: public/ca.key: is missing"),
         ("scheduler --pki-dir pki --file nowhere/file", "--file: nowhere/file: No such file"),
         ("scheduler --pki-dir pki --file link", "--file: link is not a regular file"),
-        ("scheduler --pki-dir pki --ttl 0s", "a certificate must be valid for at least a second"),
+        ("scheduler --pki-dir pki --ttl 0s", "a credential must be valid for at least a second"),
         ("scheduler --pki-dir pki --server http://a", "expected https://host:port"),
         ("scheduler --pki-dir pki --group devs", "unexpected argument '--group'"),
         ("node W1 --pki-dir pki", "expected at most 253 lower case letters"),
