@@ -151,10 +151,10 @@ class Network:
 
 
 class Machine:
-    """The machine nHOST, with the address 192.168.10.HOST."""
+    """A machine with the address 192.168.10.HOST. Its name is nHOST by default."""
 
-    def __init__(self, network: Network, host: int) -> None:
-        self.network, self.host, self.name = network, host, f"n{host}"
+    def __init__(self, network: Network, host: int, name: str = "") -> None:
+        self.network, self.host, self.name = network, host, name or f"n{host}"
         self.address = f"192.168.10.{host}"
         self.switch_on()
         ranges = [[{"subnet": f"10.244.{host}.0/24"}]]

@@ -259,12 +259,21 @@ fn only_the_first_machine_founds_a_cluster_and_only_once() {
     refuses(plane.machine("n2"), "belongs to a cluster with another CA");
 }
 
+fn run_on_machines(scenario: &str) {
+    if skip::tool("NODE_ROOT").is_some() {
+        let status = Command::new(repository().join("tests/kubeadm/run")).args([KONTIKI, scenario]).status();
+        assert!(status.unwrap().success());
+    }
+}
+
 #[test]
 #[ignore = "tests/system: needs root"]
 fn kubeadm_creates_a_control_plane_that_runs_pods() {
-    if skip::tool("NODE_ROOT").is_none() {
-        return;
-    }
-    let status = Command::new(repository().join("tests/kubeadm/run")).args([KONTIKI, "one"]).status();
-    assert!(status.unwrap().success());
+    run_on_machines("one");
+}
+
+#[test]
+#[ignore = "tests/system: needs root"]
+fn runbook_ends_with_a_worker_that_runs_pods() {
+    run_on_machines("runbook");
 }

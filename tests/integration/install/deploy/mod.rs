@@ -91,7 +91,7 @@ impl Runbook {
                 if let Some((before, _)) = output.split_once("\n\nValid until") {
                     before.lines().last().unwrap().clone_into(&mut self.token);
                 }
-                count += block.commands.lines().count();
+                count += block.commands.lines().filter(|line| !line.ends_with('\\')).count();
             }
         }
         assert!(count > 0, "the runbook has no commands in {section:?}");
@@ -118,7 +118,10 @@ fn runbook_works_on_fresh_machines() {
     let machines = [("n1", 1), ("n2", 2), ("n3", 3), ("n4", 4), ("w1", 21)].map(|(name, host)| start(name, host));
     let mut runbook = Runbook { blocks: blocks(&document), machines: machines.into(), token: String::new() };
 
+    runbook.machines["n1"].run("mkdir /var/lib/kontiki && mount -t tmpfs own-disk /var/lib/kontiki");
     let commands = runbook.follow("Install three replicas", None);
+    let awaited = runbook.machines["n1"].run("systemctl show --property After multi-user.target");
+    assert!(!awaited.contains("kontiki"), "a replica without a quorum would hold up the boot: {awaited}");
     assert!(commands <= MAX_COMMANDS, "the installation takes {commands} commands");
     let voters = |runbook: &Runbook, count: usize| {
         let count_voters = "kontiki member list -o json | grep -c Voter || true";

@@ -1,0 +1,130 @@
+"""Follows deploy/README.md from empty machines to a pod on a worker, and pulls a plug. `run` starts this file."""
+
+import json
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+
+from machines import ENDPOINT, Machine, call, program, wait_for
+from scenarios import ADMIN, REPOSITORY, Cluster, check, main
+
+MAX_COMMANDS = 5
+CONTROLLERS = "kontiki-controller-manager kontiki-scheduler"
+# Debian's own units would configure the kernel, which is the host's.
+WITHOUT_DEBIANS_UNITS = "rm -rf /{etc,usr/lib}/systemd/system/*.wants; systemctl daemon-reload; systemctl stop kubelet"
+# The control groups of the host may have version 1.
+KUBELET_FLAGS = "--cgroup-driver=cgroupfs --fail-cgroupv1=false --fail-swap-on=false"
+
+
+class Runbook:
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.page = cluster, (REPOSITORY / "deploy/README.md").read_text()
+        self.token, self.commands = "", {name: 0 for name in ("n1", "n2", "n3", "w1")}
+        network = cluster.network
+        call(REPOSITORY / "deploy/package", "--binary", cluster.kontiki, "--out", network.work / "package")
+        shutil.move(next((network.work / "package").iterdir()), network.home / "kontiki.deb")
+        for name in ("kube-controller-manager", "kube-scheduler"):
+            shutil.copy(program(name), network.programs)
+        for host, name in enumerate(self.commands, 1):
+            shutil.copytree(Path(os.environ["DEBIAN_ROOT"], "var/lib"), network.work / name / "lib", symlinks=True)
+            cluster.machines[name] = Machine(network, host, name)
+            cluster.machines[name].run(WITHOUT_DEBIANS_UNITS)
+        self.worker = cluster.machines["w1"]
+        self.replicas = [machine for machine in cluster.machines.values() if machine != self.worker]
+        set_flags(self.worker, "kontiki-kubelet", KUBELET_FLAGS)
+
+    def follow(self, section: str) -> None:
+        text = re.split(r"\n##+ ", self.page.split(f"# {section}\n")[1])[0]
+        blocks = re.findall(r"^```sh ([nw\d ]+)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+        check(blocks, f"{section} has commands")
+        for names, commands in blocks:
+            for name in names.split():
+                self.cluster.say(f"{section}: {name}")
+                self.commands[name] += len(commands.replace("\\\n", "").splitlines())
+                output = self.cluster.machines[name].run(commands.replace("TOKEN", self.token))
+                self.token = next(iter(re.findall(r"--token (\S+)", output)), self.token)
+                if "--file bootstrap.conf" in commands:
+                    self.worker.write("bootstrap.conf", self.cluster.machines[name].run("cat bootstrap.conf"))
+
+    def kubectl(self, command: str) -> str:
+        return self.replicas[0].run(f"kubectl {ADMIN} --server https://{ENDPOINT}:6443 --request-timeout 20s {command}")
+
+    def wait_for_pod(self, name: str) -> str:
+        """Returns what changes if it is created anew, or its kubelet has stopped it."""
+        wait_for(f"the pod {name}", lambda: self.kubectl(f"exec {name} -- busybox hostname").strip() == name)
+        return self.kubectl(f"get pod {name} -o 'jsonpath={{.metadata.uid}} {{.status.containerStatuses[0].containerID}}'")
+
+    def install(self) -> str:
+        for section in ("Install three replicas", "Start the controllers", "Add a worker", "Run a pod"):
+            self.follow(section)
+        check(max(self.commands.values()) <= MAX_COMMANDS, self.commands)
+        return self.wait_for_pod("first")
+
+    def pull_plug(self) -> None:
+        holder = next(machine for machine in self.replicas if ENDPOINT in machine.run("ip -brief address"))
+        self.cluster.say(f"pulling the plug of {holder.name}")
+        holder.switch_off()
+        self.replicas.remove(holder)
+        wait_for("a write", lambda: self.kubectl("run second --image busybox:1"))
+        self.wait_for_pod("second")
+
+
+def set_flags(machine: Machine, service: str, flags: str) -> None:
+    machine.write(f"/etc/systemd/system/{service}.service.d/flags.conf", f'[Service]\nEnvironment="FLAGS={flags}"')
+    machine.run("systemctl daemon-reload")
+
+
+def runbook(cluster: Cluster) -> None:
+    """The pod survives a pulled plug. The worker's token yields only a certificate, which the kubelet renews."""
+    book = Runbook(cluster)
+    pod = book.install()
+    as_token = "kubectl --kubeconfig /etc/kubernetes/bootstrap.conf"
+    check("Forbidden" in book.worker.run(f"! {as_token} get secrets --all-namespaces"), "the token reads no Secret")
+    check("Forbidden" in book.worker.run(f"! {as_token} create --raw /kontiki/tokens -f /dev/null"), "nor gets keys")
+    book.pull_plug()
+    check(book.wait_for_pod("first") == pod, "the pod has continued")
+
+    cluster.say("the worker joins again, with certificates that are soon due")
+    for machine in book.replicas:
+        set_flags(machine, "kontiki-controller-manager", "--cluster-signing-duration=30s")
+        machine.run("systemctl restart kontiki-controller-manager")
+    book.worker.run("rm /etc/kubernetes/kubelet.conf /var/lib/kubelet/pki/kubelet-client-current.pem")
+    book.worker.run("systemctl restart kontiki-kubelet")
+
+    def has_renewed() -> bool:
+        requests = json.loads(book.kubectl("get csr -o json"))["items"]
+        return any(it["spec"]["username"] == "system:node:w1" and "certificate" in it["status"] for it in requests)
+
+    wait_for("a renewal", has_renewed)
+
+
+def runbook_rotate(cluster: Cluster) -> None:
+    """Everything is rotated twice, and connections break after each step. No replica restarts, and the pod continues."""
+    book = Runbook(cluster)
+    pod, n1 = book.install(), book.replicas[0]
+    pids = [machine.run("pidof kontiki") for machine in book.replicas]
+
+    def break_connections() -> None:
+        for machine in book.replicas:
+            machine.run("ss --kill --tcp 'sport = :6443 or sport = :7001'")
+        check(book.wait_for_pod("first") == pod, "the pod has continued")
+
+    for _ in range(2):
+        authority = n1.run("cat /var/lib/kontiki/pki/ca.crt")
+        n1.run("kontiki rotate start all --waive verifiers")
+        break_connections()
+        for machine in book.replicas:
+            machine.run(f"systemctl restart {CONTROLLERS}")
+        book.follow("Add a worker")
+        break_connections()
+        wait_for("all holders to move", lambda: n1.run("kontiki rotate finish --waive short-tokens"))
+        check(n1.run("cat /var/lib/kontiki/pki/ca.crt") != authority, "the CA is another one")
+        break_connections()
+    check([machine.run("pidof kontiki") for machine in book.replicas] == pids, "no replica has restarted")
+    book.pull_plug()
+
+
+if __name__ == "__main__":
+    sys.exit(main({"runbook": runbook, "runbook-rotate": runbook_rotate}, has_balancer=False))
