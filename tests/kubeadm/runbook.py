@@ -107,8 +107,8 @@ def runbook_rotate(cluster: Cluster) -> None:
     pids = [machine.run("pidof kontiki") for machine in book.replicas]
 
     def break_connections() -> None:
-        for machine in book.replicas:
-            machine.run("ss --kill --tcp 'sport = :6443 or sport = :7001'")
+        killed = [machine.run("ss --kill --tcp 'sport = :6443 or sport = :7001'") for machine in book.replicas]
+        check("ESTAB" in "".join(killed), "the kernel has closed connections")
         check(book.wait_for_pod("first") == pod, "the pod has continued")
 
     for _ in range(2):

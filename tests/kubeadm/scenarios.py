@@ -264,7 +264,7 @@ def rotate(cluster: Cluster) -> None:
     for _ in range(2):
         authority = n1.run("cat /etc/kubernetes/pki/ca.crt")
         check("kubeadm certs renew all" in cluster.follow("Rotate the CAs"), "the command prints kubeadm's steps")
-        wait_for("all holders to move", lambda: n1.run(finish))
+        wait_for("all holders to move", lambda: cluster.kubectl("get nodes") and n1.run(finish))
         check(n1.run("cat /etc/kubernetes/pki/ca.crt") != authority, "the CA is another one")
         wait_for("a call of the kubelet", lambda: cluster.kubectl("exec deployment/web -- busybox hostname"))
     check((cluster.pods(), n1.run("pidof kube-apiserver")) == (pods, replica), "nothing else has restarted")

@@ -52,9 +52,12 @@ pub fn successor(
         let signing = private(signer).ok_or_else(|| format!("{} is not on this replica", kind.files()[1]))?;
         cross(&made.new, &key.serialize_pem(), signer, &signing)
     };
-    let crosses = match before.is_some_and(|slot| slot.chain_of(old).len() >= MAX_CROSS) {
-        true => Err(format!("{MAX_CROSS} earlier CAs are cross-signed: run `kontiki rotate end-cross-signing` first")),
-        false => [old].into_iter().chain(others).map(sign).collect(),
+    let crosses = match before {
+        Some(slot) if slot.all().any(|it| slot.chain_of(it).len() >= MAX_CROSS) => {
+            Err(format!("{MAX_CROSS} earlier CAs are cross-signed: run `kontiki rotate end-cross-signing` first"))
+        }
+        Some(slot) if slot.lacks_chain() => Err("a member may trust only a CA whose key was lost".into()),
+        _ => [old].into_iter().chain(others).map(sign).collect(),
     };
     // Members need none, because each of them reports what it trusts.
     made.cross = if is_stolen || kind == Kind::PeerCa { crosses.unwrap_or_default() } else { crosses? };

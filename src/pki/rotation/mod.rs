@@ -156,6 +156,11 @@ impl Slot {
         first_id(text).is_some_and(|id| self.all().flat_map(key_ids).any(|known| known == id))
     }
 
+    /// Whether it is in its first phase, and somebody may trust no CA that leads to the new one.
+    fn lacks_chain(&self) -> bool {
+        self.phase == Phase::Trust && self.chain_of(&self.new).is_empty()
+    }
+
     /// The certificates that lead from a CA to earlier ones, to be shown after a certificate that it has issued.
     pub fn chain_of(&self, authority: &str) -> Vec<String> {
         let parse = |text: &str| Certificate::parse(pem::chain(text).first()?).ok();
@@ -218,7 +223,8 @@ impl Rotation {
             former.filter(|text| seen.insert(key_ids(text).collect())).take(MAX_FORMER).map(str::to_owned).collect();
         // Clients must not go on trusting a stolen CA. Members may, until they have learned better.
         let keeps_chain = !is_stolen || kind == Kind::PeerCa;
-        let earlier = before.iter().flat_map(|slot| slot.chain_of(&old));
+        // A member that is off may trust only a CA that was replaced before it had signed.
+        let earlier = before.iter().flat_map(|slot| slot.cross.iter().cloned());
         let cross = cross.into_iter().chain(earlier).filter(|_| keeps_chain).collect();
         let slot =
             Slot { phase: Phase::Trust, since: self.serial, old, new, is_stolen, is_aborted: false, cross, former };
@@ -259,7 +265,7 @@ impl Rotation {
         };
         let is_held = members.iter().any(has_key);
         // Without a cross certificate, a member that has missed the new peer CA could never connect again.
-        let needs_all = kind == Kind::PeerCa && slot.chain_of(&slot.new).is_empty();
+        let needs_all = kind == Kind::PeerCa && slot.lacks_chain();
         let blocks = |member: &&Member| {
             let is_wanted = !is_spread || member.is_reachable && !slot.is_stolen;
             needs_all || !is_held || is_wanted && !self.is_waived(&member.holder())

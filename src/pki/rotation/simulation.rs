@@ -291,7 +291,7 @@ impl World {
 }
 
 fn run(seed: u64) {
-    let root = tempfile::tempdir().unwrap();
+    let root = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let mut world = World::new(seed, root.path());
     for _ in 0..80 {
         let index = world.rng.random_range(0..3);
