@@ -94,6 +94,7 @@ pub async fn handle(
         query,
         info,
         schema: None,
+        early_seat: None,
         verb,
         started,
         elsewhere: Duration::ZERO,
@@ -110,6 +111,7 @@ pub async fn handle(
         true => Ok(Ok(exchange.preflight())),
         false => AssertUnwindSafe(exchange.answer(&peer, &mut body)).catch_unwind().await,
     };
+    exchange.early_seat = None;
     let trail = match exchange.trail.take() {
         Some(trail) => trail,
         // The request was refused before it had a user.
@@ -169,6 +171,8 @@ struct Exchange {
     info: Arc<RequestInfo>,
     /// `None`: the request needs no seats.
     schema: Option<Arc<Schema>>,
+    /// The seat that the request has taken to call an authorization webhook.
+    early_seat: Option<Seat>,
     started: Instant,
     /// The time in webhooks and queues.
     elsewhere: Duration,
@@ -261,9 +265,18 @@ impl Exchange {
         if !long_running || self.info.verb == Verb::Watch {
             self.schema = self.server.fairness.classify(&user, &self.info);
         }
-        in_time(end, self.authorize(&user, &calls, &trail)).await?;
-        self.server.health.status.controllers.note(&self.info, &user, &self.head.headers, peer.address);
         let queue_timeout = ((end - self.started) / 4).min(MAX_QUEUE_WAIT);
+        let mut began = Instant::now();
+        let provisional = self.server.context.authorizer.authorize(&self.asked(&user), &calls);
+        // The seats of a level also limit its calls to the webhook, which all levels depend on.
+        if calls.are_missing() {
+            match Box::pin(self.seat(&user, 1, queue_timeout)).await {
+                Ok(seat) => (self.early_seat, began) = (seat, Instant::now()),
+                Err(rejected) => return Ok(self.reject(rejected)),
+            }
+        }
+        in_time(end, self.authorize(&user, provisional, began, &calls, &trail)).await?;
+        self.server.health.status.controllers.note(&self.info, &user, &self.head.headers, peer.address);
         let connects = connects(&self.info);
         // Boxed, because this future is large and would be copied several times.
         let served = Box::pin(self.serve(user, peer, body, deadline, queue_timeout));
@@ -332,12 +345,26 @@ impl Exchange {
         self.server.audit.begin(received).await
     }
 
-    async fn authorize(&self, user: &User, calls: &Calls, trail: &Trail) -> Result<()> {
-        let began = Instant::now();
-        let _span = Span::begin(self.span.trace(), "authorization");
+    fn asked<'a>(&'a self, user: &'a User) -> Attributes<'a> {
+        history::scoped(Attributes::of(user, &self.info), &self.info.path, &self.query)
+    }
+
+    /// Completes the authorization. A denial may lack the answer of a webhook, or the newest state.
+    async fn authorize(
+        &self,
+        user: &User,
+        provisional: Decision,
+        began: Instant,
+        calls: &Calls,
+        trail: &Trail,
+    ) -> Result<()> {
+        let _span = Span::begin_at(self.span.trace(), "authorization", began);
         let Context { authorizer, replica, .. } = &*self.server.context;
-        let asked = history::scoped(Attributes::of(user, &self.info), &self.info.path, &self.query);
-        let decision = authorizer.authorize_current(&asked, replica, calls).await;
+        let asked = self.asked(user);
+        let decision = match provisional {
+            Decision::Allow(_) if !calls.are_missing() => Ok(provisional),
+            _ => authorizer.authorize_current(&asked, replica, calls).await,
+        };
         METRICS.authorization.count(decision.as_ref().map_or("error", Decision::result), began.elapsed());
         let checked = decision.and_then(|decision| {
             trail.authorized(matches!(decision, Decision::Allow(_)), || decision.reason());
@@ -444,6 +471,7 @@ impl Exchange {
             _ => {
                 let limit = self.server.context.settings.max_body;
                 let unread = body.as_mut().ok_or_else(already_read)?;
+                self.early_seat = None;
                 let whole = request_body::read(unread, limit, &self.connection).await?;
                 *body = None;
                 (whole, None)
@@ -544,6 +572,9 @@ impl Exchange {
         queue_timeout: Duration,
     ) -> std::result::Result<Option<Seat>, Rejected> {
         let Some(schema) = self.schema.clone() else { return Ok(None) };
+        if let Some(seat) = self.early_seat.take().filter(|_| width == 1) {
+            return Ok(Some(seat));
+        }
         // Health checks never wait: a kubelet restarts a server that doesn't respond.
         if health::is_check(&self.info.path) {
             return Ok(None);

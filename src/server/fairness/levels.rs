@@ -11,7 +11,7 @@
 //! The module is a state machine without clock and lock, which tests simulate with thousands of clients. `L` is a label
 //! for each request, for debugging and metrics.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use tokio::sync::oneshot;
@@ -23,6 +23,10 @@ pub const MAX_WIDTH: u32 = 10;
 
 /// A request may occupy this fraction of the nominal seats of a level with queues.
 const MAX_PART: f64 = 0.15;
+
+/// The minimum time for which a request occupies a seat of a full level with queues. Most reads end without waiting for
+/// anything, so they would never meet at a seat, and levels would be served in proportion to their clients, not their seats.
+const MIN_SEAT_TIME: Duration = Duration::from_millis(1);
 
 /// An upper bound for the number of concurrent requests.
 const MAX_SEATS: u32 = 1 << 24;
@@ -300,6 +304,14 @@ impl<L> Levels<L> {
         self.waiting += 1;
         self.dispatch(now);
         Entry::Waiting(id, woken, length + 1)
+    }
+
+    /// The time until which a request that has ended keeps its seats, if that is later than `now`.
+    pub fn keeps_seats_until(&self, id: u64, now: Instant) -> Option<Instant> {
+        let request = self.requests.get(&id)?;
+        let level = &self.levels[request.level];
+        let is_full = level.spec.queuing.is_some() && level.seats >= level.limits.nominal;
+        Some(request.started? + MIN_SEAT_TIME).filter(|until| is_full && now < *until)
     }
 
     /// Removes a request that has ended, or whose client has cancelled it. Returns `None` if it was rejected.

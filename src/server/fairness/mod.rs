@@ -6,7 +6,7 @@
 //!
 //! A request takes its seats after its body was read, and releases them when its response is handed to the connection,
 //! so slow clients occupy none. Watches occupy seats until they start, other long-running requests and health checks
-//! need none.
+//! need none. A request whose authorization needs a webhook takes a seat for that call, too.
 
 mod debug;
 mod levels;
@@ -26,7 +26,7 @@ use hashbrown::DefaultHashBuilder;
 use kontiki_auth::User;
 use kontiki_base::request::RequestInfo;
 use kontiki_storage::Store;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use levels::{Entry, Levels, Spec};
@@ -169,15 +169,28 @@ impl Drop for Seat {
         if let Some(kind) = self.running {
             self.fairness.running[kind].end();
         }
-        let now = Instant::now();
-        let left = self.fairness.levels.lock().leave(self.id, now);
-        // A rejected request has been removed and counted already.
-        if let Some(request) = left {
-            let schema = &request.label.schema;
-            match request.started {
-                Some(started) => schema.count_executed(&request.label.info, now.saturating_duration_since(started)),
-                None => schema.count_rejected("cancelled", now.saturating_duration_since(request.arrived)),
-            }
+        let (id, levels) = (self.id, self.fairness.levels.lock());
+        let Some(until) = levels.keeps_seats_until(id, Instant::now()) else { return leave(levels, id) };
+        drop(levels);
+        let fairness = self.fairness.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep_until(until.into()).await;
+            leave(fairness.levels.lock(), id);
+        });
+    }
+}
+
+/// Releases the seats of a request, or its place in a queue.
+fn leave(mut levels: MutexGuard<'_, Levels<Call>>, id: u64) {
+    let now = Instant::now();
+    let left = levels.leave(id, now);
+    drop(levels);
+    // A rejected request has been removed and counted already.
+    if let Some(request) = left {
+        let schema = &request.label.schema;
+        match request.started {
+            Some(started) => schema.count_executed(&request.label.info, now.saturating_duration_since(started)),
+            None => schema.count_rejected("cancelled", now.saturating_duration_since(request.arrived)),
         }
     }
 }

@@ -300,3 +300,15 @@ proptest! {
         prop_assert!(levels.levels().all(|level| level.is_idle() && level.seats == 0 && level.queues.busy().count() == 0));
     }
 }
+
+#[test]
+fn quick_request_keeps_the_seat_of_a_full_level_for_a_moment() {
+    let rejecting = Spec { queuing: None, ..level("rejecting", 1, 0) };
+    let mut levels = levels(4, vec![level("narrow", 1, 0), level("wide", 2, 0), rejecting]);
+    let now = Instant::now();
+    for (level, expected) in [(0, Some(now + MILLISECOND)), (1, None), (2, None)] {
+        let Entry::Running(id) = levels.enter(level, 0, 1, (), now) else { panic!("a seat is free") };
+        assert_eq!(levels.keeps_seats_until(id, now), expected);
+        assert_eq!(levels.keeps_seats_until(id, now + MILLISECOND), None);
+    }
+}

@@ -201,3 +201,32 @@ async fn without_fairness_reads_and_writes_have_separate_limits() {
     let admin = connect(&cluster, "admin");
     assert_eq!(admin.get(CONFIG_MAPS).code, 200);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_needs_a_seat_to_call_the_authorization_webhook() {
+    // It accepts no connection, so calls stay open.
+    let webhook = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (kubeconfig, tokens) = (tempfile::NamedTempFile::new().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let server =
+        json!({"server": format!("https://{}", webhook.local_addr().unwrap()), "insecure-skip-tls-verify": true});
+    let config = json!({
+        "current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "users": [], "clusters": [{"name": "a", "cluster": server}],
+    });
+    std::fs::write(&kubeconfig, config.to_string()).unwrap();
+    std::fs::write(&tokens, "bob-token,bob,bob-uid\n").unwrap();
+    let cluster = Cluster::start(
+        1,
+        &[
+            "--authorization-mode=RBAC,Webhook",
+            "--max-requests-inflight=1",
+            "--max-mutating-requests-inflight=1",
+            &format!("--authorization-webhook-config-file={}", kubeconfig.path().display()),
+            &format!("--token-auth-file={}", tokens.path().display()),
+        ],
+    );
+    let bob = connect(&cluster, "bob");
+    let _lists: JoinSet<_> = (0..30).map(|_| slow_list(bob.clone())).collect();
+    let admin = cluster.client(0);
+    wait_until("requests that wait while others call", || matches!(requests(&admin, "global-default"), (1.., 1..)));
+}
