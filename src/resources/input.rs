@@ -96,16 +96,22 @@ fn audited(request: &Request, target: Target<'_>, mut object: Value) -> Value {
 /// Returns the texts that upstream would store with the sent object. `old` are those of the existing object.
 pub fn texts(request: &Request, strategy: Strategy, old: &Texts) -> Texts {
     let resource = &request.resource;
-    if !resource.rules().facts().keeps_texts || !matches!(strategy, Strategy::Main) || !resource.is_stored_version() {
+    if !resource.rules().facts().keeps_texts || !resource.is_stored_version() {
         return old.clone();
     }
+    match strategy {
+        Strategy::Main => sent_texts(request, old).with_status_of(old),
+        Strategy::Status => old.clone().with_status_of(&sent_texts(request, old)),
+        Strategy::Scale | Strategy::Part(_) => old.clone(),
+    }
+}
+
+fn sent_texts(request: &Request, old: &Texts) -> Texts {
+    let resource = &request.resource;
     match request.info.verb {
         Verb::Create | Verb::Update => match media(&request.headers) {
             Ok(Media::Json) => Texts::of_body(resource.node(), &request.body),
-            Ok(Media::Protobuf) if request.info.verb == Verb::Create => {
-                Texts::of_protobuf(resource.node(), &request.body)
-            }
-            // Protobuf returns the stored texts.
+            Ok(Media::Protobuf) => old.updated_by(Texts::of_protobuf(resource.node(), &request.body)),
             _ => old.clone(),
         },
         Verb::Patch => match PatchKind::of(content_type(&request.headers), false) {

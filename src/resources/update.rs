@@ -132,7 +132,8 @@ pub(super) fn plan(
     let old_texts = input::texts_of(&resource, record);
     let texts = input::texts(request, strategy, &old_texts);
     let mut shown = Cow::Borrowed(&old);
-    if old_texts != texts {
+    // An immutable part of a status may be sent again in another spelling.
+    if old_texts != texts && strategy.is_whole() {
         old_texts.distinguish(&texts, shown.to_mut());
     }
     if strategy.moves_generation() && rules.facts().counts_generation && rules.generation_moves(&object, &shown) {
@@ -147,6 +148,7 @@ pub(super) fn plan(
     }
     strategy.validate(rules, &object, &shown, &mut errors);
     devices::check_status(request, view, strategy, &object, &old, &mut errors);
+    devices::check_texts(request, &texts, &old_texts, &mut errors);
     signers::check_status(request, &object, &old, &mut errors);
     if !errors.is_empty() {
         texts.show(&mut errors);

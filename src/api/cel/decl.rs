@@ -113,6 +113,15 @@ impl Decl {
         Arc::new(Decl::new(of, Form::Plain, 0, min_size))
     }
 
+    /// The same, for values with a limited number of characters or elements.
+    pub(super) fn sized(of: Type, max_elements: u64) -> Arc<Decl> {
+        Arc::new(Decl::new(of, Form::Plain, max_elements, 1))
+    }
+
+    pub(super) fn object(object: Arc<Object>) -> Arc<Decl> {
+        Arc::new(Decl::new(Type::Object(object.clone()), Form::Object(object), 0, 2))
+    }
+
     pub fn map_of(of: &Arc<Decl>, max_elements: u64) -> Arc<Decl> {
         Arc::new(Decl::new(Type::map(Type::String, of.of.clone()), Form::Map(of.clone()), max_elements, 2))
     }

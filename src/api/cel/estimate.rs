@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use super::check::{Checked, Meaning};
 use super::costs::{self, CHARACTER, PATTERN, Price};
 use super::decl::{Decl, Form};
+use super::scope::{DOMAIN, IDENTIFIER, Scope};
 use super::syntax::{ACCUMULATOR, Id, Node, op};
 use super::types::{self, Type};
 
@@ -80,17 +81,20 @@ struct Estimator<'a, 'e> {
     checked: &'a Checked<'e>,
     /// The type of the variables, where the path of every variable starts.
     root: Option<&'a Decl>,
+    /// Device selectors have an estimator of their own upstream.
+    of_device: bool,
     paths: Vec<Path<'a>>,
     sizes: Vec<Option<Size>>,
     elements: HashMap<Id, Elements>,
     locals: Vec<Local<'a, 'e>>,
 }
 
-pub fn estimate(checked: &Checked<'_>, root: Option<&Decl>) -> Cost {
+pub fn estimate(checked: &Checked<'_>, scope: &Scope) -> Cost {
     let count = checked.tree.nodes.len();
     let mut estimator = Estimator {
         checked,
-        root,
+        root: scope.root.as_deref(),
+        of_device: scope.find("device").is_some(),
         paths: vec![Path::Nowhere; count],
         sizes: vec![None; count],
         elements: HashMap::new(),
@@ -111,6 +115,7 @@ enum Step<'s> {
 impl<'a, 'e> Estimator<'a, 'e> {
     fn step(&self, path: Path<'a>, step: Step<'_>) -> Path<'a> {
         let decl = match path {
+            Path::Nowhere if self.of_device => None,
             // The first step of a path selects the variable, regardless of its name.
             Path::Nowhere => return Path::At(self.root),
             Path::At(decl) => decl,
@@ -118,7 +123,11 @@ impl<'a, 'e> Estimator<'a, 'e> {
         Path::At(decl.and_then(|decl| match (&decl.form, step) {
             (Form::Object(object), Step::Field(name)) => object.field(name).map(|decl| &**decl),
             (Form::List(of, _) | Form::Map(of), Step::Items | Step::Values) => Some(&**of),
-            (Form::Map(_), Step::Keys) => Some(&*KEY),
+            (Form::Map(of), Step::Field(_)) if self.of_device && of.of == Type::Any => Some(&**of),
+            (Form::Map(of), Step::Keys) if self.of_device => {
+                Some(if matches!(of.form, Form::Map(_)) { &**DOMAIN } else { &**IDENTIFIER })
+            }
+            (Form::Map(_), Step::Keys) => Some(&**KEY),
             _ => None,
         }))
     }

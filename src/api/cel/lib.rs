@@ -226,17 +226,24 @@ fn has_many_failures(found: &Errors) -> bool {
 
 /// Compiles an expression and returns its type. Compile errors are reported for the field at `path`.
 pub fn check(expression: &str, scope: &Scope, output: Output, path: &Path<'_>, errors: &mut Errors) -> Type {
+    checked(expression, scope, output, path, errors).map_or(Type::Dyn, |program| program.of().clone())
+}
+
+/// Like [`check`], but returns the program.
+#[doc(hidden)]
+pub fn checked(
+    expression: &str,
+    scope: &Scope,
+    output: Output,
+    path: &Path<'_>,
+    errors: &mut Errors,
+) -> Option<Program> {
     match compile_after(errors, expression, scope, output) {
-        Ok(program) => program.of().clone(),
-        Err(problem @ Problem::Instantiation(_)) => {
-            errors.push(ErrorKind::Internal, path, "", problem);
-            Type::Dyn
-        }
-        Err(problem) => {
-            errors.invalid(path, expression, problem);
-            Type::Dyn
-        }
+        Ok(program) => return Some(program),
+        Err(problem @ Problem::Instantiation(_)) => errors.push(ErrorKind::Internal, path, "", problem),
+        Err(problem) => errors.invalid(path, expression, problem),
     }
+    None
 }
 
 fn build(
@@ -251,7 +258,7 @@ fn build(
     if let Some(message) = output.wrong(&of) {
         return Ok(Err(Problem::Output(message)));
     }
-    let cost = estimate::estimate(&checked, scope.root.as_deref());
+    let cost = estimate::estimate(&checked, scope);
     let program = emit::emit(&checked, scope).map(|code| Program(Arc::new(Compiled { of, cost, code })));
     Ok(program.map_err(|error| Problem::Instantiation(output.not_instantiated(&error))))
 }

@@ -135,23 +135,29 @@ static NAMESPACE: LazyLock<Type> = LazyLock::new(|| {
 
 /// The maximum number of attributes and capacities of a device.
 const MAX_DEVICE_PROPERTIES: u64 = 32;
+/// The maximum length of the value of an attribute.
+const MAX_ATTRIBUTE_CHARS: u64 = 64;
+
+/// The name of a driver, or the domain of an attribute or capacity.
+pub(super) static DOMAIN: LazyLock<Arc<Decl>> = LazyLock::new(|| Decl::sized(Type::String, 63));
+/// The name of an attribute or capacity in its domain.
+pub(super) static IDENTIFIER: LazyLock<Arc<Decl>> = LazyLock::new(|| Decl::sized(Type::String, 32));
 
 static DEVICE: LazyLock<Arc<Decl>> = LazyLock::new(|| device(true));
 static UNSHARED_DEVICE: LazyLock<Arc<Decl>> = LazyLock::new(|| device(false));
 
 fn device(may_be_shared: bool) -> Arc<Decl> {
-    let properties =
-        |of: Type| Decl::map_of(&Decl::map_of(&Decl::plain(of), MAX_DEVICE_PROPERTIES), MAX_DEVICE_PROPERTIES);
+    let properties = |of: Arc<Decl>| Decl::map_of(&Decl::map_of(&of, MAX_DEVICE_PROPERTIES), MAX_DEVICE_PROPERTIES);
     let mut fields = vec![
-        ("driver", Decl::plain(Type::String)),
-        ("attributes", properties(Type::Any)),
-        ("capacity", properties(types::QUANTITY)),
+        ("driver", DOMAIN.clone()),
+        ("attributes", properties(Decl::sized(Type::Any, MAX_ATTRIBUTE_CHARS))),
+        ("capacity", properties(Decl::plain(types::QUANTITY))),
     ];
     if may_be_shared {
-        fields.push(("allowMultipleAllocations", Decl::plain(Type::Bool)));
+        fields.push(("allowMultipleAllocations", Decl::sized(Type::Bool, 1)));
     }
     let fields = fields.into_iter().map(|(name, decl)| (name.to_owned(), decl));
-    Decl::plain(Type::Object(Object::new("kubernetes.DRADevice", fields)))
+    Decl::object(Object::new("kubernetes.DRADevice", fields))
 }
 
 impl Scope {
@@ -231,7 +237,12 @@ impl Scope {
 
     pub fn device_with(gates: Gates) -> Scope {
         let device = if gates.is_on(Gate::DRAConsumableCapacity) { &DEVICE } else { &UNSHARED_DEVICE };
-        Scope { binds: true, runs_elsewhere: true, ..Scope::of([("device", device.of.clone())]) }
+        Scope {
+            binds: true,
+            runs_elsewhere: true,
+            root: Some(Arc::clone(device)),
+            ..Scope::of([("device", device.of.clone())])
+        }
     }
 
     /// The scope of a validation rule in the schema of a custom resource, for values of this type. `optional_old`: the

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::go_struct;
 use super::meta;
 use super::names;
-use super::{Facts, Kind, copy_field, keep_metadata};
+use super::{Facts, Kind, changed, copy_field, keep_metadata};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
 use kontiki_values::rules::reset;
@@ -311,6 +311,8 @@ fn wrong_url(path: &str) -> Option<&'static str> {
 
 pub struct PriorityLevelConfiguration;
 
+/// Reserved for the conversion from `v1beta3`.
+const ZERO_SHARES: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 const MAX_QUEUES: i64 = 10_000_000;
 /// Maximum number of hash bits that shuffle sharding may use to select queues for a request.
 const MAX_HASH_BITS: i64 = 60;
@@ -345,6 +347,13 @@ impl Kind for PriorityLevelConfiguration {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
+        self.validate_update(object, &Value::Null, errors);
+    }
+
+    fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        if changed(object, Some(old), &["metadata", "annotations", ZERO_SHARES]).is_some() {
+            errors.forbidden(&Path::new("metadata.annotations"), format!("annotation '{ZERO_SHARES}' is forbidden"));
+        }
         let name = object.text_at(&["metadata", "name"]);
         let path = Path::new("spec");
         let spec = &object["spec"];

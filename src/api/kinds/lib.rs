@@ -56,6 +56,39 @@ pub fn drop_disabled(rules: &dyn Kind, gates: Gates, object: &mut Value, old: Op
     kontiki_values::features::fields::drop_disabled(gates, group, kind, object, old);
 }
 
+/// Returns a field unless `old` has the same value. Rules that earlier releases lacked read their field so: an object that
+/// such a release has accepted must stay changeable.
+fn changed<'o>(object: &'o Value, old: Option<&Value>, path: &[&str]) -> Option<&'o Value> {
+    object.at(path).filter(|value| old.and_then(|old| old.at(path)) != Some(value))
+}
+
+/// Decodes an annotation that was a field once. As in Go, the names of `fields` may have any case. An empty text is null.
+fn decode_annotation(text: &str, fields: &[&str]) -> Result<Value, String> {
+    fn respell(value: Value, fields: &[&str]) -> Value {
+        let name = |key: String| {
+            fields.iter().find(|field| field.eq_ignore_ascii_case(&key)).map_or(key, |field| (*field).into())
+        };
+        match value {
+            Value::Array(items) => items.into_iter().map(|item| respell(item, fields)).collect(),
+            Value::Object(map) => map.into_iter().map(|(key, value)| (name(key), respell(value, fields))).collect(),
+            other => other,
+        }
+    }
+    match text {
+        "" => Ok(Value::Null),
+        _ => serde_json::from_str(text).map(|value| respell(value, fields)).map_err(|error| error.to_string()),
+    }
+}
+
+/// The same for an annotation with a list of objects.
+fn decode_annotated_list(text: &str, fields: &[&str]) -> Result<Vec<Value>, String> {
+    match decode_annotation(text, fields)? {
+        Value::Null => Ok(Vec::new()),
+        Value::Array(items) => Ok(items),
+        _ => Err("must be a list in JSON".into()),
+    }
+}
+
 /// Adds a finalizer that the server itself handles.
 fn add_finalizer(object: &mut Value, name: &str) {
     let metadata = object.make_map(&["metadata"]);

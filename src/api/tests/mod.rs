@@ -1,5 +1,6 @@
 //! Tests that need several of the crates below this one.
 
+mod added_rule_tests;
 mod conversion_tests;
 mod custom_tests;
 mod format_tests;

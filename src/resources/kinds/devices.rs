@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use kontiki_api::codec::Texts;
 use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path};
+use kontiki_api::kinds::resource::claims::{GROUP, MAX_PARAMETERS_BYTES};
 use kontiki_api::object::Fields;
 use kontiki_auth::authorize::Target;
 use kontiki_auth::{Attributes, Decision};
@@ -31,6 +33,13 @@ pub fn check_new(request: &Request, view: &View, object: &Value, errors: &mut Er
     if let Some(i) = wanted.iter().position(|wanted| wanted.bool_at(&["exactly", "adminAccess"]) == Some(true)) {
         // The path is the same for templates.
         check_admin_access(request, view, &Path::new("spec.devices.requests").index(i), errors);
+    }
+}
+
+/// Checks the size of opaque parameters and data, which are stored as the client has written them.
+pub(in crate::resources) fn check_texts(request: &Request, texts: &Texts, old: &Texts, errors: &mut Errors) {
+    if &*request.resource.group == GROUP {
+        texts.check_lengths(old, MAX_PARAMETERS_BYTES, errors);
     }
 }
 

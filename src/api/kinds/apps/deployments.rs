@@ -10,7 +10,7 @@ use super::{
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, Selectable, copy_field, meta, selector};
+use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, selector};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path};
@@ -25,7 +25,7 @@ const LOOKS: meta::MetaPasses = meta::MetaPasses { finalizers: true, change: tru
 pub struct Deployment;
 
 /// The annotation that replaces the former field `spec.rollbackTo`. Status updates don't change it.
-const ROLLBACK_ANNOTATION: &str = "deprecated.deployment.rollback.revision";
+const ROLLBACK_ANNOTATION: &str = "deprecated.deployment.rollback.to";
 
 fn check_strategy(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     let path = path.child("strategy");
@@ -71,6 +71,17 @@ impl Deployment {
         let deadline = spec.int_at(&["progressDeadlineSeconds"]);
         if let Some(deadline) = deadline.filter(|d| *d <= spec.int_at(&["minReadySeconds"]).unwrap_or_default()) {
             errors.invalid(&path.child("progressDeadlineSeconds"), deadline, "must be greater than minReadySeconds");
+        }
+        let revision = changed(object, old, &["metadata", "annotations", ROLLBACK_ANNOTATION]).and_then(Value::as_str);
+        if let Some(revision) = revision.filter(|revision| !revision.is_empty()) {
+            match revision.parse() {
+                Ok(revision) => nonnegative(errors, &Path::new("spec.rollback.version"), Some(revision)),
+                Err(_) => errors.invalid(
+                    &Path::new("metadata.annotations").key(ROLLBACK_ANNOTATION),
+                    revision,
+                    "must be an integer",
+                ),
+            }
         }
     }
 }

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use crate::go_struct;
 use crate::names;
 use crate::quantity;
-use crate::{Facts, Kind, Selectable, copy_field};
-use kontiki_values::field::{ErrorKind, Errors, Path};
+use crate::{Facts, Kind, Selectable, changed, copy_field, decode_annotated_list, decode_annotation};
+use kontiki_values::field::{ErrorKind, Errors, Path, go_quote};
 use kontiki_values::object::Fields;
 
 pub static KINDS: &[&dyn Kind] = &[&Node];
@@ -16,6 +16,9 @@ pub static KINDS: &[&dyn Kind] = &[&Node];
 pub struct Node;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
+const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
+const AVOID_PODS: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
+const MAX_FEATURE_BYTES: usize = 253;
 
 /// Fields of dynamic kubelet configuration, a removed feature. Only nodes that already have these fields keep them.
 const CONFIG_SOURCE: &[&str] = &["spec", "configSource"];
@@ -57,29 +60,11 @@ impl Kind for Node {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        check_taints(object, errors);
-        check_resources(object, errors);
-        let spec = Path::new("spec");
-        let path = spec.child("podCIDRs");
-        let cidrs = object.list_at(&["spec", "podCIDRs"]);
-        for (i, cidr) in cidrs.iter().enumerate() {
-            names::cidr(errors, &path.index(i), cidr.as_str().unwrap_or_default());
-        }
-        if cidrs.len() > 1 {
-            let texts: Vec<&str> = cidrs.iter().filter_map(Value::as_str).collect();
-            let v6 = texts.iter().filter(|text| text.contains(':')).count();
-            if texts.len() != 2 || v6 != 1 {
-                errors.invalid(
-                    &path,
-                    &object["spec"]["podCIDRs"],
-                    "may specify no more than one CIDR for each IP family",
-                );
-            }
-        }
+        check_node(object, None, errors);
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.validate(object, errors);
+        check_node(object, Some(old), errors);
         check_change(object, old, errors);
     }
 
@@ -120,6 +105,13 @@ pub fn taint_until_ready(node: &mut Value) {
     }
 }
 
+/// Deprecated node labels that have no equivalent, with their notices.
+const ABANDONED_LABELS: &[(&str, &str)] = &[
+    ("app.kubernetes.io/created-by", "deprecated since v1.9"),
+    (AVOID_PODS, "deprecated since v1.22; use Taints and Tolerations instead"),
+    ("node-role.kubernetes.io/master", "use \"node-role.kubernetes.io/control-plane\" instead"),
+];
+
 /// Deprecated node labels, with the version that deprecated them and their replacement.
 const DEPRECATED_LABELS: &[(&str, &str, &str)] = &[
     ("beta.kubernetes.io/arch", "v1.14", "kubernetes.io/arch"),
@@ -136,6 +128,9 @@ pub fn renamed(new: &str, old: &str) -> bool {
 
 /// Returns the deprecation notice of a node label.
 pub fn better_label(label: &str) -> Option<String> {
+    if let Some((_, notice)) = ABANDONED_LABELS.iter().find(|(name, _)| *name == label) {
+        return Some((*notice).to_owned());
+    }
     let (_, since, instead) = DEPRECATED_LABELS.iter().find(|(name, ..)| *name == label)?;
     Some(format!("deprecated since {since}; use \"{instead}\" instead"))
 }
@@ -145,9 +140,92 @@ pub fn deprecated_label(path: &str, label: &str) -> Option<String> {
     Some(format!("{path}: {label} is {}", better_label(label)?))
 }
 
+fn check_node(object: &Value, old: Option<&Value>, errors: &mut Errors) {
+    check_annotations(object, old, errors);
+    check_taints(object.list_at(&["spec", "taints"]), &TAINTS_PATH, errors);
+    check_resources(object, errors);
+    let swap = changed(object, old, &["status", "nodeInfo", "swap", "capacity"]).and_then(Value::as_i64);
+    if let Some(capacity @ ..=0) = swap {
+        errors.invalid(&Path::new("metadata.nodeSwapStatus.capacity"), capacity, "must be greater than zero");
+    }
+    check_declared_features(object, old, errors);
+    let path = Path::new("spec.podCIDRs");
+    let cidrs = object.list_at(&["spec", "podCIDRs"]);
+    for (i, cidr) in cidrs.iter().enumerate() {
+        names::cidr(errors, &path.index(i), cidr.as_str().unwrap_or_default());
+    }
+    if cidrs.len() > 1 {
+        let texts: Vec<&str> = cidrs.iter().filter_map(Value::as_str).collect();
+        let v6 = texts.iter().filter(|text| text.contains(':')).count();
+        if texts.len() != 2 || v6 != 1 {
+            errors.invalid(&path, &object["spec"]["podCIDRs"], "may specify no more than one CIDR for each IP family");
+        }
+    }
+}
+
+fn check_annotations(object: &Value, old: Option<&Value>, errors: &mut Errors) {
+    let path = Path::new("metadata.annotations");
+    let text = |name: &str| {
+        changed(object, old, &["metadata", "annotations", name]).and_then(Value::as_str).unwrap_or_default()
+    };
+    match decode_annotated_list(text(TAINTS), &["key", "value", "effect"]) {
+        Ok(taints) => check_taints(&taints, &path.child(TAINTS), errors),
+        Err(why) => errors.invalid(&path, TAINTS, why),
+    }
+    let avoided = match decode_annotation(
+        text(AVOID_PODS),
+        &["preferAvoidPods", "podSignature", "podController", "controller"],
+    ) {
+        Ok(avoided @ (Value::Null | Value::Object(_))) => avoided,
+        Ok(_) => return errors.invalid(&path.child("AvoidPods"), AVOID_PODS, "must be an object in JSON"),
+        Err(why) => return errors.invalid(&path.child("AvoidPods"), AVOID_PODS, why),
+    };
+    let list = path.child(AVOID_PODS);
+    for (i, entry) in avoided.list_at(&["preferAvoidPods"]).iter().enumerate() {
+        let at = list.index(i);
+        match entry.at(&["podSignature", "podController"]) {
+            None => errors.required(&at.child("PodSignature"), ""),
+            Some(owner) if owner.bool_at(&["controller"]) != Some(true) => {
+                errors.invalid(&at.child("PodSignature.PodController.Controller"), false, "must point to a controller");
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+fn check_declared_features(object: &Value, old: Option<&Value>, errors: &mut Errors) {
+    let Some(Value::Array(features)) = changed(object, old, &["status", "declaredFeatures"]) else { return };
+    let features: Vec<&str> = features.iter().filter_map(Value::as_str).collect();
+    let path = Path::new("status.declaredFeatures");
+    let is_word = |part: &str| {
+        part.starts_with(|c: char| c.is_ascii_alphabetic()) && part.bytes().all(|b| b.is_ascii_alphanumeric())
+    };
+    for (i, &name) in features.iter().enumerate() {
+        let mut invalid =
+            |why: &str| errors.invalid(&path.index(i), name, format!("invalid feature name {}: {why}", go_quote(name)));
+        if name.len() > MAX_FEATURE_BYTES {
+            invalid(&format!("must be no more than {MAX_FEATURE_BYTES} characters"));
+        } else if !name.starts_with(|c: char| c.is_ascii_uppercase()) || !name.split('/').all(is_word) {
+            invalid(
+                "must start with an UpperCamelCase segment, with subsequent segments separated by '/' (e.g., MyFeature or \
+                 MyFeature/mySubFeature), and contain only alphanumeric characters and slashes",
+            );
+        }
+        match features.get(i + 1) {
+            Some(&next) if next == name => errors.duplicate(&path.index(i + 1), next),
+            Some(&next) if next < name => {
+                errors.invalid(&path.index(i + 1), next, "list must be sorted alphabetically")
+            }
+            _ => {}
+        }
+    }
+}
+
 /// Validates the status of a node and the changes to its spec.
 fn check_change(object: &Value, old: &Value, errors: &mut Errors) {
+    check_annotations(object, Some(old), errors);
     check_resources(object, errors);
+    check_declared_features(object, Some(old), errors);
     let spec = Path::new("spec");
     let status = Path::new("status");
     let mut seen = HashSet::new();
@@ -169,18 +247,18 @@ fn check_change(object: &Value, old: &Value, errors: &mut Errors) {
     if !provider.is_empty() && provider != object.text_at(&["spec", "providerID"]) {
         errors.forbidden(&spec.child("providerID"), "node updates may not change providerID except from \"\" to valid");
     }
-    check_taints(object, errors);
+    check_taints(object.list_at(&["spec", "taints"]), &TAINTS_PATH, errors);
     if old.text_at(&["spec", "externalID"]) != object.text_at(&["spec", "externalID"]) {
         errors.forbidden(&spec.child("externalID"), "may not be updated");
     }
 }
 
 /// Upstream reports taints under `metadata`, because they were originally annotations.
-fn check_taints(object: &Value, errors: &mut Errors) {
-    let metadata = Path::new("metadata");
-    let list = metadata.child("taints");
+const TAINTS_PATH: Path<'static> = Path::new("metadata.taints");
+
+fn check_taints(taints: &[Value], list: &Path<'_>, errors: &mut Errors) {
     let mut seen = HashSet::new();
-    for (i, taint) in object.list_at(&["spec", "taints"]).iter().enumerate() {
+    for (i, taint) in taints.iter().enumerate() {
         let path = list.index(i);
         let key = taint.text_at(&["key"]);
         names::invalid_each(errors, &path.child("key"), key, names::qualified_name(key));

@@ -9,7 +9,7 @@ use crate::go_struct;
 use crate::meta;
 use crate::names;
 use crate::quantity;
-use crate::{Facts, Kind, copy_field};
+use crate::{Facts, Kind, changed, copy_field};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
 use kontiki_values::time;
@@ -123,10 +123,47 @@ fn check_capacity(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
 
 /// Validates an updated object twice, like upstream: in the update strategy and in the validation of the update. An
 /// unchanged `selector` can have values that older releases accepted.
-fn revalidate(kind: &dyn Kind, object: &Value, old: &Value, selector: [&str; 2], errors: &mut Errors) {
+fn revalidate(object: &Value, old: &Value, selector: [&str; 2], errors: &mut Errors, check: impl Fn(&mut Errors)) {
     let unchanged = object.at(&selector) == old.at(&selector);
     for _ in 0..2 {
-        pod_parts::leniently(unchanged, errors, |errors| kind.validate(object, errors));
+        pod_parts::leniently(unchanged, errors, &check);
+    }
+}
+
+/// The sources for which the annotation [`MOUNT_OPTIONS`] is allowed.
+const MOUNTED_WITH_OPTIONS: &[&str] = &[
+    "awsElasticBlockStore",
+    "azureDisk",
+    "azureFile",
+    "cephfs",
+    "cinder",
+    "gcePersistentDisk",
+    "glusterfs",
+    "iscsi",
+    "nfs",
+    "photonPersistentDisk",
+    "quobyte",
+    "rbd",
+    "vsphereVolume",
+];
+
+fn check_volume(object: &Value, old: Option<&Value>, errors: &mut Errors) {
+    let empty = json!({});
+    let spec = object.at(&["spec"]).unwrap_or(&empty);
+    check_volume_spec(spec, object.text_at(&["metadata", "name"]), false, &Path::new("spec"), errors);
+    if changed(object, old, &["spec", "glusterfs", "endpointsNamespace"]).is_some() {
+        let (at, name) =
+            (Path::new("spec.glusterfs.endpointsNamespace"), spec.text_at(&["glusterfs", "endpointsNamespace"]));
+        match name {
+            "" => errors.invalid(&at, name, "if the endpointnamespace is set, it must be a valid namespace name"),
+            _ => names::invalid_each(errors, &at, name, names::dns_label(name)),
+        }
+    }
+    if changed(object, old, &["metadata", "annotations", MOUNT_OPTIONS]).is_some()
+        && !MOUNTED_WITH_OPTIONS.iter().any(|source| spec.at(&[source]).is_some())
+    {
+        let detail = "may not specify mount options for this volume type";
+        errors.forbidden(&Path::new("metadata.annotations").child(MOUNT_OPTIONS), detail);
     }
 }
 
@@ -183,13 +220,11 @@ impl Kind for PersistentVolume {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        let empty = json!({});
-        let spec = object.at(&["spec"]).unwrap_or(&empty);
-        check_volume_spec(spec, object.text_at(&["metadata", "name"]), false, &Path::new("spec"), errors);
+        check_volume(object, None, errors);
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        revalidate(self, object, old, ["spec", "nodeAffinity"], errors);
+        revalidate(object, old, ["spec", "nodeAffinity"], errors, |errors| check_volume(object, Some(old), errors));
         let spec = Path::new("spec");
         let mut new = object.clone();
         let expand = ["spec", "csi", "controllerExpandSecretRef"];
@@ -418,7 +453,7 @@ impl Kind for PersistentVolumeClaim {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        revalidate(self, object, old, ["spec", "selector"], errors);
+        revalidate(object, old, ["spec", "selector"], errors, |errors| self.validate(object, errors));
         let spec = Path::new("spec");
         let bound = object.text_at(&["status", "phase"]) == "Bound";
         let beta = ["metadata", "annotations", BETA_CLASS];

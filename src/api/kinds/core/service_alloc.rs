@@ -172,6 +172,13 @@ fn health_check_port(service: &Value) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
+/// Whether a port without a node port gets one.
+fn allocates_ports(service: &Value) -> bool {
+    kind_of(service) == "NodePort"
+        || kind_of(service) == "LoadBalancer"
+            && service.bool_at(&["spec", "allocateLoadBalancerNodePorts"]) != Some(false)
+}
+
 /// Restores allocated values that the client omitted.
 fn keep_allocated(service: &mut Value, old: &Value) {
     let single = ["spec", "clusterIP"];
@@ -189,7 +196,7 @@ fn keep_allocated(service: &mut Value, old: &Value) {
             service.set(&plural, ips.clone());
         }
     }
-    if has_node_ports(old) && has_node_ports(service) {
+    if allocates_ports(old) && allocates_ports(service) {
         let kept: HashSet<i64> = node_ports(service).into_iter().collect();
         // If several ports have no name, the last one is used.
         let before: HashMap<&str, i64> = old
@@ -428,7 +435,15 @@ impl Allocator<'_> {
                 if let Some(wrong) = wrong {
                     let mut errors = Errors::default();
                     let spec = Path::new("spec");
-                    let detail = format!("failed to allocate IP {text}: {wrong}");
+                    let mut detail = format!("failed to allocate IP {text}: {wrong}");
+                    // Tools such as CNI installers find the service range in this message.
+                    let own = ranges.clone().find(|range| range.addr().is_ipv4() == (family == "IPv4"));
+                    if let Some(range) = own.filter(|_| wrong == NOT_IN_RANGE && self.claims.dry_run()) {
+                        detail = format!(
+                            "failed to allocate IP {text}: the provided IP ({text}) is not in the valid range. The range of \
+                             valid IPs is {range}"
+                        );
+                    }
                     errors.invalid(&spec.child("clusterIPs"), shown_list(service, "clusterIPs"), detail);
                     return Err(invalid(service, &errors));
                 }
@@ -516,12 +531,6 @@ impl Allocator<'_> {
         Err(FULL.to_owned())
     }
 
-    fn allocates_ports(service: &Value) -> bool {
-        kind_of(service) == "NodePort"
-            || kind_of(service) == "LoadBalancer"
-                && service.bool_at(&["spec", "allocateLoadBalancerNodePorts"]) != Some(false)
-    }
-
     fn any_port(&mut self) -> Result<u16> {
         self.next_port().map_err(|why| ApiError::internal(format!("failed to allocate a nodePort: {why}")))
     }
@@ -538,7 +547,7 @@ impl Allocator<'_> {
 
     /// Ports with the same number share a node port unless the client requests otherwise (DNS over TCP and UDP).
     fn claim_node_ports(&mut self, service: &mut Value) -> Result<()> {
-        let allocates = Self::allocates_ports(service);
+        let allocates = allocates_ports(service);
         let mut given: HashMap<i64, i64> = HashMap::new();
         let mut asked: HashMap<i64, i64> = HashMap::new();
         for port in service.list_at(&["spec", "ports"]) {
@@ -583,7 +592,7 @@ impl Allocator<'_> {
         let before: HashSet<i64> = node_ports(old).into_iter().collect();
         let (mut nodes, mut seen) = (HashSet::new(), HashSet::new());
         if has_node_ports(service) {
-            let allocates = Self::allocates_ports(service);
+            let allocates = allocates_ports(service);
             for i in 0..service.list_at(&["spec", "ports"]).len() {
                 let port = &service.list_at(&["spec", "ports"])[i];
                 let protocol = port.text_at(&["protocol"]).to_owned();

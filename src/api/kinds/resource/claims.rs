@@ -30,7 +30,11 @@ const MAX_CONFIGS: usize = 32;
 const MAX_SELECTORS: usize = 32;
 const MAX_ALTERNATIVES: usize = 8;
 const MAX_EXPRESSION_BYTES: usize = 10 * 1024;
-const MAX_PARAMETERS_BYTES: usize = 10 * 1024;
+/// The scheduler evaluates a selector for each device.
+const MAX_SELECTOR_COST: u64 = 1_000_000;
+const TOO_COMPLEX: &str = "too complex, exceeds cost limit";
+#[doc(hidden)]
+pub const MAX_PARAMETERS_BYTES: usize = 10 * 1024;
 const MAX_RESERVATIONS: usize = 256;
 const MAX_RESULTS: usize = 32;
 const MAX_BINDING_CONDITIONS: usize = 4;
@@ -196,7 +200,10 @@ fn check_selectors(selectors: &[Value], path: &Path<'_>, errors: &mut Errors) {
         if expression.len() > MAX_EXPRESSION_BYTES {
             return errors.too_long(&path, MAX_EXPRESSION_BYTES);
         }
-        cel::check(expression, &scope, Output::Selected, &path, errors);
+        let program = cel::checked(expression, &scope, Output::Selected, &path, errors);
+        if program.is_some_and(|program| program.estimated_cost().max > MAX_SELECTOR_COST) {
+            errors.forbidden(&path, TOO_COMPLEX);
+        }
     });
 }
 
@@ -632,13 +639,14 @@ impl Kind for DeviceClass {
     }
 }
 
-/// Validates an updated object. Unchanged `selectors` stay valid if a gate that they need has been switched off.
+/// Validates an updated object. Unchanged `selectors` stay valid, whatever their cost and the gates that they need.
 fn validate_again(rules: &dyn Kind, object: &Value, old: &Value, selectors: &[&str], errors: &mut Errors) {
     if object.at(selectors) != old.at(selectors) {
         return rules.validate(object, errors);
     }
     let mut found = Errors::under(errors.gates().with(Gate::DRAConsumableCapacity, true));
     rules.validate(object, &mut found);
+    found.retain(|error| error.detail != TOO_COMPLEX);
     errors.append(found);
 }
 
@@ -690,5 +698,28 @@ mod tests {
                 "must be an allocated device in the claim"
             )]
         );
+    }
+
+    #[test]
+    fn cost_of_new_selectors_is_limited() {
+        let class = |expression: &str| json!({"metadata": {"name": "c"}, "spec": {"selectors": [{"cel": {"expression": expression}}]}});
+        for cheap in [
+            "device.driver.matches('^gpu') && device.attributes['a.test'].model.lowerAscii().contains('big')",
+            "device.capacity['a.test'].memory.compareTo(quantity('4Gi')) >= 0",
+            "device.attributes['a.test'].firmware.isGreaterThan(semver('1.2.3'))",
+            "cel.bind(own, device.attributes['a.test'], own.model.matches('x+') && own['rack'] in ['a', 'b'])",
+            "device.attributes.exists(d, device.attributes[d].exists(n, n.matches('^pci') && d.contains('test')))",
+            "['a', 'b'].exists(part, device.driver.contains(part))",
+        ] {
+            assert_eq!(validated(&DeviceClass, &class(cheap)), [""; 0], "{cheap}");
+        }
+        let nested = ["a", "b", "c", "d"].map(|name| format!("device.attributes.all({name}, ")).concat();
+        let costly = class(&format!("{nested}a != d))))"));
+        assert_eq!(
+            validated(&DeviceClass, &costly),
+            [format!("spec.selectors[0].cel.expression: Forbidden: {TOO_COMPLEX}")]
+        );
+        let errors = |old: &Value| reported(|errors| DeviceClass.validate_update(&costly, old, errors)).len();
+        assert_eq!((errors(&costly), errors(&class("true"))), (0, 1));
     }
 }

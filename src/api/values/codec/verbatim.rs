@@ -14,7 +14,7 @@ use std::ops::Range;
 use serde_json::Value;
 
 use super::{decode_untyped, escape_html, protobuf, to_go_json};
-use crate::field::Errors;
+use crate::field::{Errors, Path};
 use crate::schema::{Node, Type};
 
 /// The remembered texts by JSON pointer (RFC 6901). Raw fields in their canonical form are not listed.
@@ -108,6 +108,41 @@ impl Texts {
         let compacted = self.0.iter().filter(|(_, text)| *text != EMPTY).map(|(path, text)| (path, compact(text)));
         let changed = compacted.filter(|(_, text)| canonical(text).as_ref() != Some(text));
         Texts(changed.map(|(path, text)| (path.clone(), text)).collect())
+    }
+
+    /// Adds the texts of values that a write has changed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn updated_by(&self, mut sent: Texts) -> Texts {
+        for (path, text) in &self.0 {
+            if sent.0.get(path).is_none_or(|other| canonical(other) == canonical(text)) {
+                sent.0.insert(path.clone(), text.clone());
+            }
+        }
+        sent
+    }
+
+    /// Replaces the texts in the status.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_status_of(mut self, other: &Texts) -> Texts {
+        let in_status = |path: &str| path.starts_with("/status/");
+        self.0.retain(|path, _| !in_status(path));
+        self.0.extend(other.0.clone().into_iter().filter(|(path, _)| in_status(path)));
+        self
+    }
+
+    /// Reports new texts that are too long only in the client's spelling. The rules of the kind see the compact value.
+    #[doc(hidden)]
+    pub fn check_lengths(&self, old: &Texts, max: usize, errors: &mut Errors) {
+        for (pointer, text) in &self.0 {
+            if text.len() > max && old.0.get(pointer) != Some(text) && plain(text).is_some_and(|it| it.len() <= max) {
+                let step =
+                    |step: &str| if step.parse::<usize>().is_ok() { format!("[{step}]") } else { format!(".{step}") };
+                let path: String = pointer.split('/').skip(1).map(step).collect();
+                errors.too_long(&Path::new(path.trim_start_matches('.')), max);
+            }
+        }
     }
 
     /// Restores the texts in an encoded object, where the values are still the same. Other raw fields get their
@@ -299,7 +334,6 @@ mod tests {
 
     use super::*;
     use crate::codec::encode_for_store;
-    use crate::field::Path;
     use crate::schema::builtin;
 
     fn revision() -> Node<'static> {

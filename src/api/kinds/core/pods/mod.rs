@@ -52,6 +52,7 @@ pub struct ValidationOptions {
     gates: Gates,
     any_deletion_cost: bool,
     any_huge_pages: bool,
+    any_host_process: bool,
     any_host_sysctls: bool,
     any_node_values: bool,
     any_pod_values: bool,
@@ -61,6 +62,7 @@ pub struct ValidationOptions {
     any_spread_selector: bool,
     any_token_path: bool,
     any_user_devices: bool,
+    any_annotated_tolerations: bool,
 }
 
 impl ValidationOptions {
@@ -78,6 +80,8 @@ impl ValidationOptions {
             merged_spread_keys: scheduling::has_merged_spread_keys(spec, gates),
             any_deletion_cost: update::deletion_cost(old).is_err(),
             any_huge_pages: has_odd_huge_pages(spec),
+            any_host_process: security::containers(spec).any(|(_, _, own)| security::is_host_process(own, spec)),
+            any_annotated_tolerations: update::has_odd_annotated_tolerations(old),
             any_host_sysctls: has_host_sysctls(spec),
             any_node_values: scheduling::has_odd_node_values(spec),
             any_pod_values: scheduling::has_odd_pod_values(spec),

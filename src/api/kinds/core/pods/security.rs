@@ -19,6 +19,16 @@ pub fn forbid_privileged() {
     FORBIDS_PRIVILEGED.store(true, Relaxed);
 }
 
+fn allows_privileged(errors: &Errors) -> bool {
+    errors.allows_privileged() && !FORBIDS_PRIVILEGED.load(Relaxed)
+}
+
+const HOST_PROCESS: &[&str] = &["securityContext", "windowsOptions", "hostProcess"];
+
+pub fn is_host_process(container: &Value, spec: &Value) -> bool {
+    container.bool_at(HOST_PROCESS).or(spec.bool_at(HOST_PROCESS)) == Some(true)
+}
+
 /// Validates a user or group ID.
 pub fn check_id(errors: &mut Errors, path: &Path<'_>, id: i64) {
     if !(0..=i64::from(i32::MAX)).contains(&id) {
@@ -44,8 +54,7 @@ fn one_of(context: &Value, field: &str, known: &[&str], path: &Path<'_>, errors:
 
 pub fn check_security_context(container: &Value, spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     let Some(context) = container.at(&["securityContext"]) else { return };
-    let allows_privileged = errors.allows_privileged() && !FORBIDS_PRIVILEGED.load(Relaxed);
-    if context.bool_at(&["privileged"]) == Some(true) && !allows_privileged {
+    if context.bool_at(&["privileged"]) == Some(true) && !allows_privileged(errors) {
         errors.forbidden(&path.child("privileged"), "disallowed by cluster policy");
     }
     check_ids(context, &["runAsUser", "runAsGroup"], path, errors);
@@ -267,13 +276,12 @@ fn is_windows_domain(domain: &str) -> bool {
 }
 
 /// Validates Windows HostProcess containers: either all containers of a pod are HostProcess containers or none.
-pub fn check_host_process(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let flag = ["securityContext", "windowsOptions", "hostProcess"];
-    let pod = spec.bool_at(&flag);
+pub fn check_host_process(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
+    let pod = spec.bool_at(HOST_PROCESS);
     let (mut all, mut on_host) = (0, 0);
     for (list, i, container) in containers(spec) {
         all += 1;
-        let own = container.bool_at(&flag);
+        let own = container.bool_at(HOST_PROCESS);
         if let (Some(pod), Some(own)) = (pod, own)
             && pod != own
         {
@@ -284,7 +292,7 @@ pub fn check_host_process(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
             let detail = format!("pod hostProcess value must be identical if both are specified, was {pod}");
             errors.invalid(&at.child("hostProcess"), own, detail);
         }
-        on_host += usize::from(own.or(pod) == Some(true));
+        on_host += usize::from(is_host_process(container, spec));
     }
     if on_host == 0 {
         return;
@@ -296,6 +304,9 @@ pub fn check_host_process(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     if spec.bool_at(&["hostNetwork"]) != Some(true) {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
         errors.invalid(&path.child("hostNetwork"), false, detail);
+    }
+    if !allows_privileged(errors) && !options.any_host_process {
+        errors.forbidden(path, "hostProcess containers are disallowed by cluster policy");
     }
 }
 

@@ -49,7 +49,7 @@ pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, options: &Va
     }
     check_scheduling_gates(spec, &path.child("schedulingGates"), errors);
     check_spread_constraints(spec, &path.child("topologySpreadConstraints"), options, errors);
-    security::check_host_process(spec, path, errors);
+    security::check_host_process(spec, path, options, errors);
     check_host_users(spec, path, options, errors);
     check_hostname_override(spec, path, errors);
     let form = |field: &str, check: names::Check, errors: &mut Errors| {

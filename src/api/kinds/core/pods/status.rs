@@ -7,12 +7,13 @@ use serde_json::{Map, Value};
 use super::security::check_id;
 use super::update::check_annotation_change;
 use super::{ValidationOptions, drop_stop_signals};
-use crate::{copy_field, meta, names, texts_of};
+use crate::{changed, copy_field, meta, names, texts_of};
 use kontiki_values::features::Gate;
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
 
 const STATUS: Path<'static> = Path::new("status");
+const MAX_HEALTH_MESSAGE_BYTES: usize = 1024;
 
 pub fn prepare(pod: &mut Value, old: &Value) {
     copy_field(pod, old, "spec");
@@ -79,11 +80,14 @@ pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
     meta::immutable(errors, &STATUS.child("qosClass"), status.at(&class), before.at(&class));
     check_transitions(pod, old, errors);
     check_claim_statuses(pod, errors);
-    check_addresses(status, "podIPs", errors);
-    check_addresses(status, "hostIPs", errors);
+    if let Some(claim) = changed(status, Some(before), &["extendedResourceClaimStatus"]) {
+        check_extended_claim(claim, &pod["spec"], errors);
+    }
+    check_addresses(status, before, "podIPs", errors);
+    check_addresses(status, before, "hostIPs", errors);
     for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
         check_users(pod, list, errors);
-        check_allocated(pod, list, errors);
+        check_allocated(pod, before, list, errors);
     }
 }
 
@@ -169,8 +173,47 @@ fn check_claim_statuses(pod: &Value, errors: &mut Errors) {
     }
 }
 
+/// Validates the claim that the scheduler has made for the extended resources of containers.
+fn check_extended_claim(claim: &Value, spec: &Value, errors: &mut Errors) {
+    let path = STATUS.child("extendedResourceClaimStatus");
+    let (list, mappings) = (path.child("requestMappings"), claim.list_at(&["requestMappings"]));
+    if mappings.is_empty() {
+        errors.required(&list, "at least one request mapping is required");
+    }
+    let mut containers = by_name(spec, "initContainerStatuses");
+    containers.extend(by_name(spec, "containerStatuses"));
+    let mut seen = HashSet::new();
+    for (i, mapping) in mappings.iter().enumerate() {
+        let (at, fields) = (list.index(i), ["containerName", "resourceName", "requestName"]);
+        let [container, resource, request] = fields.map(|field| mapping.text_at(&[field]));
+        match containers.get(container) {
+            None => {
+                let detail = "must match the name of an entry in spec.initContainers.name or spec.containers.name";
+                errors.invalid(&at.child("containerName"), container, detail);
+            }
+            Some(own) if own.at(&["resources", "requests", resource]).is_none() => {
+                let detail = "must match the extended resource name of an entry in spec.initContainers.resources.requests or \
+                              spec.containers.resources.requests";
+                errors.invalid(&at.child("resourceName"), resource, detail);
+            }
+            Some(_) => {}
+        }
+        // Upstream's path lacks the index.
+        names::invalid_each(errors, &path.child("requestName"), request, names::dns_label(request));
+        if !seen.insert(mapping) {
+            for field in fields {
+                errors.duplicate(&at.child(field), mapping.text_at(&[field]));
+            }
+        }
+    }
+    match claim.text_at(&["resourceClaimName"]) {
+        "" => errors.required(&path.child("resourceClaimName"), ""),
+        name => names::invalid_each(errors, &path.child("resourceClaimName"), name, names::dns_subdomain(name)),
+    }
+}
+
 /// Validates a list of IP addresses, with at most one address per IP family.
-fn check_addresses(status: &Value, list: &str, errors: &mut Errors) {
+fn check_addresses(status: &Value, before: &Value, list: &str, errors: &mut Errors) {
     let path = STATUS.child(list);
     let items = status.list_at(&[list]);
     let texts: Vec<&str> = items.iter().map(|item| item.text_at(&["ip"])).collect();
@@ -178,7 +221,9 @@ fn check_addresses(status: &Value, list: &str, errors: &mut Errors) {
         let at = path.index(0);
         errors.invalid(&at.child("ip"), *first, "must be equal to `hostIP`");
     }
-    for (i, ip) in texts.iter().enumerate() {
+    // They may have a spelling that is no longer valid.
+    let known = texts_of(before.list_at(&[list]), "ip");
+    for (i, ip) in texts.iter().enumerate().filter(|(_, ip)| !known.contains(**ip)) {
         names::ip(errors, &path.index(i), ip);
     }
     if texts.len() < 2 {
@@ -215,9 +260,11 @@ fn check_users(pod: &Value, list: &str, errors: &mut Errors) {
 }
 
 /// Validates `allocatedResourcesStatus`, which may list only resources that the container requests.
-fn check_allocated(pod: &Value, list: &str, errors: &mut Errors) {
+fn check_allocated(pod: &Value, before: &Value, list: &str, errors: &mut Errors) {
     const HEALTH: &[&str] = &["Healthy", "Unhealthy", "Unknown"];
     let path = STATUS.child(list);
+    let reports = before.list_at(&[list]).iter().flat_map(|status| status.list_at(&["allocatedResourcesStatus"]));
+    let known: HashSet<&Value> = reports.flat_map(|report| report.list_at(&["resources"])).collect();
     let asked: HashMap<&str, Asked<'_>> =
         by_name(&pod["spec"], list).into_iter().map(|(name, container)| (name, Asked::by(container))).collect();
     for (i, status) in pod.list_at(&["status", list]).iter().enumerate() {
@@ -244,6 +291,13 @@ fn check_allocated(pod: &Value, list: &str, errors: &mut Errors) {
                 let health = item.text_at(&["health"]);
                 if !HEALTH.contains(&health) {
                     errors.not_supported(&at.child("health"), health, HEALTH);
+                }
+                match item.at(&["message"]).and_then(Value::as_str).filter(|_| !known.contains(item)) {
+                    Some("") => errors.required(&at.child("message"), "must be non-empty if specified"),
+                    Some(text) if text.len() > MAX_HEALTH_MESSAGE_BYTES => {
+                        errors.too_long(&at.child("message"), MAX_HEALTH_MESSAGE_BYTES);
+                    }
+                    _ => {}
                 }
                 let id = item.text_at(&["resourceID"]);
                 if !seen.insert(id) {

@@ -16,6 +16,7 @@ use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
 
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
+const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const SPEC: Path<'static> = Path::new("spec");
 const METADATA: Path<'static> = Path::new("metadata");
@@ -39,10 +40,27 @@ pub fn check_pod_annotations(pod: &Value, path: &Path<'_>, options: &ValidationO
     if let Some(mirror) = annotations.get(MIRROR).filter(|_| spec.text_at(&["nodeName"]).is_empty()) {
         errors.invalid(&path.key(MIRROR), mirror, "must set spec.nodeName if mirror pod annotation is set");
     }
+    if !options.any_annotated_tolerations {
+        check_annotated_tolerations(pod, path, errors);
+    }
     if deletion_cost(pod).is_err() && !options.any_deletion_cost && options.gates.is_on(Gate::PodDeletionCost) {
         errors.invalid(&path.key(DELETION_COST), &annotations[DELETION_COST], "must be a 32bit integer");
     }
     check_security_annotations(annotations, spec, path, errors);
+}
+
+fn check_annotated_tolerations(pod: &Value, path: &Path<'_>, errors: &mut Errors) {
+    let fields = ["key", "operator", "value", "effect", "tolerationSeconds"];
+    match crate::decode_annotated_list(annotations(pod).text_at(&[TOLERATIONS]), &fields) {
+        Ok(list) => crate::core::pod_parts::tolerations(errors, &path.child(TOLERATIONS), &list),
+        Err(why) => errors.invalid(path, TOLERATIONS, why),
+    }
+}
+
+pub fn has_odd_annotated_tolerations(pod: &Value) -> bool {
+    let mut errors = Errors::default();
+    check_annotated_tolerations(pod, &METADATA, &mut errors);
+    !errors.is_empty()
 }
 
 /// Validates a pod, except for the metadata that all kinds have in common.
