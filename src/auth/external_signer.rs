@@ -177,7 +177,7 @@ impl ExternalSigner {
         let answer = self.signer.call("/v1.ExternalJWTSigner/Sign", request, CALL_TIMEOUT).await;
         TOKENS.signed(code(&answer));
         let SignResponse { header, signature } = answer.map_err(|status| format!("while signing jwt: {status}"))?;
-        self.check(&header).map_err(|why| format!("while validating header: {why}"))?;
+        self.check(&header).await.map_err(|why| format!("while validating header: {why}"))?;
         if signature.is_empty() {
             return Err("empty signature returned".into());
         }
@@ -185,7 +185,7 @@ impl ExternalSigner {
     }
 
     /// Checks that others can verify the token.
-    fn check(&self, header: &str) -> Result<(), String> {
+    async fn check(&self, header: &str) -> Result<(), String> {
         let header =
             BASE64_URL_SAFE_NO_PAD.decode(header).map_err(|error| format!("while unwrapping header: {error}"))?;
         let Header { alg, kid, typ } =
@@ -200,7 +200,9 @@ impl ExternalSigner {
             return Err(format!("bad signing algorithm {}", go_quote(&alg)));
         }
         let is_hidden = |key: &Key| key.id() == kid && !key.is_published;
-        match self.keys.keys().is_some_and(|keys| keys.iter().any(is_hidden)) {
+        // The signer may have changed its key since the last fetch.
+        let keys = self.keys.find(|keys| keys.iter().any(|key| key.id() == kid)).await;
+        match keys.is_ok_and(|keys| keys.iter().any(is_hidden)) {
             true => Err(format!("key used for signing JWT (kid: {kid}) is excluded from OIDC discovery docs")),
             false => Ok(()),
         }

@@ -17,6 +17,7 @@ use opentelemetry::trace::{Link, SpanContext, SpanId, SpanKind, Status, TraceFla
 use opentelemetry::{InstrumentationScope, KeyValue};
 use opentelemetry_otlp::{SpanExporter, WithTonicConfig};
 use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter as _, SpanLinks};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
@@ -127,7 +128,8 @@ pub fn start(configuration: &Configuration, instance: &str) -> Result<(), String
     let channel = configuration.endpoint()?.connect_lazy();
     let exporter = SpanExporter::builder().with_tonic().with_channel(channel).build();
     let mut exporter = exporter.map_err(|error| error.to_string())?;
-    exporter.set_resource(&Resource::builder_empty().with_attributes(service).build());
+    let resource = Resource::builder_empty().with_detector(Box::new(EnvResourceDetector::new()));
+    exporter.set_resource(&resource.with_attributes(service).build());
     let (spans, waiting) = mpsc::channel(MAX_QUEUED_SPANS);
     TRACER.store(Some(Arc::new(Tracer {
         rate: configuration.sampling_rate_per_million.unwrap_or_default().unsigned_abs(),

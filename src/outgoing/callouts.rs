@@ -14,7 +14,6 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body::Body;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioExecutor;
 use kontiki_api::cache::Cache;
 use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
@@ -252,7 +251,7 @@ impl Client {
     /// Fails if the certificates can't be parsed.
     pub(super) fn new(route: Route, trust: &Trust, identity: Option<&Pair>) -> Result<Client, String> {
         let tls = client_config(trust, identity)?;
-        let pool = route.clone().pooled(TokioExecutor::new(), tls, CONNECT_TIMEOUT, MAX_IDLE_CONNECTIONS);
+        let pool = route.clone().pooled_for_webhooks(tls, CONNECT_TIMEOUT, MAX_IDLE_CONNECTIONS);
         Ok(Client(Arc::new((pool, route))))
     }
 

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -77,19 +78,22 @@ impl Route {
         timeout: Duration,
         idle: usize,
     ) -> PooledClient {
-        Client::builder(executor)
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(idle)
-            .http1_max_buf_size(READ_BUFFER_BYTES)
-            .build(Connector { route: self, tls: Arc::new(tls).into(), timeout })
+        Connector::new(self, tls, timeout).pool(executor, idle)
+    }
+
+    /// The same, but a server on the loopback address is offered HTTP/2, as in kube-apiserver. For others, one shared
+    /// connection would defeat load balancing.
+    pub(crate) fn pooled_for_webhooks(self, tls: ClientConfig, timeout: Duration, idle: usize) -> PooledClient {
+        let mut local = tls.clone();
+        local.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Connector { local_tls: Arc::new(local).into(), ..Connector::new(self, tls, timeout) }
+            .pool(TokioExecutor::new(), idle)
     }
 
     /// A client for HTTP/2, which gRPC needs.
     pub fn pooled_http2(self, mut tls: ClientConfig, timeout: Duration) -> GrpcClient {
         tls.alpn_protocols = vec![b"h2".to_vec()];
-        let connector = Connector { route: self, tls: Arc::new(tls).into(), timeout };
-        Client::builder(TokioExecutor::new()).http2_only(true).build(connector)
+        Client::builder(TokioExecutor::new()).http2_only(true).build(Connector::new(self, tls, timeout))
     }
 
     /// Adds the credentials for a proxy that forwards this request.
@@ -147,10 +151,30 @@ impl Route {
 pub struct Connector {
     route: Route,
     tls: TlsConnector,
+    /// For servers on the loopback address.
+    local_tls: TlsConnector,
     timeout: Duration,
 }
 
 impl Connector {
+    fn new(route: Route, tls: ClientConfig, timeout: Duration) -> Connector {
+        let tls = TlsConnector::from(Arc::new(tls));
+        Connector { route, local_tls: tls.clone(), tls, timeout }
+    }
+
+    fn pool(
+        self,
+        executor: impl Executor<Pin<Box<dyn Future<Output = ()> + Send>>> + Clone + Send + Sync + 'static,
+        idle: usize,
+    ) -> PooledClient {
+        Client::builder(executor)
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(idle)
+            .http1_max_buf_size(READ_BUFFER_BYTES)
+            .build(self)
+    }
+
     async fn connect(&self, uri: &Uri) -> Result<BackendStream, ConnectError> {
         // A misspelled `https` must not turn TLS off.
         if let Some(scheme) = uri.scheme_str().filter(|scheme| !matches!(*scheme, "http" | "https")) {
@@ -160,13 +184,19 @@ impl Connector {
         let stream = self.route.dial(server, &self.tls, self.timeout).await?;
         if !server.is_secure || self.route.network == Network::InProcess {
             let is_forwarded = self.route.proxy(server)?.is_some_and(|proxy| proxy.forwards(server));
-            return Ok(BackendStream { io: TokioIo::new(stream), is_forwarded });
+            return Ok(BackendStream { io: TokioIo::new(stream), is_forwarded, is_http2: false });
         }
         let host = self.route.server_name.as_deref().unwrap_or(server.host);
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|_| format!("tls: {host} is not a valid server name"))?;
-        match timeout(self.timeout, self.tls.connect(name, stream)).await {
-            Ok(Ok(stream)) => Ok(BackendStream { io: TokioIo::new(Box::new(stream)), is_forwarded: false }),
+        let is_local = server.host.eq_ignore_ascii_case("localhost")
+            || server.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let tls = if is_local { &self.local_tls } else { &self.tls };
+        match timeout(self.timeout, tls.connect(name, stream)).await {
+            Ok(Ok(stream)) => {
+                let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+                Ok(BackendStream { io: TokioIo::new(Box::new(stream)), is_forwarded: false, is_http2 })
+            }
             Ok(Err(error)) => Err(ConnectError { message: tls_words(&error), tls: true, cause: Some(error) }),
             Err(_) => Err("net/http: TLS handshake timeout".to_owned().into()),
         }
@@ -193,11 +223,13 @@ pub struct BackendStream {
     io: TokioIo<Stream>,
     /// It ends at a proxy, which needs whole URLs.
     is_forwarded: bool,
+    is_http2: bool,
 }
 
 impl Connection for BackendStream {
     fn connected(&self) -> Connected {
-        Connected::new().proxy(self.is_forwarded)
+        let connected = Connected::new().proxy(self.is_forwarded);
+        if self.is_http2 { connected.negotiated_h2() } else { connected }
     }
 }
 

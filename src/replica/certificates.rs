@@ -1,7 +1,9 @@
 //! The certificates that a running replica uses: those of the listener, client authentication, kubelets, aggregated API servers and
-//! peers. They are read again periodically and on SIGHUP, and renewed when they expire soon.
+//! peers. They are read again periodically, on SIGHUP and when a flag's file changes, and renewed when they expire soon.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use kontiki_outgoing::credentials::x509::Certificate;
 use rustls::ServerConfig;
 use tokio::signal::unix::Signal;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::bootstrap::{self, Scope};
 use super::loops::MAX_STALL;
@@ -27,6 +29,8 @@ use crate::server::{Server, tls};
 
 /// The interval at which the files are read.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval at which the files of flags are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The serving certificate, and the one that identifies this server to aggregated API servers. `own` gives the first if no
 /// flag does. The certificates of flags follow the rotation of their CA.
@@ -89,9 +93,13 @@ impl Reloader {
     }
 
     pub(super) async fn run(self: Arc<Reloader>, mut hangup: Signal) {
+        let (files, mut seen) = (given_files(&self.config), Vec::new());
         loop {
             tasks::progress(MAX_STALL);
-            let is_signalled = timeout(CHECK_INTERVAL, hangup.recv()).await.is_ok();
+            let is_signalled = tokio::select! {
+                signal = timeout(CHECK_INTERVAL, hangup.recv()) => signal.is_ok(),
+                () = changed(&files, &mut seen), if !files.is_empty() => false,
+            };
             // A wrong key of tokens refuses all pods, so that one waits until it is asked for. The status tells.
             if let Err(error) = self.reload(is_signalled).await {
                 tracing::warn!(error = format!("{error:#}"), "failed to reload certificates");
@@ -203,6 +211,31 @@ impl Reloader {
             is_encrypted: config.encryption_file.is_some(),
             keyring,
         }));
+    }
+}
+
+/// The certificates and keys that flags name.
+fn given_files(config: &Config) -> Vec<PathBuf> {
+    let pairs = [&config.serving_files, &config.front_proxy_files, &config.kubelets.files].into_iter().flatten();
+    let pairs = pairs.flat_map(|(certificate, key)| [certificate, key]);
+    let named = config.sni_certificates.iter().flat_map(|sni| [&sni.certificate, &sni.key]);
+    let authorities = [&config.authentication.client_ca_file, &config.authentication.front_proxy.client_ca_file];
+    pairs.chain(named).chain(authorities.into_iter().flatten()).cloned().collect()
+}
+
+/// Waits until the files differ from `seen`, which has the inode and the time of the last change of each.
+async fn changed(files: &[PathBuf], seen: &mut Vec<Option<(u64, i64, i64)>>) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let files = files.to_vec();
+        let stamp = |path: &PathBuf| path.metadata().ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
+        // The files may be on a mount that hangs.
+        if let Ok(found) = spawn_blocking(move || files.iter().map(stamp).collect::<Vec<_>>()).await
+            && found != *seen
+        {
+            *seen = found;
+            return;
+        }
     }
 }
 

@@ -140,6 +140,9 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     let egress = parts.egress.clone();
     let archive = Archive::new(history.clone()).with(history::backup(&config, &replica));
     let server = assemble(&config, &pki, &replica, parts, (audit, archive), &descriptors, &stopping)?;
+    if let Some(keys) = &data_keys {
+        server.health.data_keys.get_or_init(|| keys.clone());
+    }
     backup::prepare(&server, &config, &pki.cluster, at_rest);
     let reloader = Reloader::new(&server, &config, &pki, tls)?;
     let keys = keys::Follower::new(reloader.clone(), data_keys, is_new);

@@ -12,6 +12,8 @@ use super::{Request, delete, list};
 
 /// Chosen for the throughput of the log.
 const MAX_CONCURRENT_DELETES: usize = 32;
+/// More different warnings would rarely fit into the response.
+const MAX_WARNINGS: usize = 256;
 
 /// Deletes the listed objects and returns them as they were. Not atomic: on failure, some may already be deleted.
 pub(super) async fn delete_listed(request: &mut Request) -> Result<list::List<Kept>> {
@@ -28,23 +30,32 @@ pub(super) async fn delete_listed(request: &mut Request) -> Result<list::List<Ke
         {
             running.push(one(request, record, options.clone()));
         }
-        match running.next().await {
-            Some(deleted) => deleted?,
-            None => break,
+        let Some((deleted, warnings)) = running.next().await else { break };
+        for warning in warnings {
+            if request.warnings.len() < MAX_WARNINGS && !request.warnings.contains(&warning) {
+                request.warnings.push(warning);
+            }
         }
+        deleted?;
     }
     Ok(found)
 }
 
-fn one(request: &Request, record: &Kept, options: DeleteOptions) -> impl Future<Output = Result<()>> + use<> {
+/// Deletes one object. Also returns the warnings of admission.
+fn one(
+    request: &Request,
+    record: &Kept,
+    options: DeleteOptions,
+) -> impl Future<Output = (Result<()>, Vec<String>)> + use<> {
     let body = request.body.clone();
     let mut request = request.about(split_key(&request.resource, record.key()).1);
     // Webhooks get the options.
     request.body = body;
     async move {
-        match delete::delete_object(&mut request, options).await {
+        let deleted = match delete::delete_object(&mut request, options).await {
             Err(error) if error.code != 404 => Err(error),
             _ => Ok(()),
-        }
+        };
+        (deleted, request.warnings)
     }
 }

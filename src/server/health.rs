@@ -1,11 +1,12 @@
 //! The health checks `/livez`, `/readyz` and `/healthz`, with the names of kube-apiserver's checks.
 
 use std::fmt::Write;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kontiki_base::request::Query;
+use kontiki_store::encryption::DataKeys;
 use prometheus::core::Collector;
 use prometheus::{IntCounterVec, Opts, TextEncoder};
 use tokio::sync::SetOnce;
@@ -21,6 +22,8 @@ pub struct Health {
     pub(crate) status: super::status::Status,
     /// It is here because programs construct a `Server`.
     pub(crate) keys: super::keys::Keys,
+    /// Set if there is a configuration of encryption.
+    pub(crate) data_keys: OnceLock<Arc<DataKeys>>,
 }
 
 /// The condition that a check tests.
@@ -131,6 +134,15 @@ pub struct PlainResponse {
     pub text: String,
 }
 
+impl PlainResponse {
+    fn of_check(failure: Option<&str>) -> PlainResponse {
+        match failure {
+            None => PlainResponse { code: 200, text: "ok".into() },
+            Some(why) => PlainResponse { code: 500, text: format!("internal server error: {why}\n") },
+        }
+    }
+}
+
 impl Health {
     pub fn set_caught_up(&self) {
         let _ = self.caught_up.set(());
@@ -168,10 +180,7 @@ impl Health {
         let failure = |condition: Condition| self.failure(condition, endpoint == "readyz", obstacle);
         if let Some(single) = single {
             let (_, condition, _) = checks().find(|(name, ..)| *name == single)?;
-            return Some(match failure(*condition) {
-                None => PlainResponse { code: 200, text: "ok".into() },
-                Some(why) => PlainResponse { code: 500, text: format!("internal server error: {why}\n") },
-            });
+            return Some(PlainResponse::of_check(failure(*condition)));
         }
         let mut excluded: Vec<&str> = query.all("exclude").collect();
         excluded.sort_unstable();
@@ -205,6 +214,14 @@ impl Health {
             (false, None) => PlainResponse { code: 200, text: "ok".into() },
             (false, Some(_)) => PlainResponse { code: 200, text: format!("{text}{endpoint} check passed\n") },
         })
+    }
+
+    /// Answers the check of key management services. It is no part of `/healthz` and `/readyz`, because requests don't need them.
+    pub(crate) async fn answer_for_providers(&self, path: &str) -> Option<PlainResponse> {
+        let is_asked = matches!(path, "/healthz/kms-providers" | "/readyz/kms-providers");
+        let problems = Box::pin(self.data_keys.get().filter(|_| is_asked)?.problems()).await;
+        let why = (!problems.is_empty()).then(|| kontiki_api::field::aggregate(&problems));
+        Some(PlainResponse::of_check(why.as_deref()))
     }
 
     /// The result of each check as metrics. `live` and `ready` are the obstacles that `answer` takes.

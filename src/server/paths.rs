@@ -71,7 +71,10 @@ pub async fn answer(
         }
     }
     let path = info.path.as_str();
-    let health = server.health.answer(path, query, obstacle(server, path).await);
+    let health = match server.health.answer_for_providers(path).await {
+        None => server.health.answer(path, query, obstacle(server, path).await),
+        answered => answered,
+    };
     if let Some(told) = health {
         let code = StatusCode::from_u16(told.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         return Ok(Some(plain(code, told.text)));

@@ -10,7 +10,7 @@ use http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::{Errors, Path as Field, aggregate, go_quote};
 use kontiki_api::object::Fields;
-use kontiki_api::time::Time;
+use kontiki_api::time::{Time, unix_micros};
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::File;
 use kontiki_base::reload::{self, Failure};
@@ -297,7 +297,7 @@ impl Trusted {
         let claims =
             || token.claims().map_err(|error| unverified(format!("oidc: failed to unmarshal claims: {error}")));
         // Cheap checks come first: the signature may require new keys.
-        check(&self.rules.issuer, &self.algorithms, token, &claims()?, Time::now().seconds as f64)
+        check(&self.rules.issuer, &self.algorithms, token, &claims()?, unix_micros() as f64 / 1e6)
             .map_err(unverified)?;
         self.keys.verify(token).await.map_err(|why| match why {
             Unverified::NoKeys => "oidc: authenticator not initialized".into(),

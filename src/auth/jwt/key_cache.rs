@@ -94,10 +94,15 @@ impl KeyCache {
 
     /// Verifies the signature of a token. If none of the keys fits, they are fetched again.
     pub async fn verify(&self, token: &Token<'_>) -> Result<(), Unverified> {
+        self.find(|keys| is_signed(token, keys)).await.map(drop)
+    }
+
+    /// Returns the keys if they fit. If the known ones don't, they are fetched again.
+    pub(crate) async fn find(&self, fit: impl Fn(&[Key]) -> bool) -> Result<Arc<Vec<Key>>, Unverified> {
         let known = self.state.borrow().clone();
         let keys = known.keys.ok_or(Unverified::NoKeys)?;
-        if is_signed(token, &keys) {
-            return Ok(());
+        if fit(&keys) {
+            return Ok(keys);
         }
         if let Some(error) = known.error {
             return Err(Unverified::Unavailable(error));
@@ -112,7 +117,7 @@ impl KeyCache {
             return Err(Unverified::Unavailable("timed out".into()));
         };
         match newer.keys {
-            Some(keys) if is_signed(token, &keys) => Ok(()),
+            Some(keys) if fit(&keys) => Ok(keys),
             _ => Err(newer.error.map_or(Unverified::Wrong, Unverified::Unavailable)),
         }
     }

@@ -6,6 +6,7 @@
 mod by_labels;
 pub mod catalog;
 
+use std::borrow::Cow;
 use std::fmt::{self, Write};
 use std::sync::{LazyLock, OnceLock};
 
@@ -78,7 +79,20 @@ pub fn render() -> String {
     let mut out = Vec::new();
     // Writing to memory can't fail, and every family has a name.
     let _ = TextEncoder::new().encode(&REGISTRY.gather(), &mut out);
-    String::from_utf8(out).unwrap_or_default()
+    String::from_utf8(out).unwrap_or_default().split_inclusive('\n').map(with_bound_as_in_go).collect()
+}
+
+/// Gives a large or small bound of a bucket an exponent. Prometheus 2 keeps the text, and rules select `le="1e+06"`.
+fn with_bound_as_in_go(line: &str) -> Cow<'_, str> {
+    let rewritten = || {
+        let (head, rest) = line.rsplit_once("le=\"").filter(|(head, _)| head.ends_with(['{', ',']))?;
+        let (bound, tail) = rest.split_once('"')?;
+        let bound = bound.parse::<f64>().ok().filter(|bound| *bound != 0.0 && !(1e-4..1e6).contains(bound))?;
+        let scientific = format!("{bound:e}");
+        let (digits, exponent) = scientific.split_once('e')?;
+        Some(format!("{head}le=\"{digits}e{:+03}\"{tail}", exponent.parse::<i32>().ok()?))
+    };
+    rewritten().map_or(Cow::Borrowed(line), Cow::Owned)
 }
 
 /// The `scope` label: a single object, a namespace or the cluster.
@@ -114,4 +128,26 @@ pub fn digest(value: impl AsRef<[u8]>) -> String {
 
 pub fn family(text: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
     writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounds_of_buckets_are_written_as_in_go() {
+        let line = |label: &str, bound: &str| format!("a_bucket{{b=\"c\",{label}=\"{bound}\"}} 1000000\n");
+        for (bound, expected) in [
+            ("0", "0"),
+            ("0.000025", "2.5e-05"),
+            ("0.0001", "0.0001"),
+            ("999999", "999999"),
+            ("1048576", "1.048576e+06"),
+            ("10000000000", "1e+10"),
+            ("+Inf", "+Inf"),
+        ] {
+            assert_eq!(with_bound_as_in_go(&line("le", bound)), line("le", expected));
+            assert_eq!(with_bound_as_in_go(&line("table", bound)), line("table", bound));
+        }
+    }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Uri;
 use http::uri::PathAndQuery;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -36,6 +37,8 @@ impl Plugin {
     pub fn new(socket: &str) -> Plugin {
         let path = socket.strip_prefix('@').map_or_else(|| socket.to_owned(), |name| format!("\0{name}"));
         let endpoint = Endpoint::from_shared(format!("unix:{path}")).expect("any path is valid");
+        // The authority that kube-apiserver sends. A proxy in front of a plugin may check it.
+        let endpoint = endpoint.origin(Uri::from_static("http://localhost"));
         Plugin { socket: socket.into(), channel: endpoint.connect_lazy() }
     }
 

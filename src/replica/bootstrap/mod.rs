@@ -56,7 +56,7 @@ pub async fn ensure(server: &Server, scope: Scope) -> Result<()> {
     let mut transactions = Vec::new();
     for object in wanted.iter().filter(|object| scope.has(object)) {
         transactions.extend(match internal::find(&registry, &view, object)? {
-            None => Some(internal::create(&registry, object.clone(), manager(object))?),
+            None => Some(internal::create(&registry, to_create(&view, object)?, manager(object))?),
             Some(record) => revise(&registry, record, object)?,
         });
     }
@@ -80,6 +80,16 @@ pub async fn ensure(server: &Server, scope: Scope) -> Result<()> {
         tracing::info!(objects = written, "created or updated bootstrap objects");
     }
     Ok(())
+}
+
+/// The object that replaces a missing one. `system:public-info-viewer` was split off `system:discovery`, and follows it: a
+/// cluster that has closed discovery to anonymous clients must not open `/version` to them.
+fn to_create(view: &View, wanted: &Value) -> Result<Value> {
+    let is_split = wanted["kind"] == "ClusterRoleBinding" && wanted["metadata"]["name"] == "system:public-info-viewer";
+    match view.get("clusterrolebindings.rbac.authorization.k8s.io/system:discovery").filter(|_| is_split) {
+        Some(source) => Ok(reconcile::split_off(&decode_stored(source)?, wanted)),
+        None => Ok(wanted.clone()),
+    }
 }
 
 fn is_same(object: &Value, other: &Value) -> bool {

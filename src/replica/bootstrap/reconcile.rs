@@ -65,6 +65,18 @@ pub fn compare(existing: &Value, wanted: &Value) -> Verdict {
     if revised == *existing { Verdict::Keep } else { Verdict::Revise(revised) }
 }
 
+/// A binding with the subjects, labels and annotations of `source`, which is then updated like an existing one.
+pub fn split_off(source: &Value, wanted: &Value) -> Value {
+    let mut binding = wanted.clone();
+    for path in [&["subjects"][..], &["metadata", "labels"], &["metadata", "annotations"]] {
+        binding.put(path, source.at(path).cloned());
+    }
+    match compare(&binding, wanted) {
+        Verdict::Revise(revised) => revised,
+        Verdict::Keep | Verdict::Replace => binding,
+    }
+}
+
 /// The tables that may contain objects of older releases.
 pub const TABLES_TO_CLEAN: [&str; 3] = [
     "apiservices.apiregistration.k8s.io",

@@ -13,12 +13,13 @@ use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, VARY, WARNING};
+use http::header::{
+    ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, VARY, WARNING,
+};
 use http::{Response, StatusCode};
 use kontiki_api::codec::Media;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
-use kontiki_api::release::Release;
 use serde_json::Value;
 
 pub use kontiki_limits::body::{Body, BoxError};
@@ -27,7 +28,8 @@ pub use represent::Representation;
 
 use crate::resources::{Answer, Object, Request};
 use kontiki_audit::MAX_OBJECT_BYTES;
-use kontiki_base::request::{Accept, Query};
+use kontiki_base::request::negotiate::Offer;
+use kontiki_base::request::{Accept, Query, Shape};
 use kontiki_limits::compute;
 use kontiki_limits::connections::Connection;
 use kontiki_storage::Kept;
@@ -187,6 +189,14 @@ fn respond(request: &Request, answer: Answer<Kept>, connection: &Arc<Connection>
 
 /// Builds a response with a `Status` object, in the requested representation if possible and otherwise in JSON.
 pub fn failure(error: &ApiError, accept: Accept, query: &Query, headers: &HeaderMap) -> Response<Body> {
+    // A Status is no table and has no partial form, so the first media type that asks for neither counts.
+    let accept = match accept.shape {
+        Shape::Object => accept,
+        _ => {
+            let header = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+            Accept::negotiate(header, Offer::Plain).unwrap_or_default()
+        }
+    };
     let mut response = document(error.code, &error.to_status(), accept, query, headers);
     let seconds = error.details.as_ref().map_or(0, |details| details.retry_after_seconds);
     if seconds > 0 {
@@ -197,7 +207,7 @@ pub fn failure(error: &ApiError, accept: Accept, query: &Query, headers: &Header
 
 /// Builds a response with a document that is not a resource object.
 pub fn document(code: u16, value: &Value, accept: Accept, query: &Query, headers: &HeaderMap) -> Response<Body> {
-    let (content_type, bytes) = represent::plain(Release::DEFAULT, accept.media, value, pretty(accept, query, headers));
+    let (content_type, bytes) = represent::document(accept.media, value, pretty(accept, query, headers));
     whole(code, content_type, bytes, accepts_gzip(headers))
 }
 

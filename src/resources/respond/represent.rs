@@ -18,6 +18,7 @@ use kontiki_api::time::Time;
 use kontiki_base::request::{Accept, Shape};
 use kontiki_limits::compute;
 use kontiki_storage::{Kept, Revision};
+use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
 use super::body::List;
@@ -62,6 +63,42 @@ pub(super) fn plain(release: Release, media: Media, value: &Value, pretty: bool)
         }
     };
     (content_type(media), bytes.into())
+}
+
+/// Like [`plain`], but JSON has its fields in the order of the type, for scripts that search the text.
+pub(super) fn document(media: Media, value: &Value, pretty: bool) -> (&'static str, Bytes) {
+    if media != Media::Json {
+        return plain(Release::DEFAULT, media, value, pretty);
+    }
+    let node = value.as_object().and_then(|object| schema_of(Release::DEFAULT, object));
+    let mut json = serde_json::to_vec(&InOrder(node, value)).unwrap_or_default();
+    match pretty {
+        true => codec::Indent::default().push(&std::mem::take(&mut json), &mut json),
+        false => json.push(b'\n'),
+    }
+    (content_type(media), json.into())
+}
+
+/// A value whose fields are written in the order of its schema. Others come last.
+struct InOrder<'v>(Option<Node<'static>>, &'v Value);
+
+impl Serialize for InOrder<'_> {
+    fn serialize<S: Serializer>(&self, out: S) -> std::result::Result<S::Ok, S::Error> {
+        match *self {
+            InOrder(Some(node), Value::Array(items)) => {
+                out.collect_seq(items.iter().map(|item| InOrder(node.item(), item)))
+            }
+            InOrder(Some(node), Value::Object(map)) => {
+                let declared = node.as_struct().map(|entry| entry.fields()).unwrap_or_default();
+                let mut fields: Vec<_> = map.iter().collect();
+                fields.sort_by_key(|(name, _)| {
+                    declared.iter().position(|field| *field.name == ***name).unwrap_or(usize::MAX)
+                });
+                out.collect_map(fields.into_iter().map(|(name, value)| (name, InOrder(node.field(name), value))))
+            }
+            InOrder(_, value) => value.serialize(out),
+        }
+    }
 }
 
 /// Returns the schema for an object's `kind` and `apiVersion`.

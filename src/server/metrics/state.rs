@@ -2,7 +2,8 @@
 //! peers, caches, the process.
 
 use std::fmt::{self, Write};
-use std::time::{Duration, SystemTime};
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use kontiki_api::discovery::documents;
@@ -193,11 +194,18 @@ fn cache_metrics(text: &mut String) -> fmt::Result {
     Ok(())
 }
 
-/// Read from `/proc`, which needs neither unsafe code nor another library.
+/// The number behind a name in a file such as `/proc/stat`.
+fn number_in(path: &str, name: &str) -> u64 {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or_default()
+}
+
+/// Read from `/proc`. The collector of the crate prometheus counts CPU time only in whole seconds.
 pub fn process_metrics(text: &mut String) -> fmt::Result {
-    // `USER_HZ` is 100 and pages are 4 KiB on all supported platforms.
+    // `USER_HZ` is 100 on all supported platforms.
     const TICKS: f64 = 100.0;
-    const PAGE: u64 = 4096;
+    // Read once: it moves when the clock is set, and alerts take each change of the start time for a restart.
+    static BOOTED: LazyLock<u64> = LazyLock::new(|| number_in("/proc/stat", "btime"));
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The command name may contain spaces. The fields after it start with number 3.
     let fields: Vec<&str> = stat.rsplit_once(')').map_or(Vec::new(), |(_, rest)| rest.split_whitespace().collect());
@@ -208,18 +216,15 @@ pub fn process_metrics(text: &mut String) -> fmt::Result {
         "# HELP process_cpu_seconds_total Total user and system CPU time spent in seconds.\n\
          # TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total {cpu}"
     )?;
-    let uptime = std::fs::read_to_string("/proc/uptime").unwrap_or_default();
-    let uptime: f64 = uptime.split(' ').next().and_then(|seconds| seconds.parse().ok()).unwrap_or_default();
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
-    let started = now - uptime + field(22) as f64 / TICKS;
+    let started = *BOOTED as f64 + field(22) as f64 / TICKS;
     let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
-    let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let limit = limits.lines().find_map(|line| line.strip_prefix("Max open files")?.split_whitespace().next());
-    gauge(text, "process_resident_memory_bytes", "Resident memory size in bytes.", field(24) * PAGE)?;
+    let (limit, resident) =
+        (number_in("/proc/self/limits", "Max open files"), number_in("/proc/self/status", "VmRSS:") << 10);
+    gauge(text, "process_resident_memory_bytes", "Resident memory size in bytes.", resident)?;
     gauge(text, "process_virtual_memory_bytes", "Virtual memory size in bytes.", field(23))?;
     gauge(text, "process_start_time_seconds", "Start time of the process since unix epoch in seconds.", started)?;
     gauge(text, "process_open_fds", "Number of open file descriptors.", files)?;
-    gauge(text, "process_max_fds", "Maximum number of open file descriptors.", limit.unwrap_or("0"))
+    gauge(text, "process_max_fds", "Maximum number of open file descriptors.", limit)
 }
 
 /// The version as in `/version`.

@@ -92,7 +92,13 @@ impl Kms {
 
     /// The id of the key that encrypts now. Fails if the plugin is not healthy.
     pub async fn key_id(&self) -> Result<String, String> {
-        let StatusResponse { version, health, key_id } = self.call("/v2.KeyManagementService/Status", ()).await?;
+        let answer = self.plugin.call("/v2.KeyManagementService/Status", (), self.timeout).await;
+        let StatusResponse { version, health, key_id } = answer.map_err(|status| {
+            format!(
+                "failed to perform status section of the healthz check for KMS Provider {}, error: {status}",
+                self.name
+            )
+        })?;
         let problem = if health != "ok" {
             format!("got unexpected healthz status: {health}")
         } else if !["v2", "v2beta1"].contains(&version.as_str()) {

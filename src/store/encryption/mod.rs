@@ -27,7 +27,7 @@ use kontiki_storage::{DATA_KEY_BYTES, DataKey, Encryption, KeyId, Keyring, Unwra
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::configuration::Rule;
 use self::providers::Provider;
@@ -40,6 +40,8 @@ pub const FILE: &str = "data-keys.json";
 const CONTEXT: &[u8] = b"kontiki data key";
 /// How often key management services are asked whether their key has changed.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The time for which the result of a health check is used again.
+const HEALTH_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The content of [`FILE`]. The newest key is the last one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -236,6 +238,8 @@ pub struct DataKeys {
     encryption: Encryption,
     encrypted: watch::Sender<Vec<String>>,
     state: Mutex<(Providers, StoredKeys)>,
+    /// The last result of [`DataKeys::problems`], and when it expires.
+    health: Mutex<(Vec<String>, Instant)>,
 }
 
 /// The encryption of a data directory for commands that only read it.
@@ -287,7 +291,26 @@ impl DataKeys {
         save(&path, &before, &keys)?;
         let encryption = Encryption::new(keyring);
         let (content, encrypted) = (watch::Sender::new(content), watch::Sender::new(providers.encrypted()));
-        Ok(Some(DataKeys { configuration, content, path, encryption, encrypted, state: Mutex::new((providers, keys)) }))
+        let (state, health) = (Mutex::new((providers, keys)), Mutex::new((Vec::new(), Instant::now())));
+        Ok(Some(DataKeys { configuration, content, path, encryption, encrypted, state, health }))
+    }
+
+    /// Why key management services are not healthy, in the words of kube-apiserver's health check.
+    #[doc(hidden)]
+    pub async fn problems(&self) -> Vec<String> {
+        let mut health = self.health.lock().await;
+        if Instant::now() >= health.1 {
+            let providers = self.state.lock().await.0.clone();
+            let all: Vec<&Provider> = providers.0.iter().flat_map(|rule| &rule.providers).collect();
+            let (mut problems, mut index) = (Vec::new(), 0);
+            for provider in all {
+                let Provider::Kms(kms) = provider else { continue };
+                problems.extend(kms.key_id().await.err().map(|error| format!("kms-provider-{index}: {error}")));
+                index += 1;
+            }
+            *health = (problems, Instant::now() + HEALTH_LIFETIME);
+        }
+        health.0.clone()
     }
 
     /// [`Providers::encrypted`] of the configuration in force.

@@ -1,15 +1,26 @@
 //! Details of kube-apiserver's behaviour that the transcripts don't have.
 
 use std::process::Command;
+use std::sync::Arc;
 
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use kontiki_api::codec::base64;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+use tokio_rustls::TlsAcceptor;
 
+use crate::support::client::Body;
 use crate::support::logged::run;
 use crate::support::single::serve;
-use crate::support::{Client, Running, assert_has, eventually, https, kubectl_program};
+use crate::support::{
+    Client, Cluster, Running, assert_has, eventually, free_port, https, kubectl_program, program, tls, wait_until,
+};
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
 
@@ -253,4 +264,159 @@ fn any_stable_api_can_be_switched_off() {
     status(&server, DEFAULT).unwrap_err();
     let lease = json!({"metadata": {"name": "a"}});
     server.post("/apis/coordination.k8s.io/v1/namespaces/default/leases", &lease).json();
+}
+
+#[test]
+fn load_balancer_without_automatic_node_ports_releases_one() {
+    let (_dir, _running, server) = start(&[]);
+    let services = format!("{DEFAULT}/services");
+    let port = |service: Value| service["spec"]["ports"][0]["nodePort"].clone();
+    let first = port(server.create(&services, "a", json!({"spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}})));
+    let patch = |allocates: bool| {
+        let spec = json!({"allocateLoadBalancerNodePorts": allocates, "ports": [{"port": 80}]});
+        port(server.patch(&format!("{services}/a"), &json!({"spec": spec})).json())
+    };
+    assert_eq!((patch(true), patch(false)), (first.clone(), Value::Null));
+    server.create(&services, "b", json!({"spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": first}]}}));
+
+    let outside = json!({"metadata": {"name": "c"}, "spec": {"clusterIP": "1.1.1.1", "ports": [{"port": 80}]}});
+    assert_has(&server.post(&format!("{services}?dryRun=All"), &outside).text(), &["The range of valid IPs is 10."]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn opaque_data_of_devices_is_stored_and_measured_as_written() {
+    const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+    let (_dir, _running, server) = start(&[]);
+    let send = async |method: &str, path: &str, object: &Value, raw: &str| {
+        let text = Bytes::from(object.to_string().replace("\"RAW\"", raw));
+        server.send(method, path, || Body::new(Full::new(text.clone()))).await.unwrap().status().as_u16()
+    };
+    let config = json!({"opaque": {"driver": "a.test", "parameters": "RAW"}});
+    let devices = json!({"requests": [{"name": "r", "exactly": {"deviceClassName": "c"}}], "config": [config]});
+    let mut claim = json!({"metadata": {"name": "a"}, "spec": {"devices": devices}});
+    let padded = |bytes: usize| format!(r#"{{"z":1,"a":2{}}}"#, " ".repeat(bytes - 13));
+    assert_eq!(send("POST", CLAIMS, &claim, &padded(10_241)).await, 422);
+    assert_eq!(send("POST", CLAIMS, &claim, &padded(10_240)).await, 201);
+
+    let (path, device) =
+        (format!("{CLAIMS}/a"), json!({"request": "r", "driver": "a.test", "pool": "p", "device": "d"}));
+    let reported = json!({"driver": "a.test", "pool": "p", "device": "d", "data": "RAW"});
+    claim["status"] = json!({"allocation": {"devices": {"results": [device]}}, "devices": [reported]});
+    assert_eq!(send("PUT", &format!("{path}/status"), &claim, &padded(10_241)).await, 422);
+    assert_eq!(send("PUT", &format!("{path}/status"), &claim, r#"{"y":1,"b":2}"#).await, 200);
+    // Neither write touches the texts of the other.
+    assert_eq!(send("PUT", &path, &claim, &padded(10_240)).await, 200);
+    assert_has(&server.get(&path).ok(), &[r#""parameters":{"z":1,"a":2"#, r#""data":{"y":1,"b":2}"#]);
+}
+
+#[test]
+fn deletion_of_a_collection_has_the_warnings_of_each_object() {
+    const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolic";
+    let (_dir, _running, server) = start(&[]);
+    let maps = format!("{DEFAULT}/configmaps");
+    for name in ["a", "b"] {
+        server.post(&maps, &json!({"metadata": {"name": name}})).json();
+    }
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"], "resources": ["configmaps"]});
+    let validation = json!({"expression": "false", "messageExpression": "'farewell to ' + oldObject.metadata.name"});
+    let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [validation]});
+    server.create(&format!("{ADMISSION}ies"), "p", json!({"spec": spec}));
+    server.create(
+        &format!("{ADMISSION}ybindings"),
+        "p",
+        json!({"spec": {"policyName": "p", "validationActions": ["Warn"]}}),
+    );
+    assert_has(&server.delete(&maps).warnings(), &["farewell to a", "farewell to b"]);
+}
+
+#[test]
+fn documents_and_errors_have_the_form_of_kube_apiserver() {
+    let (_dir, _running, server) = start(&[]);
+    let entry = r#"{"name":"leases","singularName":"lease","namespaced":true,"kind":"Lease","verbs":["#;
+    assert_has(&server.get("/apis/coordination.k8s.io/v1").ok(), &[entry]);
+    let tables = server.with_header("accept", "application/yaml;as=Table;g=meta.k8s.io;v=v1");
+    assert_eq!(tables.get(&format!("{DEFAULT}/pods?watch=1")).value()["reason"], "NotAcceptable");
+    let started = || server.metric("process_start_time_seconds").unwrap();
+    assert_eq!(started().to_bits(), started().to_bits());
+}
+
+#[test]
+fn missing_binding_for_public_information_follows_that_for_discovery() {
+    const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/system:";
+    let mut cluster = Cluster::start(1, &[]);
+    for (autoupdate, anonymous) in [("false", 403), ("true", 200)] {
+        let annotations = json!({"rbac.authorization.kubernetes.io/autoupdate": autoupdate});
+        let change =
+            json!({"metadata": {"annotations": annotations}, "subjects": [{"kind": "Group", "name": "staff"}]});
+        cluster.client(0).patch(&format!("{BINDINGS}discovery"), &change).ok();
+        cluster.client(0).delete(&format!("{BINDINGS}public-info-viewer")).ok();
+        cluster.restart(0);
+        let binding = cluster.client(0).get(&format!("{BINDINGS}public-info-viewer")).json();
+        assert_eq!(binding["subjects"][0]["name"], "staff");
+        assert_eq!(cluster.client(0).anonymous().get("/version").code, anonymous);
+    }
+}
+
+#[test]
+fn replaced_serving_certificate_is_used_without_a_signal() {
+    let dir = tempfile::tempdir().unwrap();
+    let (certificate, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+    let issue = || {
+        let issued = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
+        std::fs::write(&certificate, issued.cert.pem()).unwrap();
+        issued.cert.der().clone()
+    };
+    let mut newest = issue();
+    let flag = format!("--tls-sni-cert-key={},{}:localhost", certificate.display(), key.display());
+    let (port, runtime) = (free_port(), Runtime::new().unwrap());
+    let mut command = Command::new(program("kontiki"));
+    command.args(["serve", "--bind-address=127.0.0.1", &format!("--secure-port={port}"), &flag, "--data-dir"]);
+    let _running = Running(command.arg(dir.path().join("data")).spawn().unwrap());
+    let address = format!("127.0.0.1:{port}");
+    wait_until("the listener", || std::net::TcpStream::connect(&address).is_ok());
+    let served = || runtime.block_on(tls::connect(&address)).get_ref().1.peer_certificates().unwrap()[0].clone();
+    // The periodic reload could explain two replacements within the time limit, but not four.
+    let mut replaced = 0;
+    wait_until("four replacements", || {
+        if served() == newest {
+            (newest, replaced) = (issue(), replaced + 1);
+        }
+        replaced > 4
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reviews_of_a_local_webhook_share_a_connection_in_http2() {
+    let (acceptor, authority) = tls::server();
+    let mut config = rustls::ServerConfig::clone(acceptor.config());
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://localhost:{}", listener.local_addr().unwrap().port());
+    tokio::spawn(async move {
+        let stream = TlsAcceptor::from(Arc::new(config)).accept(listener.accept().await.unwrap().0).await.unwrap();
+        let answer = service_fn(|request: http::Request<Incoming>| async move {
+            let mut review: Value = serde_json::from_slice(&request.into_body().collect().await?.to_bytes()).unwrap();
+            review["response"] = json!({"uid": review["request"]["uid"], "allowed": true, "warnings": ["reviewed"]});
+            let mut response = http::Response::new(Full::<Bytes>::from(review.to_string()));
+            response.headers_mut().insert("content-type", "application/json".parse().unwrap());
+            hyper::Result::Ok(response)
+        });
+        http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), answer).await
+    });
+    let (_dir, _running, server) = start(&[]);
+    let webhook = json!({
+        "name": "a.b.test", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "clientConfig": {"url": url, "caBundle": base64::encode(authority.as_bytes())},
+        "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["secrets"]}],
+    });
+    server.create(
+        "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations",
+        "a",
+        json!({"webhooks": [webhook]}),
+    );
+    for name in ["a", "b"] {
+        let answer = server.post(&format!("{DEFAULT}/secrets"), &json!({"metadata": {"name": name}}));
+        assert_has(&answer.result().unwrap().warnings(), &["reviewed"]);
+    }
 }

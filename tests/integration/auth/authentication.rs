@@ -255,7 +255,8 @@ async fn fetches_of_keys_have_no_metrics_without_their_gate() {
     .unwrap();
 }
 
-/// Answers as a signer that names its current key `KEY_1`, `KEY_2` and so on. It publishes this key only.
+/// Answers as a signer that names its current key `KEY_1`, `KEY_2` and so on. It publishes this key only, and
+/// excludes the third from discovery.
 fn sign(keys: &Mutex<Vec<rcgen::KeyPair>>, method: &str, message: &[u8]) -> Result<Vec<u8>, String> {
     let keys = keys.lock().unwrap();
     let (key, id) = (keys.last().unwrap(), format!("KEY_{}", keys.len()));
@@ -266,6 +267,7 @@ fn sign(keys: &Mutex<Vec<rcgen::KeyPair>>, method: &str, message: &[u8]) -> Resu
             protobuf::write_nested(&mut answer, 1, |published| {
                 protobuf::write_bytes(published, 1, id.as_bytes());
                 protobuf::write_bytes(published, 2, &key.subject_public_key_info());
+                protobuf::write_number(published, 3, (keys.len() == 3).into());
             });
             protobuf::write_number(&mut answer, 3, 600);
         }
@@ -306,6 +308,11 @@ async fn external_signer_signs_service_account_tokens() {
         assert_eq!(whoami(&cluster, &cluster.server, &token()).unwrap(), name);
         let published = cluster.kubectl(&["get", "--raw=/openid/v1/jwks"]);
         assert!(published.contains("KEY_2") && !published.contains("KEY_1"), "{published}");
+
+        pairs.lock().unwrap().push(rcgen::KeyPair::generate().unwrap());
+        let refused =
+            cluster.client(0).post("/api/v1/namespaces/default/serviceaccounts/robot/token", &json!({})).text();
+        assert!(refused.contains("(kid: KEY_3) is excluded from OIDC discovery"), "{refused}");
     })
     .await
     .unwrap();

@@ -40,6 +40,7 @@ async fn collect(spans: Spans) -> u16 {
         for group in request.resource_spans {
             let resource = group.resource.unwrap_or_default().attributes;
             assert_eq!(text(&resource, "service.name"), "apiserver");
+            assert_eq!(text(&resource, "site"), "cellar");
             let replica = text(&resource, "service.instance.id");
             let new = group.scope_spans.into_iter().flat_map(|scope| scope.spans);
             spans.lock().extend(new.map(|span| (replica.clone(), span)));
@@ -88,7 +89,9 @@ async fn write_through_a_follower_is_one_trace_of_both_replicas() {
             "endpoint": format!("localhost:{collector}"),
         });
         std::fs::write(&file, configuration.to_string()).unwrap();
-        let cluster = Cluster::start(3, &[&format!("--tracing-config-file={}", file.path().display())]);
+        let cluster = Cluster::new(3, &[&format!("--tracing-config-file={}", file.path().display())]);
+        let attributes = || ("OTEL_RESOURCE_ATTRIBUTES", "site=cellar,service.name=other".into());
+        let cluster = cluster.with(|_, replica| replica.environment.push(attributes())).launch();
         let webhook = cluster.file("webhook.json", &webhook.to_string());
         cluster.kubectl(&["create", "-f", webhook.to_str().unwrap()]);
         cluster

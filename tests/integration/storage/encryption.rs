@@ -81,6 +81,7 @@ async fn secrets_are_nowhere_on_disk_in_clear() {
         ),
     );
     wait_until("existing data is encrypted", || !contains(&data, SECRETS[0].1));
+    assert_eq!(cluster.client(0).get("/healthz/kms-providers").ok(), "ok");
     create(&cluster, SECRETS[1]);
     cluster.restart(1);
     for (name, value) in SECRETS {
@@ -105,4 +106,19 @@ async fn secrets_are_nowhere_on_disk_in_clear() {
         assert!(kontiki(&["verify", "--data-dir", replica]).unwrap_err().contains("set --encryption-provider-config"));
     }
     assert!(SECRETS.iter().all(|(_, value)| !contains(dir.path(), value)));
+}
+
+#[test]
+fn absent_key_management_service_fails_only_its_own_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("encryption.yaml");
+    let service =
+        format!("apiVersion: v2, name: safe, timeout: 200ms, endpoint: 'unix://{}/absent'", dir.path().display());
+    configure(&file, &format!("{{identity: {{}}}}, {{kms: {{{service}}}}}"));
+    let cluster = Cluster::start(1, &[&format!("--encryption-provider-config={}", file.display())]);
+    let client = cluster.client(0);
+    let paths = ["/healthz/kms-providers", "/livez/kms-providers", "/healthz", "/readyz"];
+    assert_eq!(paths.map(|path| client.get(path).code), [500, 404, 200, 200]);
+    let text = client.get(paths[0]).text();
+    assert!(text.contains("kms-provider-0: ") && text.contains("KMS Provider safe"), "{text}");
 }
