@@ -130,6 +130,8 @@ fn decide_keeping(
     let sent = match object.text_at(&["metadata", "resourceVersion"]) {
         "" => None,
         text if options.dry_run => parse_version(text).ok(),
+        // Manifests may have a placeholder.
+        text if request.info.verb == Verb::Create && parse_version(text).is_err() => None,
         text if parse_version(text)? == 0 || request.info.verb == Verb::Update => None,
         _ => return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created").into()),
     };

@@ -315,7 +315,8 @@ fn deletion_of_a_collection_has_the_warnings_of_each_object() {
     let (_dir, _running, server) = start(&[]);
     let maps = format!("{DEFAULT}/configmaps");
     for name in ["a", "b"] {
-        server.post(&maps, &json!({"metadata": {"name": name}})).json();
+        // A version that is no number is ignored.
+        server.post(&maps, &json!({"metadata": {"name": name, "resourceVersion": "none"}})).json();
     }
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"], "resources": ["configmaps"]});
     let validation = json!({"expression": "false", "messageExpression": "'farewell to ' + oldObject.metadata.name"});
