@@ -124,6 +124,12 @@ impl Calls {
         Calls { credential: Some(credential), ..self }
     }
 
+    /// For another object of the same request: without the answers, and with the credential.
+    #[doc(hidden)]
+    pub fn anew(&self) -> Calls {
+        Calls { state: Arc::default(), ..self.clone() }
+    }
+
     /// Fails if the request's credential is revoked in this state.
     #[doc(hidden)]
     pub fn check_credential(&self, view: &kontiki_storage::View) -> Result<()> {

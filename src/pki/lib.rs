@@ -8,6 +8,7 @@ pub mod inventory;
 pub mod issuers;
 pub mod join_token;
 pub mod kubeconfig;
+mod p521;
 pub mod pem;
 pub mod pki;
 pub mod proxy;

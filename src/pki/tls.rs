@@ -114,8 +114,9 @@ pub fn verify_server(
 pub fn trusting(
     trusted: Option<Vec<CertificateDer<'static>>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let mut provider = aws_lc_rs::default_provider();
+    provider.kx_groups.push(&super::p521::P521);
+    let builder = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions()?;
     let verifier: Arc<dyn ServerCertVerifier> = match trusted {
         Some(trusted) => Arc::new(Verifier(Issuers::among(&trusted))),
         None => Arc::new(AnyServer),

@@ -237,7 +237,7 @@ impl Request {
 
     /// Copies the request for another object in the same namespace, without the body.
     pub fn about(&self, name: &str) -> Request {
-        let (seed, calls) = (Seed::default(), Calls::new(self.trace));
+        let (seed, calls) = (Seed::default(), self.calls.anew());
         Request {
             context: self.context.clone(),
             info: Arc::new(RequestInfo { name: name.to_owned(), ..RequestInfo::clone(&self.info) }),
