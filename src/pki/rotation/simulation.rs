@@ -173,11 +173,12 @@ impl World {
         let (mut next, Machine { dir, unsaved, .. }) = (self.rotation.next(), &mut self.machines[index]);
         let keyring = Keyring::read(dir).unwrap();
         for kind in kinds {
-            next.abort(*kind, None);
+            if !is_stolen {
+                next.abort(*kind, None);
+            }
             let private = |public: &str| keyring.private_key(dir, public, unsaved);
-            let before = if is_stolen { &self.rotation } else { &next };
             let (successor, key) =
-                generate::successor(before, (*kind, &signer(dir, *kind)?), is_stolen, private).ok()?;
+                generate::successor(&next, (*kind, &signer(dir, *kind)?), is_stolen, private).ok()?;
             unsaved.insert(first_id(&key)?, key);
             next.begin(successor, is_stolen, members);
         }
@@ -251,16 +252,27 @@ impl World {
         self.thieves.push((PeerTls { chain: own.peer.certificate.into(), key: Vec::new(), ca: Vec::new() }, known));
     }
 
+    /// The record's peer CA, and what each member that runs trusts and shows, by the first digits of the keys.
+    fn describe(&self) -> String {
+        let ids = |text: &[u8]| Vec::from_iter(key_ids(str::from_utf8(text).unwrap()).map(|id| format!("{id:.3}")));
+        let of_member = |tls: &PeerTls| {
+            let pins = Vec::from_iter(tls.pins().map(|(_, key)| format!("{key:.3}")));
+            format!("trusts {:?} pins {pins:?} shows {:?}", ids(&tls.ca), ids(&tls.chain))
+        };
+        let of_slot =
+            |it: &Slot| (it.phase, it.is_stolen, [&it.old, &it.new, &it.cross.concat()].map(|it| ids(it.as_bytes())));
+        let members = Vec::from_iter(self.machines.iter().map(|it| it.tls.as_ref().map_or("off".into(), of_member)));
+        format!("{} {:?} {members:?}", self.rotation.serial, self.rotation.slots.get(&Kind::PeerCa).map(of_slot))
+            .replace(['"', '\\'], "")
+    }
+
     fn check(&mut self) {
+        println!("{}", self.describe());
         let running = Vec::from_iter((0..3).filter(|index| self.machines[*index].tls.is_some()));
         for index in running.iter().copied() {
             let Machine { member, dir, tls, serving, .. } = &self.machines[index];
             for other in &running {
-                assert!(
-                    self.meet(index, *other),
-                    "n{index} and n{other} lock each other out: {:?}",
-                    self.rotation.pins
-                );
+                assert!(self.meet(index, *other), "n{index} and n{other} lock each other out");
             }
             if member.is_witness {
                 assert_eq!(witness::shared_key(dir), None);
@@ -324,6 +336,53 @@ fn run(seed: u64) {
         }
         world.advance(round % 2);
     }
+}
+
+/// No seed is likely to have three emergencies before the first has ended. With `loses_key`, the second can't be cross-signed.
+#[test]
+fn member_that_trusts_only_a_ca_that_never_signed_comes_along() {
+    for loses_key in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let mut world = World::new(2, root.path());
+        for round in 0..3 {
+            if round == 1 && loses_key {
+                world.machines[0].unsaved.clear();
+            }
+            let members = world.lead(0).unwrap();
+            world.rotation = world.begin(0, &Kind::ALL, true, &members).unwrap();
+            world.rotation.confirm(&members);
+            if round == 0 {
+                world.follow(2);
+                world.machines[2].stop();
+            }
+        }
+        world.client = None;
+        for _ in 0..10 {
+            (0..2).for_each(|index| world.follow(index));
+            world.advance(0);
+        }
+        world.machines[2].load();
+        world.check();
+    }
+}
+
+#[test]
+fn witness_that_has_never_reported_outlasts_a_rotation() {
+    let root = tempfile::tempdir().unwrap();
+    let mut world = World::new(3, root.path());
+    let members = world.lead(0).unwrap();
+    world.rotation = world.begin(0, &Kind::ALL, false, &members).unwrap();
+    for _ in 0..12 {
+        (0..2).for_each(|index| world.follow(index));
+        world.advance(0);
+    }
+    assert_eq!(world.rotation.slots[&Kind::PeerCa].phase, Phase::Issue);
+    let members = world.lead(0).unwrap();
+    world.rotation = world.rotation.next();
+    world.rotation.drop_old(Kind::PeerCa, &members);
+    (0..2).for_each(|index| world.follow(index));
+    world.machines[2].load();
+    world.check();
 }
 
 /// `KEY_SEEDS=a..b` chooses others.
