@@ -71,7 +71,7 @@ pub fn run(flags: StatusFlags) -> anyhow::Result<()> {
         None => {
             let findings: String = status.findings().iter().map(describe).collect();
             let (table, timing, summary) = (table(&status), timing(&status), &status.summary);
-            println!("{table}{timing}\n{summary}{findings}\n{survival}{}", tolerance.summary);
+            println!("{table}{timing}\n{summary}{}{findings}\n{survival}{}", memory(&status), tolerance.summary);
         }
     }
     if flags.check || flags.strict {
@@ -125,6 +125,16 @@ fn table(status: &Status) -> String {
     let header =
         ["NAME", "ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "REVISION", "LAG", "DB SIZE", "VERSION", "GB/DAY"];
     crate::console::table(header, status.replicas.iter().map(row))
+}
+
+/// What each process uses of its limit. Empty if no member reports it.
+fn memory(status: &Status) -> String {
+    let usage = |member: &Member| {
+        let (used, limit) = (member.memory_used_bytes? as f64, member.memory_limit_bytes? as f64);
+        Some(format!("{} {} of {} ({:.0}%)", inline(&member.name), size(used), size(limit), 100.0 * used / limit))
+    };
+    let all: Vec<String> = status.replicas.iter().filter_map(usage).collect();
+    if all.is_empty() { String::new() } else { format!("Memory in use: {}\n", all.join(", ")) }
 }
 
 /// What the reporting replica has measured. Empty without peers, and while all links and disks are fast.

@@ -18,6 +18,11 @@ pub fn memory_limit() -> Option<u64> {
     Cgroup::own().and_then(|cgroup| cgroup.limit()).into_iter().chain(machine).min()
 }
 
+/// The anonymous memory of this process in bytes, whichever allocator has it. 0 if `/proc` doesn't tell.
+pub(crate) fn anonymous_bytes() -> u64 {
+    value_in(&read("/proc/self/status"), "RssAnon:").unwrap_or_default() << 10
+}
+
 impl Cgroup {
     pub fn own() -> Option<Cgroup> {
         Cgroup::find(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"))

@@ -4,7 +4,7 @@
 //! Two limits are no budgets: `memory` counts bytes that are allocated already, and `long_running` refuses requests, which
 //! must never happen because two users share a bucket.
 //!
-//! The sizes of all budgets follow from the [`MemoryLimit`] of the process.
+//! The sizes of all budgets follow from the [`MemoryLimit`] of the process. `footprint` holds what the process really uses to it.
 
 pub mod allocator;
 pub mod body;
@@ -13,6 +13,8 @@ pub mod cgroup;
 pub mod compute;
 pub mod connections;
 pub mod descriptors;
+#[doc(hidden)]
+pub mod footprint;
 pub mod long_running;
 pub mod memory;
 pub mod metrics;

@@ -60,6 +60,18 @@ impl MemoryLimit {
         self.share(64, MIB, 16 * MIB)
     }
 
+    /// The cache of compiled regular expressions. The largest one must fit.
+    #[doc(hidden)]
+    pub fn patterns(self) -> usize {
+        self.share(16, 20 * MIB, 128 * MIB)
+    }
+
+    /// The versions of custom resources that have their own series of metrics. Each takes about 50 KiB, and as much in a scrape.
+    #[doc(hidden)]
+    pub fn resources_with_series(self) -> usize {
+        self.share(MIB, 0, 4096)
+    }
+
     pub fn index_entries(self) -> usize {
         self.share(64 * INDEX_ENTRY_BYTES, 0, 1_000_000)
     }

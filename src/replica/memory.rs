@@ -1,15 +1,93 @@
-//! Follows the memory limits of the members, and tells operators when the objects approach the lowest one.
+//! Follows the memory limits of the members, and tells operators when the objects approach the lowest one. Runs the governor that
+//! holds this process to its own.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_api::kinds::go_regex;
+use kontiki_base::metrics::series::CUSTOM_RESOURCES;
 use kontiki_limits::MemoryLimit;
+use kontiki_limits::footprint::{self, Governor, Level, Process};
 use kontiki_limits::sizing::MIN_LIMIT_BYTES;
 use kontiki_raft::Replica;
 use kontiki_store::quota::{Pressure, Quota};
+use tikv_jemalloc_ctl::{Access, AsName};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::resources::versions;
+use crate::server::Server;
 use crate::server::config::Config;
 use crate::server::settings::Published;
 
 /// The usage must fall this far below a threshold before that is logged, so that churn doesn't fill the log.
 const HYSTERESIS_PERCENT: u64 = 5;
+
+/// Between two steps of the governor: while memory is short, and while it is ample and no request finds it short.
+const MIN_STEP_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_STEP_INTERVAL: Duration = Duration::from_secs(1);
+/// A burst may make memory short several times a second.
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Sizes what exists once in a process.
+pub fn limit_statics(limit: MemoryLimit) {
+    versions::limit_cache(limit.encoded_objects());
+    go_regex::limit_cache(limit.patterns());
+    CUSTOM_RESOURCES.set_limit(limit.resources_with_series());
+}
+
+/// Runs the governor. Its steps don't use the compute threads, which may be busy with what takes the memory.
+pub async fn govern(server: Arc<Server>) {
+    let (footprint, name) = (server.context.quota.footprint(), server.context.replica.name());
+    let (mut governor, own) = (Governor::new(server.context.memory_limit), Own(server.clone()));
+    let (mut logged, mut quiet_until) = (Level::Ample, Instant::now());
+    loop {
+        kontiki_base::tasks::progress(super::loops::MAX_STALL);
+        let reading = governor.step(&own);
+        footprint.publish(reading);
+        if reading.level > logged || reading.level < logged && Instant::now() >= quiet_until {
+            (logged, quiet_until) = (reading.level, Instant::now() + MIN_LOG_INTERVAL);
+            match reading.level {
+                Level::Ample => tracing::info!("no longer near the memory limit: {name} {reading}"),
+                Level::Short => tracing::warn!("near the memory limit: {name} {reading}"),
+                Level::Exhausted => tracing::error!("at the memory limit: {name} {reading}"),
+            }
+        }
+        match reading.level {
+            Level::Ample => drop(timeout(MAX_STEP_INTERVAL, footprint.alarm()).await),
+            Level::Short | Level::Exhausted => sleep(MIN_STEP_INTERVAL).await,
+        }
+    }
+}
+
+struct Own(Arc<Server>);
+
+impl Process for Own {
+    fn used_bytes(&self) -> u64 {
+        self.0.context.quota.footprint().measure()
+    }
+
+    /// jemalloc returns the freed pages of an arena when their lifetime is set to 0. Its command to purge needs unsafe code.
+    fn return_pages(&self) {
+        for arena in 0..tikv_jemalloc_ctl::arenas::narenas::read().unwrap_or_default() {
+            let name = format!("arena.{arena}.dirty_decay_ms\0");
+            // This fails for arenas that no thread has used yet.
+            let Ok(lifetime) = Access::<isize>::read(name.name()) else { continue };
+            let _ = name.name().write(0_isize).and_then(|()| name.name().write(lifetime));
+        }
+    }
+
+    /// Answers of webhooks and verified tokens stay: they are small, and can't be computed without other servers.
+    fn drop_caches(&self) {
+        footprint::METRICS.count("dropped_caches");
+        versions::clear_cache();
+        go_regex::clear_cache();
+        self.0.openapi.clear_caches();
+        self.0.context.indexes.retain(|_| false);
+        for definition in self.0.context.registry().resources().filter_map(|resource| resource.definition()) {
+            definition.versions.iter().for_each(|version| version.drop_compiled());
+        }
+    }
+}
 
 pub fn log_limit(config: &Config) {
     let limit = config.memory_limit;

@@ -65,12 +65,12 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::proxy::Backends;
+use crate::resources::Context;
 use crate::resources::dismissal::Dismissal;
 use crate::resources::feeds::Feeds;
 use crate::resources::index::Indexes;
 use crate::resources::registry::Types;
 use crate::resources::release::{Choices, Releases};
-use crate::resources::{Context, versions};
 use crate::server::aggregator::Aggregator;
 use crate::server::browsers::BrowserHeaders;
 use crate::server::clients::Clients;
@@ -147,6 +147,8 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     *checks.lacks.lock() = lacks;
     let own = server.clone();
     tasks::spawn_restarting("guards against divergence", &stopping, move || stop_serving_on_divergence(own.clone()));
+    let own = server.clone();
+    tasks::spawn_restarting("keeps to the memory limit", &stopping, move || memory::govern(own.clone()));
     let labels = legacy_tokens::label(server.clone(), secrets_to_label);
     tasks::spawn("labels legacy tokens", &server.context.serving, labels);
     warn_without_kubelet_certificate(&config, &pki);
@@ -266,7 +268,7 @@ fn assemble(
     let start_nodes = move || authorize_nodes(&store, &until, releases.clone());
     let serving = stopping.child_token();
     let memory = config.memory_limit;
-    versions::limit_cache(memory.encoded_objects());
+    memory::limit_statics(memory);
     let context = Arc::new(Context {
         replica: replica.clone(),
         proposer: Proposer::new(replica.clone(), Arc::new(Windows::within(memory))),

@@ -144,12 +144,17 @@ impl Feeds {
         Ok(Follower { table, scope, feed, waiter, backlog, next, after })
     }
 
+    /// Drops the tables without followers, such as those of deleted types.
+    pub(crate) fn drop_unused(&self) {
+        self.tables.lock().retain(|_, table| Arc::strong_count(table) > 1);
+    }
+
     fn table(&self, resource: &Resource) -> Result<Arc<Table>, Compacted> {
         let mut tables = self.tables.lock();
         if let Some(table) = tables.get(&resource.table) {
             return Ok(table.clone());
         }
-        // Tables without followers are created again when they are needed. Those of deleted types would stay forever.
+        // Tables without followers are created again when they are needed.
         tables.retain(|_, table| Arc::strong_count(table) > 1);
         let selectable = selectable(resource);
         let cursor = from_now(&self.store, &resource.table)?;

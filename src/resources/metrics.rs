@@ -1,11 +1,13 @@
 //! Metrics of lists, watches, updates, deprecated APIs and allocations.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use kontiki_api::discovery::Resource;
+use kontiki_base::metrics::series::CUSTOM_RESOURCES;
 use kontiki_base::metrics::{ByLabels, counters, gauge, gauges, histograms, powers};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
@@ -107,13 +109,15 @@ impl Metrics {
 
     /// Records the use of a deprecated API. No release removes any of them yet.
     pub fn deprecated(&self, resource: &Resource, subresource: &str) {
-        let labels = [&*resource.group, &*resource.version, &*resource.plural, subresource, resource.removed_release()];
+        let [group, version, name] = labels_of(resource);
+        let labels = [group, version, name, subresource, resource.removed_release()];
         self.deprecated.with_label_values(&labels).set(1);
     }
 
     /// Counts a list that read `read` objects and returned `returned` of them.
     pub fn listed(&self, resource: &Resource, read: usize, returned: usize) {
-        let labels: [&str; 2] = [&resource.group, &resource.plural];
+        let [group, _, name] = labels_of(resource);
+        let labels = [group, name];
         let counters = self.listed.get(&labels, || self.lists.each_ref().map(|list| list.with_label_values(&labels)));
         let [lists, fetched, evaluated, answered] = &**counters;
         lists.inc();
@@ -124,13 +128,13 @@ impl Metrics {
 
     /// Records the time until a watch has sent its initial events.
     pub fn watch_listed(&self, resource: &Resource, scope: &str, took: Duration) {
-        let labels = [&*resource.group, &*resource.version, &*resource.plural, scope];
-        self.watch_lists.with_label_values(&labels).observe(took.as_secs_f64());
+        let [group, version, name] = labels_of(resource);
+        self.watch_lists.with_label_values(&[group, version, name, scope]).observe(took.as_secs_f64());
     }
 
     /// Returns the counters for a watch.
     pub fn watched(&self, resource: &Resource) -> Watched {
-        let labels: [&str; 3] = [&resource.group, &resource.version, &resource.plural];
+        let labels = labels_of(resource);
         Watched {
             events: self.watch_events.with_label_values(&labels),
             sizes: self.watch_event_sizes.with_label_values(&labels),
@@ -139,7 +143,14 @@ impl Metrics {
 
     /// Counts a watch that was ended because its client was too far behind.
     pub fn watch_terminated(&self, resource: &Resource) {
-        self.terminated_watches.with_label_values(&[&*resource.group, &*resource.plural]).inc();
+        let [group, _, name] = labels_of(resource);
+        self.terminated_watches.with_label_values(&[group, name]).inc();
+    }
+
+    /// Drops the handles of other resources' series. A handle would go on counting in a series that was removed.
+    pub(crate) fn retain(&self, served: &HashSet<[&str; 3]>) {
+        let served: HashSet<[&str; 2]> = served.iter().map(|[group, _, name]| [*group, *name]).collect();
+        self.listed.retain(|labels, _| served.contains(&labels));
     }
 
     /// Counts an allocated cluster IP.
@@ -153,6 +164,12 @@ impl Metrics {
     pub fn port_allocated(&self, chosen: bool) {
         self.ports.with_label_values(&[chooser(chosen)]).inc();
     }
+}
+
+/// The labels `group`, `version` and `resource`.
+fn labels_of(resource: &Resource) -> [&str; 3] {
+    let labels = [&*resource.group, &*resource.version, &*resource.plural];
+    if resource.custom().is_some() { CUSTOM_RESOURCES.labels(labels) } else { labels }
 }
 
 /// Counts the events that watches of a resource send.

@@ -29,6 +29,7 @@ use kontiki_store::decode_stored;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value};
 
+pub(crate) use self::cache::clear_cache;
 use self::cache::{Content, Form, keep};
 pub use self::cache::{Derived, Slot, evict_idle, limit_cache};
 pub use self::listed::{Item, Listed};

@@ -27,9 +27,12 @@ use kontiki_base::request::negotiate::Offer;
 use kontiki_base::request::seed::Seed;
 use kontiki_base::request::{Accept, Query, RequestInfo, Verb};
 use kontiki_base::traces::{self, Span, Trace};
+use kontiki_limits::Owner;
 use kontiki_limits::connections::Connection;
+use kontiki_limits::footprint::Turn;
 use kontiki_limits::long_running::Running;
 use kontiki_outgoing::external::{Calls, Revocable};
+use kontiki_storage::View;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -100,6 +103,7 @@ pub async fn handle(
         warnings: Vec::new(),
         audit_id: audit_id.clone(),
         known: false,
+        is_custom: false,
         answered: false,
         access: None,
         trail: None,
@@ -179,6 +183,8 @@ struct Exchange {
     verb: &'static str,
     /// Whether the path exists. Metrics of unknown paths have no path labels.
     known: bool,
+    /// Whether the path is that of a custom resource.
+    is_custom: bool,
     answered: bool,
     /// `None` until the request is authenticated.
     access: Option<Access>,
@@ -402,6 +408,10 @@ impl Exchange {
             self.head.headers.remove(ACCEPT_ENCODING);
         }
         if !self.info.is_resource {
+            let _turn = match self.turn(&user, |_| paths::is_costly(&self.info.path), queue_timeout).await {
+                Ok(turn) => turn,
+                Err(rejected) => return Ok(self.reject(rejected)),
+            };
             let _seat = match self.seat(&user, 1, queue_timeout).await {
                 Ok(seat) => seat,
                 Err(rejected) => return Ok(self.reject(rejected)),
@@ -420,7 +430,7 @@ impl Exchange {
             Report::of(&self.server.context).tell_kubeadm(&self.info, &mut self.warnings)?;
         }
         // Metrics have no labels for types that clients invent.
-        self.known = true;
+        (self.known, self.is_custom) = (true, resource.custom().is_some());
         let offer = match self.info.verb {
             _ if resource.custom().is_some() && self.info.subresource != "scale" => Offer::Custom,
             Verb::List | Verb::Watch => Offer::Collection,
@@ -453,6 +463,11 @@ impl Exchange {
         // the response.
         let watch = (self.info.verb == Verb::Watch).then(|| self.begin_long_running(&user)).transpose()?;
         let width = fairness::width(&self.server.context.replica.store().view(), &resource, &self.info, &self.query);
+        let is_costly = |view: &View| work::is_costly(view, &resource, &self.info, body.len(), width);
+        let _turn = match self.turn(&user, is_costly, queue_timeout).await {
+            Ok(turn) => turn,
+            Err(rejected) => return Ok(self.reject(rejected)),
+        };
         let _seat = match self.seat(&user, width, queue_timeout).await {
             Ok(seat) => seat,
             Err(rejected) => return Ok(self.reject(rejected)),
@@ -536,6 +551,21 @@ impl Exchange {
         response
     }
 
+    /// While memory is short, a costly request waits until no other runs. It does so without seats, which cheap ones need.
+    async fn turn(
+        &self,
+        user: &User,
+        is_costly: impl FnOnce(&View) -> bool,
+        queue_timeout: Duration,
+    ) -> std::result::Result<Option<Turn>, Rejected> {
+        let Context { quota, replica, .. } = &*self.server.context;
+        if !quota.footprint().is_short() || !is_costly(&replica.store().view()) {
+            return Ok(None);
+        }
+        let turn = Box::pin(tokio::time::timeout(queue_timeout, quota.footprint().turn(Owner::user(user))));
+        turn.await.map(Some).map_err(|_| Rejected(1))
+    }
+
     /// Waits for seats. Returns `None` if the request needs none.
     async fn seat(
         &mut self,
@@ -572,7 +602,8 @@ impl Exchange {
     }
 
     fn labels(&self) -> Labels<'_> {
-        Labels::of(&self.info, self.verb, &self.query, self.known)
+        let labels = Labels::of(&self.info, self.verb, &self.query, self.known);
+        if self.is_custom { labels.limited() } else { labels }
     }
 
     /// Registers a long-running request until the end of its response.

@@ -8,8 +8,8 @@ use http::header::{
 };
 use http::{Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
-use kontiki_api::error::Result;
-use kontiki_api::openapi::Document;
+use kontiki_api::error::{ApiError, Result};
+use kontiki_api::openapi::{Chunks, Encoding, Stream};
 use kontiki_base::request::Query;
 use kontiki_base::request::negotiate::first_of;
 use kontiki_limits::compute;
@@ -23,9 +23,11 @@ const PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protob
 /// Accepted media types for version 2. The name with `@` is not a valid media type, but some clients send it.
 const SERVED: &[(&str, &str)] =
     &[(JSON, JSON), ("application/com.github.proto-openapi.spec.v2@v1.0+protobuf", PROTOBUF), (PROTOBUF, PROTOBUF)];
+/// What the generation of the built-in types takes for a moment, with a margin.
+const GENERATION_BYTES: u64 = 20 << 20;
 
-/// Answers a request, or returns `None` if the path is not an OpenAPI endpoint. Documents are generated on a separate
-/// thread when they are first requested.
+/// Answers a request, or returns `None` if the path is not an OpenAPI endpoint. Documents are generated on the compute
+/// threads while the client reads them.
 pub async fn answer(
     server: &Arc<Server>,
     path: &str,
@@ -37,32 +39,48 @@ pub async fn answer(
     };
     let (server, path, headers) = (server.clone(), path.to_owned(), headers.clone());
     let hash = query.text("hash").to_owned();
-    Ok(compute::for_all(async move {
+    compute::for_all(async move {
         let _turn = server.making_openapi.lock().await;
         let (openapi, (gates, registry)) = (&server.openapi, server.context.types.gates_and_registry());
         openapi.adopt(gates);
-        match path.as_str() {
-            "v2" => Some(match first_of(headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()), SERVED) {
-                Some(JSON) => document(&openapi.v2(&registry, server.aggregator.openapi_parts()), JSON, &headers),
-                Some(protobuf) => {
-                    document(&openapi.v2_protobuf(&registry, server.aggregator.openapi_parts()), protobuf, &headers)
-                }
-                None => respond::whole(406, JSON, Bytes::new(), false),
-            }),
-            "v3" => {
-                let mut paths = openapi.index(&registry);
-                paths.extend(server.aggregator.openapi_paths());
-                let index = json!({ "paths": paths }).to_string();
-                Some(respond::whole(200, JSON, index.into(), respond::accepts_gzip(&headers)))
-            }
-            path => {
-                let path = path.strip_prefix("v3/")?;
-                let found = openapi.document(&registry, path)?;
-                Some(versioned(document(&found, JSON, &headers), path, &hash, &found.hash))
-            }
+        if path == "v2" {
+            let Some(media) = first_of(headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()), SERVED) else {
+                return Ok(Some(respond::whole(406, JSON, Bytes::new(), false)));
+            };
+            let encoding = if media == JSON { Encoding::Json } else { Encoding::Protobuf };
+            check_room(&server, Some(encoding))?;
+            let stream = openapi.stream_v2(&registry, server.aggregator.openapi_parts(), encoding);
+            return Ok(Some(document(stream, media, &headers)));
         }
+        if path == "v3" {
+            check_room(&server, None)?;
+            let mut paths = openapi.index(&registry);
+            paths.extend(server.aggregator.openapi_paths());
+            let index = json!({ "paths": paths }).to_string();
+            return Ok(Some(respond::whole(200, JSON, index.into(), respond::accepts_gzip(&headers))));
+        }
+        let Some(path) = path.strip_prefix("v3/") else { return Ok(None) };
+        check_room(&server, None)?;
+        Ok(openapi.stream_v3(&registry, path).map(|stream| {
+            let current = stream.hash.clone();
+            versioned(document(stream, JSON, &headers), path, &hash, &current)
+        }))
     })
-    .await)
+    .await
+}
+
+/// Refuses the first request for the built-in types if their generation could get the process killed.
+fn check_room(server: &Server, v2: Option<Encoding>) -> Result<()> {
+    let (limit, footprint) = (server.context.memory_limit.0, server.context.quota.footprint());
+    if server.openapi.has_builtin(v2) || footprint.measure() + GENERATION_BYTES <= limit {
+        return Ok(());
+    }
+    Err(ApiError::too_many_requests(format!(
+        "out of memory: replica {} needs {} MiB below its memory limit to generate this document. Delete objects, or restart \
+         it with a higher memory limit",
+        server.context.replica.name(),
+        GENERATION_BYTES >> 20
+    )))
 }
 
 /// A URL with the hash of a document never changes its content, so clients can keep it. One with an older hash leads to the
@@ -86,18 +104,24 @@ fn versioned(mut response: Response<Body>, path: &str, asked: &str, current: &st
     response
 }
 
-fn document(document: &Document, content_type: &'static str, headers: &HeaderMap) -> Response<Body> {
-    let etag = document.etag();
+fn body(chunks: Chunks) -> Body {
+    Body::stream(futures_util::stream::unfold(chunks, |mut chunks: Chunks| {
+        compute::run(move || Some((chunks.next()?, chunks)))
+    }))
+}
+
+fn document(document: Stream, content_type: &'static str, headers: &HeaderMap) -> Response<Body> {
+    let etag = format!("\"{}\"", document.hash);
     let mut response = if headers.get(IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == etag.as_bytes()) {
         let mut response = Response::new(Body::full(""));
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
     } else if respond::accepts_gzip(headers) {
-        let mut response = respond::shared(200, content_type, [document.gzip.clone()]);
+        let mut response = respond::with_type(200, content_type, body(document.gzip()));
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         response
     } else {
-        respond::shared(200, content_type, [document.plain()])
+        respond::with_type(200, content_type, body(document.plain()))
     };
     let headers = response.headers_mut();
     if let Ok(etag) = HeaderValue::from_str(&etag) {

@@ -1,5 +1,6 @@
 //! Endpoints that are not resources: health, version, metrics, discovery, OpenAPI, and the status of replicas.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,6 +132,11 @@ pub async fn answer(
     Ok(Some(answer(server)))
 }
 
+/// Whether the answer takes much memory.
+pub(super) fn is_costly(path: &str) -> bool {
+    path == "/metrics" || path.starts_with("/openapi/") || path.starts_with(HISTORY)
+}
+
 fn pages(server: &Server) -> Pages {
     server.pages.clone().with_gates(server.context.gates())
 }
@@ -235,7 +241,11 @@ fn public(content_type: &'static str, document: &Value, max_age: u64) -> Respons
 
 fn metrics(server: &Server) -> String {
     let store = server.context.replica.store();
-    let (stats, log, view) = (store.stats(), server.context.replica.log_stats(), store.view());
+    let (mut stats, log, view) = (store.stats(), server.context.replica.log_stats(), store.view());
+    // The store remembers the empty tables of deleted definitions.
+    let registry = server.context.registry();
+    let served: HashSet<&str> = registry.resources().map(|resource| &*resource.table).collect();
+    stats.tables.retain(|table| table.keys > 0 || served.contains(table.name.as_str()));
     let mut text = kontiki_base::metrics::render();
     let settings = Settings { gates: server.context.gates(), ..server.context.settings.clone() };
     let state = State { store: &stats, log: &log, view: &view, settings: &settings };

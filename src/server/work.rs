@@ -64,6 +64,20 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
     compute::request(&user, 0, Box::pin(work)).await
 }
 
+/// Whether a request takes much memory, and can wait if there is little. Whatever frees memory never waits.
+pub(super) fn is_costly(view: &View, resource: &Resource, info: &RequestInfo, body_bytes: usize, width: u32) -> bool {
+    match info.verb {
+        Verb::List if info.selected_name().is_none() => {
+            let namespace = if info.namespace.is_empty() { String::new() } else { format!("{}/", info.namespace) };
+            kontiki_store::takes_long(view, &format!("{}/{namespace}", resource.table))
+        }
+        // It begins with a list.
+        Verb::Watch => width > 1,
+        Verb::Create | Verb::Update | Verb::Patch => body_bytes >= compute::LARGE,
+        _ => false,
+    }
+}
+
 /// Refuses a write whose decoded objects could exhaust the memory of this replica. Deletions are always tried.
 fn fits_alone(request: &Request, bytes: usize) -> Result<(), ApiError> {
     let budget = request.context.memory_limit.decoded_write();
@@ -153,6 +167,28 @@ mod tests {
     use super::*;
     use kontiki_base::fixtures;
     use kontiki_base::request::Query;
+
+    #[test]
+    fn long_lists_and_large_writes_are_costly_but_no_deletion_is() {
+        let (_dir, store) = fixtures::open();
+        fixtures::put(&store, (0..=compute::MANY).map(|n| (format!("pods/many/{n}"), "{}")));
+        let registry = Registry::builtin();
+        let pods = registry.find("", "v1", "pods").unwrap();
+        for (method, uri, bytes, expected) in [
+            (Method::GET, "pods", 0, true),
+            (Method::GET, "namespaces/many/pods", 0, true),
+            (Method::GET, "namespaces/many/pods?fieldSelector=metadata.name=1", 0, false),
+            (Method::GET, "namespaces/few/pods", 0, false),
+            (Method::GET, "namespaces/many/pods/1", 0, false),
+            (Method::PUT, "namespaces/many/pods/1", compute::LARGE, true),
+            (Method::PUT, "namespaces/many/pods/1", compute::LARGE - 1, false),
+            (Method::DELETE, "namespaces/many/pods", compute::LARGE, false),
+        ] {
+            let (path, query) = uri.split_once('?').unwrap_or((uri, ""));
+            let info = RequestInfo::read(&method, &format!("/api/v1/{path}"), &Query::read(Some(query)));
+            assert_eq!(is_costly(&store.view(), pods, &info, bytes, 2), expected, "{method} {uri}");
+        }
+    }
 
     #[test]
     fn writes_that_decode_many_other_objects_take_long() {

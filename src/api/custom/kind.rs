@@ -35,7 +35,7 @@ impl Kind for Version {
     fn from_storage(&self, _object: &mut Value, _version: &str) {}
 
     fn default(&self, object: &mut Value) {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         coerce::default(shape, object);
         // A default may contain metadata.
         if shape.has.defaults {
@@ -53,7 +53,7 @@ impl Kind for Version {
 
     /// As upstream, an update of the status runs all CEL rules, and checks the selector of the scale.
     fn unread_by_status(&self) -> Option<Unread> {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         let selector = self.scale.as_ref().and_then(|scale| scale.selector.as_ref()?.first());
         let is_read = shape.atomic
             || selector.is_some_and(|field| field == "spec")
@@ -62,7 +62,7 @@ impl Kind for Version {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         errors.append(validate_in(errors.gates().release(), shape, object, None, ""));
         self.check_scale(object, true, errors);
         embedded::check(shape, object, &ROOT, errors);
@@ -71,7 +71,7 @@ impl Kind for Version {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         errors.append(validate_in(errors.gates().release(), shape, object, Some(old), ""));
         self.check_scale(object, true, errors);
         embedded::check(shape, object, &ROOT, errors);
@@ -80,7 +80,8 @@ impl Kind for Version {
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        let status = self.compiled.shape().property("status").zip(object.get("status"));
+        let whole = self.compiled.shape();
+        let status = whole.property("status").zip(object.get("status"));
         if let Some((shape, status)) = status {
             errors.append(validate_in(errors.gates().release(), shape, status, Some(&old["status"]), "status"));
         }
@@ -130,7 +131,7 @@ impl Kind for Version {
 impl Version {
     /// Duplicates in lists are allowed if the old object already had duplicates.
     fn check_unique(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         let mut found = Errors::default();
         unique::check(shape, object, &ROOT, &mut found);
         if !found.is_empty() {
@@ -172,7 +173,7 @@ impl Version {
 
     /// Checks the CEL rules. They are skipped if other constraints failed, because they rely on those.
     fn check_rules(&self, object: &Value, old: Option<&Value>, errors: &mut Errors) {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         if !shape.has.rules {
             return;
         }

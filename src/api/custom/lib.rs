@@ -42,6 +42,7 @@ use std::sync::{Arc, OnceLock};
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
+use parking_lot::RwLock;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
@@ -309,10 +310,17 @@ impl Version {
         schema.node(*root)
     }
 
+    /// Frees what can be compiled again when it is needed.
+    #[doc(hidden)]
+    pub fn drop_compiled(&self) {
+        self.compiled.shape.dispose();
+        self.compiled.rules.dispose();
+    }
+
     /// Updates an object that was read from the store to the current schema: prunes unknown fields and applies
     /// defaults.
     pub fn refresh(&self, object: &mut Value) {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         coerce::prune(shape, object, &mut Report::of_at_most(0));
         coerce::prune_nulls(shape, object);
         coerce::default(shape, object);
@@ -324,13 +332,13 @@ impl Version {
     pub fn is_settled(&self, json: &[u8]) -> bool {
         let head = ["{\"kind\":\"", &self.kind, "\",\"apiVersion\":\"", &self.group, "/", &self.name, "\","];
         let rest = head.into_iter().try_fold(json, |json, part| json.strip_prefix(part.as_bytes()));
-        rest.is_some() && settled::is_settled(self.compiled.shape(), json)
+        rest.is_some() && settled::is_settled(&self.compiled.shape(), json)
     }
 
     /// Converts an object from another version, for definitions with the conversion strategy `None`.
     pub fn convert(&self, object: &mut Value) {
         object.set(&["apiVersion"], self.api_version());
-        coerce::prune_nulls(self.compiled.shape(), object);
+        coerce::prune_nulls(&self.compiled.shape(), object);
         self.canonicalize(object);
     }
 }
@@ -342,9 +350,26 @@ struct Compiled {
     source: Box<[u8]>,
     /// The SHA-256 hash of the uncompressed JSON.
     digest: [u8; 32],
-    shape: OnceLock<Shape>,
+    shape: Disposable<Shape>,
+    /// Requests borrow from it, so it stays as long as its definition.
     schema: OnceLock<(Schema, TypeId)>,
-    rules: OnceLock<Rules>,
+    rules: Disposable<Rules>,
+}
+
+/// A value that is computed on first use, and again after it was dropped.
+#[derive(Debug)]
+struct Disposable<T>(RwLock<Option<Arc<T>>>);
+
+impl<T> Disposable<T> {
+    fn get(&self, compute: impl FnOnce() -> T) -> Arc<T> {
+        let known = self.0.read().clone();
+        known.unwrap_or_else(|| self.0.write().get_or_insert_with(|| Arc::new(compute())).clone())
+    }
+
+    /// Doesn't wait for a value that is being computed.
+    fn dispose(&self) {
+        drop(self.0.try_write().and_then(|mut value| value.take()));
+    }
 }
 
 impl Compiled {
@@ -355,9 +380,9 @@ impl Compiled {
         Compiled {
             source: encoder.finish().unwrap_or_default().into(),
             digest,
-            shape: OnceLock::new(),
+            shape: Disposable(RwLock::default()),
             schema: OnceLock::new(),
-            rules: OnceLock::new(),
+            rules: Disposable(RwLock::default()),
         }
     }
 
@@ -368,16 +393,16 @@ impl Compiled {
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    fn shape(&self) -> &Shape {
-        self.shape.get_or_init(|| Shape::of(&self.source()))
+    fn shape(&self) -> Arc<Shape> {
+        self.shape.get(|| Shape::of(&self.source()))
     }
 
     fn schema(&self) -> &(Schema, TypeId) {
-        self.schema.get_or_init(|| schema::build(self.shape()))
+        self.schema.get_or_init(|| schema::build(&self.shape()))
     }
 
-    fn rules(&self) -> &Rules {
-        self.rules.get_or_init(|| Rules::compile(&self.source(), true))
+    fn rules(&self) -> Arc<Rules> {
+        self.rules.get(|| Rules::compile(&self.source(), true))
     }
 }
 
@@ -386,6 +411,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn dropped_schema_and_rules_are_freed_and_compiled_again() {
+        let schema = json!({"type": "object", "properties": {"a": {"type": "string", "default": "x"}}});
+        let version = json!({"name": "v1", "served": true, "schema": {"openAPIV3Schema": schema}});
+        let definition = Definition::compile(&json!({"spec": {"group": "g.io", "versions": [version]}}));
+        let version = &definition.versions[0];
+        let (shape, rules) = (Arc::downgrade(&version.compiled.shape()), Arc::downgrade(&version.compiled.rules()));
+        assert_eq!((shape.strong_count(), rules.strong_count()), (1, 1));
+        version.drop_compiled();
+        assert_eq!((shape.strong_count(), rules.strong_count()), (0, 0));
+        let mut object = json!({"unknown": 1});
+        version.refresh(&mut object);
+        assert_eq!(object, json!({"a": "x"}));
+    }
 
     #[test]
     fn old_definitions_preserve_unknown_fields() {

@@ -110,7 +110,7 @@ impl Version {
     /// Converts an object to the form in which it is validated and stored, whichever verb or admission plugin has produced
     /// it. Nulls stay: decoding a body has pruned them, and those of an applied configuration are validated.
     pub fn canonicalize(&self, object: &mut Value) {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         coerce::prune(shape, object, &mut Report::of_at_most(0));
         embedded::canonicalize_metadata(object);
         embedded::coerce_quietly(shape, object, Malformed::Keep);
@@ -139,7 +139,7 @@ impl Version {
     }
 
     fn coerce(&self, object: &mut Value, most: usize) -> Result<Vec<String>, String> {
-        let shape = self.compiled.shape();
+        let shape = &*self.compiled.shape();
         Objects::default().add(coerce::empty_with_defaults(shape, object)).map_err(|error| error.to_string())?;
         let mut unknown = Vec::new();
         let mut take = |found: Report| {

@@ -1,22 +1,23 @@
 //! OpenAPI documents, which clients use for `kubectl explain`, validation and code generation. Version 3 has a document
 //! for each discovery path, and version 2 has everything in one document.
 //!
-//! Documents are generated when a client first requests them, and are kept compressed. Those of built-in types are
-//! generated together, once. Those of custom resources are generated separately, so a change of a definition only
-//! affects the document of its group version. Generating a document is slow, so callers do it outside the threads that
-//! serve requests.
+//! With hundreds of definitions, version 2 is larger than all objects of a cluster. So a document is never whole in memory: it is
+//! a [`Stream`] of compressed pieces. Those of built-in types are generated together, once. Those of a custom resource are
+//! generated when a response reaches them, and cached. That is slow, so callers read streams outside the threads that serve requests.
 
 mod components;
 mod parameters;
 mod paths;
 mod proto;
+mod released;
+mod stream;
 mod v2;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io::{Read, Write};
-use std::sync::{Arc, LazyLock, OnceLock, Weak};
+use std::iter::once;
+use std::sync::{Arc, LazyLock, OnceLock};
 
-use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -25,7 +26,6 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
 use crate::cache::Cache;
-use crate::custom;
 use crate::discovery::{Registry, Resource, Version};
 use crate::features::{Gate, Gates};
 use crate::release::Release;
@@ -34,69 +34,130 @@ use components::{Components, Kinds, reference};
 use descriptions::Descriptions;
 pub use kontiki_descriptions as descriptions;
 pub use kontiki_values::openapi::Form;
+pub use released::Document;
+use stream::Piece;
+#[doc(hidden)]
+pub use stream::{Chunks, Stream};
 
-/// The default limit of the compressed documents of custom resources, for each version of OpenAPI.
+/// The default limit of the compressed pieces of custom resources, for each version of OpenAPI.
 const MAX_CACHED_BYTES: usize = 128 << 20;
 
-/// An encoded document.
-#[derive(Debug)]
-pub struct Document {
-    pub gzip: Bytes,
-    /// A hash of the content, used as `hash=` in the URLs of the index and, in quotes, as the ETag.
-    pub hash: String,
-    /// The uncompressed document, kept only while a response uses it.
-    plain: Mutex<Weak<[u8]>>,
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Encoding {
+    Json,
+    Protobuf,
 }
 
-impl Document {
-    fn new(bytes: &[u8]) -> Document {
-        Document::with_hash(bytes, format!("{:X}", Sha512::digest(bytes)))
-    }
-
-    fn with_hash(bytes: &[u8], hash: String) -> Document {
-        Document { gzip: compress(bytes).into(), hash, plain: Mutex::new(Weak::<[u8; 0]>::new()) }
-    }
-
-    pub fn etag(&self) -> String {
-        format!("\"{}\"", self.hash)
-    }
-
-    /// Returns the uncompressed document, for clients that don't accept gzip. Concurrent requests share it.
-    pub fn plain(&self) -> Bytes {
-        let mut shared = self.plain.lock();
-        let plain = shared.upgrade().unwrap_or_else(|| {
-            let plain = Arc::from(decompress(&self.gzip));
-            *shared = Arc::downgrade(&plain);
-            plain
-        });
-        Bytes::from_owner(plain)
-    }
+/// The two large maps of a document.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Section {
+    Paths,
+    Schemas,
 }
 
-fn compress(bytes: &[u8]) -> Vec<u8> {
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-    // Writing into memory can't fail.
-    let _ = encoder.write_all(bytes);
-    encoder.finish().unwrap_or_default()
-}
-
-fn decompress(bytes: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    let _ = GzDecoder::new(bytes).read_to_end(&mut out);
-    out
-}
+/// Entries of a section, with their values as JSON text.
+type Members = BTreeMap<String, String>;
 
 /// The OpenAPI documents of all types. All registries that it gets must have the built-in resources of its gates.
 #[derive(Debug)]
 pub struct OpenApi {
     gates: Mutex<Gates>,
     /// By release.
-    builtin: [OnceLock<BTreeMap<String, Arc<Document>>>; Release::ALL.len()],
-    /// The documents of custom resources, by path.
-    custom: ByPath<Document>,
-    /// The compressed parts of version 2, by path. The path of the built-in types is empty.
-    parts: ByPath<Vec<u8>>,
-    whole: Mutex<Option<Whole>>,
+    builtin: [Builtin; Release::ALL.len()],
+    v3: Arc<Pieces>,
+    v2: Arc<Pieces>,
+}
+
+#[derive(Debug, Default)]
+struct Builtin {
+    /// The hash and the document, by path.
+    v3: OnceLock<BTreeMap<String, (String, Piece)>>,
+    /// By [`Encoding`].
+    v2: [OnceLock<Arc<Base>>; 2],
+}
+
+/// The members with which the sections of a document begin.
+#[derive(Debug)]
+struct Base {
+    hash: String,
+    /// Later members with these names are left out.
+    names: HashSet<String>,
+    /// By [`Section`].
+    pieces: [Piece; 2],
+}
+
+impl Base {
+    fn new(encoding: Encoding, paths: Members, schemas: Members) -> Base {
+        let mut hash = Sha512::new();
+        let pieces = [(Section::Paths, &paths), (Section::Schemas, &schemas)].map(|(section, members)| {
+            let bytes = encode(encoding, section, members, true);
+            hash.update(&bytes);
+            Piece::of(&bytes)
+        });
+        Base {
+            hash: format!("{:X}", hash.finalize()),
+            names: paths.into_keys().chain(schemas.into_keys()).collect(),
+            pieces,
+        }
+    }
+}
+
+/// The cached pieces of one version of OpenAPI.
+#[derive(Debug)]
+struct Pieces {
+    cache: Cache<Key, Piece>,
+    /// A decoded schema takes many times its size, so one piece is generated at a time.
+    generating: Mutex<()>,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct Key {
+    source: Source,
+    section: Section,
+    encoding: Encoding,
+    /// Whether it begins its section.
+    is_first: bool,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+enum Source {
+    /// The number of a version of a definition, and the index of the release whose built-in names it avoids.
+    Custom(u64, usize),
+    /// All other servers, by the hash of the whole document.
+    Others(String),
+}
+
+impl Pieces {
+    fn new(name: &'static str, bytes: usize) -> Arc<Pieces> {
+        Arc::new(Pieces { cache: Cache::new(name, bytes), generating: Mutex::default() })
+    }
+
+    fn get(&self, key: Key, base: &Base, generate: impl FnOnce() -> Members) -> Piece {
+        if let Some(piece) = self.cache.get(&key) {
+            return piece;
+        }
+        let _turn = self.generating.lock();
+        self.cache.get(&key).unwrap_or_else(|| {
+            let mut members = generate();
+            members.retain(|name, _| !base.names.contains(name));
+            let piece = Piece::of(&encode(key.encoding, key.section, &members, key.is_first));
+            self.cache.insert_sized(key, piece.clone(), piece.size());
+            piece
+        })
+    }
+}
+
+fn encode(encoding: Encoding, section: Section, members: &Members, is_first: bool) -> Vec<u8> {
+    if encoding == Encoding::Protobuf {
+        return proto::section(section, members);
+    }
+    let mut out = Vec::new();
+    for (name, text) in members {
+        let comma = if is_first && out.is_empty() { "" } else { "," };
+        [comma, &Value::from(name.as_str()).to_string(), ":", text].iter().for_each(|text| out.extend(text.as_bytes()));
+    }
+    out
 }
 
 /// The compressed part of version 2 for a group version of another server.
@@ -106,44 +167,22 @@ pub struct Part(Vec<u8>);
 impl Part {
     /// Extracts the part from the other server's document.
     pub fn read(document: Value, group: &str, version: &str) -> Part {
-        Part(pack(&v2::Collector::of_other(document, &format!("/apis/{group}/{version}/"))))
+        let part = v2::Collector::of_other(document, &format!("/apis/{group}/{version}/"));
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        // Writing into memory can't fail.
+        let _ = encoder.write_all(&serde_json::to_vec(&part).unwrap_or_default());
+        Part(encoder.finish().unwrap_or_default())
+    }
+
+    fn unpack(&self) -> v2::Collector {
+        serde_json::from_slice(&decompress(&self.0)).unwrap_or_default()
     }
 }
 
-/// Encodes a part as compressed JSON.
-fn pack(part: &v2::Collector) -> Vec<u8> {
-    compress(&serde_json::to_vec(part).unwrap_or_default())
-}
-
-fn unpack(part: &[u8]) -> v2::Collector {
-    serde_json::from_slice(&decompress(part)).unwrap_or_default()
-}
-
-/// The version 2 document for the newest registry and the parts of other servers.
-#[derive(Debug)]
-struct Whole {
-    registry: Arc<Registry>,
-    others: Vec<Arc<Part>>,
-    json: Option<Arc<Document>>,
-    protobuf: Option<Arc<Document>>,
-}
-
-/// A cache by path. An entry is replaced when its hash changes.
-type ByPath<T> = Cache<String, (String, Arc<T>)>;
-
-fn cached<T: Send + Sync + 'static>(
-    cache: &ByPath<T>,
-    path: &str,
-    hash: &str,
-    size: fn(&T) -> usize,
-    make: impl FnOnce() -> T,
-) -> Arc<T> {
-    if let Some((_, known)) = cache.get(path).filter(|(known, _)| known == hash) {
-        return known;
-    }
-    let made = Arc::new(make());
-    cache.insert_sized(path.to_owned(), (hash.to_owned(), made.clone()), size(&made));
-    made
+fn decompress(bytes: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    let _ = GzDecoder::new(bytes).read_to_end(&mut out);
+    out
 }
 
 /// Removes the lists of allowed values. A property with the name `enum` is a schema, not a list.
@@ -174,9 +213,8 @@ impl OpenApi {
         OpenApi {
             gates: Mutex::new(gates),
             builtin: Default::default(),
-            custom: Cache::new("openapi_v3", bytes),
-            parts: Cache::new("openapi_v2", bytes),
-            whole: Mutex::default(),
+            v3: Pieces::new("openapi_v3", bytes),
+            v2: Pieces::new("openapi_v2", bytes),
         }
     }
 
@@ -190,11 +228,11 @@ impl OpenApi {
         self.gates.lock().release()
     }
 
-    fn each_builtin(&self, registry: &Registry, mut take: impl FnMut(String, Value)) {
+    fn each_builtin(&self, registry: &Registry, mut take: impl FnMut(String, Generated)) {
         let gates = *self.gates.lock();
         each_document(gates.release(), registry, |path, mut document| {
             if !gates.is_on(Gate::OpenAPIEnums) {
-                remove_enums(&mut document);
+                remove_enums(&mut document.rest);
             }
             take(path, document);
         });
@@ -205,151 +243,165 @@ impl OpenApi {
         let entry = |path: &str, hash: &str| {
             (path.to_owned(), json!({"serverRelativeURL": format!("/openapi/v3/{path}?hash={hash}")}))
         };
-        let builtin = self.builtin(registry).iter().map(|(path, document)| entry(path, &document.hash));
-        builtin.chain(customs(registry).map(|custom| entry(&custom.path(), &custom.hash()))).collect()
+        let builtin = self.builtin_v3(registry).iter().map(|(path, (hash, _))| entry(path, hash));
+        builtin.chain(custom_versions(registry).map(|(path, version)| entry(&path, &hash_of(version)))).collect()
     }
 
     /// `/openapi/v3/PATH`, with a path such as `apis/apps/v1`.
-    pub fn document(&self, registry: &Registry, path: &str) -> Option<Arc<Document>> {
-        if let Some(document) = self.builtin(registry).get(path) {
-            return Some(document.clone());
+    #[doc(hidden)]
+    pub fn stream_v3(&self, registry: &Registry, path: &str) -> Option<Stream> {
+        const HEAD: &[u8] =
+            br#"{"openapi":"3.0.0","info":{"title":"Kubernetes CRD Swagger","version":"v0.1.0"},"paths":{"#;
+        if let Some((hash, piece)) = self.builtin_v3(registry).get(path) {
+            return Some(Stream::new(hash.clone(), once(piece.clone())));
         }
-        let custom = customs(registry).find(|custom| custom.path() == path)?;
-        self.forget_others(registry);
-        let hash = custom.hash();
-        let make = || Document::with_hash(custom.document().to_string().as_bytes(), hash.clone());
-        Some(cached(&self.custom, path, &hash, |document| document.gzip.len(), make))
-    }
-
-    /// `/openapi/v2` as JSON.
-    pub fn v2(&self, registry: &Arc<Registry>, others: Vec<Arc<Part>>) -> Arc<Document> {
-        self.whole(registry, others, |whole| &mut whole.json, v2::Collector::json)
-    }
-
-    /// `/openapi/v2` as protobuf.
-    pub fn v2_protobuf(&self, registry: &Arc<Registry>, others: Vec<Arc<Part>>) -> Arc<Document> {
-        self.whole(registry, others, |whole| &mut whole.protobuf, v2::Collector::protobuf)
-    }
-
-    fn whole(
-        &self,
-        registry: &Arc<Registry>,
-        others: Vec<Arc<Part>>,
-        form: fn(&mut Whole) -> &mut Option<Arc<Document>>,
-        write: fn(v2::Collector, Release) -> Vec<u8>,
-    ) -> Arc<Document> {
-        let mut whole = self.whole.lock();
-        let is_current = |whole: &Whole| Arc::ptr_eq(&whole.registry, registry) && whole.others == others;
-        if !whole.as_ref().is_some_and(is_current) {
-            *whole = None;
-        }
-        let whole = whole.get_or_insert_with(|| {
-            let (registry, json, protobuf) = (registry.clone(), None, None);
-            Whole { registry, others, json, protobuf }
-        });
-        if let Some(document) = form(whole) {
-            return document.clone();
-        }
-        let mut all = self.collected(registry);
-        whole.others.iter().for_each(|part| all.merge(unpack(&part.0)));
-        let document = Arc::new(Document::new(&write(all, self.release())));
-        *form(whole) = Some(document.clone());
-        document
-    }
-
-    fn collected(&self, registry: &Registry) -> v2::Collector {
-        let builtin = cached(&self.parts, "", &self.release().to_string(), Vec::len, || {
-            let mut all = v2::Collector::default();
-            self.each_builtin(registry, |_, document| all.add(document));
-            pack(&all)
-        });
-        let mut all = unpack(&builtin);
-        self.forget_others(registry);
-        for custom in customs(registry) {
-            let part = cached(&self.parts, &custom.path(), &custom.hash(), Vec::len, || pack(&custom.part()));
-            all.merge(unpack(&part));
-        }
-        all
-    }
-
-    /// Removes the cached documents of group versions that are no longer served.
-    fn forget_others(&self, registry: &Registry) {
-        let is_served = |path: &String| {
-            let mut parts = path.split('/').skip(1);
-            path.is_empty() || parts.next().zip(parts.next()).is_some_and(|(g, v)| registry.version(g, v).is_some())
+        let (_, version) = custom_versions(registry).find(|(known, _)| known == path)?;
+        let section = |section: Section| {
+            let (pieces, resources) = (self.v3.clone(), customs_of(version).cloned().collect::<Vec<_>>());
+            resources.into_iter().enumerate().map(move |(at, resource)| {
+                let is_first = at == 0 && section == Section::Paths;
+                let key =
+                    Key { source: Source::Custom(number(&resource), 0), section, encoding: Encoding::Json, is_first };
+                pieces.get(key, &SHARED, || custom_members(&resource, Form::V3, section))
+            })
         };
-        self.custom.retain(is_served);
-        self.parts.retain(is_served);
+        let middle = [Piece::of(br#"},"components":{"schemas":{"#), SHARED.pieces[Section::Schemas as usize].clone()];
+        let pieces =
+            once(Piece::of(HEAD)).chain(section(Section::Paths)).chain(middle).chain(section(Section::Schemas));
+        Some(Stream::new(hash_of(version), pieces.chain([Piece::of(b"}}}")])))
     }
 
-    fn builtin(&self, registry: &Registry) -> &BTreeMap<String, Arc<Document>> {
-        self.builtin[self.release().index()].get_or_init(|| {
+    /// `/openapi/v2`.
+    #[doc(hidden)]
+    pub fn stream_v2(&self, registry: &Arc<Registry>, others: Vec<Arc<Part>>, encoding: Encoding) -> Stream {
+        let (release, base) = (self.release(), self.builtin_v2(registry, encoding));
+        let mut hash = Sha512::new_with_prefix(format!("{release} {}", base.hash));
+        custom_versions(registry).for_each(|(_, version)| hash.update(hash_of(version)));
+        others.iter().for_each(|part| hash.update(&part.0));
+        let hash = format!("{:X}", hash.finalize());
+        let section = |section: Section| {
+            let key = move |source| Key { source, section, encoding, is_first: false };
+            let (pieces, own) = (self.v2.clone(), base.clone());
+            let customs = customs(registry.clone()).map(move |resource| {
+                let key = key(Source::Custom(number(&resource), release.index()));
+                pieces.get(key, &own, || custom_members(&resource, Form::V2, section))
+            });
+            let (pieces, own, registry, hash) = (self.v2.clone(), base.clone(), registry.clone(), hash.clone());
+            let others = Some(others.clone()).filter(|others| !others.is_empty()).into_iter().map(move |others| {
+                pieces.get(key(Source::Others(hash.clone())), &own, || other_members(&others, &registry, section))
+            });
+            once(base.pieces[section as usize].clone()).chain(customs).chain(others)
+        };
+        let [head, middle, tail] = v2::frame(release, encoding).map(|bytes| Piece::of(&bytes));
+        let pieces = once(head).chain(section(Section::Paths)).chain([middle]).chain(section(Section::Schemas));
+        Stream::new(hash, pieces.chain([tail]))
+    }
+
+    /// Whether the built-in types are generated already, for version 2 in an encoding or else for version 3.
+    #[doc(hidden)]
+    pub fn has_builtin(&self, v2: Option<Encoding>) -> bool {
+        let builtin = &self.builtin[self.release().index()];
+        v2.map_or(builtin.v3.get().is_some(), |encoding| builtin.v2[encoding as usize].get().is_some())
+    }
+
+    /// Removes the cached pieces of definitions that this registry doesn't have.
+    #[doc(hidden)]
+    pub fn retain(&self, registry: &Registry) {
+        let served: HashSet<u64> =
+            registry.resources().filter_map(|resource| Some(resource.custom()?.number)).collect();
+        for pieces in [&self.v2, &self.v3] {
+            pieces.cache.retain(|key| matches!(key.source, Source::Custom(number, _) if served.contains(&number)));
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn clear_caches(&self) {
+        [&self.v2, &self.v3].iter().for_each(|pieces| pieces.cache.retain(|_| false));
+    }
+
+    fn builtin_v3(&self, registry: &Registry) -> &BTreeMap<String, (String, Piece)> {
+        self.builtin[self.release().index()].v3.get_or_init(|| {
             let mut documents = BTreeMap::new();
             self.each_builtin(registry, |path, document| {
-                documents.insert(path, Arc::new(Document::new(document.to_string().as_bytes())));
+                let text = document.json();
+                documents.insert(path, (format!("{:X}", Sha512::digest(&text)), Piece::of(&text)));
             });
             documents
         })
     }
+
+    fn builtin_v2(&self, registry: &Registry, encoding: Encoding) -> Arc<Base> {
+        let generate = || {
+            let mut all = v2::Collector::default();
+            self.each_builtin(registry, |_, document| all.add(document));
+            Arc::new(Base::new(encoding, all.paths, all.definitions))
+        };
+        self.builtin[self.release().index()].v2[encoding as usize].get_or_init(generate).clone()
+    }
 }
 
-/// A group version of custom resources.
-struct Custom<'r> {
-    group: &'r str,
-    version: &'r str,
-    resources: Vec<(&'r Resource, &'r custom::Version)>,
-}
-
-fn customs(registry: &Registry) -> impl Iterator<Item = Custom<'_>> {
-    let versions =
-        registry.groups().iter().flat_map(|group| group.versions.iter().map(move |version| (group, version)));
-    versions.filter_map(|(group, version)| {
-        let custom = version.resources.iter().filter_map(|resource| Some((&**resource, &**resource.custom()?)));
-        let resources: Vec<_> = custom.collect();
-        (!resources.is_empty()).then(|| Custom { group: &group.name, version: &version.name, resources })
+/// The group versions of custom resources, with their paths.
+fn custom_versions(registry: &Registry) -> impl Iterator<Item = (String, &Version)> {
+    registry.groups().iter().flat_map(|group| {
+        let versions = group.versions.iter().filter(|version| customs_of(version).next().is_some());
+        versions.map(|version| (format!("apis/{}/{}", group.name, version.name), version))
     })
 }
 
-impl Custom<'_> {
-    fn path(&self) -> String {
-        format!("apis/{}/{}", self.group, self.version)
-    }
+fn customs_of(version: &Version) -> impl Iterator<Item = &Arc<Resource>> {
+    version.resources.iter().filter(|resource| resource.custom().is_some())
+}
 
-    /// The hash is computed without generating the document, so that the index is cheap.
-    fn hash(&self) -> String {
-        let mut hash = Sha512::new_with_prefix(crate::version::OWN);
-        self.resources.iter().for_each(|(_, version)| hash.update(version.digest()));
-        format!("{:X}", hash.finalize())
-    }
+/// All custom resources. A response that is not read holds only the list of one group.
+fn customs(registry: Arc<Registry>) -> impl Iterator<Item = Arc<Resource>> {
+    (0..registry.groups().len())
+        .flat_map(move |at| registry.groups()[at].versions.iter().flat_map(customs_of).cloned().collect::<Vec<_>>())
+}
 
-    fn paths(&self) -> Map<String, Value> {
-        let resources: Vec<&Resource> = self.resources.iter().map(|(resource, _)| *resource).collect();
-        paths::custom(self.group, self.version, &resources, reference)
-    }
+fn number(resource: &Resource) -> u64 {
+    resource.custom().map_or(0, |version| version.number)
+}
 
-    fn document(&self) -> Value {
-        let mut schemas: Map<String, Value> = serde_json::from_slice(&decompress(&SHARED)).unwrap_or_default();
-        schemas.extend(self.resources.iter().flat_map(|(_, version)| version.openapi(Form::V3)));
-        json!({
-            "openapi": "3.0.0",
-            "info": {"title": "Kubernetes CRD Swagger", "version": "v0.1.0"},
-            "paths": self.paths(),
-            "components": {"schemas": schemas},
-        })
-    }
+/// The hash is computed without generating the document, so that the index is cheap.
+fn hash_of(version: &Version) -> String {
+    let mut hash = Sha512::new_with_prefix(crate::version::OWN);
+    version.resources.iter().filter_map(|resource| resource.custom()).for_each(|custom| hash.update(custom.digest()));
+    format!("{:X}", hash.finalize())
+}
 
-    fn part(&self) -> v2::Collector {
-        let mut part = v2::Collector::default();
-        part.add_custom(
-            self.paths(),
-            self.resources.iter().flat_map(|(_, version)| version.openapi(Form::V2)).collect(),
-        );
-        part
+fn custom_members(resource: &Resource, form: Form, section: Section) -> Members {
+    match section {
+        Section::Paths => {
+            let paths = paths::custom(&resource.group, &resource.version, &[resource], reference);
+            if form == Form::V2 { v2::paths(paths) } else { paths }
+        }
+        Section::Schemas => {
+            let schemas = resource.custom().into_iter().flat_map(|version| version.openapi(form));
+            schemas.map(|(name, schema)| (name, schema.to_string())).collect()
+        }
     }
 }
 
-/// The compressed schemas of built-in types that the schemas of custom resources refer to.
-static SHARED: LazyLock<Vec<u8>> = LazyLock::new(|| {
+/// What other servers add to version 2, without the names that custom resources have.
+fn other_members(others: &[Arc<Part>], registry: &Registry, section: Section) -> Members {
+    let mut all = v2::Collector::default();
+    others.iter().for_each(|part| all.merge(part.unpack()));
+    for resource in registry.resources().filter(|resource| resource.custom().is_some()) {
+        let Resource { group, version, kind, list_kind, .. } = &**resource;
+        for kind in [kind, list_kind] {
+            all.definitions.remove(&paths::model_name(group, version, kind));
+        }
+        let prefix = format!("/apis/{group}/{version}/");
+        if all.paths.keys().any(|path| path.starts_with(&prefix)) {
+            let own = custom_members(resource, Form::V2, Section::Paths);
+            all.paths.retain(|path, _| !own.contains_key(path));
+        }
+    }
+    if section == Section::Paths { all.paths } else { all.definitions }
+}
+
+/// The schemas of built-in types that the schemas of custom resources refer to, in version 3.
+static SHARED: LazyLock<Base> = LazyLock::new(|| {
     const OTHERS: &str = "io.k8s.api.core.";
     let (descriptions, kinds) = (Descriptions::load(), components::kinds(builtin()));
     let mut components = Components::new(builtin(), &descriptions, &kinds, "", "v1");
@@ -358,13 +410,12 @@ static SHARED: LazyLock<Vec<u8>> = LazyLock::new(|| {
     for (group, kind) in [("", "ConfigMapList"), ("", "DeleteOptions"), ("", "Status"), ("autoscaling", "Scale")] {
         components.kind(group, "v1", kind);
     }
-    let mut schemas = components.finish();
-    schemas.retain(|name, _| !name.starts_with(OTHERS));
-    compress(&serde_json::to_vec(&schemas).unwrap_or_default())
+    let schemas = components.finish().into_iter().filter(|(name, _)| !name.starts_with(OTHERS));
+    Base::new(Encoding::Json, Members::new(), schemas.map(|(name, schema)| (name, schema.to_string())).collect())
 });
 
 /// Generates the documents of version 3 one after the other.
-fn each_document(release: Release, registry: &Registry, mut take: impl FnMut(String, Value)) {
+fn each_document(release: Release, registry: &Registry, mut take: impl FnMut(String, Generated)) {
     let descriptions = Descriptions::load();
     let kinds = components::kinds(schema::of(release));
     let maker = Maker { release, descriptions: &descriptions, kinds: &kinds };
@@ -414,7 +465,7 @@ struct Maker<'a> {
 }
 
 impl Maker<'_> {
-    fn version(&self, group: &str, version: &Version) -> Value {
+    fn version(&self, group: &str, version: &Version) -> Generated {
         let mut components =
             Components::new(schema::of(self.release), self.descriptions, self.kinds, group, &version.name);
         let mut writer = paths::Writer::new(&mut components, group, version);
@@ -424,18 +475,33 @@ impl Maker<'_> {
     }
 
     /// Creates a document with a single path.
-    fn single(&self, path: &str, item: impl FnOnce(&mut Components<'_>) -> Value) -> Value {
+    fn single(&self, path: &str, item: impl FnOnce(&mut Components<'_>) -> Value) -> Generated {
         let mut components = Components::new(schema::of(self.release), self.descriptions, self.kinds, "", "");
         let item = item(&mut components);
-        document(self.release, Map::from_iter([(format!("/{path}/"), item)]), components)
+        document(self.release, Members::from([(format!("/{path}/"), item.to_string())]), components)
     }
 }
 
-fn document(release: Release, paths: Map<String, Value>, components: Components<'_>) -> Value {
+/// A document of version 3 for built-in types.
+struct Generated {
+    paths: Members,
+    /// All other fields.
+    rest: Value,
+}
+
+impl Generated {
+    fn json(self) -> Vec<u8> {
+        let mut rest = self.rest.to_string();
+        rest.pop();
+        let paths = encode(Encoding::Json, Section::Paths, &self.paths, true);
+        [rest.as_bytes(), br#","paths":{"#, &paths, b"}}"].concat()
+    }
+}
+
+fn document(release: Release, paths: Members, components: Components<'_>) -> Generated {
     let mut document = json!({
         "openapi": "3.0.0",
         "info": {"title": "Kubernetes", "version": release},
-        "paths": paths,
         "components": {
             "securitySchemes": {"BearerToken": {
                 "type": "apiKey",
@@ -449,7 +515,7 @@ fn document(release: Release, paths: Map<String, Value>, components: Components<
     if !schemas.is_empty() {
         document["components"]["schemas"] = schemas.into_iter().collect();
     }
-    document
+    Generated { paths, rest: document }
 }
 
 #[cfg(test)]

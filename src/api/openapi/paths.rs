@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
+use super::Members;
 use super::components::Components;
 use super::parameters::{self, Parameter};
 use crate::discovery::{Resource, Subresource, Verbs, Version};
@@ -39,7 +40,8 @@ struct Operation {
 
 /// The paths of one group version.
 pub(super) struct Paths {
-    pub(super) items: Map<String, Value>,
+    /// As text. The values of one group would take ten times as much.
+    pub(super) items: Members,
     prefix: String,
     /// The prefix of operation ids, such as `AppsV1`.
     title: String,
@@ -268,7 +270,7 @@ impl Paths {
     fn new(group: &str, version: &str) -> Paths {
         let prefix = if group.is_empty() { "/api".to_owned() } else { format!("/apis/{group}") };
         Paths {
-            items: Map::new(),
+            items: Members::new(),
             prefix: format!("{prefix}/{version}"),
             title: format!("{}{}", group_words(group).concat(), capitalized(version)),
             tag: format!("{}_{}", group_tag(group), version),
@@ -311,7 +313,7 @@ impl Paths {
         if !shared.is_empty() {
             item.insert("parameters".to_owned(), shared.into());
         }
-        self.items.insert(path, item.into());
+        self.items.insert(path, Value::Object(item).to_string());
     }
 
     fn operation(&self, operation: Operation, common: &[&Parameter], gvk: Option<(&str, &str, &str)>) -> Value {
@@ -326,12 +328,7 @@ impl Paths {
 
 /// Returns the paths of the custom resources in a group version. Custom resources don't support protobuf or strategic
 /// merge patches.
-pub(super) fn custom(
-    group: &str,
-    version: &str,
-    resources: &[&Resource],
-    schema: fn(&str) -> Value,
-) -> Map<String, Value> {
+pub(super) fn custom(group: &str, version: &str, resources: &[&Resource], schema: fn(&str) -> Value) -> Members {
     const OBJECTS: &[&str] = &["application/json", "application/yaml"];
     const PATCHES: &[&str] =
         &["application/json-patch+json", "application/merge-patch+json", "application/apply-patch+yaml"];

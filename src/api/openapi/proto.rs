@@ -1,10 +1,9 @@
 //! Encodes OpenAPI version 2 as protobuf, which older clients and Go's discovery client request. A table describes the
 //! part of gnostic's `OpenAPIv2.proto` that the Kubernetes document uses.
 
-use std::collections::BTreeMap;
-
 use serde_json::Value;
 
+use super::{Members, Section};
 use crate::codec::protobuf::{write_bytes, write_nested, write_number};
 use crate::codec::yaml::to_yaml;
 
@@ -143,22 +142,25 @@ static SCHEMA: Message = Message {
     extensions: 31,
 };
 
-/// Encodes the document from the JSON text of its parts. Parsing all parts at once would take much more memory.
-pub(super) fn document(
-    head: &Value,
-    paths: &BTreeMap<String, String>,
-    definitions: &BTreeMap<String, String>,
-) -> Vec<u8> {
+pub(super) fn head(head: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     write_message(&mut out, &HEAD, head);
-    for (number, list, parts, of) in [(8, 2, paths, &PATH_ITEM), (9, 1, definitions, &SCHEMA)] {
-        write_nested(&mut out, number, |out| {
-            for (name, text) in parts {
-                let part = serde_json::from_str(text).unwrap_or_default();
-                write_named(out, list, name, &[2], &Form::Message(of), &part);
-            }
-        });
-    }
+    out
+}
+
+/// Encodes some members as the whole field of their section. Protobuf merges the occurrences of a field that is a message, so the
+/// length of a section needn't be known when it begins.
+pub(super) fn section(section: Section, members: &Members) -> Vec<u8> {
+    let (number, list, of) = match section {
+        Section::Paths => (8, 2, &PATH_ITEM),
+        Section::Schemas => (9, 1, &SCHEMA),
+    };
+    let mut out = Vec::new();
+    write_nested(&mut out, number, |out| {
+        for (name, text) in members {
+            write_named(out, list, name, &[2], &Form::Message(of), &serde_json::from_str(text).unwrap_or_default());
+        }
+    });
     out
 }
 

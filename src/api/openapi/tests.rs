@@ -170,7 +170,7 @@ fn names_for_client_generators_have_no_hyphens() {
 #[test]
 fn cached_documents_are_small() {
     let openapi = OpenApi::default();
-    let kept: usize = openapi.builtin(&BUILTIN).values().map(|document| document.gzip.len()).sum();
+    let kept: usize = openapi.builtin_v3(&BUILTIN).values().map(|(_, piece)| piece.size()).sum();
     assert!(kept < 1_000_000, "{kept} bytes");
 }
 
@@ -202,7 +202,7 @@ fn custom_resource_documents_change_with_their_definitions() {
     for name in text.split("#/components/schemas/").skip(1).filter_map(|rest| rest.split('"').next()) {
         assert!(!schemas[name].is_null(), "{name}");
     }
-    assert!(Arc::ptr_eq(&document, &openapi.document(&first, path).expect("a document")));
+    assert_eq!(document.gzip, openapi.document(&first, path).expect("a document").gzip);
     let changed = openapi.document(&second, path).expect("a document");
     assert_ne!(document.hash, changed.hash);
     assert!(openapi.index(&second)[path]["serverRelativeURL"].as_str().is_some_and(|url| url.ends_with(&changed.hash)));
@@ -236,4 +236,68 @@ fn version_2_includes_group_versions_of_other_servers() {
     assert_eq!(whole["definitions"]["NodeMetrics"], json!({"type": "object"}));
     assert!(whole["definitions"]["Unused"].is_null());
     assert_ne!(whole["paths"]["/apis/apps/v1/deployments"]["get"]["description"], "not its own");
+}
+
+fn definitions(group: &str, kinds: &[&str]) -> Vec<Arc<Resource>> {
+    let resources = |kind: &&str| {
+        let schema = json!({"openAPIV3Schema": {"type": "object", "description": "custom"}});
+        let version = json!({"name": "v1", "served": true, "storage": true, "schema": schema});
+        let names = json!({"plural": kind.to_lowercase() + "s", "kind": kind, "listKind": format!("{kind}List")});
+        let spec = json!({"group": group, "scope": "Cluster", "names": names, "versions": [version]});
+        crate::discovery::custom_resources(&Arc::new(crate::custom::Definition::compile(&json!({ "spec": spec }))))
+    };
+    kinds.iter().flat_map(resources).collect()
+}
+
+#[test]
+fn pieces_are_generated_as_they_are_read_and_go_with_their_definition() {
+    let (openapi, resources) = (OpenApi::default(), definitions("example.com", &["Axe", "Bolt"]));
+    let registry = Arc::new(Registry::with_custom(&resources));
+    let streams = [
+        openapi.stream_v2(&registry, Vec::new(), Encoding::Json),
+        openapi.stream_v3(&registry, "apis/example.com/v1").expect("a document"),
+    ];
+    let cached = || [openapi.v2.cache.size(), openapi.v3.cache.size()];
+    assert_eq!(cached(), [0, 0]);
+    for (stream, schemas) in streams.into_iter().zip(["/definitions", "/components/schemas"]) {
+        let document: Value = serde_json::from_slice(&stream.plain().collect::<Vec<_>>().concat()).expect("JSON");
+        for (kind, plural) in [("Axe", "axes"), ("Bolt", "bolts")] {
+            assert!(document["paths"][format!("/apis/example.com/v1/{plural}")].is_object());
+            assert!(document.pointer(&format!("{schemas}/com.example.v1.{kind}")).is_some());
+        }
+    }
+    let both = cached();
+    openapi.retain(&Registry::with_custom(&resources[..1]));
+    assert!(cached().iter().zip(both).all(|(one, both)| (1..both).contains(one)));
+    openapi.retain(&BUILTIN);
+    assert_eq!(cached(), [0, 0]);
+}
+
+#[test]
+fn version_2_has_each_name_once_and_a_hash_for_each_content() {
+    let resources = [definitions("core.api.k8s.io", &["Pod"]), definitions("example.com", &["Axe"])].concat();
+    let (openapi, registry) = (OpenApi::default(), Arc::new(Registry::with_custom(&resources)));
+    let names = ["io.k8s.api.core.v1.Pod", "com.example.v1.Axe", "Own"];
+    let other = json!({
+        "paths": {"/apis/example.com/v1/axes": {"parameters": names.map(|name| json!({"$ref": format!("#/definitions/{name}")}))}},
+        "definitions": names.map(|name| (name.to_owned(), json!({"description": "other"}))).into_iter().collect::<Map<_, _>>(),
+    });
+    let part = Arc::new(Part::read(other, "example.com", "v1"));
+    let document = openapi.v2(&registry, vec![part.clone(), part]);
+    let text = String::from_utf8(document.plain().to_vec()).expect("text");
+    for name in names.iter().chain(&["/apis/example.com/v1/axes"]) {
+        assert_eq!(text.matches(&format!("\"{name}\":")).count(), 1, "{name}");
+    }
+    let whole: Value = serde_json::from_str(&text).expect("JSON");
+    let [pod, axe, own] = names.map(|name| whole["definitions"][name]["description"].as_str().expect("a description"));
+    assert!(pod.starts_with("Pod is ") && (axe, own) == ("custom", "other"), "{pod}, {axe}, {own}");
+
+    let hash = |registry: &Arc<Registry>, encoding| openapi.stream_v2(registry, Vec::new(), encoding).hash;
+    let hashes = BTreeSet::from([
+        document.hash.clone(),
+        hash(&registry, Encoding::Json),
+        hash(&registry, Encoding::Protobuf),
+        hash(&Arc::new(Registry::builtin()), Encoding::Json),
+    ]);
+    assert_eq!(hashes.len(), 4);
 }

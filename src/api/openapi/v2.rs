@@ -1,26 +1,22 @@
 //! Generates OpenAPI version 2 from the documents of version 3.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::proto;
+use super::{Encoding, Generated, Members, proto};
 use crate::release::Release;
 
 /// Collects paths and definitions as JSON text. Parsed values of all documents would take much more memory.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Collector {
-    paths: BTreeMap<String, String>,
-    definitions: BTreeMap<String, String>,
+    pub(super) paths: Members,
+    pub(super) definitions: Members,
 }
 
 impl Collector {
-    pub(super) fn add(&mut self, mut document: Value) {
-        for (path, item) in take_map(document.get_mut("paths")) {
-            self.paths.insert(path, path_item(item).to_string());
-        }
-        for (name, schema) in take_map(document.pointer_mut("/components/schemas")) {
+    pub(super) fn add(&mut self, mut document: Generated) {
+        self.paths.extend(paths(document.paths));
+        for (name, schema) in take_map(document.rest.pointer_mut("/components/schemas")) {
             let definition = || definition(schema.clone()).to_string();
             // Kinds that every group has list an additional group in each document, so their kinds are merged.
             let known = self.definitions.entry(name).or_insert_with(definition);
@@ -28,12 +24,6 @@ impl Collector {
                 *known = merge_kinds(known, &schema);
             }
         }
-    }
-
-    /// Adds version 3 paths whose schemas are already in version 2 form.
-    pub(super) fn add_custom(&mut self, paths: Map<String, Value>, definitions: Vec<(String, Value)>) {
-        self.paths.extend(paths.into_iter().map(|(path, item)| (path, path_item(item).to_string())));
-        self.definitions.extend(definitions.into_iter().map(|(name, schema)| (name, schema.to_string())));
     }
 
     /// Extracts the paths with a prefix from another server's document, with the definitions that they refer to.
@@ -66,28 +56,17 @@ impl Collector {
             }
         }
     }
+}
 
-    pub(super) fn protobuf(self, release: Release) -> Vec<u8> {
-        proto::document(&head(release), &self.paths, &self.definitions)
-    }
-
-    pub(super) fn json(self, release: Release) -> Vec<u8> {
-        let mut out = head(release).to_string().into_bytes();
-        out.pop();
-        for (name, members) in [("paths", self.paths), ("definitions", self.definitions)] {
-            out.extend_from_slice(format!(",\"{name}\":{{").as_bytes());
-            for (index, (name, value)) in members.into_iter().enumerate() {
-                if index > 0 {
-                    out.push(b',');
-                }
-                out.extend_from_slice(Value::String(name).to_string().as_bytes());
-                out.push(b':');
-                out.extend_from_slice(value.as_bytes());
-            }
-            out.push(b'}');
+/// What a document has before its paths, between them and its definitions, and after these.
+pub(super) fn frame(release: Release, encoding: Encoding) -> [Vec<u8>; 3] {
+    match encoding {
+        Encoding::Protobuf => [proto::head(&head(release)), Vec::new(), Vec::new()],
+        Encoding::Json => {
+            let mut head = head(release).to_string();
+            head.pop();
+            [format!(r#"{head},"paths":{{"#).as_str(), r#"},"definitions":{"#, "}}"].map(Vec::from)
         }
-        out.push(b'}');
-        out
     }
 }
 
@@ -182,6 +161,14 @@ fn definition(schema: Value) -> Value {
         }
         other => other,
     }
+}
+
+/// Converts paths to version 2.
+pub(super) fn paths(mut paths: Members) -> Members {
+    for text in paths.values_mut() {
+        *text = path_item(serde_json::from_str(text).unwrap_or_default()).to_string();
+    }
+    paths
 }
 
 fn path_item(mut item: Value) -> Value {

@@ -17,6 +17,13 @@ pub struct Entry<T> {
     value: T,
 }
 
+impl<T> Entry<T> {
+    /// The first `N` labels.
+    pub(super) fn labels<const N: usize>(&self) -> [&str; N] {
+        std::array::from_fn(|at| self.labels.get(at).map_or("", |label| &**label))
+    }
+}
+
 impl<T> std::ops::Deref for Entry<T> {
     type Target = T;
 
@@ -50,6 +57,21 @@ impl<T> ByLabels<T> {
             entries
         });
         entry
+    }
+
+    pub(super) fn entries(&self) -> Vec<Arc<Entry<T>>> {
+        self.entries.load().iter().cloned().collect()
+    }
+
+    /// Removes entries by their first `N` labels and their value. Returns the number of those that stay.
+    #[doc(hidden)]
+    pub fn retain<const N: usize>(&self, keep: impl Fn([&str; N], &T) -> bool) -> usize {
+        self.entries.rcu(|entries| {
+            let mut entries = HashTable::clone(entries);
+            entries.retain(|entry| keep(entry.labels(), &entry.value));
+            entries
+        });
+        self.entries.load().len()
     }
 
     fn hash<'l>(&self, labels: impl Iterator<Item = &'l str>) -> u64 {

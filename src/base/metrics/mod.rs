@@ -5,6 +5,8 @@
 
 mod by_labels;
 pub mod catalog;
+#[doc(hidden)]
+pub mod series;
 
 use std::fmt::{self, Write};
 use std::sync::{LazyLock, OnceLock};
@@ -43,7 +45,7 @@ pub fn counter(name: &str, help: &str) -> IntCounter {
 }
 
 pub fn counters(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
-    add(IntCounterVec::new(Opts::new(name, help), labels))
+    series::track(add(IntCounterVec::new(Opts::new(name, help), labels)))
 }
 
 pub fn gauge(name: &str, help: &str) -> IntGauge {
@@ -51,11 +53,11 @@ pub fn gauge(name: &str, help: &str) -> IntGauge {
 }
 
 pub fn gauges(name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
-    add(IntGaugeVec::new(Opts::new(name, help), labels))
+    series::track(add(IntGaugeVec::new(Opts::new(name, help), labels)))
 }
 
 pub fn histograms(name: &str, help: &str, buckets: Vec<f64>, labels: &[&str]) -> HistogramVec {
-    add(HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets), labels))
+    series::track(add(HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets), labels)))
 }
 
 /// Buckets that grow by a factor.

@@ -52,6 +52,8 @@ pub struct Member {
     pub only_votes: bool,
     pub database_bytes: Option<u64>,
     pub written_bytes_per_day: Option<u64>,
+    pub memory_used_bytes: Option<u64>,
+    pub memory_limit_bytes: Option<u64>,
     pub version: String,
     pub timing: Timing,
 }

@@ -20,6 +20,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use kontiki_api::time::Time;
 use kontiki_base::tasks::{self, Trouble};
+use kontiki_limits::footprint::Level;
 use kontiki_raft::Replica;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -120,6 +121,7 @@ impl Checks {
                 .as_ref()
                 .map(|server| server.health.status.controllers.standbys())
                 .unwrap_or_default(),
+            memory_used_bytes: self.server.as_ref().map(|server| server.context.quota.footprint().measure()),
         }
     }
 
@@ -147,6 +149,10 @@ impl Checks {
             all.push(kind.at(name, format!("on {name}, the task that {task} {what}")).about(task));
         }
         let Some(server) = &self.server else { return all };
+        let reading = server.context.quota.footprint().reading();
+        if reading.level > Level::Ample {
+            all.push(NEAR_LIMIT.at(name, format!("{name} {reading}")).critical_if(reading.level == Level::Exhausted));
+        }
         all.extend(expiry::of_clients(name, &server.context.authenticator));
         for held in server.context.held_up_leases() {
             let (kind, effect) =

@@ -6,6 +6,7 @@ mod addresses;
 mod api_services;
 mod controller_manager;
 mod definitions;
+mod derived;
 mod elections;
 mod endpoints;
 mod flow_schemas;
@@ -58,6 +59,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     }
     keep_running(server, "looks for a controller manager", controller_manager::warn_if_absent);
     keep_running(server, "evicts cached encodings", |_| versions::evict_idle());
+    keep_running(server, "drops what deleted objects have left", derived::sweep);
     if let Some(config) = snapshots {
         super::backup::start_snapshots(server, &config);
     }

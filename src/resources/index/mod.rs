@@ -125,6 +125,13 @@ impl Indexes {
         })
     }
 
+    /// Drops the indexes of all other tables.
+    pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
+        // Freeing an index takes milliseconds, so the lock is released first.
+        let dropped: Vec<_> = self.indexes.lock().extract_if(|(table, _), _| !keep(table)).collect();
+        drop(dropped);
+    }
+
     /// Returns an index, which may not be built yet. Indexes in use are never evicted, so that lists by ever new labels
     /// can't make other lists build theirs again and again.
     fn index(&self, table: &Name, attribute: &Attribute, may_add: bool) -> Option<Arc<Mutex<Index>>> {

@@ -240,7 +240,7 @@ fn in_gzip(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-fn with_type(code: u16, content_type: &'static str, body: Body) -> Response<Body> {
+pub(crate) fn with_type(code: u16, content_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let headers = response.headers_mut();

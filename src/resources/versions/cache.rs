@@ -121,6 +121,15 @@ pub fn limit_cache(bytes: usize) {
     CACHE.lock().max_bytes = bytes;
 }
 
+pub(crate) fn clear_cache() {
+    let mut cache = CACHE.lock();
+    let entries = std::mem::take(&mut cache.entries);
+    cache.bytes = 0;
+    METRICS.derived_bytes.set(0);
+    drop(cache);
+    drop(entries);
+}
+
 /// Frees the entries of the cache that are no longer used. Never returns.
 pub async fn evict_idle() {
     loop {
@@ -148,9 +157,11 @@ impl Cache {
         Cache { entries: Vec::new(), bytes: 0, max_bytes }
     }
 
-    /// Removes the entries that were not used for their time.
+    /// Removes the entries that were not used for their time, and those whose objects are gone.
     fn take_idle(&mut self) -> Vec<Arc<Derived>> {
-        let is_idle = |entry: &mut Arc<Derived>| entry.idle.fetch_add(1, Relaxed) >= entry.form.idle_intervals();
+        let is_idle = |entry: &mut Arc<Derived>| {
+            entry.idle.fetch_add(1, Relaxed) >= entry.form.idle_intervals() || Arc::weak_count(entry) == 0
+        };
         let idle: Vec<_> = self.entries.extract_if(.., is_idle).collect();
         self.bytes -= idle.iter().map(|entry| entry.size).sum::<usize>();
         idle
@@ -220,6 +231,7 @@ mod tests {
         let (pods, mut cache) = (pods(), Cache::new(usize::MAX));
         assert!((0..100).all(|_| !hits(&mut cache, &Slot::default(), &pods)));
         assert_eq!(cache.bytes, 300);
+        assert_eq!((cache.take_idle().len(), cache.bytes), (1, 0));
     }
 
     #[test]
@@ -235,8 +247,10 @@ mod tests {
 
     #[test]
     fn converted_objects_stay_for_minutes() {
-        let mut cache = Cache::new(usize::MAX);
-        cache.add(Derived::new(&pods(), Form::Json, Content::Bytes(Bytes::new()), 300));
+        let (mut cache, slot) = (Cache::new(usize::MAX), Slot::default());
+        let derived = Derived::new(&pods(), Form::Json, Content::Bytes(Bytes::new()), 300);
+        slot.add(&derived);
+        cache.add(derived);
         let intervals = (0..100).find(|_| !cache.take_idle().is_empty()).unwrap();
         assert_eq!(IDLE_INTERVAL * intervals, Duration::from_secs(180));
     }

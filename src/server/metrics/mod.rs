@@ -4,6 +4,7 @@
 mod requests;
 pub mod state;
 
+use std::collections::HashSet;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -165,6 +166,11 @@ impl Metrics {
     /// until the response has been sent.
     pub fn request(&self, labels: &Labels<'_>, code: u16, started: Instant, elsewhere: Duration) -> Sending {
         self.requests.count(labels, code, started, elsewhere)
+    }
+
+    /// Drops the handles of other resources' series. A handle would go on counting in a series that was removed.
+    pub(crate) fn retain(&self, served: &HashSet<[&str; 3]>) {
+        self.requests.retain(served);
     }
 
     /// Counts a request that was rejected because of overload, or timed out.

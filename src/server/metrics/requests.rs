@@ -1,10 +1,12 @@
 //! Metrics that every request updates. Series are looked up by their labels without locks or allocations.
 
+use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
+use kontiki_base::metrics::series::CUSTOM_RESOURCES;
 use kontiki_base::metrics::{ByLabels, Entry, scope};
 use kontiki_base::request::{Query, RequestInfo, Verb};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
@@ -31,6 +33,13 @@ impl<'a> Labels<'a> {
         };
         let dry_run = if query.get("dryRun").is_some_and(|dry| dry == "All") { "All" } else { "" };
         Labels { place, dry_run }
+    }
+
+    /// The labels of a request for a custom resource. Only a limited number of these have their own.
+    pub(crate) fn limited(self) -> Labels<'a> {
+        let [component, group, resource, scope, subresource, verb, version] = self.place;
+        let [group, version, resource] = CUSTOM_RESOURCES.labels([group, version, resource]);
+        Labels { place: [component, group, resource, scope, subresource, verb, version], ..self }
     }
 }
 
@@ -91,6 +100,10 @@ impl Requests {
         sizes: HistogramVec,
     ) -> Requests {
         Requests { counters, durations, sli_durations, sizes, series: ByLabels::default() }
+    }
+
+    pub(super) fn retain(&self, served: &HashSet<[&str; 3]>) {
+        self.series.retain(|[_, group, resource, _, _, _, version], _| served.contains(&[group, version, resource]));
     }
 
     pub(super) fn count(&self, labels: &Labels<'_>, code: u16, started: Instant, elsewhere: Duration) -> Sending {

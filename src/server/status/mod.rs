@@ -219,6 +219,9 @@ fn describe(server: &Server, members: &[Result<ReplicaStatus, Unreachable>], wea
         if let Some(limit) = published.memory_limit(replica, info.id) {
             fields["memoryLimitBytes"] = json!(limit.0);
         }
+        if let Some(used) = server.health.status.reports.memory_used_bytes(info.id) {
+            fields["memoryUsedBytes"] = json!(used);
+        }
         if let Some(peer) = timing.peers.get(&info.id) {
             let [round_trip, sync, timeout] = [peer.round_trip, peer.sync, peer.timeout].map(|time| time.as_secs_f64());
             fields["timing"] =

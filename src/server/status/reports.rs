@@ -62,6 +62,8 @@ pub(crate) struct Report {
     pub(crate) credentials: BTreeMap<String, Vec<String>>,
     /// The leases of the control plane, and the seconds since a standby has last asked this member for each.
     pub(crate) standbys: BTreeMap<String, u64>,
+    /// The anonymous memory of its process. `None` for a witness, and in earlier releases.
+    pub(crate) memory_used_bytes: Option<u64>,
 }
 
 struct Received {
@@ -93,6 +95,10 @@ impl Reports {
         let all = self.0.lock();
         let received = all.get(&member)?;
         Some(received.report.as_ref().ok()?.age? + received.at.elapsed().as_secs_f64())
+    }
+
+    pub(crate) fn memory_used_bytes(&self, member: NodeId) -> Option<u64> {
+        self.0.lock().get(&member).filter(|it| it.at.elapsed() < LIFETIME)?.report.as_ref().ok()?.memory_used_bytes
     }
 
     pub(crate) fn only_votes(&self, member: NodeId) -> bool {

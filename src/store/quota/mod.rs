@@ -4,7 +4,8 @@
 //! refused before they are proposed. History beyond its budget is compacted by a command in the log. So the state machine
 //! knows nothing of limits, and replicas with different ones compute the same state.
 //!
-//! In a full store, old events make room first. Then the `ledger` says who has filled it, and `reserve` whose writes go on.
+//! In a full store, old events make room first. Then the `ledger` says who has filled it, and `reserve` whose writes go on. A
+//! replica whose process is at its own limit refuses as if the store were full for all but essential writes.
 
 mod ledger;
 mod reserve;
@@ -17,6 +18,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_base::metrics::{counter, gauge, gauges};
 use kontiki_base::user::User;
 use kontiki_limits::MemoryLimit;
+use kontiki_limits::footprint::{self, Footprint, Level};
 use kontiki_raft::{ProposeError, Replica};
 use kontiki_storage::{Kept, Key, Revision, Transaction, View, Write, level};
 use parking_lot::RwLock;
@@ -28,7 +30,7 @@ use tokio::time::{Instant, timeout_at};
 #[doc(hidden)]
 pub use self::ledger::Culprit;
 use self::ledger::Ledger;
-use self::reserve::{FULL, Writer, ceiling};
+use self::reserve::{FULL, ORDINARY, Writer, ceiling};
 use crate::{Proposer, TIMED_OUT};
 
 /// What an object takes beside its bytes: its record, its place in the tables, its labels and fields for selectors.
@@ -41,6 +43,8 @@ const MAX_SHARING: u64 = 2;
 /// Above this part of the budget, operators are warned. `deploy/monitoring/rules.yml` has it too.
 const WARNING_PERCENT: u64 = 70;
 const REASON: &str = "InsufficientStorage";
+/// The cause in a refusal for the memory of this process.
+const EXHAUSTED: &str = "ReplicaOutOfMemory";
 
 const EVENTS: &str = "events";
 /// In a full store, events make room until the objects take this part of the budget. The newest stay, because they tell
@@ -105,6 +109,7 @@ pub struct Quota {
     replica: Replica,
     /// The name and the limit of the smallest member.
     smallest: RwLock<(String, MemoryLimit)>,
+    footprint: Footprint,
     compacting: Mutex<()>,
     evicting: Mutex<()>,
     ledger: parking_lot::Mutex<Ledger>,
@@ -146,7 +151,13 @@ impl Quota {
         METRICS.limit.set(own.0 as i64);
         let (smallest, (compacting, evicting, ledger, published)) =
             (RwLock::new((replica.name().to_owned(), own)), Default::default());
-        Quota { smallest, replica, compacting, evicting, ledger, published }
+        Quota { smallest, replica, footprint: Footprint::of_process(own), compacting, evicting, ledger, published }
+    }
+
+    /// What this process uses of its own limit.
+    #[doc(hidden)]
+    pub fn footprint(&self) -> &Footprint {
+        &self.footprint
     }
 
     pub fn set_smallest(&self, member: String, limit: MemoryLimit) {
@@ -222,17 +233,31 @@ impl Quota {
     /// [`Quota::check`] for the write of a user.
     #[doc(hidden)]
     pub fn check_for(&self, user: &User, view: &View, transaction: &Transaction) -> Result<()> {
-        let Some(percent) = self.excess(view) else { return Ok(()) };
+        let (excess, reading) = (self.excess(view), self.footprint.reading());
+        let is_exhausted = reading.level == Level::Exhausted;
+        if excess.is_none() && !is_exhausted {
+            return Ok(());
+        }
         let (ledger, writer, name) = (self.ledger(), Writer::of(user), crate::logged_name(&user.name));
-        let is_refused = |write: &&Write| {
+        let is_refused = |write: &Write, percent: u64| {
             let old = view.get(write.key().as_str()).map(|record| &**record);
             let unshares = matches!(write, Write::Put { key, value, .. } if view.would_unshare(key, value));
             percent >= ceiling(write, old, unshares, writer, ledger.blame(write.key(), name))
         };
         // The request's own object comes last.
-        let Some(refused) = transaction.writes.iter().rfind(is_refused) else { return Ok(()) };
-        let report = Report { usage: self.usage(view), culprit: ledger.culprit_for(refused.key(), name) };
-        Err(ApiError::new(507, REASON, report.to_string()))
+        let refused_at = |percent| transaction.writes.iter().rfind(|write| is_refused(write, percent));
+        if let Some(refused) = excess.and_then(refused_at) {
+            let report = Report { usage: self.usage(view), culprit: ledger.culprit_for(refused.key(), name) };
+            return Err(ApiError::new(507, REASON, report.to_string()));
+        }
+        if is_exhausted && refused_at(ORDINARY).is_some() {
+            let message = format!(
+                "out of memory: replica {} {reading}. Delete objects, or restart it with a higher memory limit",
+                self.replica.name()
+            );
+            return Err(ApiError::too_many_requests(&message).with_cause(EXHAUSTED, message, ""));
+        }
+        Ok(())
     }
 
     /// Whether the store is full, and has old events.
@@ -292,6 +317,8 @@ impl Quota {
 pub fn count_refusal(error: &ApiError) {
     if error.reason == REASON {
         METRICS.refused.inc();
+    } else if error.details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == EXHAUSTED) {
+        footprint::METRICS.count("refused_write");
     }
 }
 

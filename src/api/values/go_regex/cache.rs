@@ -1,6 +1,7 @@
 //! The compiled patterns of schemas and of literals in CEL. A definition of a few kilobytes can have patterns that compile
 //! to gigabytes, so they are not kept with it.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 
 use super::Pattern;
@@ -9,7 +10,7 @@ use crate::cache::Cache;
 /// The maximum number of cached regular expressions.
 const MAX_PATTERNS: usize = 1000;
 /// An expression counts once more for each multiple of this size.
-const PATTERN_BYTES: usize = 128 << 10;
+static PATTERN_BYTES: AtomicUsize = AtomicUsize::new(128 << 10);
 
 /// Errors are cached, too, because each item of a list can have the same pattern.
 type Compiled = Result<Arc<Pattern>, String>;
@@ -23,9 +24,20 @@ pub fn cached(pattern: &str) -> Result<Arc<Pattern>, String> {
         return compiled;
     }
     let compiled = Pattern::new(pattern).map(Arc::new);
-    let size = 1 + compiled.as_deref().map_or(0, Pattern::bytes) / PATTERN_BYTES;
+    let size = 1 + compiled.as_deref().map_or(0, Pattern::bytes) / PATTERN_BYTES.load(Relaxed);
     PATTERNS.insert_sized(pattern.into(), compiled.clone(), size);
     compiled
+}
+
+/// Sets the size of the cache in bytes. Call it before the first pattern is compiled.
+#[doc(hidden)]
+pub fn limit_cache(bytes: usize) {
+    PATTERN_BYTES.store(bytes.div_ceil(MAX_PATTERNS).max(1), Relaxed);
+}
+
+#[doc(hidden)]
+pub fn clear_cache() {
+    PATTERNS.retain(|_| false);
 }
 
 #[cfg(test)]

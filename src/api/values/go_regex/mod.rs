@@ -12,7 +12,7 @@ use std::fmt::Write;
 
 use regex::{Regex, RegexBuilder};
 
-pub use self::cache::cached;
+pub use self::cache::{cached, clear_cache, limit_cache};
 use self::class::{Alphabet, Class};
 use self::syntax::{Count, Piece};
 

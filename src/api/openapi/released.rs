@@ -1,0 +1,50 @@
+//! Whole documents, for programs of earlier releases. The server sends streams.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{Encoding, OpenApi, Part, Stream, decompress};
+use crate::discovery::Registry;
+
+/// An encoded document.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Document {
+    pub gzip: Bytes,
+    /// A hash that changes with the content, used as `hash=` in the URLs of the index and, in quotes, as the ETag.
+    pub hash: String,
+}
+
+impl Document {
+    fn of(stream: Stream) -> Arc<Document> {
+        let hash = stream.hash.clone();
+        Arc::new(Document { gzip: stream.gzip().collect::<Vec<_>>().concat().into(), hash })
+    }
+
+    pub fn etag(&self) -> String {
+        format!("\"{}\"", self.hash)
+    }
+
+    /// Returns the uncompressed document.
+    pub fn plain(&self) -> Bytes {
+        decompress(&self.gzip).into()
+    }
+}
+
+impl OpenApi {
+    /// `/openapi/v3/PATH`, with a path such as `apis/apps/v1`.
+    pub fn document(&self, registry: &Registry, path: &str) -> Option<Arc<Document>> {
+        self.stream_v3(registry, path).map(Document::of)
+    }
+
+    /// `/openapi/v2` as JSON.
+    pub fn v2(&self, registry: &Arc<Registry>, others: Vec<Arc<Part>>) -> Arc<Document> {
+        Document::of(self.stream_v2(registry, others, Encoding::Json))
+    }
+
+    /// `/openapi/v2` as protobuf.
+    pub fn v2_protobuf(&self, registry: &Arc<Registry>, others: Vec<Arc<Part>>) -> Arc<Document> {
+        Document::of(self.stream_v2(registry, others, Encoding::Protobuf))
+    }
+}

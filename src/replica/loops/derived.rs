@@ -1,0 +1,97 @@
+//! Drops what this replica has derived from objects that are gone: series of metrics, documents, indexes and feeds.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kontiki_api::object::Fields;
+use kontiki_base::metrics::series::{self, CUSTOM_RESOURCES};
+use kontiki_limits::compute;
+use kontiki_storage::{Kept, View};
+use kontiki_store::decode_stored;
+
+use super::{TICK, change_of};
+use crate::resources::registry::DEFINITIONS;
+use crate::server::Server;
+use crate::server::aggregator::services::TABLE as API_SERVICES;
+use crate::{resources, server};
+
+/// A request that was running at a deletion may leave something behind after the sweep that follows it.
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+
+const WEBHOOKS: [&str; 2] = [
+    "mutatingwebhookconfigurations.admissionregistration.k8s.io",
+    "validatingwebhookconfigurations.admissionregistration.k8s.io",
+];
+/// The prefix of the metrics, and the tables of the policies and of their bindings.
+const POLICIES: [(&str, [&str; 2]); 2] = [
+    (
+        "apiserver_mutating_admission_policy_",
+        [
+            "mutatingadmissionpolicies.admissionregistration.k8s.io",
+            "mutatingadmissionpolicybindings.admissionregistration.k8s.io",
+        ],
+    ),
+    (
+        "apiserver_validating_admission_policy_",
+        [
+            "validatingadmissionpolicies.admissionregistration.k8s.io",
+            "validatingadmissionpolicybindings.admissionregistration.k8s.io",
+        ],
+    ),
+];
+
+/// Runs on every replica.
+pub async fn sweep(server: Arc<Server>) {
+    let store = server.context.replica.store();
+    let tables = [[DEFINITIONS, API_SERVICES], WEBHOOKS, POLICIES[0].1, POLICIES[1].1];
+    let news: Vec<_> = tables.as_flattened().iter().map(|table| store.news(table)).collect();
+    loop {
+        let (changed, own) = (change_of(&news), server.clone());
+        compute::run(move || {
+            sweep_resources(&own);
+            sweep_named_series(&own.context.replica.store().view());
+        })
+        .await;
+        let _ = tokio::time::timeout(MAX_INTERVAL, changed).await;
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+fn sweep_resources(server: &Server) {
+    let registry = server.context.types.current();
+    // The last catalog holds the registry from which it was made.
+    drop(server.aggregator.catalog());
+    server.openapi.retain(&registry);
+    let tables: HashSet<&str> = registry.resources().map(|resource| &*resource.table).collect();
+    server.context.indexes.retain(|table| tables.contains(table));
+    server.context.feeds.drop_unused();
+    let served: HashSet<[&str; 3]> = registry.resources().map(|it| [&*it.group, &*it.version, &*it.plural]).collect();
+    if CUSTOM_RESOURCES.retain(&served) {
+        server::metrics::METRICS.retain(&served);
+        resources::metrics::METRICS.retain(&served);
+    }
+}
+
+/// The series of API services, admission webhooks and policies.
+fn sweep_named_series(view: &View) {
+    let exists = |table: &str, name: &str| view.kept(&format!("{table}/{name}")).is_some();
+    series::retain("aggregator_", ["name"], |[name]| exists(API_SERVICES, name));
+    for (prefix, [policies, bindings]) in POLICIES {
+        // An error in a policy itself has no binding.
+        series::retain(prefix, ["policy", "policy_binding"], |[policy, binding]| {
+            exists(policies, policy) && (binding.is_empty() || exists(bindings, binding))
+        });
+    }
+    let mut webhooks = HashSet::new();
+    for table in WEBHOOKS {
+        for configuration in view.scan(&format!("{table}/")).map(Kept::open).flat_map(|it| decode_stored(&it)) {
+            webhooks.extend(configuration.list_at(&["webhooks"]).iter().map(|it| it.text_at(&["name"]).to_owned()));
+        }
+    }
+    let has_webhook = |[name]: [&str; 1]| webhooks.contains(name);
+    series::retain("apiserver_admission_webhook_", ["name"], has_webhook);
+    series::retain("apiserver_admission_match_condition_", ["name"], |[name]| {
+        has_webhook([name]) || POLICIES.iter().any(|(_, [policies, _])| exists(policies, name))
+    });
+}
