@@ -16,7 +16,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::{Budget, MemoryLimit, Owner};
 
-/// Both are parts of the limit. The rest is for the code, the kernel, and the requests that are running.
+/// The kernel charges the pages of the program to its cgroup too. Without room for them, it reads them from the disk again and again.
+const CODE_BYTES: u64 = 16 << 20;
+/// Both are parts of what the code leaves of the limit. The rest is for the kernel, and the requests that are running.
 const SHORT_PERCENT: u64 = 75;
 const EXHAUSTED_PERCENT: u64 = 85;
 /// A level ends this far below its threshold.
@@ -75,7 +77,7 @@ pub struct Reading {
 
 impl Reading {
     fn part(&self, percent: u64) -> u64 {
-        self.limit_bytes / 100 * percent
+        self.limit_bytes.saturating_sub(CODE_BYTES) / 100 * percent
     }
 }
 
@@ -231,7 +233,7 @@ mod tests {
     use super::*;
 
     /// So that bytes are percent.
-    const LIMIT: MemoryLimit = MemoryLimit(100);
+    const LIMIT: MemoryLimit = MemoryLimit(CODE_BYTES + 100);
 
     #[derive(Default)]
     struct Model {
@@ -289,7 +291,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn request_notices_a_burst_and_wakes_the_governor() {
         static USED: AtomicU64 = AtomicU64::new(150 << 20);
-        let footprint = Footprint::new(MemoryLimit(1000 << 20), || USED.load(Relaxed));
+        let footprint = Footprint::new(MemoryLimit(CODE_BYTES + (1000 << 20)), || USED.load(Relaxed));
         assert!(!footprint.is_short());
         USED.store(800 << 20, Relaxed);
         tokio::time::sleep(Duration::from_millis(599)).await;

@@ -3,6 +3,7 @@
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kontiki_api::error::Result;
+use kontiki_limits::compute;
 use kontiki_storage::Kept;
 use kontiki_store::split_key;
 
@@ -21,9 +22,12 @@ pub(super) async fn delete_listed(request: &mut Request) -> Result<list::List<Ke
     delete::warn_of_default(request, &options);
     let found = list::requested(request).await?;
     let (mut records, mut running) = (found.records.iter(), FuturesUnordered::new());
+    // A running deletion may hold its object decoded.
+    let is_alone = |record: &Kept| record.length() >= compute::LARGE && request.context.quota.footprint().is_short();
     loop {
         // Each deletion has a copy of the request, so it is made when its turn has come.
         while running.len() < MAX_CONCURRENT_DELETES
+            && (running.is_empty() || !records.as_slice().first().is_some_and(is_alone))
             && let Some(record) = records.next()
         {
             running.push(one(request, record, options.clone()));

@@ -23,8 +23,8 @@ const PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protob
 /// Accepted media types for version 2. The name with `@` is not a valid media type, but some clients send it.
 const SERVED: &[(&str, &str)] =
     &[(JSON, JSON), ("application/com.github.proto-openapi.spec.v2@v1.0+protobuf", PROTOBUF), (PROTOBUF, PROTOBUF)];
-/// What the generation of the built-in types takes for a moment, with a margin.
-const GENERATION_BYTES: u64 = 20 << 20;
+/// What the generation of the built-in types takes for a moment, 10 MiB, and room for the code of the program.
+const GENERATION_BYTES: u64 = 30 << 20;
 
 /// Answers a request, or returns `None` if the path is not an OpenAPI endpoint. Documents are generated on the compute
 /// threads while the client reads them.

@@ -14,18 +14,18 @@ use crate::support::cgroup::Cgroup;
 use crate::support::logged::{Replica, run};
 use crate::support::{Answer, Client, KONTIKI, assert_has, eventually, kubectl_program, program, wait_until};
 
-const LIMIT_BYTES: u64 = 96_000_000;
+pub const LIMIT_BYTES: u64 = 96_000_000;
 const LARGE_BYTES: usize = 500_000;
-const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+pub const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 
 /// On a disk, because the files of a tmpfs would count as memory.
-fn directory() -> TempDir {
+pub fn directory() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
 /// A cached page is charged to the cgroup that has read it first. So the replica gets a copy of the program that isn't cached.
-fn confined(dir: &Path, name: &str, cgroup: &Cgroup) -> Replica {
+pub fn confined(dir: &Path, name: &str, cgroup: &Cgroup) -> Replica {
     let copy = dir.join(format!("kontiki-{name}"));
     run(Command::new("dd")
         .args([format!("if={KONTIKI}"), format!("of={}", copy.display())])
@@ -44,7 +44,7 @@ fn config_map(name: &str, bytes: usize) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "x".repeat(bytes)}})
 }
 
-fn status(replica: &Replica) -> Value {
+pub fn status(replica: &Replica) -> Value {
     serde_json::from_str(&replica.admin(&["status", "-o", "json"]).unwrap()).unwrap()
 }
 

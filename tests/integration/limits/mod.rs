@@ -1,7 +1,9 @@
 //! What one client can cost the server and other clients.
 
 mod attacks;
+mod contents;
 mod fairness;
+mod footprint;
 mod full_store;
 mod memory;
 mod tunnels;
