@@ -18,10 +18,9 @@ use crate::{Budget, MemoryLimit, Owner};
 
 /// The kernel charges the pages of the program to its cgroup too. Without room for them, it reads them from the disk again and again.
 const CODE_BYTES: u64 = 16 << 20;
-/// Both are parts of what the code leaves of the limit. The rest is for the kernel, and the requests that are running.
+/// A part of what the code leaves of the limit. The rest is for the kernel, and the requests that are running.
 const SHORT_PERCENT: u64 = 75;
-const EXHAUSTED_PERCENT: u64 = 85;
-/// A level ends this far below its threshold.
+/// Memory is ample again this far below that.
 const HYSTERESIS_PERCENT: u64 = 5;
 /// Caches are dropped again after this much growth. Otherwise a replica that stays near its limit would have none.
 const REGROWTH_PERCENT: u64 = 2;
@@ -35,12 +34,12 @@ pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     used: gauge("kontiki_memory_used_bytes", "Anonymous memory of this process, including that of RocksDB."),
     level: gauge(
         "kontiki_memory_level",
-        "0 if this process is well within its memory limit, 1 if costly requests take turns, 2 if writes are refused too.",
+        "0 if this process is well within its memory limit, 1 if costly requests take turns.",
     ),
     waiting: gauge("kontiki_memory_requests_waiting", "Number of costly requests that wait because memory is short."),
     measures: counters(
         "kontiki_memory_measures_total",
-        "What this process has done near its memory limit: dropped_caches, delayed_request or refused_write.",
+        "What this process has done near its memory limit: dropped_caches or delayed_request.",
         &["measure"],
     ),
 });
@@ -64,8 +63,6 @@ pub enum Level {
     Ample,
     /// Costly requests take turns.
     Short,
-    /// Writes that add data are refused too, unless they are essential.
-    Exhausted,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +86,6 @@ impl fmt::Display for Reading {
         f.write_str(match self.level {
             Level::Ample => "",
             Level::Short => ", so large requests take turns",
-            Level::Exhausted => ", so it refuses creates, and updates that add data",
         })
     }
 }
@@ -117,10 +113,7 @@ impl Governor {
     /// Frees what it must, the cheapest first. Only what is still in use after that counts for the level.
     pub fn step(&mut self, process: &impl Process) -> Reading {
         let last = self.last;
-        let threshold =
-            |level, percent| last.part(if last.level < level { percent } else { percent - HYSTERESIS_PERCENT });
-        let (short, exhausted) =
-            (threshold(Level::Short, SHORT_PERCENT), threshold(Level::Exhausted, EXHAUSTED_PERCENT));
+        let short = last.part(SHORT_PERCENT - if last.level == Level::Short { HYSTERESIS_PERCENT } else { 0 });
         let mut used = process.used_bytes();
         if used >= short {
             process.return_pages();
@@ -133,11 +126,7 @@ impl Governor {
             self.low_bytes = used;
         }
         self.low_bytes = self.low_bytes.min(used);
-        let level = match used {
-            _ if used >= exhausted => Level::Exhausted,
-            _ if used >= short => Level::Short,
-            _ => Level::Ample,
-        };
+        let level = if used >= short { Level::Short } else { Level::Ample };
         self.last = Reading { used_bytes: used, level, ..last };
         self.last
     }
@@ -229,7 +218,7 @@ mod tests {
     use std::cell::Cell;
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-    use super::Level::{Ample, Exhausted, Short};
+    use super::Level::{Ample, Short};
     use super::*;
 
     /// So that bytes are percent.
@@ -283,9 +272,8 @@ mod tests {
     }
 
     #[test]
-    fn levels_end_below_their_thresholds() {
+    fn shortage_ends_below_its_threshold() {
         assert_eq!(levels([74, 75, 70, 69, 74]), [Ample, Short, Short, Ample, Ample]);
-        assert_eq!(levels([84, 85, 80, 79, 84, 99, 60]), [Short, Exhausted, Exhausted, Short, Short, Exhausted, Ample]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -49,12 +49,11 @@ pub async fn govern(server: Arc<Server>) {
             match reading.level {
                 Level::Ample => tracing::info!("no longer near the memory limit: {name} {reading}"),
                 Level::Short => tracing::warn!("near the memory limit: {name} {reading}"),
-                Level::Exhausted => tracing::error!("at the memory limit: {name} {reading}"),
             }
         }
         match reading.level {
             Level::Ample => drop(timeout(MAX_STEP_INTERVAL, footprint.alarm()).await),
-            Level::Short | Level::Exhausted => sleep(MIN_STEP_INTERVAL).await,
+            Level::Short => sleep(MIN_STEP_INTERVAL).await,
         }
     }
 }

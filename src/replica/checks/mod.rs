@@ -151,7 +151,7 @@ impl Checks {
         let Some(server) = &self.server else { return all };
         let reading = server.context.quota.footprint().reading();
         if reading.level > Level::Ample {
-            all.push(NEAR_LIMIT.at(name, format!("{name} {reading}")).critical_if(reading.level == Level::Exhausted));
+            all.push(NEAR_LIMIT.at(name, format!("{name} {reading}")));
         }
         all.extend(expiry::of_clients(name, &server.context.authenticator));
         for held in server.context.held_up_leases() {

@@ -4,8 +4,7 @@
 //! refused before they are proposed. History beyond its budget is compacted by a command in the log. So the state machine
 //! knows nothing of limits, and replicas with different ones compute the same state.
 //!
-//! In a full store, old events make room first. Then the `ledger` says who has filled it, and `reserve` whose writes go on. A
-//! replica whose process is at its own limit refuses as if the store were full for all but essential writes.
+//! In a full store, old events make room first. Then the `ledger` says who has filled it, and `reserve` whose writes go on.
 
 mod ledger;
 mod reserve;
@@ -18,7 +17,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_base::metrics::{counter, gauge, gauges};
 use kontiki_base::user::User;
 use kontiki_limits::MemoryLimit;
-use kontiki_limits::footprint::{self, Footprint, Level};
+use kontiki_limits::footprint::Footprint;
 use kontiki_raft::{ProposeError, Replica};
 use kontiki_storage::{Kept, Key, Revision, Transaction, View, Write, level};
 use parking_lot::RwLock;
@@ -30,7 +29,7 @@ use tokio::time::{Instant, timeout_at};
 #[doc(hidden)]
 pub use self::ledger::Culprit;
 use self::ledger::Ledger;
-use self::reserve::{FULL, ORDINARY, Writer, ceiling};
+use self::reserve::{FULL, Writer, ceiling};
 use crate::{Proposer, TIMED_OUT};
 
 /// What an object takes beside its bytes: its record, its place in the tables, its labels and fields for selectors.
@@ -43,8 +42,6 @@ const MAX_SHARING: u64 = 2;
 /// Above this part of the budget, operators are warned. `deploy/monitoring/rules.yml` has it too.
 const WARNING_PERCENT: u64 = 70;
 const REASON: &str = "InsufficientStorage";
-/// The cause in a refusal for the memory of this process.
-const EXHAUSTED: &str = "ReplicaOutOfMemory";
 
 const EVENTS: &str = "events";
 /// In a full store, events make room until the objects take this part of the budget. The newest stay, because they tell
@@ -233,31 +230,17 @@ impl Quota {
     /// [`Quota::check`] for the write of a user.
     #[doc(hidden)]
     pub fn check_for(&self, user: &User, view: &View, transaction: &Transaction) -> Result<()> {
-        let (excess, reading) = (self.excess(view), self.footprint.reading());
-        let is_exhausted = reading.level == Level::Exhausted;
-        if excess.is_none() && !is_exhausted {
-            return Ok(());
-        }
+        let Some(percent) = self.excess(view) else { return Ok(()) };
         let (ledger, writer, name) = (self.ledger(), Writer::of(user), crate::logged_name(&user.name));
-        let is_refused = |write: &Write, percent: u64| {
+        let is_refused = |write: &&Write| {
             let old = view.get(write.key().as_str()).map(|record| &**record);
             let unshares = matches!(write, Write::Put { key, value, .. } if view.would_unshare(key, value));
             percent >= ceiling(write, old, unshares, writer, ledger.blame(write.key(), name))
         };
         // The request's own object comes last.
-        let refused_at = |percent| transaction.writes.iter().rfind(|write| is_refused(write, percent));
-        if let Some(refused) = excess.and_then(refused_at) {
-            let report = Report { usage: self.usage(view), culprit: ledger.culprit_for(refused.key(), name) };
-            return Err(ApiError::new(507, REASON, report.to_string()));
-        }
-        if is_exhausted && refused_at(ORDINARY).is_some() {
-            let message = format!(
-                "out of memory: replica {} {reading}. Delete objects, or restart it with a higher memory limit",
-                self.replica.name()
-            );
-            return Err(ApiError::too_many_requests(&message).with_cause(EXHAUSTED, message, ""));
-        }
-        Ok(())
+        let Some(refused) = transaction.writes.iter().rfind(is_refused) else { return Ok(()) };
+        let report = Report { usage: self.usage(view), culprit: ledger.culprit_for(refused.key(), name) };
+        Err(ApiError::new(507, REASON, report.to_string()))
     }
 
     /// Whether the store is full, and has old events.
@@ -317,8 +300,6 @@ impl Quota {
 pub fn count_refusal(error: &ApiError) {
     if error.reason == REASON {
         METRICS.refused.inc();
-    } else if error.details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == EXHAUSTED) {
-        footprint::METRICS.count("refused_write");
     }
 }
 

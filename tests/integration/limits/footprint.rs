@@ -31,25 +31,25 @@ fn delete_all(server: &Client) {
 }
 
 #[test]
-fn replica_at_its_limit_refuses_growth_and_lets_the_operator_delete() {
+fn replica_near_its_limit_says_so_and_lets_the_operator_delete() {
     let dir = directory();
     let replica = Replica::new(dir.path(), "n1");
     let (mut process, server) = (replica.start(&["--memory-limit=96M"]), replica.client());
     let mut lease = server.create(LEASES, "a", json!({}));
     // The objects stay within their budget. The index of their rules is in none.
     let roles = Sort::Roles.collection();
-    let mut answers = (0..).map(|number| server.post(roles, &Sort::Roles.object(1, number)));
-    let refusal = answers.find(|answer| !answer.is_ok()).unwrap();
-    assert_eq!((refusal.code, refusal.headers["retry-after"].to_str().unwrap()), (429, "1"), "{refusal}");
-    assert_has(&refusal.refusal(), &["out of memory: replica n1 uses", "memory limit of 92 MiB", "Delete objects"]);
-    process.wait_for(&["ERROR", "at the memory limit"]);
-    assert_has(&replica.admin(&["status"]).unwrap(), &["Memory in use: n1 ", "Critical: n1 uses"]);
+    for number in (0..).take_while(|_| kibibytes(&process, "RssAnon") < 75 << 10) {
+        server.post(roles, &Sort::Roles.object(1, number)).ok();
+    }
+    process.wait_for(&["WARN", "near the memory limit"]);
+    wait_until("the finding", || replica.admin(&["status"]).unwrap().contains("Warning: n1 uses"));
+    assert_has(&replica.admin(&["status"]).unwrap(), &["Memory in use: n1 "]);
     let used = status(&replica)["replicas"][0]["memoryUsedBytes"].as_u64().unwrap();
     assert!(
         used >= LIMIT_BYTES * 60 / 100 && (used >> 10).abs_diff(kibibytes(&process, "RssAnon")) < 16 << 10,
         "{used}"
     );
-    assert_eq!(server.metric("kontiki_memory_level"), Some(2.0));
+    assert_eq!(server.metric("kontiki_memory_level"), Some(1.0));
     assert_has(&server.get("/openapi/v3").refusal(), &["out of memory", "to generate this document"]);
 
     for path in ["/livez", "/readyz", "/apis", roles, "/kontiki/usage", "/kontiki/snapshot"] {
