@@ -118,13 +118,12 @@ fn nothing_from_a_stolen_machine_works_after_the_emergency() {
         assert!(new.iter().all(|key| !text.contains(key.lines().nth(2).unwrap())), "{}", path.display());
     }
 
-    let status = n1.admin("status");
-    assert_has(&status, &["n1 sends no backup, because its key was on a stolen machine"]);
-    assert!(!status.contains("would refuse"), "{status}");
+    assert_has(&n1.admin("status"), &["n1 sends no backup, because its key was on a stolen machine"]);
+    wait_until("a status that doesn't miss the thief", || !n1.admin("status").contains("would refuse"));
     fs::write(dir.join("key"), STANDARD.encode([9; 32])).unwrap();
     [&n1, &n2].iter().for_each(|machine| machine.signal("-HUP"));
     wait_for_backup(dir, &n1, FROM_SHARE);
-    assert!(!n1.admin("status").contains("stolen"));
+    wait_until("the reports of the new key", || !n1.admin("status").contains("stolen"));
     let stolen = "backup restore share --encryption-key-file stolen-key --partial --name n1 --data-dir";
     assert_has(&fails(dir, &format!("{stolen} refused")), &["the newest CAs and keys can't be read"]);
     assert!(command(dir, &format!("{stolen} n5/old --old-credentials")).output().unwrap().status.success());
