@@ -42,6 +42,7 @@ mod usage;
 mod verify;
 mod version;
 
+use std::borrow::Cow;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -199,13 +200,17 @@ pub fn run() -> ExitCode {
 
 /// Prints an error in the command line. `--help` also ends up here, with exit code 0.
 fn usage(error: clap::Error) -> ExitCode {
-    // clap repeats an argument that it can't use, which may be a join token or a part of one.
-    let (text, secret) = (error.to_string(), Regex::new(r"\.[0-9a-f]{16,}"));
-    match secret.ok().filter(|secret| secret.is_match(&text)) {
-        Some(secret) => eprint!("{}", secret.replace_all(&text, ".(hidden)")),
-        None => drop(error.print()),
+    match without_secrets(&error.to_string()) {
+        Cow::Owned(text) => eprint!("{text}"),
+        Cow::Borrowed(_) => drop(error.print()),
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
+}
+
+/// An error repeats the argument that it is about, which may be a join token or a part of one.
+fn without_secrets(text: &str) -> Cow<'_, str> {
+    let token = Regex::new(r"([[:xdigit:]]{8})\.[[:xdigit:]]{20,}").expect("a valid pattern");
+    token.replace_all(text, "$1.(hidden)")
 }
 
 fn finish(result: anyhow::Result<()>) -> ExitCode {
@@ -214,7 +219,7 @@ fn finish(result: anyhow::Result<()>) -> ExitCode {
     let code = match result.and_then(|()| written()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {}", describe(&error));
+            eprintln!("error: {}", without_secrets(&describe(&error)));
             ExitCode::FAILURE
         }
     };

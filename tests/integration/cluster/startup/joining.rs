@@ -207,11 +207,15 @@ fn single_replica_grows_with_the_flag_that_the_error_names_and_no_error_shows_a_
     n1.peer = peer;
     n1.start("");
     let secret = quiet.split('.').nth(1).unwrap();
-    for wrong in [format!("serve --data-dir d {join} --token {}", &quiet[..60]), format!("serve --data-dir d {quiet}")]
-    {
-        let output = command(dir, &wrong).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(2) && !said.contains(secret), "{said}");
+    for (wrong, code) in [
+        (format!("{join} --token {}", &quiet[..60]), 2),
+        (format!("{join} --token {}", quiet.to_uppercase()), 2),
+        (quiet.to_owned(), 2),
+        (format!("--join {quiet} --token {quiet}"), 1),
+    ] {
+        let output = command(dir, &format!("serve --data-dir d {wrong}")).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr).to_lowercase();
+        assert!(output.status.code() == Some(code) && !said.contains(secret), "{said}");
     }
     fs::write(dir.join("config"), serde_json::json!({ "token": printed }).to_string()).unwrap();
     n2.join(&format!("{join} --config config"));
