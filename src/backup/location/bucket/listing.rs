@@ -146,8 +146,9 @@ impl Object {
     }
 }
 
-pub(super) fn versions(session: &Session, prefix: &str, after: &str) -> Result<Vec<Object>, Failure> {
-    let query = [("versions", ""), ("prefix", prefix), ("delimiter", "/"), ("key-marker", after)];
+/// From the beginning, because some servers drop the first object after a `key-marker` that names no object.
+pub(super) fn versions(session: &Session, prefix: &str) -> Result<Vec<Object>, Failure> {
+    let query = [("versions", ""), ("prefix", prefix), ("delimiter", "/")];
     let mut objects = BTreeMap::<String, Object>::new();
     for page in pages(session, prefix, &query)? {
         // A server that doesn't know the call may list the objects instead.

@@ -135,11 +135,11 @@ impl Objects {
     }
 
     /// The objects with all their versions, or `None` if those aren't used.
-    fn list_versions(&self, prefix: &str, after: &str) -> io::Result<Option<Vec<Object>>> {
+    fn list_versions(&self, prefix: &str) -> io::Result<Option<Vec<Object>>> {
         if !self.has_versions.load(Relaxed) {
             return Ok(None);
         }
-        match listing::versions(&self.session, prefix, after) {
+        match listing::versions(&self.session, prefix) {
             Ok(objects) => {
                 let chosen = objects.iter().map(|object| {
                     let first = object.first().filter(|it| !it.is_latest && !is_replaced_on_purpose(&object.key));
@@ -180,7 +180,7 @@ impl Files for Objects {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>> {
         let prefix = self.prefix(directory);
         let offset = if after.is_empty() { String::new() } else { format!("{prefix}{after}") };
-        let items = match self.list_versions(&prefix, &offset)? {
+        let items = match self.list_versions(&prefix)? {
             Some(objects) => {
                 let file =
                     |it: &Object| if is_replaced_on_purpose(&it.key) { it.latest() } else { it.first() }.cloned();
@@ -198,7 +198,7 @@ impl Files for Objects {
     fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>> {
         let key = self.key(path);
         if !self.versions.lock().contains_key(&key) {
-            self.list_versions(&key, "")?;
+            self.list_versions(&key)?;
         }
         let version = self.versions.lock().get(&key).cloned().flatten();
         Ok(Box::new(Download::begin(self.session.clone(), key, version, limit)?))
@@ -213,7 +213,7 @@ impl Files for Objects {
 
     fn remove(&self, path: &str) -> io::Result<()> {
         let key = self.key(path);
-        let removed = match self.list_versions(&key, "")? {
+        let removed = match self.list_versions(&key)? {
             None => self.delete(&key, &[]),
             // The first version goes last, so that a lock on a later one leaves the file as it is.
             Some(objects) => objects.iter().filter(|object| object.key == key).try_for_each(|object| {
