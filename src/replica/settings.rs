@@ -1,7 +1,11 @@
 //! The settings that must agree on all replicas, and how a replica inherits them. A new one is a row of [`SETTINGS`].
 //! `docs/settings.md` describes them for operators.
 
+use std::collections::BTreeSet;
+
 use anyhow::bail;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use clap::ValueEnum;
 use kontiki_api::discovery::RuntimeConfig;
 use kontiki_api::features::{self, Support};
@@ -9,6 +13,8 @@ use kontiki_api::object::Fields;
 use kontiki_auth::Authenticator;
 use kontiki_auth::authorization_config::{self, Member};
 use kontiki_backup::location::cipher::Key;
+use kontiki_outgoing::credentials::inventory::{KeyId, Kind, hex, key_ids};
+use kontiki_outgoing::credentials::rotation::Rotation;
 use kontiki_outgoing::egress::Egress;
 use tokio::sync::watch;
 
@@ -16,7 +22,7 @@ use crate::admission::Plugins;
 use crate::resources::release::Chosen;
 use crate::server::Server;
 use crate::server::config::{Authorization, AuthorizationMode, Config, ConfigError};
-use crate::server::settings::{BACKUP, EXTERNAL_SIGNER, Values, shown, value_of};
+use crate::server::settings::{BACKUP, EXTERNAL_SIGNER, TOKEN_KEYS, Values, shown, value_of};
 
 /// The audiences, as long as they follow the issuers.
 const THE_ISSUERS: &str = "the issuers";
@@ -211,7 +217,7 @@ fn of_backup(config: &Config) -> Values {
 }
 
 fn sorted<'a>(items: impl IntoIterator<Item = &'a String>) -> Vec<String> {
-    items.into_iter().cloned().collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+    items.into_iter().cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 fn token_keys(config: &Config, authenticator: &Authenticator) -> Vec<String> {
@@ -220,6 +226,15 @@ fn token_keys(config: &Config, authenticator: &Authenticator) -> Vec<String> {
     }
     let (set, _) = authenticator.service_accounts.key_set();
     set.list_at(&["keys"]).iter().map(|key| key.text_at(&["kid"]).to_owned()).collect()
+}
+
+/// Whether two values of a setting are the same, apart from the keys of tokens that a rotation knows. Every member follows that, and
+/// its files and its published settings do so at different moments.
+fn agree(setting: &str, values: [&[String]; 2], rotation: &Rotation) -> bool {
+    let slot = rotation.slots.get(&Kind::Tokens).filter(|_| TOKEN_KEYS.contains(&setting));
+    let rotated: BTreeSet<KeyId> = slot.iter().flat_map(|slot| slot.all()).flat_map(key_ids).collect();
+    let counts = |id: &&String| !BASE64_URL_SAFE_NO_PAD.decode(id).is_ok_and(|id| rotated.contains(&hex(&id)));
+    values[0].iter().filter(counts).eq(values[1].iter().filter(counts))
 }
 
 /// What a replica runs with.
@@ -265,11 +280,12 @@ impl InForce {
         values.chain(of_backup(&self.config)).collect()
     }
 
-    /// Refuses a replica that would join with other values than the cluster's.
-    pub fn check(&self, cluster: &Values) -> anyhow::Result<()> {
+    /// Refuses a replica that would join with other values than the cluster's. `rotation` is that of the files that it has got.
+    pub fn check(&self, cluster: &Values, rotation: &Rotation) -> anyhow::Result<()> {
         let difference = |setting: &Setting| {
             let own = (setting.value)(self);
-            let theirs = value_of(cluster, setting.flags[0]).filter(|theirs| *theirs != own)?;
+            let theirs = value_of(cluster, setting.flags[0])
+                .filter(|theirs| !agree(setting.flags[0], [theirs, &own], rotation))?;
             let (flags, what) = (setting.flags.join(" or --"), setting.what);
             Some(format!("--{flags} ({what}): the cluster has {}, this replica has {}", shown(&theirs), shown(&own)))
         };
@@ -323,6 +339,36 @@ mod tests {
 
     use super::*;
     use crate::cli::ServeFlags;
+
+    #[test]
+    fn keys_of_a_rotation_do_not_keep_a_replica_from_joining() {
+        use kontiki_outgoing::credentials::rotation::Successor;
+        use rcgen::{KeyPair, PublicKeyData};
+        use sha2::{Digest, Sha256};
+
+        let keys = [(); 3].map(|()| KeyPair::generate().unwrap());
+        let [old, new, other] =
+            keys.each_ref().map(|key| BASE64_URL_SAFE_NO_PAD.encode(Sha256::digest(key.subject_public_key_info())));
+        let mut rotation = Rotation::default();
+        let (before, during, foreign) = ([old.clone()], [new, old.clone()], [other, old]);
+        assert!(!agree(TOKEN_KEYS[1], [&before, &during], &rotation));
+        let successor = Successor {
+            kind: Kind::Tokens,
+            old: keys[0].public_key_pem(),
+            new: keys[1].public_key_pem(),
+            cross: Vec::new(),
+        };
+        rotation.begin(successor, false, &[]);
+        assert!(
+            agree(TOKEN_KEYS[1], [&before, &during], &rotation)
+                && agree(TOKEN_KEYS[0], [&before, &during[..1]], &rotation)
+        );
+        assert!(
+            !agree(TOKEN_KEYS[1], [&foreign, &during], &rotation)
+                && !agree(TOKEN_KEYS[0], [&before, &foreign[..1]], &rotation)
+        );
+        assert!(!agree("api-audiences", [&before, &during], &rotation));
+    }
 
     #[test]
     fn every_setting_has_its_flags_and_is_documented() {

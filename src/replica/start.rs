@@ -173,7 +173,9 @@ pub(super) async fn start(told: &Config, threads: &Threads, lacks: &mut Lacks) -
     release::apply(&mut config, known.and_then(|release| release.parse().ok()))?;
     notes.inherited = settings::inherit(&mut config, offered.unwrap_or(&notes.inherited));
     let mut prepared = Prepared::new(&config, &egress).await?;
-    offered.map(|cluster| prepared.in_force.check(cluster)).transpose()?;
+    if let Some(cluster) = offered {
+        prepared.in_force.check(cluster, &Keyring::read(&prepared.pki.cluster.dir)?.rotation)?;
+    }
     let audit = Audit::through(&egress, &config.audit, config.memory_limit.audit_events())?;
     // Others may need its vote. A replica without peers serves nobody without a port, and has the only archive.
     let is_member = resident.is_some() && config.cluster.peer_address.is_some();

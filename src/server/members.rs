@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use super::faults::{self, FAULTS};
 use super::health::CLUSTER_HEADER;
 use super::paths::{pretty, with_type};
-use super::settings::{Published, TOKEN_KEYS, Values};
+use super::settings::{Published, Values};
 use super::{keys, witness};
 use crate::resources::release;
 use crate::resources::respond::Body;
@@ -317,11 +317,7 @@ async fn admit(
     }
     let files = pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
     if method == Method::GET {
-        let (replica, Published { agreed: mut settings, mut members, .. }) =
-            (&server.context.replica, Published::read(view));
-        // It gets this replica's keys, on which the members don't agree while one of them has missed a rotation.
-        let own = members.remove(&replica.id()).filter(|_| keys::has_rotated(view)).unwrap_or_default();
-        settings.extend(own.into_iter().filter(|(name, _)| TOKEN_KEYS.contains(&name.as_str())));
+        let (replica, mut settings) = (&server.context.replica, Published::read(view).agreed);
         // Gates and API versions are relative to it.
         settings.insert(release::FLAG.into(), vec![server.context.gates().release().to_string()]);
         return json(&Offer { cluster: replica.cluster(), voters: voters(server), settings, files });

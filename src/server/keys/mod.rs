@@ -111,11 +111,6 @@ pub(crate) fn current(server: &Server, view: &View) -> Option<Rotation> {
     }
 }
 
-/// Whether the members are told to follow a rotation.
-pub(crate) fn has_rotated(view: &View) -> bool {
-    view.get(ROTATION).is_some()
-}
-
 pub(crate) fn members(replica: &Replica, view: &View) -> Vec<Member> {
     let problems = replica.problems();
     let member = |info: kontiki_raft::MemberInfo| Member {
