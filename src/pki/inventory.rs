@@ -164,7 +164,9 @@ pub const SECRETS: [Secret; 11] = [
     Secret {
         name: "the key of a witness's log",
         gives: "recent writes, together with the witness's disk",
-        remedy: Remedy::Automatic("kept"),
+        remedy: Remedy::Operator(
+            "If there is a witness, remove it and let it join again with an empty data directory. Its log then has a new key.",
+        ),
     },
     Secret {
         name: "the key of the virtual IP's heartbeats",

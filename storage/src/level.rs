@@ -24,7 +24,7 @@ pub const DIFFERENCES: u32 = 5;
 /// The delta of an update may consist of ranges of the old value, which reach any distance.
 #[doc(hidden)]
 pub const RANGES: u32 = 6;
-/// Replicas refuse revoked credentials, and follow the rotation of keys.
+/// Replicas refuse revoked credentials, and follow the rotation of keys. A new witness has a key of its own.
 #[doc(hidden)]
 pub const KEYS: u32 = 7;
 

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_storage::{
-    Command, Condition, Content, DATA_KEY_BYTES, DataKey, Encryption, Keyring, Store, Transaction, Write, codec, level,
+    Command, Condition, Content, DATA_KEY_BYTES, DataKey, Encryption, Key, Keyring, Store, Transaction, Write, codec,
+    level,
 };
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
@@ -17,31 +18,38 @@ use rand::Rng;
 
 use crate::log::Log;
 use crate::model::format::EntryForm;
-use crate::model::types::{Batch, Entry, LogId, Payload, TypeConfig, position};
+use crate::model::types::{Batch, Entry, LogId, NodeId, Payload, TypeConfig, position};
 use crate::runtime::host;
 #[cfg(test)]
 use crate::simulation::{Bug, Host};
 
-/// The record with the key. It is created before the first witness is added, and never changes.
-const KEY: &str = "_raft/witness-key";
+/// The record with the key of all witnesses that were added below [`level::KEYS`].
+const SHARED_KEY: &str = "_raft/witness-key";
 const KEY_ID: u64 = 1;
 /// How much of the log is read at once.
 const SEARCH_BYTES: usize = 1 << 20;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
-/// Creates the key, unless there is one.
-pub(crate) fn create_key() -> Transaction {
+/// The record with the key of one witness, which an earlier copy of the state lacks. It is created before the witness is added, and
+/// never changes.
+fn own_key(witness: NodeId) -> String {
+    format!("{SHARED_KEY}-{witness:016x}")
+}
+
+/// Creates the key for a witness that is no member yet, unless there is one.
+pub(crate) fn create_key(witness: NodeId, level: u32) -> Transaction {
+    let key = Key::from(if level >= level::KEYS { own_key(witness) } else { SHARED_KEY.to_owned() });
     let secret: [u8; DATA_KEY_BYTES] = host::rng().random();
-    let write = Write::Put { key: KEY.into(), value: secret.to_vec().into(), revision_at: None, expires_at: None };
-    Transaction { conditions: vec![Condition::Absent(KEY.into())], writes: vec![write] }
+    let write = Write::Put { key: key.clone(), value: secret.to_vec().into(), revision_at: None, expires_at: None };
+    Transaction { conditions: vec![Condition::Absent(key)], writes: vec![write] }
 }
 
 pub(crate) struct Cipher {
     store: Store,
     log: Log,
-    /// The key that was used last, and its cipher.
-    last: Mutex<Option<(Bytes, Encryption)>>,
+    /// The witness of the last append that has succeeded, its key, and the cipher.
+    last: Mutex<Option<(NodeId, Bytes, Encryption)>>,
 }
 
 impl Cipher {
@@ -50,8 +58,8 @@ impl Cipher {
     }
 
     /// Prepares an append for a witness. One of a release before feature level 4 can't keep tags.
-    pub(super) fn seal(&self, append: &mut Append, keeps_tags: bool) -> Result<(), String> {
-        self.each(append, |encryption, before, entry| {
+    pub(super) fn seal(&self, witness: NodeId, append: &mut Append, keeps_tags: bool) -> Result<(), String> {
+        self.each(witness, append, |encryption, before, entry| {
             let seal = |context: &[u8], text: &[u8]| {
                 encryption.seal(Content::Changes, context, text.to_vec()).map_err(|error| error.to_string())
             };
@@ -71,7 +79,7 @@ impl Cipher {
         // In this order, every entry after `applied` was sent to the witness at that level or a later one.
         let (has_tags, applied) = (self.store.level() >= level::TAGGED_ENTRIES, self.store.applied());
         let witness = append.vote.leader_id;
-        self.each(append, |encryption, before, entry| {
+        self.each(witness.node_id, append, |encryption, before, entry| {
             let open = |context: &[u8], sealed: &[u8]| {
                 let opened = encryption.open(Content::Changes, context, sealed).map_err(|error| error.to_string())?;
                 opened.ok_or_else(|| "it is not encrypted".to_owned())
@@ -102,6 +110,7 @@ impl Cipher {
     /// Calls `convert` with each entry and the id of the one before it.
     fn each(
         &self,
+        witness: NodeId,
         append: &mut Append,
         convert: impl Fn(&Encryption, Option<LogId>, &mut Entry) -> Result<(), String>,
     ) -> Result<(), String> {
@@ -112,49 +121,53 @@ impl Cipher {
         if append.entries.is_empty() {
             return Ok(());
         }
-        let (encryption, mut before) = (self.encryption()?, append.prev_log_id);
+        let ((secret, encryption), mut before) = (self.encryption(witness)?, append.prev_log_id);
         for entry in &mut append.entries {
             let id = entry.log_id;
             convert(&encryption, before.replace(id), entry).map_err(|error| format!("entry {}: {error}", id.index))?;
         }
+        *self.last.lock() = Some((witness, secret, encryption));
         Ok(())
     }
 
-    fn encryption(&self) -> Result<Encryption, String> {
-        let secret = self.key().map_err(|error| error.to_string())?;
-        let secret = secret.ok_or("this replica has not received the key for a witness's entries yet")?;
-        let mut last = self.last.lock();
-        if let Some((_, encryption)) = last.as_ref().filter(|(known, _)| *known == secret) {
-            return Ok(encryption.clone());
+    fn encryption(&self, witness: NodeId) -> Result<(Bytes, Encryption), String> {
+        let (own, last) = (own_key(witness), self.last.lock().clone().filter(|(id, ..)| *id == witness));
+        let applied = self.store.view().get(&own).map(|record| record.value.clone());
+        // For a witness without a key of its own, this spares a search in the log.
+        if let Some((_, secret, encryption)) = last.filter(|(_, secret, _)| applied.is_none_or(|it| it == secret)) {
+            return Ok((secret, encryption));
         }
-        let key = secret[..].try_into().map_err(|_| format!("the record {KEY} is not a key"))?;
+        let found = self.key(&own).and_then(|own| own.map_or_else(|| self.key(SHARED_KEY), |own| Ok(Some(own))));
+        let secret = found.map_err(|error| error.to_string())?;
+        let secret = secret.ok_or("this replica has not received the key for a witness's entries yet")?;
+        let key = secret[..].try_into().map_err(|_| "the record for a witness's entries is not a key")?;
         let key = DataKey::new(KEY_ID, key, Vec::new()).map_err(|error| error.to_string())?;
         let keyring = Keyring { keys: [(KEY_ID, Arc::new(key))].into(), current: vec![KEY_ID], ..Keyring::default() };
-        Ok(last.insert((secret, Encryption::new(keyring))).1.clone())
+        Ok((secret, Encryption::new(keyring)))
     }
 
     /// After a restart, the key may be in the log only. The replica may need the witness to learn that it is committed.
-    fn key(&self) -> io::Result<Option<Bytes>> {
+    fn key(&self, name: &str) -> io::Result<Option<Bytes>> {
         let mut next = self.store.applied().map_or(0, |applied| applied.index + 1);
-        if let Some(record) = self.store.view().get(KEY) {
+        if let Some(record) = self.store.view().get(name) {
             return Ok(Some(record.value.clone()));
         }
         loop {
             let entries = self.log.read(next, u64::MAX, SEARCH_BYTES)?;
             let Some(last) = entries.last() else { return Ok(None) };
             next = last.log_id.index + 1;
-            if let Some(key) = entries.iter().find_map(key_in) {
+            if let Some(key) = entries.iter().find_map(|entry| key_in(entry, name)) {
                 return Ok(Some(key));
             }
         }
     }
 }
 
-fn key_in(entry: &Entry) -> Option<Bytes> {
+fn key_in(entry: &Entry, name: &str) -> Option<Bytes> {
     let Payload::Normal(batch) = &entry.payload else { return None };
     batch.proposals().ok()?.iter().find_map(|proposal| match &proposal.command {
         Command::Transact(Transaction { writes, .. }) => match writes.first()? {
-            Write::Put { key, value, .. } if key.as_str() == KEY => Some(value.clone()),
+            Write::Put { key, value, .. } if key.as_str() == name => Some(value.clone()),
             _ => None,
         },
         _ => None,
@@ -204,7 +217,7 @@ mod tests {
     /// It has applied entry 4 of term 1.
     fn at_level(level: u32) -> (Cipher, TempDir) {
         let (cipher, dir) = without_key();
-        let proposals = [Command::Transact(create_key()), Command::Raise { level }].map(proposal);
+        let proposals = [Command::Transact(create_key(WITNESS, level)), Command::Raise { level }].map(proposal);
         cipher.store.apply(position(&id(1, REPLICA, 4)), &proposals).unwrap();
         (cipher, dir)
     }
@@ -240,15 +253,17 @@ mod tests {
 
     fn sealed(cipher: &Cipher, keeps_tags: bool) -> Append {
         let mut append = append();
-        cipher.seal(&mut append, keeps_tags).unwrap();
+        cipher.seal(WITNESS, &mut append, keeps_tags).unwrap();
         AppendCall::decode(&encoded(&append)).unwrap()
     }
 
     #[tokio::test]
     async fn first_key_counts_also_before_it_is_applied() {
         let ((mut cipher, _dir), (other, _other_dir)) = (without_key(), at_level(4));
-        assert!(cipher.seal(&mut append(), true).is_err_and(|error| error.contains("has not received the key")));
-        let proposals = [(); 2].map(|()| proposal(Command::Transact(create_key()))).to_vec();
+        assert!(
+            cipher.seal(WITNESS, &mut append(), true).is_err_and(|error| error.contains("has not received the key"))
+        );
+        let proposals = [(); 2].map(|()| proposal(Command::Transact(create_key(WITNESS, 4)))).to_vec();
         let logged = Entry::new(id(1, REPLICA, 0), batch(Batch::new(proposals.clone(), None).unwrap().bytes()));
         cipher.log.append([logged], IOFlushed::noop()).await.unwrap();
         let mut sent = sealed(&cipher, true);
@@ -258,6 +273,28 @@ mod tests {
         assert!(other.open(&mut sent.clone()).is_err(), "another cluster");
         cipher.open(&mut sent).unwrap();
         assert_eq!(encoded(&sent), encoded(&append()));
+    }
+
+    #[tokio::test]
+    async fn earlier_copy_of_the_state_lacks_the_key_of_a_new_witness() {
+        let [(leader, _leader_dir), (mut follower, _follower_dir), (stolen, _stolen_dir)] =
+            [(); 3].map(|()| without_key());
+        let [shared, own] =
+            [level::KEYS - 1, level::KEYS].map(|level| proposal(Command::Transact(create_key(WITNESS, level))));
+        for cipher in [&leader, &follower, &stolen] {
+            cipher.store.apply(position(&id(1, REPLICA, 0)), [&shared]).unwrap();
+        }
+        stolen.open(&mut sealed(&leader, true)).unwrap();
+        leader.store.apply(position(&id(1, REPLICA, 1)), [&own]).unwrap();
+        let sent = sealed(&leader, true);
+        assert!(stolen.open(&mut sent.clone()).is_err() && leader.open(&mut sealed(&stolen, true)).is_err());
+
+        assert!(follower.open(&mut sent.clone()).is_err());
+        let entry = |(proposal, index)| {
+            Entry::new(id(1, REPLICA, index), batch(Batch::new(vec![proposal], None).unwrap().bytes()))
+        };
+        follower.log.append([(shared, 0), (own, 1)].map(entry), IOFlushed::noop()).await.unwrap();
+        follower.open(&mut sent.clone()).unwrap();
     }
 
     #[tokio::test]

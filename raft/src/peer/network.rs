@@ -319,7 +319,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
 fn adapt_for(id: NodeId, local: &Local, append: &mut AppendEntriesRequest<TypeConfig>) -> Result<(), PeerError> {
     let knows_tags = || local.levels.lock().get(&id).is_none_or(|known| *known >= level::TAGGED_ENTRIES);
     if is_witness(id) {
-        return local.cipher.seal(append, knows_tags()).map_err(PeerError::Unreachable);
+        return local.cipher.seal(id, append, knows_tags()).map_err(PeerError::Unreachable);
     }
     if local.is_witness() && !knows_tags() {
         append.entries.iter_mut().for_each(|entry| entry.tag = None);

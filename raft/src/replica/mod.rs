@@ -31,7 +31,7 @@ use crate::fencing::divergence::Divergence;
 use crate::log::Log;
 use crate::model::config::{Config, StartError};
 use crate::model::health::{DiskFault, Fault, LinkFault, Problem};
-use crate::model::identity::Invitation;
+use crate::model::identity::{Invitation, witness_id};
 use crate::model::operation::{ManageError, MemberInfo, Operation, Refusal, TransferError};
 use crate::model::status::{Leadership, ReplicaStatus, Unreachable};
 use crate::model::timing::Timings;
@@ -389,12 +389,18 @@ impl Replica {
 
     /// Changes the membership or the leadership through the current leader.
     pub async fn manage(&self, operation: Operation, deadline: Instant) -> Result<(), ManageError> {
-        if let Operation::AddWitness { .. } = operation {
+        if let Operation::AddWitness { name, incarnation, .. } = &operation {
             let (needed, has) = (level::WITNESSES, self.0.store.level());
             if has < needed {
                 return Err(ManageError::Refused(Refusal::Level { needed, has }));
             }
-            self.propose(cipher::create_key(), deadline).await.map_err(|_| ManageError::NotDone)?;
+            // A repeated request must not give a member another key.
+            self.read_barrier(deadline).await.map_err(|_| ManageError::NotDone)?;
+            let id = witness_id(name, *incarnation);
+            if self.members().iter().all(|info| info.id != id) {
+                let key = cipher::create_key(id, self.0.store.level());
+                self.propose(key, deadline).await.map_err(|_| ManageError::NotDone)?;
+            }
         }
         self.0.manager.execute(&operation, deadline).await
     }

@@ -138,3 +138,20 @@ async fn certificate_of_a_witness_neither_changes_the_log_nor_excludes_a_replica
     drop(ask(&mut member, "/meet", &removal("r", last.index + 1_000)).await);
     assert!(replica.read_barrier(soon()).await.is_err(), "the word of a replica counts");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_witness_has_one_key_of_its_own() {
+    let cluster = Cluster::start(Limits::default()).await;
+    let leader = cluster.leader().await;
+    let replica = cluster.nodes[leader].replica();
+    for incarnation in [1, 2] {
+        for _ in 0..2 {
+            let add = Operation::AddWitness { name: "w".into(), address: "127.0.0.1:1".into(), incarnation };
+            replica.manage(add, soon()).await.unwrap();
+        }
+        cluster.remove(leader, "w").await.unwrap();
+    }
+    let view = replica.read_barrier(soon()).await.unwrap();
+    let keys = Vec::from_iter(view.prefix("_raft/witness-key").map(|record| &record.value));
+    assert!(keys.len() == 2 && keys[0] != keys[1]);
+}
