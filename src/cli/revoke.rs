@@ -80,6 +80,9 @@ struct Caution {
     /// Go on even if it hits the credential of this command
     #[arg(long)]
     include_self: bool,
+    /// Go on even if it is a node that the cluster has never seen
+    #[arg(long)]
+    unseen: bool,
     #[command(flatten)]
     common: Common,
 }
@@ -231,6 +234,11 @@ fn revoke(mut parameters: Parameters, what: &str, limit: &str, caution: &Caution
     ensure!(
         caution.include_self || !preview.hits_caller,
         "it is the credential of this command: use another one, or --include-self"
+    );
+    // With a mistyped name, the stolen node would stay in.
+    ensure!(
+        caution.unseen || !preview.is_unknown_node,
+        "the cluster has never seen that node, so nothing was revoked: correct the name, or use --unseen"
     );
     if !caution.yes {
         confirm("Revoke it?")?;

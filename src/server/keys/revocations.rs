@@ -43,6 +43,8 @@ pub(crate) struct Effect {
     /// The signing requests and bootstrap tokens that go with it, by their keys in the store.
     pub(crate) deleted: Vec<String>,
     pub(crate) hits_caller: bool,
+    /// It is a node that has no object, has neither used nor requested a certificate, and is not revoked.
+    pub(crate) is_unknown_node: bool,
     /// The file that this replica issues again.
     pub(crate) reissued: Option<String>,
     /// The replicas that have not confirmed, with the reason.
@@ -120,7 +122,11 @@ impl Order {
             subjects.insert(Subject::Key(id), name);
         }
         // Each of them yields the certificate of any node.
-        if matches!(&self.subject, Subject::User(user) if user.starts_with(NODE_PREFIX)) {
+        if let Subject::User(user) = &self.subject
+            && let Some(node) = user.strip_prefix(NODE_PREFIX)
+        {
+            let is_recorded = view.get(&format!("nodes/{node}")).is_some() || self.subject.revocation(view).is_some();
+            effect.is_unknown_node = !is_recorded && effect.holders.is_empty() && effect.deleted.is_empty();
             let waits = |request: &Value| {
                 request.text_at(&["spec", "username"]).starts_with("system:bootstrap:")
                     && request.at(&["status", "certificate"]).is_none()

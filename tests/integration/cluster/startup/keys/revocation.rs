@@ -86,7 +86,13 @@ fn revoked_node_stays_out_until_a_successor_is_admitted_and_through_a_restore() 
     assert_eq!([seen.get("/api").code, joining.get("/api").code], [200; 2]);
     wait_for_backup(dir, &n1, FROM_SHARE);
     let before = now();
+    assert_has(&n1.admin_fails("revoke node wl --yes"), &["never seen", "--unseen"]);
+    assert_eq!(joining.get("/api").code, 200);
     n1.admin("revoke node w1 --yes");
+    n1.post("/api/v1/nodes", &json!({"metadata": {"name": "registered"}}));
+    ["registered", "boxed --unseen", "boxed"]
+        .iter()
+        .for_each(|node| drop(n1.admin(&format!("revoke node {node} --yes"))));
     assert!(n1.get("/api/v1/namespaces/kube-system/secrets/bootstrap-token-abcdef").is_err());
     let successor = issue(dir, &n1, "node w1");
     let codes = || [&seen, &unseen, &successor].map(|client| client.at(n1.port).get("/api").code);
