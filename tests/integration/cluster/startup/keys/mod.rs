@@ -1,5 +1,6 @@
 //! Revocation and rotation (docs/revocation.md, docs/rotation.md).
 
+mod benchmarks;
 mod revocation;
 mod rotation;
 mod theft;
