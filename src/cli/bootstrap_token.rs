@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use bytes::Bytes;
 use http::{Method, StatusCode};
+use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use kontiki_outgoing::credentials::client::Failed;
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
@@ -14,6 +16,8 @@ use crate::console::block_on;
 use crate::console::kubeconfig::ask;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const ROLE_BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const GROUP: &str = "system:bootstrappers:kontiki:nodes";
 /// The controller manager approves a request if its sender has one of the last two roles.
@@ -27,10 +31,19 @@ const BINDINGS: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// Stores a new token, and the bindings by which nodes get and renew their certificates.
-pub(super) fn create(admin: &Kubeconfig, lifetime: Duration) -> anyhow::Result<String> {
-    let send =
-        |method, path: &str, body: Value| block_on(ask(admin, method, path, body.to_string().into(), REQUEST_TIMEOUT));
+fn send(access: &Kubeconfig, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
+    let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+    block_on(ask(access, method, path, body, REQUEST_TIMEOUT))
+}
+
+/// Stores a new token, and the bindings by which nodes get and renew their certificates. `deliver` gets a kubeconfig for `server`
+/// with the token, which is deleted again after any failure.
+pub(super) fn create(
+    admin: &Kubeconfig,
+    server: String,
+    lifetime: Duration,
+    deliver: impl FnOnce(&Kubeconfig) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let [id, secret] = [6, 16].map(|length| Alphanumeric.sample_string(&mut rand::rng(), length).to_lowercase());
     let (name, token) = (format!("bootstrap-token-{id}"), format!("{id}.{secret}"));
     let expires = Time::from_unix(Time::now().seconds.saturating_add_unsigned(lifetime.as_secs()));
@@ -38,26 +51,45 @@ pub(super) fn create(admin: &Kubeconfig, lifetime: Duration) -> anyhow::Result<S
         "token-id": id, "token-secret": secret, "expiration": expires.to_string(),
         "usage-bootstrap-authentication": "true", "auth-extra-groups": GROUP,
     });
-    send(
-        Method::POST,
-        SECRETS,
-        json!({"metadata": {"name": name}, "type": "bootstrap.kubernetes.io/token", "stringData": data}),
-    )?;
+    let object = json!({"metadata": {"name": name}, "type": "bootstrap.kubernetes.io/token", "stringData": data});
+    send(admin, Method::POST, SECRETS, &object)?;
 
-    let review = send(Method::POST, "/apis/authentication.k8s.io/v1/tokenreviews", json!({"spec": {"token": token}}))?;
-    let is_accepted = review["status"]["authenticated"] == true;
-    if !is_accepted {
-        send(Method::DELETE, &format!("{SECRETS}/{name}"), json!({}))?;
+    let kubeconfig = Kubeconfig { server, client: None, token: Some(token), ..admin.clone() };
+    let outcome = authorize(admin, &kubeconfig).and_then(|()| deliver(&kubeconfig));
+    if outcome.is_err()
+        && let Err(error) = send(admin, Method::DELETE, &format!("{SECRETS}/{name}"), &Value::Null)
+    {
+        eprintln!("warning: the Secret {name} in kube-system stays until it expires: {error:#}");
     }
-    ensure!(is_accepted, "the cluster refuses the token: start all replicas with --enable-bootstrap-token-auth");
+    outcome
+}
 
+/// Creates the bindings, and checks that the token will work.
+fn authorize(admin: &Kubeconfig, worker: &Kubeconfig) -> anyhow::Result<()> {
+    let review = json!({"spec": {"token": worker.token}});
+    let review = send(admin, Method::POST, "/apis/authentication.k8s.io/v1/tokenreviews", &review)?;
+    ensure!(
+        review["status"]["authenticated"] == true,
+        "the cluster refuses the token: start all replicas with --enable-bootstrap-token-auth"
+    );
     for (name, role, group) in BINDINGS {
-        let (role, subject) = (json!({"kind": "ClusterRole", "name": role}), json!({"kind": "Group", "name": group}));
-        let binding = json!({"metadata": {"name": name}, "roleRef": role, "subjects": [subject]});
-        match send(Method::POST, "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding) {
-            Err(error) if error.downcast_ref().is_some_and(|failed: &Failed| failed.code == StatusCode::CONFLICT) => {}
-            created => drop(created?),
-        }
+        let subject = json!({"kind": "Group", "name": group});
+        let binding = json!({"metadata": {"name": name}, "roleRef": {"kind": "ClusterRole", "name": role}, "subjects": [subject]});
+        let stored = match send(admin, Method::POST, ROLE_BINDINGS, &binding) {
+            Err(error) if error.downcast_ref().is_some_and(|failed: &Failed| failed.code == StatusCode::CONFLICT) => {
+                send(admin, Method::GET, &format!("{ROLE_BINDINGS}/{name}"), &Value::Null)?
+            }
+            created => created?,
+        };
+        let has_group = stored.list_at(&["subjects"]).iter().any(|it| it["kind"] == "Group" && it["name"] == group);
+        ensure!(
+            has_group && stored["roleRef"]["name"] == role,
+            "the ClusterRoleBinding {name} doesn't grant {role} to the group {group}: delete it, and repeat this command"
+        );
     }
-    Ok(token)
+    // No error, because a machine behind a load balancer often can't reach it.
+    if let Err(error) = block_on(ask(worker, Method::GET, "/api", Bytes::new(), PROBE_TIMEOUT)) {
+        eprintln!("warning: from this machine, the token doesn't work at {}: {error:#}", worker.server);
+    }
+    Ok(())
 }

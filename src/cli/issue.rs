@@ -113,26 +113,30 @@ pub fn run(command: KubeconfigCommand) -> anyhow::Result<()> {
         eprintln!("warning: {error}");
     }
     let server = command.server.map_or_else(|| server_of_admin(&command.pki_dir), Ok)?;
-    let (user, kubeconfig) = match command.holder.identity() {
+    let deliver =
+        |user: &str, kubeconfig: &Kubeconfig| deliver(user, kubeconfig, command.output, command.file.as_deref());
+    match command.holder.identity() {
         Some((user, groups)) => {
             let kubeconfig = authority.kubeconfig(&server, &user, &groups, command.ttl.unwrap_or(365 * DAY));
-            (user, kubeconfig.context("--pki-dir")?)
+            deliver(&user, &kubeconfig.context("--pki-dir")?)
         }
         None => {
             let path =
                 admin_file(&command.pki_dir).with_context(|| format!("--pki-dir: {ADMIN} is not in or beside it"))?;
-            let admin = Kubeconfig::read(&path)?;
-            let token = Some(bootstrap_token::create(&admin, command.ttl.unwrap_or(DAY))?);
-            ("bootstrap".into(), Kubeconfig { server, client: None, token, ..admin })
+            let (admin, lifetime) = (Kubeconfig::read(&path)?, command.ttl.unwrap_or(DAY));
+            bootstrap_token::create(&admin, server, lifetime, |kubeconfig| deliver("bootstrap", kubeconfig))
         }
-    };
+    }
+}
+
+fn deliver(user: &str, kubeconfig: &Kubeconfig, output: Option<Output>, file: Option<&Path>) -> anyhow::Result<()> {
     // In quotes, any name is a string to YAML.
-    let yaml = kubeconfig.to_yaml(&Value::from(&*inline(&user)).to_string());
-    let text = match command.output {
+    let yaml = kubeconfig.to_yaml(&Value::from(&*inline(user)).to_string());
+    let text = match output {
         None => yaml,
         Some(Output::Json) => format!("{:#}\n", from_yaml(yaml.as_bytes()).map_err(anyhow::Error::msg)?.value),
     };
-    match &command.file {
+    match file {
         // The file is replaced, which must not happen to a device or a link such as /dev/stdout.
         Some(file) if file.symlink_metadata().is_ok_and(|found| !found.is_file()) => {
             let problem = format!("{} is not a regular file", file.display());

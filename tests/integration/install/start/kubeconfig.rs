@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::{kontiki, kubectl};
 use crate::support::logged::{Replica, run};
+use crate::support::{assert_has, free_port};
 
 #[test]
 fn holders_have_the_identities_that_kubeadm_gives() {
@@ -64,6 +65,15 @@ fn bootstrap_token_is_checked_and_may_only_request_a_certificate() {
     let may = |what: &str| kubectl(&dir.join("issued"), &format!("auth can-i {what}")).is_ok();
     assert!(may("create csr --subresource nodeclient") && may("create csr"));
     assert!(!may("get secrets") && !may("create nodes") && !may("post /kontiki/tokens"));
+
+    let admin = |line: &str| kubectl(&dir.join("n1/admin.kubeconfig"), line).unwrap();
+    assert!(run(&mut kontiki(dir, "kubeconfig bootstrap --pki-dir n1/pki --file nowhere/issued")).is_err());
+    let line = format!("kubeconfig bootstrap --pki-dir n1/pki --server https://127.0.0.1:{}", free_port());
+    assert_has(&String::from_utf8_lossy(&kontiki(dir, &line).output().unwrap().stderr), &["the token doesn't work at"]);
+    admin("delete clusterrolebinding kontiki:approve-renewals");
+    admin("create clusterrolebinding kontiki:approve-renewals --clusterrole view --group system:nodes");
+    assert_has(&issue().unwrap_err(), &["kontiki:approve-renewals doesn't grant"]);
+    assert_eq!(admin("get secrets -A -o name").lines().count(), 3, "failures leave no token");
 }
 
 #[test]
