@@ -83,7 +83,7 @@ impl Backup {
         let view = site.fresh_view()?;
         let Some(mut own) = self.unsent_keys(&view, place) else { return Ok(true) };
         // The first member that is upgraded knows only its own, so it must not outvote those that an earlier release has sent.
-        if 2 * self.standbys(&view).len() < site.replicas().len() {
+        if 2 * self.standbys(&view).len() < site.replicas().len() && !Bug::SendsKeysOfMinority.is_planted() {
             let earlier = Version::all(listing).into_iter().find(|it| it.key == repository.fingerprint());
             let earlier = first_readable(repository, earlier.iter().filter(|it| it.revision == 0))?;
             if earlier.is_ok_and(|earlier| earlier.is_some_and(|earlier| earlier.differs_from(&own))) {

@@ -12,6 +12,8 @@ use super::site::{Cluster, Keys, Machine};
 use super::{Inner, START, World};
 use crate::SECOND;
 
+const MAX_MACHINES: usize = 4;
+
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Accident {
     Crash,
@@ -36,9 +38,11 @@ pub(super) enum Accident {
     Idleness,
     PinFromElsewhere,
     PruneFromElsewhere,
+    /// A member is removed, or joins.
+    Membership,
 }
 
-pub(super) fn choose(rng: &mut StdRng) -> Vec<Accident> {
+pub(super) fn choose(rng: &mut StdRng, changes_members: bool) -> Vec<Accident> {
     use Accident::*;
     let all = [
         Crash,
@@ -68,7 +72,7 @@ pub(super) fn choose(rng: &mut StdRng) -> Vec<Accident> {
         PruneFromElsewhere,
     ];
     let count = rng.random_range(2..7);
-    all.choose_multiple(rng, count).copied().collect()
+    all.choose_multiple(rng, count).copied().chain(changes_members.then_some(Membership)).collect()
 }
 
 impl Inner {
@@ -77,6 +81,7 @@ impl Inner {
         let (cluster, disk, rng) = (&mut self.clusters[0], &mut self.disk, &mut self.rng);
         let all: Vec<_> = (0..cluster.machines.len()).map(|index| (0, index)).collect();
         let has_snapshot = disk.files.values().any(|file| matches!(file.origin.content, Content::Snapshot(_)));
+        let has_peers = cluster.members().count() > 1;
         let (file, machine) = (disk.files.keys().choose(rng).cloned(), &mut cluster.machines[index]);
         match accident {
             Accident::Crash => self.kill(0, index),
@@ -86,12 +91,8 @@ impl Inner {
                 // A store passes on its events before it shows the state.
                 cluster.feed();
             }
-            Accident::LostArchive => {
-                cluster.state.apply(kontiki_storage::Command::Compact { before: cluster.state.view().revision() });
-                self.kill(0, index);
-                // It has none after a crash that followed the same accident.
-                let _ = std::fs::remove_dir_all(self.directory.path().join(format!("0-{index}")));
-            }
+            Accident::LostArchive => self.lose_archive(index),
+            Accident::Membership => return self.change_members(index),
             Accident::Clock => {
                 let wrong = [0, 0, 30, 7200, -7200, 30 * 86_400, 1000 - (START / SECOND) as i64];
                 (machine.clock, self.has_had_wrong_clock) = (wrong.choose(rng).unwrap() * SECOND as i64, true);
@@ -126,7 +127,7 @@ impl Inner {
             }
             Accident::Clone | Accident::Reinstallation => {}
             // A member that nobody can outvote would have a right to them.
-            Accident::WrongCredentials if cluster.wanted.backup > 0 && all.len() > 1 => {
+            Accident::WrongCredentials if cluster.wanted.backup > 0 && has_peers => {
                 machine.keys.credentials = 1000 + self.now % 1_000_000;
                 return vec![(0, index)];
             }
@@ -140,6 +141,40 @@ impl Inner {
         Vec::new()
     }
 
+    fn lose_archive(&mut self, index: usize) {
+        let state = &mut self.clusters[0].state;
+        state.apply(kontiki_storage::Command::Compact { before: state.view().revision() });
+        self.kill(0, index);
+        // It has none after a crash that followed the same accident.
+        let _ = std::fs::remove_dir_all(self.directory.path().join(format!("0-{index}")));
+    }
+
+    /// Removes a member, or lets an empty machine join, under a new name or that of a former member.
+    fn change_members(&mut self, index: usize) -> Vec<(usize, usize)> {
+        let cluster = &mut self.clusters[0];
+        if !cluster.has_quorum() {
+            return Vec::new();
+        }
+        if cluster.machines[index].name.is_some() && cluster.members().count() > 1 && self.rng.random_bool(0.7) {
+            cluster.machines[index].name = None;
+            cluster.count_votes();
+            self.kill(0, index);
+            return Vec::new();
+        }
+        let index = cluster.machines.iter().position(|it| it.name.is_none()).unwrap_or(cluster.machines.len());
+        if index >= MAX_MACHINES {
+            return Vec::new();
+        }
+        let name = if self.rng.random_bool(0.5) { format!("n{index}") } else { format!("n{index}-{}", self.now) };
+        let machine = Machine::new(name, cluster.wanted, cluster.machines[0].provider);
+        match cluster.machines.get_mut(index) {
+            Some(former) => *former = machine,
+            None => cluster.machines.push(machine),
+        }
+        self.lose_archive(index);
+        vec![(0, index)]
+    }
+
     /// Starts a second cluster with the same id, or stops it.
     fn copy(&mut self, is_clone: bool) -> Vec<(usize, usize)> {
         if self.clusters.len() > 1 {
@@ -150,7 +185,7 @@ impl Inner {
         let original = &self.clusters[0];
         let (keys, provider) = (original.wanted, original.machines[0].provider);
         let mut copy = Cluster::found(1, keys.backup > 0, provider > 0, "reinstalled");
-        copy.machines = vec![Machine::new(keys, provider)];
+        copy.machines = vec![Machine::new("n0".into(), keys, provider)];
         copy.agreed.insert(keys.credentials);
         if is_clone {
             (copy.state, copy.moments, copy.uid) = (original.state.clone(), original.moments.clone(), original.uid);

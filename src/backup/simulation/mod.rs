@@ -5,6 +5,7 @@
 //! what users have written.
 
 mod accidents;
+mod commands;
 mod location;
 mod oracle;
 mod site;
@@ -91,7 +92,7 @@ impl World {
             bytes_per_second: [100, 1 << 20][rng.random_range(0..2)],
             sends_changes: seed % 10 != 9,
             risk: 0.0,
-            accidents: accidents::choose(&mut rng),
+            accidents: accidents::choose(&mut rng, seed % 4 == 3),
             has_had_wrong_clock: false,
             depth: 0,
             violation: None,
@@ -220,6 +221,23 @@ fn replica_that_could_not_take_over_is_named_before_it_must() {
     let named = world.troubles().into_iter().filter(|(trouble, ..)| *trouble == Trouble::NoStandby);
     assert_eq!(named.map(|(_, member, _)| member).collect::<Vec<_>>(), ["n2"]);
     world.end().unwrap();
+}
+
+#[test]
+fn first_upgraded_member_does_not_outvote_the_keys_of_an_earlier_release() {
+    for planted in [None, Some(Bug::SendsKeysOfMinority)] {
+        PLANTED.set(planted);
+        let world = World::new(1, Some(3));
+        world.add_keys_of_earlier_release(1, 1);
+        world.restart_with(|inner| inner.clusters[0].machines[0].keys.credentials = 1000);
+        world.0.lock().processes()[1..].iter().for_each(|process| process.mute());
+        world.pass(60, 2);
+        assert!(world.0.lock().disk.files.keys().any(|path| path.ends_with(".snapshot")));
+        (1..3).for_each(|machine| world.start(0, machine));
+        world.pass(60, 2);
+        let has_sent = world.0.lock().clusters[0].recorded_keys.last().is_some();
+        assert_eq!((has_sent, world.end().is_ok()), (true, planted.is_none()));
+    }
 }
 
 #[test]

@@ -85,7 +85,7 @@ impl Inner {
     pub(super) fn origin_of(&self, path: &str, bytes: &[u8], writer: Option<(usize, usize)>) -> Origin {
         let machine = writer.map(|(cluster, machine)| &self.clusters[cluster].machines[machine]);
         let name = path.rsplit('/').next().unwrap();
-        let number = |index: usize| name.split('-').nth(index).unwrap().parse().unwrap();
+        let number = |index: usize| name.split('-').nth(index).map_or(0, |number| number.parse().unwrap());
         let (content, provider) = match machine {
             _ if name.starts_with("pin-") => (Content::Pin(number(1)), 0),
             Some(machine) if name.ends_with(".snapshot") => (Content::Snapshot(machine.archived.0), machine.archived.1),
@@ -193,12 +193,12 @@ impl Inner {
 
 /// What the commands have in common.
 pub(super) struct Command {
-    repository: Repository,
+    pub(super) repository: Repository,
     pub(super) catalog: Catalog,
 }
 
 impl Command {
-    fn restore(&self, at: Option<u64>) -> anyhow::Result<Restored> {
+    pub(super) fn restore(&self, at: Option<u64>) -> anyhow::Result<Restored> {
         let Command { repository, catalog } = self;
         let encryption = &decryption(repository, &catalog.listing, None, drop)?;
         Restore { repository, catalog, encryption, keep: Keep::All, observer: &() }.run(at)

@@ -60,6 +60,8 @@ pub(super) struct Keys {
 
 pub(super) struct Machine {
     pub(super) process: Option<Arc<Process>>,
+    /// `None` while it is no member.
+    pub(super) name: Option<String>,
     pub(super) link: Link,
     /// Added to the true time.
     pub(super) clock: i64,
@@ -90,6 +92,11 @@ pub(super) struct Replica {
 }
 
 impl Process {
+    /// It votes, but none of its jobs runs, and so it publishes nothing, like an earlier release.
+    pub(super) fn mute(&self) {
+        self.is_busy.iter().for_each(|is_busy| is_busy.store(true, Relaxed));
+    }
+
     pub(super) fn step(&self, job: Job) {
         let is_busy = &self.is_busy[job as usize];
         if !self.site.is_dead.load(Relaxed) && !is_busy.swap(true, Relaxed) {
@@ -105,6 +112,12 @@ pub(super) fn backup_key(number: u8) -> Key {
 
 pub(super) fn configuration(provider: u8) -> String {
     format!("{provider} {SECRET}")
+}
+
+pub(super) fn credentials(number: u64, provider: u8) -> Credentials {
+    let pki = ["ca.crt", "ca.key", "peer-ca.crt", "sa.key"].map(|name| (name.to_owned(), format!("{number} {SECRET}")));
+    let encryption = (provider > 0).then(|| configuration(provider));
+    Credentials { cluster: CLUSTER, pki: pki.into(), encryption, flags: BTreeMap::new() }
 }
 
 /// A configuration has only its own key, as if operators removed the old one at once.
@@ -130,9 +143,10 @@ fn put(key: &str, value: &str) -> Write {
 }
 
 impl Machine {
-    pub(super) fn new(keys: Keys, provider: u8) -> Machine {
+    pub(super) fn new(name: String, keys: Keys, provider: u8) -> Machine {
         Machine {
             process: None,
+            name: Some(name),
             link: Link::Up,
             clock: 0,
             isolated: None,
@@ -153,7 +167,9 @@ impl Cluster {
         let keys = Keys { credentials: 1, backup: has_key.into() };
         let mut cluster = Cluster {
             state: Volatile::default(),
-            machines: (0..replicas).map(|_| Machine::new(keys, (has_key && encrypts).into())).collect(),
+            machines: (0..replicas)
+                .map(|index| Machine::new(format!("n{index}"), keys, (has_key && encrypts).into()))
+                .collect(),
             moments: Vec::new(),
             recorded_keys: Vec::new(),
             agreed: [1].into(),
@@ -199,9 +215,18 @@ impl Cluster {
         machine.process.is_some() && machine.isolated.is_none()
     }
 
+    pub(super) fn members(&self) -> impl Iterator<Item = &Machine> {
+        self.machines.iter().filter(|machine| machine.name.is_some())
+    }
+
     /// Two replicas have a witness.
-    fn has_quorum(&self) -> bool {
-        2 * self.machines.iter().filter(|machine| Cluster::is_up(machine)).count() >= self.machines.len()
+    pub(super) fn has_quorum(&self) -> bool {
+        2 * self.members().filter(|machine| Cluster::is_up(machine)).count() >= self.members().count()
+    }
+
+    pub(super) fn count_votes(&mut self) {
+        let all = Vec::from_iter(self.members().map(|machine| machine.keys.credentials));
+        self.agreed.extend(all.iter().filter(|one| 2 * all.iter().filter(|other| other == one).count() > all.len()));
     }
 }
 
@@ -243,6 +268,7 @@ impl World {
             inner.kill(cluster, machine);
             inner.clusters[cluster].machines[machine].isolated = None;
             let own = &inner.clusters[cluster].machines[machine];
+            let Some(name) = own.name.clone() else { return };
             let options = Options {
                 directory: inner.directory.path().join(format!("{cluster}-{machine}")),
                 retention: DAY,
@@ -261,7 +287,7 @@ impl World {
                 world: self.clone(),
                 cluster,
                 machine,
-                name: format!("n{machine}"),
+                name,
                 history,
                 sends_changes: inner.sends_changes,
                 is_dead: false.into(),
@@ -278,10 +304,7 @@ impl World {
             Process { backup: Backup::new(site.clone(), repository, settings), site, is_busy: Default::default() };
         let own = &mut self.0.lock().clusters[cluster];
         own.machines[machine].process = Some(Arc::new(process));
-        let credentials = own.machines[machine].keys.credentials;
-        if 2 * own.machines.iter().filter(|other| other.keys.credentials == credentials).count() > own.machines.len() {
-            own.agreed.insert(credentials);
-        }
+        own.count_votes();
     }
 
     pub(super) fn restart_with(self: &Arc<Self>, change: impl FnOnce(&mut Inner)) {
@@ -318,7 +341,7 @@ impl Site for Replica {
     }
 
     fn replicas(&self) -> Vec<String> {
-        (0..self.world.0.lock().clusters[self.cluster].machines.len()).map(|index| format!("n{index}")).collect()
+        self.world.0.lock().clusters[self.cluster].machines.iter().filter_map(|machine| machine.name.clone()).collect()
     }
 
     fn is_leader(&self) -> bool {
@@ -382,10 +405,7 @@ impl Site for Replica {
 
     fn credentials(&self) -> Option<Credentials> {
         let (number, provider) = self.with(|machine, _, _| (machine.keys.credentials, machine.provider));
-        let pki =
-            ["ca.crt", "ca.key", "peer-ca.crt", "sa.key"].map(|name| (name.to_owned(), format!("{number} {SECRET}")));
-        let encryption = (provider > 0).then(|| configuration(provider));
-        Some(Credentials { cluster: CLUSTER, pki: pki.into(), encryption, flags: BTreeMap::new() })
+        Some(credentials(number, provider))
     }
 
     fn gaps(&self) -> Vec<String> {
