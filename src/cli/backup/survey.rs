@@ -44,7 +44,9 @@ pub(super) fn survey(repository: &Repository, catalog: &Catalog) -> anyhow::Resu
         pins.iter().map(|(pin, time)| format!("  Pin {pin}: {}\n", time.as_deref().unwrap_or("its files are gone"))),
     );
     text += &format!("  Last change: {} ({age}s ago)\n", text_of(last));
-    text += &format!("  CAs and keys: {}\n", if keys.is_some() { "included" } else { "not included" });
+    // Only the latest state shows that a newer file was deleted.
+    let included = "included; `kontiki backup verify` checks that they are the newest";
+    text += &format!("  CAs and keys: {}\n", if keys.is_some() { included } else { "not included" });
     text.extend(problems.iter().map(|problem| format!("  Warning: {problem}\n")));
     let periods: Vec<_> = periods.iter().map(|(from, until)| json!({ "from": from, "until": until })).collect();
     let pins: Vec<_> = pins.iter().map(|(pin, time)| json!({ "revision": pin, "time": time })).collect();
