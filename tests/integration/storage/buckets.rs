@@ -19,11 +19,16 @@ use crate::support::{assert_has, eventually, repository, wait_until};
 
 /// A bucket takes its credentials from the environment, so the test runs again in a process that has them.
 fn has_credentials(test: &str) -> bool {
-    if CREDENTIALS.iter().all(|(name, value)| std::env::var(name).as_deref() == Ok(value)) {
+    has_environment(test, &[])
+}
+
+fn has_environment(test: &str, more: &[(&str, &str)]) -> bool {
+    if CREDENTIALS.iter().chain(more).all(|(name, value)| std::env::var(name).as_deref() == Ok(value)) {
         return true;
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
-    let output = command.args(["--exact", &format!("storage::buckets::{test}")]).envs(CREDENTIALS).output().unwrap();
+    command.args(["--exact", &format!("storage::buckets::{test}")]).envs(CREDENTIALS).envs(more.iter().copied());
+    let output = command.output().unwrap();
     assert_has(&String::from_utf8_lossy(&output.stdout), &["ok. 1 passed"]);
     false
 }
@@ -36,6 +41,7 @@ fn location(url: &str, address: &str) -> Location {
 enum Fault {
     Refuse(u16, &'static str),
     LoseAnswer,
+    Answer(&'static str),
 }
 
 /// The first rule applies whose parts are all in the head of a request, for as many requests as its number says.
@@ -75,6 +81,9 @@ impl Faulty {
             });
         if let Some(Fault::Refuse(status, code)) = fault {
             return write!(client, "HTTP/1.0 {status} X\r\n\r\n<Error><Code>{code}</Code></Error>");
+        }
+        if let Some(Fault::Answer(body)) = fault {
+            return write!(client, "HTTP/1.0 200 OK\r\n\r\n{body}");
         }
         let (mut server, mut answer) = (TcpStream::connect(server)?, Vec::new());
         server.write_all(&[head.as_bytes(), b"connection: close\r\n\r\n", &body].concat())?;
@@ -162,6 +171,9 @@ fn faults_of_the_server_are_sorted() {
         assert_eq!(get(&*files, path, None).unwrap_err().kind(), ErrorKind::InvalidData);
     }
     files.sweep("", &|_| true).unwrap();
+    // Some servers drop the first object after a marker that names none.
+    let hiding = server.files(vec![(&["key-marker="], ALWAYS, Fault::Answer("<ListVersionsResult/>"))]);
+    assert!(names(&*hiding, "", "5-4").contains(&"5-5".to_owned()));
     // Only a command that has had an answer outlasts an outage.
     let outage: Rules = vec![(&[], 5, Fault::Refuse(503, "SlowDown"))];
     assert_eq!(server.files(outage.clone()).list("", "").unwrap_err().kind(), ErrorKind::Other);
@@ -246,4 +258,22 @@ fn credentials_of_the_site_cannot_destroy_the_backup() {
     let process = restored.start(&[]);
     replica.client().at(restored.port).get(&format!("{maps}/saved")).ok();
     drop(process);
+}
+
+#[test]
+fn directory_bucket_is_listed_without_an_order() {
+    if !has_environment("directory_bucket_is_listed_without_an_order", &[("AWS_S3_EXPRESS", "true")]) {
+        return;
+    }
+    const LIST: &str = "<ListBucketResult><Contents><Key>c</Key></Contents><Contents><Key>a</Key></Contents>\
+                        <Contents><Key>b</Key></Contents></ListBucketResult>";
+    let s3 = S3::start();
+    let (server, unknown) = (Faulty::before(&s3), Fault::Refuse(501, "NotImplemented"));
+    *server.rules.lock() = vec![
+        (&["start-after="], usize::MAX, unknown),
+        (&["versions="], usize::MAX, unknown),
+        (&["list-type=2", "/s3express/aws4_request"], usize::MAX, Fault::Answer(LIST)),
+    ];
+    let files = location("s3://backups--use1-az4--x-s3", &server.address).files_for_restore();
+    assert_eq!(names(&*files, "", "a"), ["b", "c"]);
 }
