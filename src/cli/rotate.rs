@@ -16,7 +16,7 @@ use serde_json::json;
 use super::revoke::{Common, Parameters, request};
 use crate::console::table;
 use crate::console::terminal::{confirm, inline};
-use crate::server::keys::rotation::{PATH, Shown, ShownKey, ShownMember};
+use crate::server::keys::rotation::{PATH, STALL_TIMEOUT, Shown, ShownKey, ShownMember};
 
 /// The time in which the members that answer follow a step. It covers keys that have to be made again.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
@@ -130,12 +130,16 @@ fn is_settled(shown: &Shown) -> bool {
 
 /// Waits until the members that answer have followed. `access` is asked each time, because a replica reissues its kubeconfig.
 fn settle(access: impl Fn() -> anyhow::Result<Kubeconfig>) -> anyhow::Result<Shown> {
-    let end = Instant::now() + FOLLOW_TIMEOUT;
+    let (end, mut settled_since) = (Instant::now() + FOLLOW_TIMEOUT, None);
     loop {
         let get = |parameters| request::<Shown>(&access()?, Method::GET, PATH, parameters);
         let shown = get(vec![("brief", "true".into())]);
         let shown = if shown.as_ref().is_ok_and(is_settled) { get(Vec::new()) } else { shown };
-        if shown.as_ref().is_ok_and(is_settled) || Instant::now() >= end {
+        let settled = shown.as_ref().ok().filter(|shown| is_settled(shown));
+        settled_since = settled.map(|_| settled_since.unwrap_or_else(Instant::now));
+        let has_waited = settled_since.is_some_and(|since| since.elapsed() >= STALL_TIMEOUT);
+        let misses_nobody = |shown: &Shown| shown.members.iter().all(|it| it.is_current || it.is_reachable);
+        if has_waited || settled.is_some_and(misses_nobody) || Instant::now() >= end {
             return shown.context("the step was taken, but its outcome is unknown. See `kontiki rotate status`");
         }
         std::thread::sleep(POLL_INTERVAL);

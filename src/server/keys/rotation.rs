@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::request::Parts;
 use http::{Method, Response};
@@ -21,6 +22,7 @@ use kontiki_store::decode_stored;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use super::holders::{self, Remaining};
 use super::revocations::{BOOTSTRAP_TOKENS, MAX_DELETIONS, SIGNING_REQUESTS};
@@ -34,6 +36,8 @@ use crate::server::paths::pretty;
 
 /// GET shows the rotation. POST to a path below it takes a step, and shows it too.
 pub(crate) const PATH: &str = "/kontiki/rotation";
+/// A member that is silent for this long is off, and has not only stalled.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The controller manager's copy of the CA for pods, and its name among holders.
 const PODS_CA: (&str, &str) = ("configmaps/default/kube-root-ca.crt", "pods");
 
@@ -341,18 +345,26 @@ async fn emergency(server: &Arc<Server>, caller: &Credential, query: &Query) -> 
             None => Ok(()),
         }
     };
-    let (before, mut members) = fresh(server).await?;
-    check(&members)?;
-    // The detector may not have missed a member that has just died.
-    let silent = Vec::from_iter(replica.cluster_status().await.into_iter().filter_map(|it| Some(it.err()?.name)));
-    members.iter_mut().for_each(|member| member.is_reachable &= !silent.contains(&member.name));
-    let kept = Vec::from_iter(members.iter().filter(|member| stays(member)).cloned());
-    if !is_quorum(&kept, |member| member.is_reachable) {
-        let absent = Vec::from_iter(kept.iter().filter(|it| !it.is_reachable).map(|it| it.name.as_str())).join(", ");
-        return Err(conflict(format!(
-            "the members that stay are no quorum without those that don't answer ({absent}): start them, or keep fewer"
-        )));
-    }
+    let end = Instant::now() + STALL_TIMEOUT;
+    let (before, mut members) = loop {
+        let (before, mut members) = fresh(server).await?;
+        check(&members)?;
+        // The detector may not have missed a member that has just died.
+        let silent = Vec::from_iter(replica.cluster_status().await.into_iter().filter_map(|it| Some(it.err()?.name)));
+        members.iter_mut().for_each(|member| member.is_reachable &= !silent.contains(&member.name));
+        let kept = Vec::from_iter(members.iter().filter(|member| stays(member)).cloned());
+        if is_quorum(&kept, |member| member.is_reachable) {
+            break (before, members);
+        }
+        if Instant::now() >= end {
+            let absent =
+                Vec::from_iter(kept.iter().filter(|it| !it.is_reachable).map(|it| it.name.as_str())).join(", ");
+            return Err(conflict(format!(
+                "the members that stay are no quorum without those that don't answer ({absent}): start them, or keep fewer"
+            )));
+        }
+        sleep(STALL_TIMEOUT / 10).await;
+    };
     // First, so that a replica that can't store keys changes nothing.
     let successors = generate(server, &before, in_use.signers.keys().copied().collect(), true).await?;
     // The others will be cut off at once, so those that stay must be a quorum without them, and have the leader.
