@@ -111,7 +111,10 @@ impl Catalog {
             let next = piece.changes.iter().find(|(change, _)| change.revision > revision);
             Some(next.map_or(piece.ends, |(next, _)| next.time.saturating_sub(1)))
         };
-        Some(within().map_or(time, |within| within.max(time)))
+        let time = within().map_or(time, |within| within.max(time));
+        // No moment precedes the end of the snapshot's second.
+        let begins = self.snapshots.iter().rfind(|it| it.revision <= revision).map(|it| it.file.time);
+        Some(begins.filter(|begins| (time..time + SECOND).contains(begins)).unwrap_or(time))
     }
 
     /// When the location has got the last snapshot or piece.
