@@ -309,10 +309,14 @@ pub(super) fn check_replacement(config: &Config) -> Result<(), ConfigError> {
 /// Has the voter of this name removed, once it has been silent for this time. Fails if it answers, or ever has.
 async fn replace(config: &Config, join: &Join, joining: &mut Joining, after: Duration) -> anyhow::Result<()> {
     let (name, mut silent) = (&config.name, None::<(u64, Instant)>);
+    let request = async |remove| {
+        ask::<Option<u64>>(join, Method::DELETE, Some(&Replacement { name: name.to_owned(), remove }), JOIN_TIMEOUT)
+            .await
+    };
+    let is_conflict = |error: &anyhow::Error| code(error) == Some(StatusCode::CONFLICT);
     loop {
         let remove = silent.filter(|(_, since)| since.elapsed() >= after).map(|(id, _)| id);
-        let request = Replacement { name: name.to_owned(), remove };
-        let voter = match ask::<Option<u64>>(join, Method::DELETE, Some(&request), JOIN_TIMEOUT).await {
+        let voter = match request(remove).await {
             Err(error) if code(&error) == Some(StatusCode::METHOD_NOT_ALLOWED) => {
                 tracing::warn!(
                     url = join.url,
@@ -320,7 +324,11 @@ async fn replace(config: &Config, join: &Join, joining: &mut Joining, after: Dur
                 );
                 None
             }
-            Err(error) if code(&error) == Some(StatusCode::CONFLICT) && remove.is_none() => {
+            // A removal can also be refused for want of a quorum.
+            Err(error)
+                if is_conflict(&error)
+                    && (remove.is_none() || request(None).await.is_err_and(|it| is_conflict(&it))) =>
+            {
                 joining.namesake = Some(name.clone());
                 joining.write(&config.data_dir)?;
                 return Err(error);

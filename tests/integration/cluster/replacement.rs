@@ -16,7 +16,7 @@ fn replica_without_data_replaces_only_a_silent_member_and_only_with_the_flag() {
     // A second machine that was given the name by mistake doesn't evict the member at its next long reboot.
     let elsewhere = tempfile::tempdir().unwrap();
     let mistaken = Replica::new(elsewhere.path(), "n3");
-    mistaken.spawn(&flags).wait_for(&["the member n3 answers"]);
+    mistaken.spawn(&[&flags[..4], &["--replace-member-after=1h"]].concat()).wait_for(&["the member n3 answers"]);
     drop(old);
     mistaken.spawn(&flags).wait_for(&["has run at the same time", "kontiki member remove n3"]);
     new.spawn(&flags[..4]).wait_for(&["n3 is a member already"]);
