@@ -67,9 +67,15 @@ fn sweep_resources(server: &Server) {
     server.context.indexes.retain(|table| tables.contains(table));
     server.context.feeds.drop_unused();
     let served: HashSet<[&str; 3]> = registry.resources().map(|it| [&*it.group, &*it.version, &*it.plural]).collect();
-    if CUSTOM_RESOURCES.retain(&served) {
+    let drop_handles = || {
         server::metrics::METRICS.retain(&served);
         resources::metrics::METRICS.retain(&served);
+    };
+    // Also first, so that a new definition of the same name finds no handle of a removed series.
+    drop_handles();
+    // Otherwise a new resource would lose its series. The change brings another sweep.
+    if Arc::ptr_eq(&registry, &server.context.types.current()) && CUSTOM_RESOURCES.retain(&served) {
+        drop_handles();
     }
 }
 
