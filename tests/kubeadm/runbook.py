@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from machines import ENDPOINT, Machine, call, program, wait_for
-from scenarios import ADMIN, REPOSITORY, Cluster, check, main
+from scenarios import ADMIN, REPOSITORY, Cluster, check, close_connections, main
 
 MAX_COMMANDS = 5
 CONTROLLERS = "kontiki-controller-manager kontiki-scheduler"
@@ -107,8 +107,7 @@ def runbook_rotate(cluster: Cluster) -> None:
     pids = [machine.run("pidof kontiki") for machine in book.replicas]
 
     def break_connections() -> None:
-        killed = [machine.run("ss --kill --tcp 'sport = :6443 or sport = :7001'") for machine in book.replicas]
-        check("ESTAB" in "".join(killed), "the kernel has closed connections")
+        close_connections(book.replicas)
         check(book.wait_for_pod("first") == pod, "the pod has continued")
 
     for _ in range(2):

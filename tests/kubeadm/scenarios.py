@@ -121,7 +121,9 @@ class Cluster:
             self.machines[f"n{host}"] = Machine(self.network, host)
         return list(self.machines.values())
 
-    def follow(self, section: str, rename: dict[str, str] | None = None) -> str:
+    def follow(
+        self, section: str, rename: dict[str, str] | None = None, after_block: Callable[[], None] = lambda: None
+    ) -> str:
         """Runs the code blocks of a section on those of their machines that exist, and returns the output."""
         text = re.split(r"\n##+ ", self.page.split(f"# {section}\n")[1])[0]
         for old, new in (rename or {}).items():
@@ -133,6 +135,7 @@ class Cluster:
             for name in (name for name in names.split() if name in self.machines):
                 self.say(f"{section}: {name}")
                 output += self.run(self.machines[name], commands)
+            after_block()
         return output
 
     def run(self, machine: Machine, commands: str) -> str:
@@ -253,21 +256,38 @@ def restore(cluster: Cluster) -> None:
     check(n1.run(components) == processes, "no component has restarted")
 
 
+def close_connections(machines: list[Machine]) -> None:
+    """Those of clients and of peers."""
+    closed = [machine.run("ss --kill --tcp 'sport = :6443 or sport = :7001'") for machine in machines]
+    check("ESTAB" in "".join(closed), "the kernel has closed connections")
+
+
 def rotate(cluster: Cluster) -> None:
-    """Everything is rotated twice. The replica doesn't restart, and the pods continue."""
-    (n1,) = cluster.start(1, [INSTALLED])
+    """Everything is rotated twice, and connections break after each step. No replica restarts, and the pods continue."""
+    machines = cluster.start(3, [INSTALLED])
     cluster.follow("Create the cluster")
+    cluster.follow("Add machines")
+    cluster.wait_for_voters("n1", "n2", "n3")
     cluster.deploy(1)
-    pods, replica = cluster.pods(), n1.run("pidof kube-apiserver")
+
+    def processes() -> list[str]:
+        return [cluster.pods(), *(machine.run("pidof kube-apiserver") for machine in machines)]
+
+    def break_connections() -> None:
+        close_connections(machines)
+        wait_for("a call of the kubelet", lambda: cluster.kubectl("exec deployment/web -- busybox hostname"))
+
+    n1, before = machines[0], processes()
     # Only `kubeadm init` has used the second one.
     finish = f"kontiki rotate finish --waive short-tokens --waive user/kubernetes-super-admin {ADMIN}"
     for _ in range(2):
         authority = n1.run("cat /etc/kubernetes/pki/ca.crt")
-        check("kubeadm certs renew all" in cluster.follow("Rotate the CAs"), "the command prints kubeadm's steps")
-        wait_for("all holders to move", lambda: cluster.kubectl("get nodes") and n1.run(finish))
+        printed = cluster.follow("Rotate the CAs", after_block=break_connections)
+        check("kubeadm certs renew all" in printed, "the command prints kubeadm's steps")
+        wait_for("all holders to move", lambda: all(cluster.kubectl("get nodes", it) for it in cluster.machines) and n1.run(finish))
         check(n1.run("cat /etc/kubernetes/pki/ca.crt") != authority, "the CA is another one")
-        wait_for("a call of the kubelet", lambda: cluster.kubectl("exec deployment/web -- busybox hostname"))
-    check((cluster.pods(), n1.run("pidof kube-apiserver")) == (pods, replica), "nothing else has restarted")
+        break_connections()
+    check(processes() == before, "nothing else has restarted")
     cluster.deploy(2)
     n1.switch_off()
     n1.switch_on()
