@@ -118,7 +118,7 @@ fn location_and_key_become_a_running_cluster_beside_the_original() {
     n1.admin("upgrade 1.36");
     wait_for_backup(dir, &n1, FROM_SHARE);
     wait_until("the status", || n1.admin("status").contains("Backup: share has all changes\n"));
-    assert_has(&n1.get("/metrics").unwrap(), &["kontiki_backup_lag_seconds 0"]);
+    wait_until("no lag", || n1.client().metric("kontiki_backup_lag_seconds") == Some(0.0));
     assert_has(
         &run(dir, &format!("backup status {FROM_SHARE}")),
         &[&n1.cluster(), "Period:", "CAs and keys: included"],
@@ -414,7 +414,7 @@ fn transfers_continue_where_the_link_broke() {
 fn history_and_undo_read_what_only_the_backup_has() {
     let dir = site();
     let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
-    n1.start(&format!("{SHARE} --history-retention 8s"));
+    n1.start(&format!("{SHARE} --history-retention 16s"));
     wait_for_backup(dir, &n1, FROM_SHARE);
     wait_for_backup(dir, &n1, FROM_SHARE);
     ["lost", "leaked", "forgotten"].iter().for_each(|name| put(&n1, name, "early"));

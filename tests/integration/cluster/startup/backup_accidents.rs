@@ -203,10 +203,10 @@ fn pins_thinning_and_the_copies_of_an_operator_outlast_the_retention() {
     let time: jiff::Timestamp = pin["time"].as_str().unwrap().parse().unwrap();
     wait_until("the end of the snapshot's second", || jiff::Timestamp::now() > time);
     put(&n1, "a", "later");
-    let old = snapshots();
+    let (old, cluster) = (snapshots(), n1.cluster());
     let copies = [
         old[1].with_extension("snapshot.before-upgrade"),
-        PathBuf::from(old[1].to_str().unwrap().replace("-20", "-19")),
+        PathBuf::from(old[1].to_str().unwrap().replace(&format!("{cluster}-20"), &format!("{cluster}-19"))),
     ];
     for copy in &copies {
         fs::copy(&old[1], copy).unwrap();

@@ -27,7 +27,10 @@ pub fn run(dir: &Path, line: &str) -> String {
 pub fn copy_files(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+        // The temporary file of a running replica ends with its process id.
+        if entry.path().extension().is_none_or(|it| it.to_string_lossy().parse::<u32>().is_err()) {
+            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+        }
     }
 }
 

@@ -27,6 +27,15 @@ fn finding(cluster: &Cluster, cause: &str, parts: &[&str]) -> (Value, String) {
     (find(&status, cause).unwrap().clone(), answers(&status).join(" "))
 }
 
+/// Also waits for the answers, which a slow member or a check of the last second may change.
+#[track_caller]
+fn finding_with(cluster: &Cluster, cause: &str, parts: &[&str], expected: &str) -> Value {
+    eventually(|| {
+        let (found, answers) = finding(cluster, cause, parts);
+        if answers == expected { Ok(found) } else { Err(answers) }
+    })
+}
+
 /// Waits until there is no finding, and returns the text of the status.
 #[track_caller]
 fn sound(cluster: &Cluster) -> String {
@@ -54,10 +63,19 @@ fn overwritten_key_is_found_before_the_power_cut_and_fails_only_the_strict_check
     assert_has(&text, &["Survives a power cut of all?           yes: ", "the site?         no: no backup\n"]);
 
     fs::write(&file, encryption(&[("one", 'C')])).unwrap();
-    let (found, answers) = finding(&cluster, "would_not_start", &["n1 would not start: --encryption-provider-config"]);
-    assert_eq!((&found["severity"], &found["member"], &*answers), (&json!("critical"), &json!("n1"), "yes no no no"));
+    let found = finding_with(
+        &cluster,
+        "would_not_start",
+        &["n1 would not start: --encryption-provider-config"],
+        "yes no no no",
+    );
+    assert_eq!((&found["severity"], &found["member"]), (&json!("critical"), &json!("n1")));
     eventually(|| run(&mut cluster.kontiki(0, &["status", "--check"])));
-    assert_has(&run(&mut cluster.kontiki(0, &["status", "--strict"])).unwrap_err(), &["would not start"]);
+    let refusal = eventually(|| {
+        let said = run(&mut cluster.kontiki(0, &["status", "--strict"])).unwrap_err();
+        if said.contains("tolerates no further failure") { Err(said) } else { Ok(said) }
+    });
+    assert_has(&refusal, &["would not start"]);
     let series = r#"kontiki_finding{cause="would_not_start",member="n1",part="start",severity="critical"}"#;
     assert_eq!(cluster.metric(0, series), 1.0);
     assert_eq!(cluster.log(0).matches("the status has a new finding: n1 would not start").count(), 1);
@@ -91,7 +109,7 @@ fn changed_flags_and_files_of_the_databases_are_found() {
     let (cluster, flags) = with_flag(Cluster::new(1, &[]), "config", "event-ttl: 1h");
     let cluster = cluster.launch();
     fs::write(&flags, "event-ttl: 2h").unwrap();
-    assert_eq!(finding(&cluster, "changed", &["--event-ttl"]).1, "no unknown no yes");
+    finding_with(&cluster, "changed", &["--event-ttl"], "no unknown no yes");
     fs::write(&flags, "event-tll: 1h").unwrap();
     finding(&cluster, "would_not_start", &["unknown key \"event-tll\""]);
     fs::write(&flags, "event-ttl: 1h").unwrap();
@@ -119,7 +137,7 @@ fn certificates_that_end_are_named_with_their_owners() {
         Client::of(&file).at(cluster.replicas[0].port)
     };
     node("1439h").get("/version").ok();
-    assert_eq!(finding(&cluster, "ends_soon", &["the client system:node:shelf expires"]).1, "no yes no no");
+    finding_with(&cluster, "ends_soon", &["the client system:node:shelf expires"], "no yes no no");
     let expired = node("1s");
     wait_until("the certificate ends", || !expired.get("/version").is_ok());
     assert_eq!(finding(&cluster, "refused", &["n1 refuses system:node:shelf"]).0["subject"], "system:node:shelf");
@@ -170,7 +188,7 @@ fn damaged_state_and_a_foreign_ca_are_told_apart_from_a_failed_start() {
     let mut cluster = cluster.launch();
     sound(&cluster);
     fs::write(cluster.replicas[1].dir.join("state/generation"), "junk").unwrap();
-    assert_eq!(finding(&cluster, "state_damaged", &["n2 would need the state of another member"]).1, "yes no no yes");
+    finding_with(&cluster, "state_damaged", &["n2 would need the state of another member"], "yes no no yes");
     cluster.restart(1);
     sound(&cluster);
 
@@ -191,7 +209,7 @@ fn controller_needs_a_leader_and_a_standby() {
     let mut lease = leader.put(&path, &lease).json();
     leader.get(&path).ok();
     cluster.client(2).get(&path).ok();
-    assert_eq!(finding(&cluster, "no_standby", &["kube-scheduler has no standby"]).1, "no yes no yes");
+    finding_with(&cluster, "no_standby", &["kube-scheduler has no standby"], "no yes no yes");
     eventually(|| run(&mut cluster.kontiki(0, &["status", "--check"])));
     standby.get(&path).ok();
     sound(&cluster);
@@ -238,7 +256,7 @@ fn backup_gets_no_wrong_keys_and_later_damage_fails_its_next_verification() {
     let backup = cluster.dir.path().join("backup");
     cluster.flags[0].push(format!("--snapshot-dir={}", backup.display()));
     let cluster = cluster.launch();
-    assert_eq!(finding(&cluster, "incomplete", &["on the same file system"]).1, "no yes unknown yes");
+    finding_with(&cluster, "incomplete", &["on the same file system"], "no yes unknown yes");
     let keys = files(&backup).into_iter().find(|path| path.to_string_lossy().contains("/keys-")).unwrap();
     let before = fs::read(&keys).unwrap();
     let admin = cluster.client(0);
@@ -252,7 +270,7 @@ fn backup_gets_no_wrong_keys_and_later_damage_fails_its_next_verification() {
         fs::write(path, own).unwrap();
     }
     fs::write(&keys, "").unwrap();
-    assert_eq!(finding(&cluster, "unrestorable", &[keys.to_str().unwrap()]).1, "no yes no yes");
+    finding_with(&cluster, "unrestorable", &[keys.to_str().unwrap()], "no yes no yes");
 }
 
 #[test]
@@ -267,5 +285,5 @@ fn witness_rehearses_its_start_too() {
     let _process = crate::support::logged::Logged::start(&mut command, witness.dir.with_extension("log"));
     sound(&cluster);
     fs::remove_file(witness.dir.join("pki/peer.key")).unwrap();
-    assert_eq!(finding(&cluster, "would_not_start", &["w1 would not start", "peer.key"]).1, "yes no no no");
+    finding_with(&cluster, "would_not_start", &["w1 would not start", "peer.key"], "yes no no no");
 }

@@ -242,6 +242,9 @@ fn run_seed(seed: u64) {
         if index == saved_after {
             eventually(|| own.get("/readyz"));
             own.admin("snapshot save saved");
+            // The replica takes this lock to follow a phase.
+            let lock = fs::File::open(own.data.join("pki")).unwrap();
+            lock.lock().unwrap();
             copy_files(&own.data.join("pki"), &dir.join("saved-pki"));
         }
     }
@@ -271,7 +274,7 @@ fn run_seed(seed: u64) {
     run(dir, &format!("snapshot restore saved --data-dir {0} --name {0} --peer-address {1}", own.name, own.peer));
     own.start("");
     eventually(|| own.get("/kontiki/rotation"));
-    own.admin(&format!("rotate finish {waivers}"));
+    run(dir, &format!("rotate finish {waivers} --kubeconfig {}/admin.kubeconfig", own.name));
     assert_ne!(file(own, "ca.crt"), first_ca, "seed {seed}");
 }
 
