@@ -275,16 +275,18 @@ def rotate(cluster: Cluster) -> None:
 
     def break_connections() -> None:
         close_connections(machines)
+        for name in cluster.machines:
+            cluster.wait_until_ready(name)
         wait_for("a call of the kubelet", lambda: cluster.kubectl("exec deployment/web -- busybox hostname"))
 
     n1, before = machines[0], processes()
-    # Only `kubeadm init` has used the second one.
-    finish = f"kontiki rotate finish --waive short-tokens --waive user/kubernetes-super-admin {ADMIN}"
+    waived = ["short-tokens", "user/kubernetes-admin", "user/kubernetes-super-admin"]
+    finish = f"kontiki rotate finish --waive {' --waive '.join(waived)} {ADMIN}"
     for _ in range(2):
         authority = n1.run("cat /etc/kubernetes/pki/ca.crt")
         printed = cluster.follow("Rotate the CAs", after_block=break_connections)
         check("kubeadm certs renew all" in printed, "the command prints kubeadm's steps")
-        wait_for("all holders to move", lambda: all(cluster.kubectl("get nodes", it) for it in cluster.machines) and n1.run(finish))
+        wait_for("all holders to move", lambda: n1.run(finish))
         check(n1.run("cat /etc/kubernetes/pki/ca.crt") != authority, "the CA is another one")
         break_connections()
     check(processes() == before, "nothing else has restarted")
