@@ -346,12 +346,15 @@ impl World {
         let usable = |file: &&Origin| !matches!(file.content, Content::Snapshot(_)) || file.made + SECOND <= at;
         let usable: Vec<_> = files.iter().filter(usable).copied().collect();
         // The server's own tokens have no time, and a piece that leads to the next change must be there.
-        let is_known = is_dated
-            && at > super::START
-            && next.is_some_and(|next| reach(&usable, next.revision - 1) >= Some(next.revision));
+        let is_reached =
+            |overlaps| next.is_some_and(|next| reach_with(&usable, next.revision - 1, overlaps) >= Some(next.revision));
+        let is_known = is_dated && at > super::START && is_reached(true);
         let mut earlier = match command.restore(Some(at)).and_then(Restored::whole) {
             Ok(earlier) => earlier.state,
-            Err(error) if is_known => return Err(format!("the files allow the moment {at}, but: {error:#}")),
+            // As above, pieces that overlap may lack the hash.
+            Err(error) if is_known && (is_reached(false) || !format!("{error:#}").contains("leads to the hash")) => {
+                return Err(format!("the files allow the moment {at}, but: {error:#}"));
+            }
             Err(_) => return Ok(()),
         };
         self.try_old_credentials(&command, &earlier)?;
