@@ -116,6 +116,8 @@ impl Order {
             // They stay revoked when the name gets a successor.
             subjects.extend(holding.key.map(|key| (Subject::Key(key), holding.user)));
         }
+        let admitted = self.subject.revocation(view).and_then(|earlier| earlier.admitted).unwrap_or_default();
+        subjects.extend(admitted.into_iter().map(|key| (Subject::Key(key), self.owner.clone())));
         let requests = signing_requests(view).filter(|(_, request, asked)| self.has_requested(request, asked));
         for (key, _, (id, name)) in requests.take(MAX_DELETIONS) {
             effect.deleted.push(key.to_string());

@@ -124,6 +124,18 @@ fn revoked_node_stays_out_until_a_successor_is_admitted_and_through_a_restore() 
 }
 
 #[test]
+fn keys_that_were_admitted_stay_refused_after_the_next_revocation() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start("");
+    n1.admin("revoke user bob --yes");
+    issue(dir, &n1, "user bob");
+    n1.admin("revoke admit bob.conf");
+    n1.admin("revoke user bob --yes");
+    assert_has(&n1.admin_fails("revoke admit bob.conf"), &["revoked too"]);
+}
+
+#[test]
 fn watch_ends_within_a_minute_of_its_access() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
