@@ -275,7 +275,8 @@ fn emergency(Emergency { keep, yes, common }: &Emergency) -> anyhow::Result<()> 
     let behind = Vec::from_iter(shown.members.iter().filter(|it| !it.is_current).map(|it| it.name.as_str())).join(", ");
     ensure!(
         behind.is_empty() && !shown.is_emergency,
-        "the stolen keys are refused, but the emergency waits for members: {behind}"
+        "the emergency waits for members: {behind}. Start them, or remove them with `kontiki member remove`. The stolen keys are \
+         refused already, except that a member which stays keeps its own key for peers until it has a new one"
     );
     Ok(())
 }

@@ -427,7 +427,8 @@ async fn drain(
     // Both happen while this replica still serves, so that peers and kube-proxy have the delay to follow.
     let leave = async {
         hand_over(replica).await;
-        identity.resign(server).await;
+        let _ =
+            tokio::join!(identity.resign(server), timeout(DRAIN_TIMEOUT_WITHOUT_WRITES, keys::record_holders(server)));
     };
     tokio::join!(leave, tokio::time::sleep(config.shutdown_delay));
     backup::finish(server).await;

@@ -44,7 +44,10 @@ const HOLDERS_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_PROBLEM_CHARS: usize = 500;
 
 #[derive(Debug, thiserror::Error)]
-#[error("no replica that answers has given it the new keys")]
+#[error(
+    "no replica that answers has given it the new keys: start one that has them. If those are lost for good, stop all other \
+     members, and run `kontiki recover` here"
+)]
 struct Lacking;
 
 pub(super) struct Follower {
@@ -108,9 +111,7 @@ impl Follower {
                 is_busy |= leader.step(&server, self.followed).await;
                 if stored.elapsed() >= HOLDERS_INTERVAL {
                     stored = Instant::now();
-                    if let Err(error) = holders::store(&server).await {
-                        tracing::debug!(%error, "failed to record the holders of credentials");
-                    }
+                    record_holders(&server).await;
                 }
             }
             // A lasting problem is tried again at leisure.
@@ -128,8 +129,7 @@ impl Follower {
         let (followed, renewed, reissued) =
             (self.follow().await, self.renew_data_keys().await, self.reissue_revoked().await);
         self.is_stuck = followed.as_ref().is_err_and(|error| !error.is::<Lacking>());
-        let problem = followed.and(renewed).and(reissued).err();
-        let problem = problem.map(|error| format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect());
+        let problem = followed.and(renewed).and(reissued).err().as_ref().map(problem_of);
         if let Some(error) = problem.as_ref().filter(|_| problem != self.problem) {
             tracing::warn!(error, "can't follow the rotation of keys yet");
         }
@@ -288,6 +288,21 @@ impl Follower {
         }
         Ok(())
     }
+}
+
+/// Also before a replica stops, since a rotation would not wait for those that only it has seen.
+pub(super) async fn record_holders(server: &Server) {
+    let replica = &server.context.replica;
+    if replica.store().level() >= level::KEYS
+        && replica.has_quorum()
+        && let Err(error) = holders::store(server).await
+    {
+        tracing::debug!(%error, "failed to record the holders of credentials");
+    }
+}
+
+fn problem_of(error: &anyhow::Error) -> String {
+    format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect()
 }
 
 fn revoked_files(server: &Server) -> Vec<(PathBuf, KeyId)> {

@@ -15,6 +15,7 @@ use kontiki_storage::Transaction;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
+use super::problem_of;
 use crate::server::Server;
 use crate::server::keys::{self, Call, REPORTS};
 
@@ -31,15 +32,24 @@ pub(super) async fn bring_along(server: &Server, rotation: &Rotation, witness: &
     let slot = in_use.keyring.slot_of(Kind::PeerCa, own);
     let (trust, signer) = (slot.map(|_| in_use.keyring.peer_trust(own)), slot.and_then(|slot| slot.signer()));
     let call = |certificate| Call::Witness { trust: trust.clone(), signer: signer.map(str::to_owned), certificate };
-    let (certificate, next): Answer = keys::ask(replica, witness.id, &call(None)).await?;
-    let first = || Report { cluster: replica.cluster(), since: Time::now().seconds, ..Report::default() };
-    let mut report = witness.report.clone().unwrap_or_else(first);
     let write = async |report: &Report| {
         let writes = vec![keys::put(&format!("{REPORTS}{}", witness.id), report)];
         let is_same = |view: &_| keys::current(server, view).is_some_and(|now| now.serial == rotation.serial);
         let decide = |view: &_| Ok((Transaction { conditions: Vec::new(), writes: writes.clone() }, is_same(view)));
         anyhow::Ok(keys::transact(server, None, decide).await?.1)
     };
+    let (certificate, next): Answer = match (keys::ask(replica, witness.id, &call(None)).await, &witness.report) {
+        (Err(error), Some(before)) => {
+            let report = Report { problem: Some(problem_of(&error)), ..before.clone() };
+            if report != *before {
+                write(&report).await?;
+            }
+            return Err(error);
+        }
+        (answer, _) => answer?,
+    };
+    let first = || Report { cluster: replica.cluster(), since: Time::now().seconds, ..Report::default() };
+    let mut report = Report { problem: None, ..witness.report.clone().unwrap_or_else(first) };
     report.peer_keys = [&certificate].into_iter().chain(&next).filter_map(|text| first_id(text)).collect();
     if let Some(next) = next {
         // An emergency that is committed before this report would not pin the key.

@@ -154,6 +154,31 @@ fn replica_that_cannot_store_keys_is_named_and_follows_later() {
 }
 
 #[test]
+fn witness_that_cannot_store_keys_is_named_with_the_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let [n1, _n2, n3] = cluster(dir.path(), true, "");
+    let (pki, aside) = (n3.data.join("pki"), dir.path().join("aside"));
+    fs::rename(&pki, &aside).unwrap();
+    eventually(|| n1.request("POST", "/kontiki/rotation/start?key=peer-ca", &Value::Null));
+    wait_until("the cause", || n1.admin("rotate status").contains("n3/pki"));
+    fs::rename(&aside, &pki).unwrap();
+    settle(&n1);
+    assert!(shown(&n1)["members"].as_array().unwrap().iter().all(|member| member["problem"].is_null()));
+}
+
+#[test]
+fn replica_that_stops_remembers_who_has_just_connected() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start("");
+    assert_eq!(issue(dir, &n1, "user alice").get("/api").code, 200);
+    n1.stop();
+    n1.start("");
+    n1.admin("rotate start ca");
+    assert_has(&n1.admin_fails("rotate finish"), &["user/alice@"]);
+}
+
+#[test]
 fn abort_keeps_the_holders_of_both_keys() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, [mut n1, mut n2, mut n3]) = (dir.path(), machines(dir.path()));

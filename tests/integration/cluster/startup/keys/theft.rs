@@ -169,3 +169,20 @@ fn witness_joins_again_after_an_emergency() {
     n1.post(SECRETS, &json!({"metadata": {"name": "later"}}));
     assert_eq!(n1.members().len(), 2);
 }
+
+#[test]
+fn replica_that_outlives_the_new_keys_is_told_to_recover() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [mut n1, mut n2, mut n3]) = (dir.path(), cluster(dir.path(), true, ""));
+    let stolen = n2.client();
+    n2.stop();
+    assert_has(&n1.admin_fails("rotate emergency --keep n1,n2,n3 --yes"), &["waits for members: n2", "member remove"]);
+    n1.lose_disk();
+    n2.spawn("");
+    n2.wait_for("stop all other members, and run `kontiki recover` here");
+    [&mut n2, &mut n3].into_iter().for_each(Machine::kill);
+    run(dir, "recover --data-dir n2");
+    n2.start("");
+    eventually(|| n2.get(SECRETS));
+    assert_eq!(unverified(&stolen.access, &n2).get(SECRETS).code, 401);
+}
