@@ -53,6 +53,12 @@ pub(crate) struct Elections {
     failed: Arc<Mutex<Option<Instant>>>,
 }
 
+/// openraft reports a new role at once, but a new vote only when it is durable. Until then, a winner counts as a candidate.
+fn role(state: ServerState, vote: &Vote, own: NodeId) -> ServerState {
+    let has_won = vote.committed && vote.leader_id.node_id == own;
+    if state == ServerState::Leader && !has_won { ServerState::Candidate } else { state }
+}
+
 impl Elections {
     pub(crate) fn new(
         route: Route,
@@ -92,7 +98,11 @@ impl Elections {
         loop {
             let (state, vote, membership) = {
                 let server = changes.current();
-                (server.state, server.vote, server.membership_config.membership().clone())
+                (
+                    role(server.state, &server.vote, self.id()),
+                    server.vote,
+                    server.membership_config.membership().clone(),
+                )
             };
             if state != ServerState::Leader && self.detector().leader() == Some(self.id()) {
                 self.detector().expect_winner(Duration::ZERO);
@@ -332,4 +342,17 @@ impl Elections {
 /// term. It can't win that one, nor depose a leader that they follow.
 fn agrees(request: &VoteRequest<TypeConfig>, answer: &VoteResponse<TypeConfig>) -> bool {
     answer.vote_granted || answer.vote.leader_id > request.vote.leader_id && answer.last_log_id <= request.last_log_id
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn winner_leads_once_its_vote_is_durable() {
+        let votes = [Vote::new(2, 7), Vote::new_committed(1, 8), Vote::new_committed(2, 7)];
+        let roles = votes.map(|vote| role(ServerState::Leader, &vote, 7));
+        assert_eq!(roles, [ServerState::Candidate, ServerState::Candidate, ServerState::Leader]);
+        assert_eq!(role(ServerState::Follower, &votes[1], 7), ServerState::Follower);
+    }
 }
