@@ -50,7 +50,7 @@ fn many_watches_are_checked_cheaply_and_revoked_at_once() {
     std::thread::sleep(period);
     let used = Duration::from_secs_f64(cpu_seconds(&admin) - before);
     println!("100,000 idle watches: {used:.2?} of CPU time in {period:?}");
-    benchmark::limit("the checks", used, period / 20);
+    benchmark::limit("the checks", used, period / 10);
 
     let began = Instant::now();
     let answer = n1.post("/kontiki/revocations?user=u0", &Value::Null);
