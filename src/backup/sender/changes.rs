@@ -111,6 +111,7 @@ impl Backup {
             drop(view);
             // A replica with another location or key leaves the work to the sender for as long as that does it.
             let is_astray = !is_own && !position.place.is_empty() && !self.is_here(&position.place);
+            let is_astray = is_astray && site.replicas().contains(&position.replica);
             let is_due = (is_due || has_moved) && (!is_astray || self.waits_at(&position));
             let stalled = memory.stalled.running(site, if is_due { revision } else { u64::MAX });
             // The leader has more work.

@@ -20,6 +20,7 @@ use rand::{Rng, SeedableRng};
 
 use self::location::{Disk, Link};
 use self::site::{Cluster, Process};
+use crate::records::{Position, Record};
 use crate::sender::{Job, Trouble};
 use crate::{Bug, Retention, SECOND};
 
@@ -238,6 +239,23 @@ fn first_upgraded_member_does_not_outvote_the_keys_of_an_earlier_release() {
         let has_sent = world.0.lock().clusters[0].recorded_keys.last().is_some();
         assert_eq!((has_sent, world.end().is_ok()), (true, planted.is_none()));
     }
+}
+
+#[test]
+fn idle_cluster_continues_with_a_new_key_after_its_sender_was_removed() {
+    let world = World::new(1, Some(3));
+    world.0.lock().clusters[0].is_busy = false;
+    world.pass(30, 2);
+    let sender = world.0.lock().processes().remove(0);
+    assert_eq!(Position::of(&crate::sender::Site::view(&*sender.site)).replica, "n0");
+    {
+        let inner = &mut *world.0.lock();
+        inner.kill(0, 0);
+        (inner.clusters[0].machines[0].name, inner.clusters[0].wanted.backup) = (None, 2);
+    }
+    world.mend();
+    world.check_recovery();
+    world.end().unwrap();
 }
 
 #[test]
