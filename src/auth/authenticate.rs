@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use http::HeaderMap;
@@ -70,6 +70,17 @@ impl Peer {
     pub fn has_credentials(&self, headers: &HeaderMap) -> bool {
         self.identity.load().certificate.is_some() || has_token(headers)
     }
+
+    /// The holder of the connection's certificate, until [`Peer::mark_recorded`].
+    #[doc(hidden)]
+    pub fn unrecorded_holder(&self) -> Option<Arc<String>> {
+        self.identity.load().unrecorded_holder.load_full()
+    }
+
+    #[doc(hidden)]
+    pub fn mark_recorded(&self, holder: Arc<String>) {
+        self.identity.load().unrecorded_holder.compare_and_swap(&Some(holder), None);
+    }
 }
 
 /// The result of checking a connection's certificate.
@@ -81,6 +92,7 @@ struct Identity {
     front_proxy: Option<Vec<KeyId>>,
     /// The check must be repeated after this time, because a certificate or a CA has expired, or to note the client again.
     valid_until: Option<UnixTime>,
+    unrecorded_holder: ArcSwapOption<String>,
     _in_use: Vec<InUse>,
 }
 
@@ -266,6 +278,7 @@ impl Authenticator {
             certificate,
             front_proxy: None,
             valid_until: None,
+            unrecorded_holder: ArcSwapOption::empty(),
             _in_use: Vec::new(),
         };
         let Some(own) = chain.first() else { return nobody(trust, None) };
@@ -286,7 +299,7 @@ impl Authenticator {
         let seconds = now.as_secs() as i64;
         let valid_until = expiries.into_iter().flatten().chain([unix(seconds + NOTE_INTERVAL.as_secs() as i64)]).min();
         let verified = trust.clients.keys_of_chain(chain, now).inspect_err(refused);
-        let mut in_use = Vec::new();
+        let (mut in_use, unrecorded_holder) = (Vec::new(), ArcSwapOption::empty());
         if let Some(certificates::Named { user: Some(user), .. }) = &named {
             // Anybody can show a certificate with any name and dates, so only one that was once valid counts.
             let expired = || chain.iter().filter_map(certificates::expiry).min().filter(|end| *end < seconds);
@@ -305,7 +318,9 @@ impl Authenticator {
         {
             let holding =
                 Holding { user: name.clone(), issuer: issuer.clone(), key: Some(key.clone()), expires: *expires };
-            in_use.extend(self.holders().note(holders::of_certificate(name, address.ip()), holding, Event::Connects));
+            let holder = holders::of_certificate(name, address.ip());
+            unrecorded_holder.store(Some(Arc::new(holder.clone())));
+            in_use.extend(self.holders().note(holder, holding, Event::Connects));
         }
         let certificate = match (verified, named) {
             (Ok(keys), Some(certificates::Named { user: Some(user), expires })) => {
@@ -316,7 +331,7 @@ impl Authenticator {
             (Ok(_), Some(_)) => None,
             _ => Some(Certificate::Bad),
         };
-        Identity { trust, certificate, front_proxy, valid_until, _in_use: in_use }
+        Identity { trust, certificate, front_proxy, valid_until, unrecorded_holder, _in_use: in_use }
     }
 
     /// The verifier for client certificates in TLS handshakes.
@@ -333,6 +348,11 @@ impl Authenticator {
     #[doc(hidden)]
     pub fn holders(&self) -> &Holders {
         &self.service_accounts.holders
+    }
+
+    #[doc(hidden)]
+    pub fn is_in_token_file(&self, user: &str) -> bool {
+        self.tokens.values().any(|it| it.name == user)
     }
 
     /// The current trusted CAs.

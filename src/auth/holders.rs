@@ -47,7 +47,6 @@ struct Entry {
     holding: Holding,
     used: Option<Instant>,
     connections: Weak<()>,
-    is_unstored: bool,
 }
 
 impl Entry {
@@ -56,9 +55,13 @@ impl Entry {
     }
 }
 
-/// By the holder and the issuer.
+/// Both maps are by the holder and the issuer.
 #[derive(Default)]
-pub struct Holders(Mutex<BTreeMap<(String, KeyId), Entry>>);
+pub struct Holders {
+    recent: Mutex<BTreeMap<(String, KeyId), Entry>>,
+    /// Those that the store may lack.
+    unstored: Mutex<BTreeMap<(String, KeyId), Holding>>,
+}
 
 pub(crate) fn of_certificate(user: &str, address: IpAddr) -> String {
     match user.strip_prefix(NODE_PREFIX) {
@@ -78,7 +81,13 @@ pub(crate) fn of_token(user: &User) -> Option<String> {
 impl Holders {
     /// A connection keeps the result for as long as it lasts.
     pub(crate) fn note(&self, holder: String, holding: Holding, event: Event) -> Option<InUse> {
-        let mut all = self.0.lock();
+        if matches!(event, Event::Connects | Event::GetsLastingToken) {
+            let (mut unstored, key) = (self.unstored.lock(), (holder.clone(), holding.issuer.clone()));
+            if unstored.get(&key).map_or(unstored.len() < MAX_HOLDERS, |known| known.expires <= holding.expires) {
+                unstored.insert(key, holding.clone());
+            }
+        }
+        let mut all = self.recent.lock();
         if event == Event::UsesToken {
             let own = all.range_mut((holder.clone(), String::new())..).take_while(|((name, _), _)| *name == holder);
             own.for_each(|(_, entry)| entry.used = None);
@@ -87,9 +96,8 @@ impl Holders {
         if all.len() >= MAX_HOLDERS && !all.contains_key(&key) {
             return None;
         }
-        let new = || Entry { holding: holding.clone(), used: None, connections: Weak::new(), is_unstored: false };
+        let new = || Entry { holding: holding.clone(), used: None, connections: Weak::new() };
         let entry = all.entry(key).or_insert_with(new);
-        entry.is_unstored |= matches!(event, Event::Connects | Event::GetsLastingToken);
         entry.used = (event == Event::UsesToken).then(Instant::now).or(entry.used);
         if holding.expires >= entry.holding.expires {
             entry.holding = holding;
@@ -99,28 +107,45 @@ impl Holders {
         Some(connection)
     }
 
-    /// Those that the store should know. They are returned once, unless [`Holders::return_unstored`] gets them.
-    pub fn take_unstored(&self, keeps_pods: bool) -> Vec<(String, Holding)> {
-        let (mut all, mut unstored) = (self.0.lock(), Vec::new());
-        all.retain(|(holder, _), entry| {
-            let is_new = std::mem::take(&mut entry.is_unstored);
-            unstored.extend(is_new.then(|| (holder.clone(), entry.holding.clone())));
-            is_new || entry.is_in_use() || keeps_pods && holder.starts_with("pod/")
+    /// The first `count` that the store lacks and whose names begin with `start`. Those that it has are forgotten.
+    pub fn unstored(
+        &self,
+        start: &str,
+        count: usize,
+        is_lacking: impl Fn(&str, &Holding) -> bool,
+    ) -> Vec<(String, Holding)> {
+        let (mut unstored, mut known) = (self.unstored.lock(), Vec::new());
+        let named =
+            unstored.range((start.to_owned(), String::new())..).take_while(|((name, _), _)| name.starts_with(start));
+        let lacking = named.filter(|(key, holding)| {
+            let lacks = is_lacking(&key.0, holding);
+            known.extend((!lacks).then(|| (*key).clone()));
+            lacks
         });
-        METRICS.holders.set(all.len() as i64);
-        unstored
+        let lacking = lacking.take(count).map(|((holder, _), holding)| (holder.clone(), holding.clone())).collect();
+        known.iter().for_each(|key| drop(unstored.remove(key)));
+        lacking
     }
 
-    pub fn return_unstored(&self, unstored: Vec<(String, Holding)>) {
-        let mut all = self.0.lock();
-        for (holder, holding) in unstored {
-            all.entry((holder, holding.issuer)).and_modify(|entry| entry.is_unstored = true);
+    pub fn mark_stored(&self, stored: &[(String, Holding)]) {
+        let mut unstored = self.unstored.lock();
+        for (holder, holding) in stored {
+            let key = (holder.clone(), holding.issuer.clone());
+            if unstored.get(&key) == Some(holding) {
+                unstored.remove(&key);
+            }
         }
+    }
+
+    pub fn forget_unused(&self, keeps_pods: bool) {
+        let mut all = self.recent.lock();
+        all.retain(|(holder, _), entry| entry.is_in_use() || keeps_pods && holder.starts_with("pod/"));
+        METRICS.holders.set(all.len().max(self.unstored.lock().len()) as i64);
     }
 
     /// Each holder that `selects` takes, by its holding and whether that is in use.
     pub fn select(&self, selects: impl Fn(&str, &Holding, bool) -> bool) -> Vec<String> {
-        let all = self.0.lock();
+        let all = self.recent.lock();
         let selected = all.iter().filter(|((holder, _), entry)| selects(holder, &entry.holding, entry.is_in_use()));
         selected.map(|((holder, _), _)| holder.clone()).collect()
     }

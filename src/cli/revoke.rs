@@ -80,7 +80,7 @@ struct Caution {
     /// Go on even if it hits the credential of this command
     #[arg(long)]
     include_self: bool,
-    /// Go on even if it is a node that the cluster has never seen
+    /// Go on even if the cluster has never seen that user or node
     #[arg(long)]
     unseen: bool,
     #[command(flatten)]
@@ -218,11 +218,7 @@ fn revoke(mut parameters: Parameters, what: &str, limit: &str, caution: &Caution
     text.extend(preview.holders.iter().map(|holder| format!("  used by {}\n", inline(holder))));
     text.extend(preview.deleted.iter().map(|key| format!("  deletes {}\n", inline(key))));
     text.extend(preview.reissued.iter().map(|path| format!("  the replica issues {path} again\n")));
-    text += if preview.holders.is_empty() {
-        "  no replica has seen such a certificate: check the name or the file\n"
-    } else {
-        ""
-    };
+    text += if preview.holders.is_empty() { "  no replica has seen such a certificate\n" } else { "" };
     text += &format!(
         "{limit} Kubelets and aggregated API servers accept a certificate at their own ports until the CA is rotated.\n"
     );
@@ -235,10 +231,10 @@ fn revoke(mut parameters: Parameters, what: &str, limit: &str, caution: &Caution
         caution.include_self || !preview.hits_caller,
         "it is the credential of this command: use another one, or --include-self"
     );
-    // With a mistyped name, the stolen node would stay in.
+    // With a mistyped name, the thief would stay in.
     ensure!(
-        caution.unseen || !preview.is_unknown_node,
-        "the cluster has never seen that node, so nothing was revoked: correct the name, or use --unseen"
+        caution.unseen || !preview.is_unseen,
+        "the cluster has never seen that name, so nothing was revoked: correct it, or use --unseen"
     );
     if !caution.yes {
         confirm("Revoke it?")?;

@@ -427,8 +427,7 @@ async fn drain(
     // Both happen while this replica still serves, so that peers and kube-proxy have the delay to follow.
     let leave = async {
         hand_over(replica).await;
-        let _ =
-            tokio::join!(identity.resign(server), timeout(DRAIN_TIMEOUT_WITHOUT_WRITES, keys::record_holders(server)));
+        identity.resign(server).await;
     };
     tokio::join!(leave, tokio::time::sleep(config.shutdown_delay));
     backup::finish(server).await;

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::keys::streams::Access;
-use super::keys::{revocations, rotation};
+use super::keys::{holders, revocations, rotation};
 use super::outgoing::panicked;
 use super::release::report::Report;
 use super::work;
@@ -116,6 +116,7 @@ pub async fn handle(
         false => AssertUnwindSafe(exchange.answer(&peer, &mut body)).catch_unwind().await,
     };
     exchange.early_seat = None;
+    holders::record_before_answer(&exchange.server, &peer, &exchange.info).await;
     let trail = match exchange.trail.take() {
         Some(trail) => trail,
         // The request was refused before it had a user.

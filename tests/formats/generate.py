@@ -304,7 +304,7 @@ def fill(cluster: Cluster) -> Json:
     cluster.create(f"{CORE}/configmaps", "updated", data={"numbers": str(list(range(12_000)))})
     cluster.ask("PATCH", f"{CORE}/configmaps/updated", {"data": {"added": "1"}}, "n2")
     if json.loads(cluster.kontiki("status", "-o", "json"))["featureLevel"] >= 7:
-        cluster.kontiki("revoke", "user", "revoked", "--yes")
+        cluster.kontiki("revoke", "user", "revoked", "--yes", "--unseen")
         cluster.kontiki("rotate", "start", "peer-ca", "data-keys")
     history = write_history(cluster)
     late = cluster.record()

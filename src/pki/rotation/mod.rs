@@ -38,6 +38,9 @@ pub struct Rotation {
     pub confirmed: Option<BTreeSet<u64>>,
     /// The holders for which the operator doesn't want to wait.
     pub waived: BTreeSet<String>,
+    /// The witnesses that have stayed in an emergency. The stolen disk has the key of their log.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub exposed: BTreeSet<u64>,
 }
 
 /// The last rotation of one key. The texts are certificates or public keys in PEM.
@@ -234,6 +237,7 @@ impl Rotation {
     /// From now on, only these members get keys. The stolen peer CA counts only for the keys that they have reported.
     pub fn confirm(&mut self, members: &[Member]) {
         self.confirmed = Some(members.iter().map(|member| member.id).collect());
+        self.exposed = members.iter().filter(|member| member.is_witness).map(|member| member.id).collect();
         self.pins.clear();
         members.iter().for_each(|member| self.pin(member));
     }

@@ -99,7 +99,7 @@ impl Follower {
     }
 
     pub(super) async fn run(mut self) {
-        let (server, mut leader, mut stored) = (self.server.clone(), Leader::default(), Instant::now());
+        let (server, mut leader, mut swept) = (self.server.clone(), Leader::default(), Instant::now());
         let (replica, store) = (&server.context.replica, server.context.replica.store());
         // The feature level is in the first.
         let news = ["_raft", keys::TABLE, REVOCATIONS, SIGNING_REQUESTS].map(|table| store.news(table));
@@ -109,10 +109,12 @@ impl Follower {
             let mut is_busy = !self.step().await;
             if store.level() >= level::KEYS && replica.has_quorum() {
                 is_busy |= leader.step(&server, self.followed).await;
-                if stored.elapsed() >= HOLDERS_INTERVAL {
-                    stored = Instant::now();
-                    record_holders(&server).await;
-                }
+            }
+            // Those whose requests could not wait for it.
+            holders::record(&server, "").await;
+            if swept.elapsed() >= HOLDERS_INTERVAL {
+                swept = Instant::now();
+                holders::forget_unused(&server);
             }
             // A lasting problem is tried again at leisure.
             let _ =
@@ -287,17 +289,6 @@ impl Follower {
             keys::transact(server, None, decide).await?;
         }
         Ok(())
-    }
-}
-
-/// Also before a replica stops, since a rotation would not wait for those that only it has seen.
-pub(super) async fn record_holders(server: &Server) {
-    let replica = &server.context.replica;
-    if replica.store().level() >= level::KEYS
-        && replica.has_quorum()
-        && let Err(error) = holders::store(server).await
-    {
-        tracing::debug!(%error, "failed to record the holders of credentials");
     }
 }
 

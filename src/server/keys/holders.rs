@@ -1,6 +1,7 @@
 //! Who still needs an old key. Silence is no evidence: the store remembers each holder of a certificate or a lasting token, and nodes,
 //! pods and token Secrets count until they are known to have moved.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -9,19 +10,21 @@ use base64::prelude::BASE64_STANDARD;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
+use kontiki_auth::Peer;
 use kontiki_auth::holders::Holding;
 use kontiki_auth::revocations::{is_key_revoked, is_user_revoked};
+use kontiki_base::request::RequestInfo;
 use kontiki_outgoing::credentials::inventory::{KeyId, Kind, first_id, key_ids};
 use kontiki_outgoing::credentials::rotation::{Phase, Rotation, Slot};
-use kontiki_storage::{Transaction, View, Write};
+use kontiki_storage::{Transaction, View, Write, level};
 use kontiki_store::decode_stored;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{Call, ROTATION, WRITE_TIMEOUT, ask_all, members, read, transact};
-use crate::server::Server;
 use crate::server::status::finding::{Finding, NODE_LOCKED_OUT};
+use crate::server::{Server, health};
 
 const HOLDERS: &str = "_holders/";
 /// Beyond it, only nodes are recorded, and [`UNRECORDED`] stands for the others.
@@ -62,42 +65,83 @@ fn moving(rotation: &Rotation) -> impl Iterator<Item = (Kind, &Slot)> {
     rotation.pending().filter(|(_, slot)| slot.phase == Phase::Issue)
 }
 
-/// Writes the holders that this replica has seen, where they say more than the store.
-pub(crate) async fn store(server: &Server) -> Result<()> {
-    let (holders, in_use) = (server.context.authenticator.holders(), server.health.keys.in_use.load_full());
-    let (rotation, view) = (&in_use.keyring.rotation, server.context.replica.store().view());
-    let unstored = holders.take_unstored(moving(rotation).any(|(kind, _)| kind == Kind::Tokens));
-    let signers: BTreeSet<_> = in_use.signers.values().filter_map(|text| first_id(text)).collect();
-    let is_news = |view: &View, (holder, new): &(String, Holding)| {
-        let is_later = |old: Holding| match old.issuer == new.issuer {
-            true => old.expires < new.expires || is_revoked(view, &old),
-            false => signers.contains(&new.issuer) || !in_use.trusted.contains(&old.issuer) || is_revoked(view, &old),
-        };
-        !is_revoked(view, new) && read(view, &format!("{HOLDERS}{holder}")).is_none_or(is_later)
-    };
-    let news: Vec<_> = unstored.into_iter().filter(|seen| is_news(&view, seen)).collect();
-    for part in news.chunks(MAX_WRITES) {
-        let decide = |view: &View| {
-            let is_full = view.scan(HOLDERS).nth(MAX_RECORDS).is_some();
-            let put = |(holder, holding): &(String, Holding)| {
-                // A node that comes back after a year is named.
-                let expires_at = u64::try_from(holding.expires).ok().filter(|_| !holder.starts_with("node/"));
-                let holder = if is_full && expires_at.is_some() { UNRECORDED } else { holder };
-                let (key, value) = (format!("{HOLDERS}{holder}").into(), serde_json::to_vec(holding).ok()?.into());
-                Some((holder.to_owned(), Write::Put { key, value, revision_at: None, expires_at }))
+/// Writes the holders that this replica has seen, where they say more than the store, until it has those whose names begin with `start`.
+async fn store(server: &Server, start: &str) -> Result<()> {
+    let (holders, keys) = (server.context.authenticator.holders(), &server.health.keys);
+    let plan = |view: &View, start: &str, count: usize| {
+        let (in_use, is_full) = (keys.in_use.load(), LazyCell::new(|| view.scan(HOLDERS).nth(MAX_RECORDS).is_some()));
+        let signers = LazyCell::new(|| BTreeSet::from_iter(in_use.signers.values().filter_map(|text| first_id(text))));
+        let record = |holder: &str| read::<Holding>(view, &format!("{HOLDERS}{holder}"));
+        let has_no_room = |holder: &str| !holder.starts_with("node/") && record(holder).is_none() && *is_full;
+        let is_news = |holder: &str, new: &Holding| {
+            let is_later = |old: Holding| match old.issuer == new.issuer {
+                true => old.expires < new.expires || is_revoked(view, &old),
+                false => {
+                    signers.contains(&new.issuer) || !in_use.trusted.contains(&old.issuer) || is_revoked(view, &old)
+                }
             };
-            // A transaction writes a key once, and the holding of the signer is the one to keep.
-            let mut part: Vec<_> = part.iter().filter(|seen| is_news(view, seen)).collect();
-            part.sort_by_key(|(_, holding)| signers.contains(&holding.issuer));
-            let writes: BTreeMap<_, _> = part.into_iter().filter_map(put).collect();
-            Ok((Transaction { conditions: Vec::new(), writes: writes.into_values().collect() }, ()))
+            match has_no_room(holder) {
+                _ if is_revoked(view, new) => false,
+                true => record(UNRECORDED).is_none_or(|old| old.expires < new.expires),
+                false => record(holder).is_none_or(is_later),
+            }
         };
-        if let Err(error) = transact(server, None, decide).await {
-            holders.return_unstored(news);
-            return Err(error);
+        let mut news = holders.unstored(start, count, is_news);
+        // A transaction writes a key once, and the holding of the signer is the one to keep.
+        news.sort_by_key(|(_, holding)| (signers.contains(&holding.issuer), holding.expires));
+        let put = |(holder, holding): &(String, Holding)| {
+            // A node that comes back after a year is named.
+            let expires_at = u64::try_from(holding.expires).ok().filter(|_| !holder.starts_with("node/"));
+            let key = format!("{HOLDERS}{}", if has_no_room(holder) { UNRECORDED } else { holder });
+            let value = serde_json::to_vec(holding).ok()?.into();
+            Some((key.clone(), Write::Put { key: key.into(), value, revision_at: None, expires_at }))
+        };
+        let writes = BTreeMap::from_iter(news.iter().filter_map(put)).into_values().collect();
+        (Transaction { conditions: Vec::new(), writes }, news)
+    };
+    // Mostly there is none, and no quorum is asked.
+    let has_news = || !plan(&server.context.replica.store().view(), start, 1).1.is_empty();
+    if !has_news() {
+        return Ok(());
+    }
+    // Those who connect meanwhile share the next transaction.
+    let _alone = keys.storing_holders.lock().await;
+    while has_news() {
+        let (_, stored) = transact(server, None, |view| Ok(plan(view, "", MAX_WRITES))).await?;
+        holders.mark_stored(&stored);
+        if stored.len() < MAX_WRITES {
+            break;
         }
     }
     Ok(())
+}
+
+/// [`store`], unless it can't succeed now. A failure is no reason to refuse a client, and the next call makes up for it.
+pub(crate) async fn record(server: &Server, start: &str) -> bool {
+    let replica = &server.context.replica;
+    let can_write = replica.store().level() >= level::KEYS && replica.has_quorum();
+    if can_write && !matches!(timeout(WRITE_TIMEOUT, store(server, start)).await, Ok(Ok(()))) {
+        tracing::debug!("failed to record the holders of credentials");
+    }
+    can_write
+}
+
+/// A credential counts as used once its holder has an answer, so the store must know of it before: this replica may be lost next.
+pub(crate) async fn record_before_answer(server: &Server, peer: &Peer, info: &RequestInfo) {
+    if let Some(holder) = peer.unrecorded_holder().filter(|_| !health::is_check(&info.path))
+        && Box::pin(record(server, &holder)).await
+    {
+        peer.mark_recorded(holder);
+    }
+    if info.subresource == "token" {
+        Box::pin(record(server, &format!("account/{}/{}@", info.namespace, info.name))).await;
+    }
+}
+
+/// Forgets those in memory that no longer use their credential.
+pub(crate) fn forget_unused(server: &Server) {
+    let moves_tokens = moving(&server.health.keys.in_use.load().keyring.rotation).any(|(kind, _)| kind == Kind::Tokens);
+    server.context.authenticator.holders().forget_unused(moves_tokens);
 }
 
 /// Deletes the records of nodes that no longer exist, and can't return.
@@ -116,7 +160,7 @@ fn node<'h>(view: &View, holder: &'h str) -> Option<&'h str> {
 
 /// The answer to [`Call::Holders`].
 pub(crate) async fn seen(server: &Server) -> Result<Seen> {
-    store(server).await?;
+    store(server, "").await?;
     let (holders, view) = (server.context.authenticator.holders(), server.context.replica.store().view());
     let mut seen = Seen::default();
     for (kind, slot) in moving(&read(&view, ROTATION).unwrap_or_default()) {

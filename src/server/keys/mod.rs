@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 use self::streams::Streams;
 use super::Server;
-use super::status::finding::{BACKUP_PAUSED, Finding, LACKS_KEYS, ROTATING};
+use super::status::finding::{BACKUP_PAUSED, Finding, LACKS_KEYS, ROTATING, STOLEN_LOG_KEY};
 
 /// The table of the rotation and of the members' reports.
 pub(crate) const TABLE: &str = "_keys";
@@ -48,6 +48,7 @@ pub(crate) struct Keys {
     /// Those that this replica has made or fetched, until its files have them.
     pub(crate) unsaved: Mutex<PrivateKeys>,
     pub(crate) streams: Streams,
+    storing_holders: tokio::sync::Mutex<()>,
     /// The serial at which the key of tokens has entered its phase, and when this process has seen that. No clock shortens it.
     phase_of_tokens: Mutex<Option<(u64, Instant)>>,
 }
@@ -204,6 +205,11 @@ pub(super) fn findings(server: &Server) -> Vec<Finding> {
         if !lacking.is_empty() && (problem.is_some() || !member.is_reachable) {
             let why = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             all.push(LACKS_KEYS.at(name, format!("{name} has not followed the rotation of {lacking}{why}")));
+        }
+        if rotation.exposed.contains(&member.id) {
+            all.push(
+                STOLEN_LOG_KEY.at(name, format!("the key of the log of the witness {name} was on a stolen machine")),
+            );
         }
         if report.iter().flat_map(|report| &report.backup_key).any(|key| is_backup_key_revoked(&view, key)) {
             all.push(

@@ -10,7 +10,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use kontiki_auth::revocations::{self, Credential, Revocation, Subject};
-use kontiki_auth::{ANONYMOUS, NODE_PREFIX};
+use kontiki_auth::{ANONYMOUS, NODE_PREFIX, split_account};
 use kontiki_base::request::Query;
 use kontiki_outgoing::credentials::inventory::{KeyId, key_ids, requested};
 use kontiki_storage::{Key, Revision, Transaction, View, Write};
@@ -26,6 +26,8 @@ use crate::server::paths::pretty;
 pub(crate) const PATH: &str = "/kontiki/revocations";
 pub(crate) const SIGNING_REQUESTS: &str = "certificatesigningrequests.certificates.k8s.io";
 pub(super) const BOOTSTRAP_TOKENS: &str = "secrets/kube-system/bootstrap-token-";
+const BINDINGS: [&str; 2] =
+    ["clusterrolebindings.rbac.authorization.k8s.io/", "rolebindings.rbac.authorization.k8s.io/"];
 /// The user of every replica's `admin.kubeconfig`.
 const ADMIN: &str = "kubernetes-admin";
 const MAX_NAME_BYTES: usize = 512;
@@ -43,8 +45,8 @@ pub(crate) struct Effect {
     /// The signing requests and bootstrap tokens that go with it, by their keys in the store.
     pub(crate) deleted: Vec<String>,
     pub(crate) hits_caller: bool,
-    /// It is a node that has no object, has neither used nor requested a certificate, and is not revoked.
-    pub(crate) is_unknown_node: bool,
+    /// It is a name that has neither used nor requested a certificate, and that nothing else in the cluster has.
+    pub(crate) is_unseen: bool,
     /// The file that this replica issues again.
     pub(crate) reissued: Option<String>,
     /// The replicas that have not confirmed, with the reason.
@@ -104,6 +106,20 @@ impl Order {
         }
     }
 
+    /// Whether an object or the token file has this name. A key is taken from a file, so it can't be mistyped.
+    fn is_named(&self, server: &Server, view: &View, caller: &Credential) -> bool {
+        let Subject::User(user) = &self.subject else { return true };
+        let node = user.strip_prefix(NODE_PREFIX).map(|name| format!("nodes/{name}"));
+        let account = split_account(user).map(|(namespace, name)| format!("serviceaccounts/{namespace}/{name}"));
+        let binds = |binding: Value| {
+            binding.list_at(&["subjects"]).iter().any(|it| it["kind"] == "User" && it["name"] == user.as_str())
+        };
+        caller.user.name == *user
+            || node.or(account).is_some_and(|key| view.kept(&key).is_some())
+            || server.context.authenticator.is_in_token_file(user)
+            || BINDINGS.iter().flat_map(|table| view.scan(table)).flat_map(|it| decode_stored(&it.open())).any(binds)
+    }
+
     fn plan(&self, server: &Server, view: &View, caller: &Credential) -> (Transaction, Effect) {
         let is_hit = |user: &str, key: Option<&KeyId>| match &self.subject {
             Subject::Key(id) => key == Some(id),
@@ -123,12 +139,10 @@ impl Order {
             effect.deleted.push(key.to_string());
             subjects.insert(Subject::Key(id), name);
         }
+        let is_unused = effect.holders.is_empty() && effect.deleted.is_empty();
+        effect.is_unseen = is_unused && self.subject.revocation(view).is_none() && !self.is_named(server, view, caller);
         // Each of them yields the certificate of any node.
-        if let Subject::User(user) = &self.subject
-            && let Some(node) = user.strip_prefix(NODE_PREFIX)
-        {
-            let is_recorded = view.get(&format!("nodes/{node}")).is_some() || self.subject.revocation(view).is_some();
-            effect.is_unknown_node = !is_recorded && effect.holders.is_empty() && effect.deleted.is_empty();
+        if matches!(&self.subject, Subject::User(user) if user.starts_with(NODE_PREFIX)) {
             let waits = |request: &Value| {
                 request.text_at(&["spec", "username"]).starts_with("system:bootstrap:")
                     && request.at(&["status", "certificate"]).is_none()

@@ -15,11 +15,12 @@ use kontiki_outgoing::external::{Calls, Revocable};
 use kontiki_storage::{Store, View};
 use kontiki_store::rules::REVOCATIONS;
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::resources::Context;
 use crate::server::Server;
+use crate::server::metrics::METRICS;
 
 /// With the 10 seconds for which a token is cached, access ends within a minute.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -89,6 +90,7 @@ pub(crate) async fn follow_revocations(server: Arc<Server>) {
 pub(crate) async fn check_watches(server: Arc<Server>) {
     loop {
         sleep(CHECK_INTERVAL).await;
+        let began = Instant::now();
         // The watches of a connection share their credential, which is the costly part.
         let mut by_credential: HashMap<usize, Vec<Arc<Stream>>> = HashMap::new();
         for watch in server.health.keys.streams.all().into_iter().filter(|it| it.info.verb == Verb::Watch) {
@@ -96,6 +98,7 @@ pub(crate) async fn check_watches(server: Arc<Server>) {
         }
         let check = |watches| check_watches_of_one(&server, watches);
         stream::iter(by_credential.into_values()).for_each_concurrent(CONCURRENT_CHECKS, check).await;
+        METRICS.checking_watches.inc_by(began.elapsed().as_secs_f64());
     }
 }
 

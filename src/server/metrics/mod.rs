@@ -8,8 +8,8 @@ use std::collections::HashSet;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use kontiki_base::metrics::{counter, counters, gauge, gauges, histograms, powers};
-use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
+use kontiki_base::metrics::{add, counter, counters, gauge, gauges, histograms, powers};
+use prometheus::{Counter, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 use tokio::time::Instant;
 
 pub use requests::{Labels, Sending, verb};
@@ -30,6 +30,7 @@ pub struct Metrics {
     own_certificates: IntGaugeVec,
     pub panics: IntCounter,
     pub waiting_for_start: IntGauge,
+    pub(super) checking_watches: Counter,
 }
 
 /// Counters and durations of attempts by result.
@@ -155,6 +156,10 @@ impl Metrics {
                 &["certificate"],
             ),
             panics: counter("kontiki_request_panics_total", "Number of requests that failed because of a panic."),
+            checking_watches: add(Counter::new(
+                "kontiki_watch_access_check_seconds_total",
+                "Time that the periodic checks of the credentials and permissions of open watches have taken.",
+            )),
             waiting_for_start: gauge(
                 "kontiki_requests_waiting_for_start",
                 "Number of requests that wait until this replica has caught up after its start.",

@@ -129,6 +129,7 @@ kinds! {
     ENDS_SOON: Certificates "ends_soon", Warning, [Next60Days], "Replace it: see docs/certificates.md.";
     ROTATING: Certificates "rotating", Warning, [], "See `kontiki rotate status`.";
     LACKS_KEYS: Certificates "lacks_keys", Warning, [], "Start it, and it follows. If it is gone for good, remove it.";
+    STOLEN_LOG_KEY: Certificates "stolen_log_key", Warning, [], "Remove it, and let it join again with an empty data directory.";
     NODE_LOCKED_OUT: Clients "locked_out", Warning, [], "See \"A node that was away\" in docs/certificates.md.";
     CLIENT_REFUSED: Clients "refused", Critical, [Next60Days], "Give it a new certificate: see `kontiki kubeconfig --help`.";
     CLIENT_ENDS_SOON: Clients "ends_soon", Warning, [Next60Days], "Give it a new certificate: see `kontiki kubeconfig --help`.";

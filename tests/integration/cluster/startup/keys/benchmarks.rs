@@ -46,11 +46,14 @@ fn many_watches_are_checked_cheaply_and_revoked_at_once() {
         (connections, watches)
     };
     let (mut users, admin) = (Vec::from_iter((0..10).map(watches_of)), n2.client());
-    let (before, period) = (cpu_seconds(&admin), Duration::from_secs(60));
+    let seconds = || [cpu_seconds(&admin), admin.metric("kontiki_watch_access_check_seconds_total").unwrap()];
+    let (before, period) = (seconds(), Duration::from_secs(60));
     std::thread::sleep(period);
-    let used = Duration::from_secs_f64(cpu_seconds(&admin) - before);
-    println!("100,000 idle watches: {used:.2?} of CPU time in {period:?}");
-    benchmark::limit("the checks", used, period / 10);
+    let after = seconds();
+    let [used, checks] = [0, 1].map(|index| Duration::from_secs_f64(after[index] - before[index]));
+    println!("100,000 idle watches: {used:.2?} of CPU time in {period:?}, and {checks:.2?} for the checks");
+    assert!(!checks.is_zero());
+    benchmark::limit("the checks", checks, period / 100);
 
     let began = Instant::now();
     let answer = n1.post("/kontiki/revocations?user=u0", &Value::Null);

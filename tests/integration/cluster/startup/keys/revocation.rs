@@ -124,11 +124,27 @@ fn revoked_node_stays_out_until_a_successor_is_admitted_and_through_a_restore() 
 }
 
 #[test]
+fn mistyped_user_is_not_reported_as_revoked() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    fs::write(dir.join("tokens.csv"), "secret,listed,1\n").unwrap();
+    n1.start("--token-auth-file tokens.csv");
+    grant(&n1, "bound");
+    n1.post(ACCOUNTS, &json!({"metadata": {"name": "ci"}}));
+    assert_eq!(issue(dir, &n1, "user alice").get("/api").code, 200);
+    for name in ["alice", "bound", "listed", "system:serviceaccount:default:ci"] {
+        assert_has(&n1.admin_fails(&format!("revoke user {name}x --yes")), &["never seen", "--unseen"]);
+        assert_has(&n1.admin(&format!("revoke user {name} --yes")), &["Revoked"]);
+        assert!(!n1.admin("revoke list").contains(&format!("{name}x")));
+    }
+}
+
+#[test]
 fn keys_that_were_admitted_stay_refused_after_the_next_revocation() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
     n1.start("");
-    n1.admin("revoke user bob --yes");
+    n1.admin("revoke user bob --yes --unseen");
     issue(dir, &n1, "user bob");
     n1.admin("revoke admit bob.conf");
     n1.admin("revoke user bob --yes");

@@ -167,15 +167,19 @@ fn witness_that_cannot_store_keys_is_named_with_the_cause() {
 }
 
 #[test]
-fn replica_that_stops_remembers_who_has_just_connected() {
+fn holder_is_known_after_the_loss_of_the_only_replica_that_has_answered_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
-    n1.start("");
-    assert_eq!(issue(dir, &n1, "user alice").get("/api").code, 200);
-    n1.stop();
-    n1.start("");
-    n1.admin("rotate start ca");
-    assert_has(&n1.admin_fails("rotate finish"), &["user/alice@"]);
+    let (dir, [n1, mut n2, mut n3]) = (dir.path(), cluster(dir.path(), false, ""));
+    n1.admin("leader transfer n1");
+    create_account(&n1, "ci");
+    assert_eq!(issue(dir, &n1, "user alice").at(n2.port).get(SECRETS).code, 403);
+    n2.kill();
+    n2.start("");
+    token_of(&n3, "ci", 1_000_000);
+    n3.kill();
+    n3.start("");
+    n1.admin("rotate start ca tokens --waive verifiers");
+    assert_has(&n1.admin_fails("rotate finish"), &["user/alice@", "account/default/ci@"]);
 }
 
 #[test]

@@ -163,11 +163,14 @@ fn witness_joins_again_after_an_emergency() {
     let dir = tempfile::tempdir().unwrap();
     let [n1, _n2, mut n3] = cluster(dir.path(), true, "");
     assert_has(&n1.admin("rotate emergency --keep n1,n3 --yes"), &["remove it and let it join again"]);
+    let warns = || n1.admin("status").contains("the key of the log of the witness n3");
+    wait_until("the finding", warns);
     n1.admin("member remove n3");
     n3.lose_disk();
     n3.join(&format!("--join https://127.0.0.1:{} --token {}", n1.port, n1.admin("token create --witness --quiet")));
     n1.post(SECRETS, &json!({"metadata": {"name": "later"}}));
     assert_eq!(n1.members().len(), 2);
+    wait_until("the end of the finding", || !warns());
 }
 
 #[test]
