@@ -14,13 +14,15 @@ use prometheus::{IntCounterVec, IntGauge};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
 
+use crate::sizing::MIN_LIMIT_BYTES;
 use crate::{Budget, MemoryLimit, Owner};
 
 /// The kernel charges the pages of the program to its cgroup too. Without room for them, it reads them from the disk again and again.
 const CODE_BYTES: u64 = 16 << 20;
-/// A part of what the code leaves of the limit. The rest is for the kernel, and the requests that are running.
+/// Both are parts of what the code leaves of the limit. The rest is for the kernel, and the requests that are running.
 const SHORT_PERCENT: u64 = 75;
-/// Memory is ample again this far below that.
+const EXHAUSTED_PERCENT: u64 = 85;
+/// A level ends this far below its threshold.
 const HYSTERESIS_PERCENT: u64 = 5;
 /// Caches are dropped again after this much growth. Otherwise a replica that stays near its limit would have none.
 const REGROWTH_PERCENT: u64 = 2;
@@ -34,12 +36,12 @@ pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     used: gauge("kontiki_memory_used_bytes", "Anonymous memory of this process, including that of RocksDB."),
     level: gauge(
         "kontiki_memory_level",
-        "0 if this process is well within its memory limit, 1 if costly requests take turns.",
+        "0 if this process is well within its memory limit, 1 if costly requests take turns, 2 if the cluster refuses to grow.",
     ),
     waiting: gauge("kontiki_memory_requests_waiting", "Number of costly requests that wait because memory is short."),
     measures: counters(
         "kontiki_memory_measures_total",
-        "What this process has done near its memory limit: dropped_caches or delayed_request.",
+        "What this process has done near its memory limit: dropped_caches, delayed_request or refused_write.",
         &["measure"],
     ),
 });
@@ -63,6 +65,8 @@ pub enum Level {
     Ample,
     /// Costly requests take turns.
     Short,
+    /// The cluster also refuses writes that add data, unless they are essential.
+    Exhausted,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +90,7 @@ impl fmt::Display for Reading {
         f.write_str(match self.level {
             Level::Ample => "",
             Level::Short => ", so large requests take turns",
+            Level::Exhausted => ", so creates, and updates that add data, are refused",
         })
     }
 }
@@ -113,20 +118,29 @@ impl Governor {
     /// Frees what it must, the cheapest first. Only what is still in use after that counts for the level.
     pub fn step(&mut self, process: &impl Process) -> Reading {
         let last = self.last;
-        let short = last.part(SHORT_PERCENT - if last.level == Level::Short { HYSTERESIS_PERCENT } else { 0 });
+        let percent = |level, percent| percent - if last.level >= level { HYSTERESIS_PERCENT } else { 0 };
+        let short = last.part(percent(Level::Short, SHORT_PERCENT));
+        // One member with a mistaken limit must not stop a cluster that fits the smallest supported one.
+        let supported = Reading { limit_bytes: last.limit_bytes.max(MIN_LIMIT_BYTES), ..last };
+        let exhausted = supported.part(percent(Level::Exhausted, EXHAUSTED_PERCENT));
         let mut used = process.used_bytes();
         if used >= short {
             process.return_pages();
             used = process.used_bytes();
         }
-        if used >= short && used >= self.low_bytes + last.part(REGROWTH_PERCENT) {
+        let has_grown = used >= self.low_bytes + last.part(REGROWTH_PERCENT);
+        if used >= short && has_grown || used >= exhausted && last.level < Level::Exhausted {
             process.drop_caches();
             process.return_pages();
             used = process.used_bytes();
             self.low_bytes = used;
         }
         self.low_bytes = self.low_bytes.min(used);
-        let level = if used >= short { Level::Short } else { Level::Ample };
+        let level = match used {
+            _ if used >= exhausted => Level::Exhausted,
+            _ if used >= short => Level::Short,
+            _ => Level::Ample,
+        };
         self.last = Reading { used_bytes: used, level, ..last };
         self.last
     }
@@ -138,6 +152,7 @@ pub struct Footprint {
     /// With the time until which its use is valid.
     latest: Mutex<(Reading, Instant)>,
     alarm: Notify,
+    new_level: Notify,
     turns: Budget,
 }
 
@@ -153,7 +168,13 @@ impl Footprint {
 
     fn new(limit: MemoryLimit, measure: fn() -> u64) -> Footprint {
         let latest = Mutex::new((Governor::new(limit).last, Instant::now()));
-        Footprint { measure, latest, alarm: Notify::new(), turns: Budget::per_owner(1).with_total(1) }
+        Footprint {
+            measure,
+            latest,
+            alarm: Notify::new(),
+            new_level: Notify::new(),
+            turns: Budget::per_owner(1).with_total(1),
+        }
     }
 
     pub fn measure(&self) -> u64 {
@@ -168,7 +189,15 @@ impl Footprint {
     pub fn publish(&self, reading: Reading) {
         METRICS.used.set(reading.used_bytes as i64);
         METRICS.level.set(reading.level as i64);
-        *self.latest.lock() = dated(reading);
+        let (before, _) = std::mem::replace(&mut *self.latest.lock(), dated(reading));
+        if before.level != reading.level {
+            self.new_level.notify_one();
+        }
+    }
+
+    /// Resolves when the level has changed since the last call.
+    pub async fn new_level(&self) {
+        self.new_level.notified().await;
     }
 
     /// Whether costly requests need a turn. A burst can't wait for the governor's next step, so this measures too, and wakes it.
@@ -218,11 +247,15 @@ mod tests {
     use std::cell::Cell;
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-    use super::Level::{Ample, Short};
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::Level::{Ample, Exhausted, Short};
     use super::*;
 
-    /// So that bytes are percent.
-    const LIMIT: MemoryLimit = MemoryLimit(CODE_BYTES + 100);
+    /// The model counts in this unit, which is a percent of what the code leaves.
+    const PERCENT: u64 = 1 << 20;
+    const LIMIT: MemoryLimit = MemoryLimit(CODE_BYTES + 100 * PERCENT);
 
     #[derive(Default)]
     struct Model {
@@ -233,7 +266,7 @@ mod tests {
 
     impl Process for Model {
         fn used_bytes(&self) -> u64 {
-            self.live.get() + self.cached.get() + self.freed.get()
+            PERCENT * (self.live.get() + self.cached.get() + self.freed.get())
         }
 
         fn return_pages(&self) {
@@ -274,6 +307,38 @@ mod tests {
     #[test]
     fn shortage_ends_below_its_threshold() {
         assert_eq!(levels([74, 75, 70, 69, 74]), [Ample, Short, Short, Ample, Ample]);
+        assert_eq!(levels([84, 85, 80, 79, 84]), [Short, Exhausted, Exhausted, Short, Short]);
+    }
+
+    #[test]
+    fn limit_below_the_supported_one_refuses_nothing_that_fits_that() {
+        let level = |live: u64| {
+            Governor::new(MemoryLimit(1 << 20)).step(&Model { live: live.into(), ..Model::default() }).level
+        };
+        assert_eq!([level(60), level(70)], [Short, Exhausted]);
+    }
+
+    /// Clients add objects of any cost, fill caches and leave garbage, and an operator sometimes deletes.
+    #[test]
+    fn no_mix_of_work_reaches_the_limit_or_is_refused_for_memory_that_could_be_freed() {
+        for seed in 0..200 {
+            let (mut rng, mut governor, model) = (StdRng::seed_from_u64(seed), Governor::new(LIMIT), Model::default());
+            let (mut level, mut refusals) = (Ample, 0);
+            for _ in 0..2000 {
+                let grow = |part: &Cell<u64>, more: u64| part.set(part.get() + more);
+                grow(&model.live, if level == Exhausted { 0 } else { rng.random_range(0..5) });
+                grow(&model.cached, rng.random_range(0..4));
+                grow(&model.freed, rng.random_range(0..4));
+                if rng.random_ratio(1, 50) {
+                    grow(&model.freed, model.live.replace(rng.random_range(0..=model.live.get())) - model.live.get());
+                }
+                assert!(model.used_bytes() < 100 * PERCENT, "seed {seed}");
+                level = governor.step(&model).level;
+                assert!(level < Exhausted || model.live.get() >= 78, "seed {seed}");
+                refusals += u32::from(level == Exhausted);
+            }
+            assert!(refusals > 0, "seed {seed}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -10,10 +10,11 @@ use kontiki_limits::MemoryLimit;
 use kontiki_limits::footprint::{self, Governor, Level, Process};
 use kontiki_limits::sizing::MIN_LIMIT_BYTES;
 use kontiki_raft::Replica;
-use kontiki_store::quota::{Pressure, Quota};
+use kontiki_store::quota::{EXHAUSTED, Pressure, Quota};
 use tikv_jemalloc_ctl::{Access, AsName};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::loops::WRITE_TIMEOUT;
 use crate::resources::versions;
 use crate::server::Server;
 use crate::server::config::Config;
@@ -25,6 +26,7 @@ const HYSTERESIS_PERCENT: u64 = 5;
 /// Between two steps of the governor: while memory is short, and while it is ample and no request finds it short.
 const MIN_STEP_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_STEP_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// A burst may make memory short several times a second.
 const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -49,11 +51,31 @@ pub async fn govern(server: Arc<Server>) {
             match reading.level {
                 Level::Ample => tracing::info!("no longer near the memory limit: {name} {reading}"),
                 Level::Short => tracing::warn!("near the memory limit: {name} {reading}"),
+                Level::Exhausted => tracing::error!("at the memory limit: {name} {reading}"),
             }
         }
         match reading.level {
             Level::Ample => drop(timeout(MAX_STEP_INTERVAL, footprint.alarm()).await),
-            Level::Short => sleep(MIN_STEP_INTERVAL).await,
+            Level::Short | Level::Exhausted => sleep(MIN_STEP_INTERVAL).await,
+        }
+    }
+}
+
+/// Tells the other replicas when this one is exhausted, and learns the same of them. The governor must not wait for a commit.
+pub async fn share_exhaustion(server: Arc<Server>) {
+    let (quota, proposer) = (&server.context.quota, &server.context.proposer);
+    let news = server.context.replica.store().news(EXHAUSTED);
+    loop {
+        let (change, deadline) = (news.next(), Instant::now() + WRITE_TIMEOUT);
+        let is_any = quota.share_exhaustion(proposer, deadline).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "failed to tell the other replicas of the memory of this one");
+            true
+        });
+        tokio::select! {
+            _ = change => {}
+            () = quota.footprint().new_level() => {}
+            // No event tells of a member that has stopped, or of a snapshot from the leader.
+            () = sleep(if is_any { MAX_STEP_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
     }
 }

@@ -152,6 +152,8 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     tasks::spawn_restarting("guards against divergence", &stopping, move || stop_serving_on_divergence(own.clone()));
     let own = server.clone();
     tasks::spawn_restarting("keeps to the memory limit", &stopping, move || memory::govern(own.clone()));
+    let own = server.clone();
+    tasks::spawn_restarting("tells of exhausted memory", &stopping, move || memory::share_exhaustion(own.clone()));
     let labels = legacy_tokens::label(server.clone(), secrets_to_label);
     tasks::spawn("labels legacy tokens", &server.context.serving, labels);
     warn_without_kubelet_certificate(&config, &pki);

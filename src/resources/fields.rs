@@ -1,10 +1,10 @@
 //! Managed fields of a write: passes the details of the request to `managed`.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
 
-use kontiki_api::custom::Version;
+use kontiki_api::custom::{FieldSchema, Version};
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::ApiError;
 use kontiki_api::managed::scale::ScaledVersions;
@@ -125,11 +125,14 @@ struct Converter<'r> {
     questions: RefCell<Vec<Question>>,
     /// Error of the first failed conversion. Conflicts with managers of that version are not detected.
     failure: RefCell<Option<ApiError>>,
+    /// Those of a custom type that were asked for, in the order of its versions.
+    schemas: Vec<OnceCell<Arc<FieldSchema>>>,
 }
 
 impl Converter<'_> {
     fn new(request: &Request) -> Converter<'_> {
-        Converter { request, questions: RefCell::default(), failure: RefCell::default() }
+        let schemas = vec![OnceCell::new(); request.resource.definition().map_or(0, |it| it.versions.len())];
+        Converter { request, questions: RefCell::default(), failure: RefCell::default(), schemas }
     }
 
     /// A version of the request's custom type, served or not.
@@ -148,7 +151,11 @@ impl Converter<'_> {
 impl Versions for Converter<'_> {
     fn node(&self, api_version: &str, kind: &str) -> Option<Node<'_>> {
         match self.custom(api_version) {
-            Some(version) => Some(version.node()),
+            Some(version) => {
+                let index =
+                    self.request.resource.definition()?.versions.iter().position(|it| Arc::ptr_eq(it, version))?;
+                Some(self.schemas[index].get_or_init(|| version.schema()).node())
+            }
             None => self.request.registry.node(api_version, kind),
         }
     }

@@ -219,7 +219,8 @@ impl Request {
     /// Builds the error for an invalid object. It names the stored kind, even if the request was for a subresource.
     /// `old` is the existing object, if any.
     pub fn invalid(&self, name: &str, old: Option<&Value>, mut errors: Errors) -> ApiError {
-        let node = self.resource.working_node();
+        let custom = self.resource.custom().map(|version| version.schema());
+        let node = custom.as_ref().map_or_else(|| self.resource.working_node(), |schema| schema.node());
         let patch = PatchKind::of(input::content_type(&self.headers), self.resource.custom().is_some());
         let patched = old.zip(patch.ok()).and_then(|(old, patch)| match patch {
             PatchKind::Apply => managed::merged(node, old, &self.body),

@@ -64,11 +64,13 @@ fn patched(
     }
     let target = target(&resource, &request.info.subresource);
     let registry = request.registry.clone();
-    let node = registry.node(&join(target.group, target.version), target.kind);
-    let node = node.ok_or_else(|| ApiError::internal(format!("no schema for kind {}", target.kind)))?;
     let patched = match resource.custom().filter(|_| !matches!(strategy, Strategy::Scale)) {
         Some(version) => version.patch(kind, &current, &request.body, options.validation)?,
-        None => patch::apply(kind, target, node, &current, &request.body, options.validation)?,
+        None => {
+            let node = registry.node(&join(target.group, target.version), target.kind);
+            let node = node.ok_or_else(|| ApiError::internal(format!("no schema for kind {}", target.kind)))?;
+            patch::apply(kind, target, node, &current, &request.body, options.validation)?
+        }
     };
     request.warnings.extend(patched.warnings);
     let mut sent = patched.object;

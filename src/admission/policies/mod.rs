@@ -158,3 +158,10 @@ fn conditions_hold<'d, R>(
     policy_conditions_evaluated(&policy.name, inputs.operation(), &held, begun.elapsed());
     held
 }
+
+impl super::Plugins {
+    /// Compiles the policies that are new in this view, and frees those that it lacks.
+    pub(crate) fn compile_policies(&self, view: &kontiki_storage::View) {
+        drop((self.mutating_policies.of(view), self.validating_policies.of(view)));
+    }
+}

@@ -206,7 +206,10 @@ fn apply(
 ) -> Result<Value, Failure> {
     let kind = &invocation.form.kind;
     let (api_version, registry) = (kind.api_version(), subject.request.registry);
-    let Some(node) = registry.node(&api_version, &kind.kind) else {
+    let resource = &invocation.form.resource;
+    let custom = resource.custom().filter(|_| kind.kind == resource.kind).map(|version| version.schema());
+    let Some(node) = custom.as_ref().map(|schema| schema.node()).or_else(|| registry.node(&api_version, &kind.kind))
+    else {
         return Err(Failure::Status(ApiError::unavailable(format!(
             "Resource kind {}/{}, Kind={} not found. There can be a delay between when CustomResourceDefinitions are \
              created and when they are available.",

@@ -152,11 +152,12 @@ fn keep_managed_fields(amended: &mut Value, shown: &Value) -> Option<String> {
 fn patched(subject: &Subject<'_>, form: &Form, shown: &Value, patch: &[Value]) -> Result<Value, ApiError> {
     let kind = &form.kind;
     let custom = form.resource.custom().filter(|_| kind.kind == form.resource.kind);
-    let amended = match (custom, subject.request.registry.node(&kind.api_version(), &kind.kind)) {
-        (None, Some(node)) => {
+    let builtin = custom.is_none().then(|| subject.request.registry.node(&kind.api_version(), &kind.kind));
+    let amended = match builtin.flatten() {
+        Some(node) => {
             amend(Target { group: &kind.group, version: &kind.version, kind: &kind.kind }, node, shown, patch, false)
         }
-        (custom, _) => {
+        None => {
             let mut amended = shown.clone();
             let applied = run_operations(patch, &mut amended).map_err(Unfit::Patch);
             let conformed = applied.and_then(|()| match custom {

@@ -304,16 +304,23 @@ impl Version {
         self.deprecation.as_deref()
     }
 
-    /// The schema that field management uses. [`Version::canonicalize`] decides what is stored.
+    /// The schema that field management uses. [`Version::canonicalize`] decides what is stored. It stays in memory for as long as
+    /// this version.
     pub fn node(&self) -> Node<'_> {
-        let (schema, root) = self.compiled.schema();
-        schema.node(*root)
+        self.compiled.lasting_schema.get_or_init(|| self.schema()).node()
+    }
+
+    /// The same for a request. Nothing keeps it from being dropped afterwards.
+    #[doc(hidden)]
+    pub fn schema(&self) -> Arc<FieldSchema> {
+        self.compiled.schema.get(|| FieldSchema(schema::build(&self.compiled.shape())))
     }
 
     /// Frees what can be compiled again when it is needed.
     #[doc(hidden)]
     pub fn drop_compiled(&self) {
         self.compiled.shape.dispose();
+        self.compiled.schema.dispose();
         self.compiled.rules.dispose();
     }
 
@@ -351,9 +358,20 @@ struct Compiled {
     /// The SHA-256 hash of the uncompressed JSON.
     digest: [u8; 32],
     shape: Disposable<Shape>,
-    /// Requests borrow from it, so it stays as long as its definition.
-    schema: OnceLock<(Schema, TypeId)>,
+    schema: Disposable<FieldSchema>,
+    lasting_schema: OnceLock<Arc<FieldSchema>>,
     rules: Disposable<Rules>,
+}
+
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct FieldSchema((Schema, TypeId));
+
+impl FieldSchema {
+    pub fn node(&self) -> Node<'_> {
+        let (schema, root) = &self.0;
+        schema.node(*root)
+    }
 }
 
 /// A value that is computed on first use, and again after it was dropped.
@@ -381,7 +399,8 @@ impl Compiled {
             source: encoder.finish().unwrap_or_default().into(),
             digest,
             shape: Disposable(RwLock::default()),
-            schema: OnceLock::new(),
+            schema: Disposable(RwLock::default()),
+            lasting_schema: OnceLock::new(),
             rules: Disposable(RwLock::default()),
         }
     }
@@ -395,10 +414,6 @@ impl Compiled {
 
     fn shape(&self) -> Arc<Shape> {
         self.shape.get(|| Shape::of(&self.source()))
-    }
-
-    fn schema(&self) -> &(Schema, TypeId) {
-        self.schema.get_or_init(|| schema::build(&self.shape()))
     }
 
     fn rules(&self) -> Arc<Rules> {
@@ -419,9 +434,11 @@ mod tests {
         let definition = Definition::compile(&json!({"spec": {"group": "g.io", "versions": [version]}}));
         let version = &definition.versions[0];
         let (shape, rules) = (Arc::downgrade(&version.compiled.shape()), Arc::downgrade(&version.compiled.rules()));
-        assert_eq!((shape.strong_count(), rules.strong_count()), (1, 1));
+        let schema = Arc::downgrade(&version.schema());
+        let counts = || [shape.strong_count(), schema.strong_count(), rules.strong_count()];
+        assert_eq!(counts(), [1; 3]);
         version.drop_compiled();
-        assert_eq!((shape.strong_count(), rules.strong_count()), (0, 0));
+        assert_eq!(counts(), [0; 3]);
         let mut object = json!({"unknown": 1});
         version.refresh(&mut object);
         assert_eq!(object, json!({"a": "x"}));

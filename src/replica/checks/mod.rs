@@ -151,7 +151,8 @@ impl Checks {
         let Some(server) = &self.server else { return all };
         let reading = server.context.quota.footprint().reading();
         if reading.level > Level::Ample {
-            all.push(NEAR_LIMIT.at(name, format!("{name} {reading}")));
+            let kind = if reading.level == Level::Exhausted { AT_LIMIT } else { NEAR_LIMIT };
+            all.push(kind.at(name, format!("{name} {reading}")));
         }
         all.extend(expiry::of_clients(name, &server.context.authenticator));
         for held in server.context.held_up_leases() {

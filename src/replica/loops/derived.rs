@@ -14,6 +14,7 @@ use super::{TICK, change_of};
 use crate::resources::registry::DEFINITIONS;
 use crate::server::Server;
 use crate::server::aggregator::services::TABLE as API_SERVICES;
+use crate::server::fairness::objects::{FLOW_SCHEMAS, PRIORITY_LEVELS};
 use crate::{resources, server};
 
 /// A request that was running at a deletion may leave something behind after the sweep that follows it.
@@ -44,7 +45,7 @@ const POLICIES: [(&str, [&str; 2]); 2] = [
 /// Runs on every replica.
 pub async fn sweep(server: Arc<Server>) {
     let store = server.context.replica.store();
-    let tables = [[DEFINITIONS, API_SERVICES], WEBHOOKS, POLICIES[0].1, POLICIES[1].1];
+    let tables = [[DEFINITIONS, API_SERVICES], [FLOW_SCHEMAS, PRIORITY_LEVELS], WEBHOOKS, POLICIES[0].1, POLICIES[1].1];
     let news: Vec<_> = tables.as_flattened().iter().map(|table| store.news(table)).collect();
     loop {
         let (changed, own) = (change_of(&news), server.clone());
@@ -55,6 +56,17 @@ pub async fn sweep(server: Arc<Server>) {
         .await;
         let _ = tokio::time::timeout(MAX_INTERVAL, changed).await;
         tokio::time::sleep(TICK).await;
+    }
+}
+
+/// The next write would compile them too. But by then there may be more than the memory holds, and none of them was refused.
+pub async fn compile_policies(server: Arc<Server>) {
+    let store = server.context.replica.store();
+    let news = Vec::from_iter(POLICIES.iter().flat_map(|(_, tables)| tables).map(|table| store.news(table)));
+    loop {
+        let (changed, context) = (change_of(&news), server.context.clone());
+        compute::run(move || context.admission.compile_policies(&context.replica.store().view())).await;
+        let _ = tokio::time::timeout(MAX_INTERVAL, changed).await;
     }
 }
 
@@ -79,10 +91,15 @@ fn sweep_resources(server: &Server) {
     }
 }
 
-/// The series of API services, admission webhooks and policies.
+/// The series of API services, flow schemas, admission webhooks and policies.
 fn sweep_named_series(view: &View) {
     let exists = |table: &str, name: &str| view.kept(&format!("{table}/{name}")).is_some();
     series::retain("aggregator_", ["name"], |[name]| exists(API_SERVICES, name));
+    // These two are in force before their objects exist.
+    let is_in_force = |table, name: &str| ["exempt", "catch-all"].contains(&name) || exists(table, name);
+    series::retain("apiserver_flowcontrol_", ["priority_level", "flow_schema"], |[level, schema]| {
+        is_in_force(PRIORITY_LEVELS, level) && is_in_force(FLOW_SCHEMAS, schema)
+    });
     for (prefix, [policies, bindings]) in POLICIES {
         // An error in a policy itself has no binding.
         series::retain(prefix, ["policy", "policy_binding"], |[policy, binding]| {

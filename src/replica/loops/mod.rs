@@ -60,6 +60,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
     keep_running(server, "looks for a controller manager", controller_manager::warn_if_absent);
     keep_running(server, "evicts cached encodings", |_| versions::evict_idle());
     keep_running(server, "drops what deleted objects have left", derived::sweep);
+    keep_running(server, "compiles admission policies", derived::compile_policies);
     if let Some(config) = snapshots {
         super::backup::start_snapshots(server, &config);
     }

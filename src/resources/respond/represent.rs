@@ -110,7 +110,7 @@ fn schema_of(release: Release, object: &Map<String, Value>) -> Option<Node<'stat
 
 impl Representation {
     pub(super) fn release(&self) -> Release {
-        self.resource.node().release()
+        if self.resource.custom().is_some() { Release::DEFAULT } else { self.resource.node().release() }
     }
 
     /// Whether the cluster has switched to another release, whose schema may have other fields.

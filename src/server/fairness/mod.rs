@@ -11,7 +11,7 @@
 mod debug;
 mod levels;
 mod metrics;
-mod objects;
+pub(crate) mod objects;
 mod queues;
 mod schemas;
 #[cfg(test)]

@@ -153,6 +153,7 @@ kinds! {
         "Put a new key into the file of --snapshot-encryption-key-file on every replica, and keep a copy off the site.";
     MEMORY_SHORT: Memory "short", Warning, [Next60Days], "See docs/memory.md.";
     NEAR_LIMIT: Memory "near_limit", Warning, [Next60Days], "Delete objects, or restart it with a higher memory limit.";
+    AT_LIMIT: Memory "at_limit", Critical, [Next60Days], "Delete objects, or restart it with a higher memory limit.";
     MEMORY_FILLS: Memory "fills", Warning, [Next60Days], "`kontiki usage` shows what grows.";
     DISK_SHORT: Disk "short", Warning, [Next60Days], "Free or add space.";
     DISK_FILLS: Disk "fills", Warning, [Next60Days], "Free or add space.";

@@ -5,7 +5,9 @@
 //! knows nothing of limits, and replicas with different ones compute the same state.
 //!
 //! In a full store, old events make room first. Then the `ledger` says who has filled it, and `reserve` whose writes go on.
+//! What the budget doesn't count shows in the measurement of a member, which is then `exhausted`.
 
+mod exhausted;
 mod ledger;
 mod reserve;
 
@@ -27,9 +29,11 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 #[doc(hidden)]
+pub use self::exhausted::EXHAUSTED;
+#[doc(hidden)]
 pub use self::ledger::Culprit;
 use self::ledger::Ledger;
-use self::reserve::{FULL, Writer, ceiling};
+use self::reserve::{FULL, ORDINARY, Writer, ceiling};
 use crate::{Proposer, TIMED_OUT};
 
 /// What an object takes beside its bytes: its record, its place in the tables, its labels and fields for selectors.
@@ -107,6 +111,7 @@ pub struct Quota {
     /// The name and the limit of the smallest member.
     smallest: RwLock<(String, MemoryLimit)>,
     footprint: Footprint,
+    exhausted_peer: RwLock<Option<String>>,
     compacting: Mutex<()>,
     evicting: Mutex<()>,
     ledger: parking_lot::Mutex<Ledger>,
@@ -146,9 +151,18 @@ impl Quota {
     /// Until [`Quota::set_smallest`], the replica's own limit counts.
     pub fn new(replica: Replica, own: MemoryLimit) -> Quota {
         METRICS.limit.set(own.0 as i64);
-        let (smallest, (compacting, evicting, ledger, published)) =
+        let (smallest, (exhausted_peer, compacting, evicting, ledger, published)) =
             (RwLock::new((replica.name().to_owned(), own)), Default::default());
-        Quota { smallest, replica, footprint: Footprint::of_process(own), compacting, evicting, ledger, published }
+        Quota {
+            smallest,
+            replica,
+            footprint: Footprint::of_process(own),
+            exhausted_peer,
+            compacting,
+            evicting,
+            ledger,
+            published,
+        }
     }
 
     /// What this process uses of its own limit.
@@ -230,7 +244,8 @@ impl Quota {
     /// [`Quota::check`] for the write of a user.
     #[doc(hidden)]
     pub fn check_for(&self, user: &User, view: &View, transaction: &Transaction) -> Result<()> {
-        let Some(percent) = self.excess(view) else { return Ok(()) };
+        let (excess, exhaustion) = (self.excess(view), self.exhaustion());
+        let Some(percent) = excess.max(exhaustion.as_ref().map(|_| ORDINARY)) else { return Ok(()) };
         let (ledger, writer, name) = (self.ledger(), Writer::of(user), crate::logged_name(&user.name));
         let is_refused = |write: &&Write| {
             let old = view.get(write.key().as_str()).map(|record| &**record);
@@ -239,6 +254,9 @@ impl Quota {
         };
         // The request's own object comes last.
         let Some(refused) = transaction.writes.iter().rfind(is_refused) else { return Ok(()) };
+        if let Some(exhaustion) = exhaustion.filter(|_| excess.is_none()) {
+            return Err(exhausted::refusal(&exhaustion));
+        }
         let report = Report { usage: self.usage(view), culprit: ledger.culprit_for(refused.key(), name) };
         Err(ApiError::new(507, REASON, report.to_string()))
     }

@@ -8,7 +8,7 @@ use super::RECORD_BYTES;
 use super::ledger::Blame;
 
 pub(super) const FULL: u64 = 100;
-const ORDINARY: u64 = 115;
+pub(super) const ORDINARY: u64 = 115;
 const ESSENTIAL: u64 = 125;
 const UNLIMITED: u64 = u64::MAX;
 

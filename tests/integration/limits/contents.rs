@@ -8,6 +8,8 @@ use serde_json::{Map, Value, json};
 use super::memory::CONFIG_MAPS;
 
 pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
+pub const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
 /// All generated objects have this label.
 pub const LABEL: &str = "generated";
 
@@ -18,6 +20,8 @@ pub enum Sort {
     Pods,
     /// The authorizer keeps their rules in several times their size.
     Roles,
+    /// They are compiled when they get their [`binding`].
+    Policies,
     /// Like those of a cloud provider: mostly descriptions, which make the documents large.
     DescribedDefinitions,
     /// Nothing but fields, patterns and rules, which take many times their size when they are compiled.
@@ -27,7 +31,8 @@ pub enum Sort {
 use Sort::*;
 
 impl Sort {
-    pub const ALL: [Sort; 6] = [SmallObjects, LargeSecrets, Pods, Roles, DescribedDefinitions, DenseDefinitions];
+    pub const ALL: [Sort; 7] =
+        [SmallObjects, LargeSecrets, Pods, Roles, Policies, DescribedDefinitions, DenseDefinitions];
 
     pub fn collection(self) -> &'static str {
         match self {
@@ -35,6 +40,7 @@ impl Sort {
             LargeSecrets => "/api/v1/namespaces/default/secrets",
             Pods => "/api/v1/namespaces/default/pods",
             Roles => "/apis/rbac.authorization.k8s.io/v1/clusterroles",
+            Policies => POLICIES,
             DescribedDefinitions | DenseDefinitions => DEFINITIONS,
         }
     }
@@ -51,6 +57,13 @@ impl Sort {
             }
             Roles => {
                 json!({"rules": list(500, |_| json!({"apiGroups": [""], "resources": [word(rng, 8)], "verbs": ["get"]}))})
+            }
+            Policies => {
+                let rule =
+                    json!({"apiGroups": ["none"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["*"]});
+                let mut sum = || [(); 20].map(|()| format!("object.field{}", word(rng, 4))).join(" + ");
+                let validations = list(100, |_| json!({"expression": format!("{} > 0", sum())}));
+                json!({"spec": {"matchConstraints": {"resourceRules": [rule]}, "validations": validations}})
             }
             DescribedDefinitions => definition(
                 number,
@@ -72,6 +85,11 @@ impl Sort {
         object["metadata"]["labels"][LABEL] = "yes".into();
         object
     }
+}
+
+pub fn binding(number: u64) -> Value {
+    let name = format!("o{number}");
+    json!({"metadata": {"name": name, "labels": {LABEL: "yes"}}, "spec": {"policyName": name, "validationActions": ["Deny"]}})
 }
 
 fn word(rng: &mut StdRng, length: usize) -> String {

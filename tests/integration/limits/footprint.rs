@@ -1,16 +1,24 @@
 //! The memory that a replica really has, whatever fills it.
 
 use std::fs;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use serde_json::json;
 
-use super::contents::{DEFINITIONS, LABEL, Sort, custom_object, definition};
+use super::contents::{BINDINGS, DEFINITIONS, LABEL, POLICIES, Sort, binding, custom_object, definition};
 use super::memory::{LEASES, LIMIT_BYTES, directory, status};
 use crate::support::logged::{Logged, Replica};
 use crate::support::{Answer, Client, assert_has, eventually, wait_until};
 
+const CLIENTS: usize = 6;
+
+pub fn at_once<T: Send>(work: impl Fn() -> T + Sync) -> Vec<T> {
+    std::thread::scope(|scope| [(); CLIENTS].map(|()| scope.spawn(&work)).map(|it| it.join().unwrap()).into())
+}
+
 /// A line of the process's status, such as `RssAnon`, in KiB.
-fn kibibytes(process: &Logged, name: &str) -> u64 {
+pub fn kibibytes(process: &Logged, name: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", process.id())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a running process");
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
@@ -22,36 +30,70 @@ fn use_definition(server: &Client, number: u64) -> Answer {
     eventually(|| Some(server.post(&path, &object)).filter(|answer| answer.code != 404).ok_or(&path))
 }
 
-fn delete_all(server: &Client) {
-    for collection in Sort::ALL.map(Sort::collection) {
+/// Creates objects of these sorts in turn, until each writer is refused. Returns the number of attempts.
+pub fn fill(server: &Client, sorts: &[Sort], seed: u64) -> u64 {
+    let next = AtomicU64::new(0);
+    let create = || {
+        let number = next.fetch_add(1, Relaxed);
+        let sort = sorts[number as usize % sorts.len()];
+        let created = server.post(sort.collection(), &sort.object(seed, number)).result()?;
+        match sort.collection() {
+            DEFINITIONS => use_definition(server, number).result().and_then(|_| {
+                server.patch(&format!("{}/a", custom_object(number).0), &json!({"spec": {"name": "b"}})).result()
+            }),
+            POLICIES => server.post(BINDINGS, &binding(number)).result(),
+            _ => Ok(created),
+        }
+    };
+    for refusal in at_once(|| std::iter::repeat_with(&create).find_map(Result::err).unwrap()) {
+        assert!(matches!(refusal.code, 429 | 507) && refusal.refusal().starts_with("out of memory"), "{refusal}");
+    }
+    next.into_inner()
+}
+
+pub fn delete_all(server: &Client) {
+    for collection in Sort::ALL.map(Sort::collection).into_iter().chain([BINDINGS]) {
         let selected = format!("{collection}?labelSelector={LABEL}");
         server.delete(&selected).ok();
         wait_until(&selected, || server.get(&format!("{selected}&limit=1")).json()["items"] == json!([]));
     }
 }
 
+/// The objects stay within their budget. The index of their rules is in none.
+fn fill_with_roles(server: &Client, smallest: &Client) -> String {
+    let (roles, mut role) = (Sort::Roles.collection(), Sort::Roles.object(1, 0));
+    role["metadata"] = json!({"generateName": "o", "labels": {LABEL: "yes"}});
+    // It must not fall behind.
+    let create =
+        || smallest.get("/api/v1/namespaces/default").result().and_then(|_| server.post(roles, &role).result());
+    let answer = std::iter::repeat_with(create).find_map(Result::err).unwrap();
+    assert_eq!(answer.code, 429, "{answer}");
+    answer.refusal()
+}
+
 #[test]
-fn replica_near_its_limit_says_so_and_lets_the_operator_delete() {
+fn replica_at_its_limit_refuses_growth_and_lets_the_operator_delete() {
     let dir = directory();
     let replica = Replica::new(dir.path(), "n1");
     let (mut process, server) = (replica.start(&["--memory-limit=96M"]), replica.client());
     let mut lease = server.create(LEASES, "a", json!({}));
-    // The objects stay within their budget. The index of their rules is in none.
-    let roles = Sort::Roles.collection();
-    for number in (0..).take_while(|_| kibibytes(&process, "RssAnon") < 75 << 10) {
-        server.post(roles, &Sort::Roles.object(1, number)).ok();
-    }
-    process.wait_for(&["WARN", "near the memory limit"]);
-    wait_until("the finding", || replica.admin(&["status"]).unwrap().contains("Warning: n1 uses"));
-    assert_has(&replica.admin(&["status"]).unwrap(), &["Memory in use: n1 "]);
-    let used = status(&replica)["replicas"][0]["memoryUsedBytes"].as_u64().unwrap();
+    assert_has(&fill_with_roles(&server, &server), &["out of memory: replica n1 uses", "Delete objects"]);
+    process.wait_for(&["ERROR", "at the memory limit"]);
+    let shown = || replica.admin(&["status", "-o", "json"]).unwrap_or_else(|error| error);
+    // A flush of the database may make room.
+    wait_until("the finding and the level", || {
+        fill_with_roles(&server, &server);
+        shown().contains("at_limit") && server.metric("kontiki_memory_level") == Some(2.0)
+    });
+    let used = server.metric("kontiki_memory_used_bytes").unwrap() as u64;
     assert!(
         used >= LIMIT_BYTES * 60 / 100 && (used >> 10).abs_diff(kibibytes(&process, "RssAnon")) < 16 << 10,
         "{used}"
     );
-    assert_eq!(server.metric("kontiki_memory_level"), Some(1.0));
-    assert_has(&server.get("/openapi/v3").refusal(), &["out of memory", "to generate this document"]);
+    assert_has(&replica.admin(&["status"]).unwrap_or_else(|error| error), &["Memory in use: n1 "]);
+    assert!(status(&replica)["replicas"][0]["memoryUsedBytes"].as_u64() >= Some(LIMIT_BYTES * 60 / 100));
 
+    let roles = Sort::Roles.collection();
     for path in ["/livez", "/readyz", "/apis", roles, "/kontiki/usage", "/kontiki/snapshot"] {
         assert!(server.get(path).is_ok(), "{path}");
     }
@@ -65,9 +107,26 @@ fn replica_near_its_limit_says_so_and_lets_the_operator_delete() {
 }
 
 #[test]
+fn no_replica_fills_a_smaller_one_for_as_long_as_that_runs() {
+    let dir = directory();
+    let [n1, n2, small] = ["n1", "n2", "small"].map(|name| Replica::new(dir.path(), name));
+    let (_n1, server) = (n1.start(&["--memory-limit=4Gi"]), n1.client());
+    let (_n2, process) = (n2.join(&n1, &["--memory-limit=4Gi"]), small.join(&n1, &["--memory-limit=96M"]));
+    assert_has(&fill_with_roles(&server, &small.client()), &["out of memory: replica small uses"]);
+    drop(process);
+    eventually(|| server.post(Sort::Roles.collection(), &Sort::Roles.object(1, 1 << 20)).result());
+
+    delete_all(&server);
+    let _process = small.start(&["--memory-limit=96M"]);
+    wait_until("it answers", || {
+        status(&n1)["replicas"].as_array().unwrap().iter().all(|it| it["stateHash"].is_string())
+    });
+    eventually(|| server.post(Sort::Roles.collection(), &Sort::Roles.object(1, 0)).result());
+}
+
+#[test]
 fn series_and_documents_go_with_their_objects() {
-    const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
-    const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
+    const SCHEMAS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas";
     let dir = directory();
     let replica = Replica::new(dir.path(), "n1");
     let (_process, server) = (replica.start(&[]), replica.client());
@@ -75,6 +134,15 @@ fn series_and_documents_go_with_their_objects() {
     let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "false"}]});
     server.create(POLICIES, "doomed", json!({"spec": spec}));
     server.create(BINDINGS, "doomed", json!({"spec": {"policyName": "doomed", "validationActions": ["Warn"]}}));
+    let (everybody, path) =
+        (json!({"kind": "Group", "group": {"name": "*"}}), json!({"verbs": ["*"], "nonResourceURLs": ["/version"]}));
+    let rules = json!([{"subjects": [everybody], "nonResourceRules": [path]}]);
+    let spec = json!({"priorityLevelConfiguration": {"name": "catch-all"}, "matchingPrecedence": 2, "rules": rules});
+    server.create(SCHEMAS, "doomed", json!({"spec": spec}));
+    wait_until("the series of the flow schema", || {
+        server.anonymous().get("/version").ok();
+        server.get("/metrics").ok().contains("dispatched_requests_total{flow_schema=\"doomed\"")
+    });
     let install = |number| {
         server.post(DEFINITIONS, &definition(number, json!({"type": "object"}))).ok();
         use_definition(&server, number).ok();
@@ -90,7 +158,8 @@ fn series_and_documents_go_with_their_objects() {
     let cached = || ["v2", "v3"].map(|it| server.metric(&format!("kontiki_cache_entries{{cache=\"openapi_{it}\"}}")));
     assert!(count("t1s") > 100 && count("doomed") > 0 && cached() == [Some(4.0); 2]);
 
-    for path in [format!("{DEFINITIONS}/t1s.g0.example.com"), format!("{POLICIES}/doomed")] {
+    for path in [format!("{DEFINITIONS}/t1s.g0.example.com"), format!("{POLICIES}/doomed"), format!("{SCHEMAS}/doomed")]
+    {
         server.delete(&path).ok();
     }
     wait_until("the series and documents are gone", || {

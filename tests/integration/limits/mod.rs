@@ -6,4 +6,5 @@ mod fairness;
 mod footprint;
 mod full_store;
 mod memory;
+mod promise;
 mod tunnels;

@@ -1,0 +1,69 @@
+//! Which member has run out of memory by its own measurement. All hold the same objects, so no replica may add to them then.
+//!
+//! Such a member has a record, which it deletes again. That of a member which doesn't answer counts for nothing: it may never return.
+
+use kontiki_api::error::{ApiError, Result};
+use kontiki_limits::footprint::{Level, METRICS};
+use kontiki_storage::{Transaction, Write, level};
+use tokio::time::Instant;
+
+use super::Quota;
+use crate::Proposer;
+
+/// The table of these records. Each has the words in which its member describes its use.
+#[doc(hidden)]
+pub const EXHAUSTED: &str = "_exhausted";
+
+impl Quota {
+    fn own_exhaustion(&self) -> Option<String> {
+        let reading = self.footprint.reading();
+        (reading.level == Level::Exhausted).then(|| format!("{} {reading}", self.replica.name()))
+    }
+
+    /// Why writes that add data are refused, if they are. They aren't during an upgrade.
+    pub(super) fn exhaustion(&self) -> Option<String> {
+        let found = self.own_exhaustion().or_else(|| self.exhausted_peer.read().clone());
+        found.filter(|_| self.replica.store().level() >= level::KEYS)
+    }
+
+    /// Reads the records of the others, and brings its own up to date. Returns whether there is any.
+    #[doc(hidden)]
+    pub async fn share_exhaustion(&self, proposer: &Proposer, deadline: Instant) -> Result<bool> {
+        let (replica, view) = (&self.replica, self.replica.store().view());
+        let (own, key_of) = (self.own_exhaustion(), |id: u64| format!("{EXHAUSTED}/{id}"));
+        if own.is_none() && view.size_of(EXHAUSTED).0 == 0 {
+            *self.exhausted_peer.write() = None;
+            return Ok(false);
+        }
+        let (members, problems) = (replica.members(), replica.problems());
+        let answers = |name: &str| !problems.iter().any(|it| it.member == name && it.cause == "unreachable");
+        let mut others = members.iter().filter(|info| info.id != replica.id() && answers(&info.member.name));
+        let found = others.find_map(|info| view.get(&key_of(info.id)));
+        *self.exhausted_peer.write() = found.map(|record| serde_json::from_slice(&record.value).unwrap_or_default());
+
+        let own_key = key_of(replica.id());
+        let stays =
+            |key: &str| if key == own_key { own.is_some() } else { members.iter().any(|it| key == key_of(it.id)) };
+        let outdated =
+            view.scan(&format!("{EXHAUSTED}/")).map(|record| record.key()).filter(|key| !stays(key.as_str()));
+        let mut writes = Vec::from_iter(outdated.map(|key| Write::Delete { key: key.clone() }));
+        if let Some(own) = own.as_ref().filter(|_| members.len() > 1 && view.kept(&own_key).is_none()) {
+            let value = serde_json::to_vec(own).map_err(ApiError::internal)?.into();
+            writes.push(Write::Put { key: own_key.into(), value, revision_at: None, expires_at: None });
+        }
+        drop(view);
+        if !writes.is_empty() && replica.store().level() >= level::KEYS {
+            proposer.propose(Transaction { conditions: Vec::new(), writes }, deadline).await?;
+        }
+        Ok(true)
+    }
+}
+
+/// Clients repeat the request by themselves, which is enough if a burst has taken the memory.
+pub(super) fn refusal(exhaustion: &str) -> ApiError {
+    METRICS.count("refused_write");
+    ApiError::too_many_requests(format!(
+        "out of memory: replica {exhaustion}. Delete objects, or restart it with a higher memory limit. Roles, policies and \
+         definitions take many times the size that `kontiki usage` shows"
+    ))
+}
