@@ -158,6 +158,11 @@ CASES = [
         ],
     ),
     Case(
+        "a number beyond 64 bits is no int-or-string",
+        versions(struct(a={INT_OR_STRING: True})),
+        [row("apply v1", spec(a=2**63), {"status": 422}), row("apply v1", spec(a=2**63 - 1), spec(a=2**63 - 1))],
+    ),
+    Case(
         "embedded metadata is decoded for every verb and in defaults",
         versions(struct(a=BARE | OPEN | {EMBEDDED: True, "default": POD | {"metadata": {"creationTimestamp": None}}})),
         [
@@ -249,6 +254,15 @@ CASES = [
         [
             row("apply v1", spec(a=1)),
             row("apply v2 scale", spec(replicas=2), {"status": 409}, fieldManager="n"),
+        ],
+    ),
+    Case(
+        "the second entry that an unchanged scale leaves to a manager is dropped by the next write",
+        versions(struct(a=INTEGER, b=INTEGER), v1=scaled(".spec.a")),
+        [
+            row("create v1", spec(a=1)),
+            row("merge v1 scale", {}),
+            row("merge v1", spec(b=1), {"managers": {"m": {"f:spec": {".": {}, "f:b": {}}}}}),
         ],
     ),
     Case(

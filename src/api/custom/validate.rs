@@ -50,7 +50,8 @@ fn type_of(value: &Value) -> (&'static str, &'static str) {
     match value {
         Value::Null => ("null", ""),
         Value::Bool(_) => ("boolean", ""),
-        Value::Number(number) if number.is_f64() => ("number", "float64"),
+        // Go has no larger integers, but YAML and stored texts can yield some.
+        Value::Number(number) if !number.is_i64() => ("number", "float64"),
         Value::Number(_) => ("integer", "int64"),
         Value::String(_) => ("string", ""),
         Value::Array(_) => ("array", ""),
@@ -492,6 +493,11 @@ mod tests {
             (json!({"type": "string"}), json!(null), vec![wrong_type("string", "null")]),
             (json!({"type": "string", "nullable": true}), json!(null), vec![]),
             (json!({"x-kubernetes-int-or-string": true}), json!(5.5), vec![wrong_type("integer,string", "number")]),
+            (
+                json!({"x-kubernetes-int-or-string": true}),
+                json!(u64::MAX),
+                vec![wrong_type("integer,string", "number")],
+            ),
             (
                 json!({"type": "string", "format": "date-time"}),
                 json!(5),

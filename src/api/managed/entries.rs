@@ -1,6 +1,6 @@
 //! The entries of `metadata.managedFields`. They are kept as JSON, since most writes don't change most entries.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
 
@@ -81,6 +81,14 @@ pub fn of(object: &Value) -> &[Value] {
     object.list_at(&["metadata", "managedFields"])
 }
 
+/// Keeps the last of the entries with the same ID. Clients can send such entries, and a write to the scale can leave them.
+pub fn distinct(mut entries: Vec<Value>) -> Vec<Value> {
+    let mut seen = HashSet::with_capacity(entries.len());
+    let mut is_last: Vec<bool> = entries.iter().rev().map(|entry| seen.insert(id(entry))).collect();
+    entries.retain(|_| is_last.pop() == Some(true));
+    entries
+}
+
 /// Sorts the entries and stores them in the object.
 pub fn put(object: &mut Value, mut entries: Vec<Value>) {
     if entries.is_empty() {
@@ -107,24 +115,15 @@ pub fn is_reset(sent: &Value) -> bool {
 
 /// Decodes entries from a client. Returns None if any of them is invalid.
 pub fn read(sent: &Value) -> Option<Vec<Value>> {
-    let mut entries: Vec<Value> = Vec::new();
-    let mut places: HashMap<Id<'_>, usize> = HashMap::new();
-    for entry in sent.as_array()? {
+    let read = |entry: &Value| {
         let text = |name: &str| entry.text_at(&[name]);
         let known = matches!(text("operation"), "Apply" | "Update");
         if !known || text("apiVersion").is_empty() || text("fieldsType") != "FieldsV1" {
             return None;
         }
-        let read =
-            new(id(entry), text("apiVersion"), time(entry), set::read(entry.get("fieldsV1").unwrap_or(&Value::Null))?);
-        // If several entries have the same ID, the last one wins.
-        let place = *places.entry(id(entry)).or_insert(entries.len());
-        match entries.get_mut(place) {
-            Some(other) => *other = read,
-            None => entries.push(read),
-        }
-    }
-    Some(entries)
+        Some(new(id(entry), text("apiVersion"), time(entry), set::read(entry.get("fieldsV1").unwrap_or(&Value::Null))?))
+    };
+    sent.as_array()?.iter().map(read).collect::<Option<_>>().map(distinct)
 }
 
 /// The maximum number of update entries.

@@ -91,7 +91,7 @@ pub fn problem(object: &Value) -> Option<String> {
 /// defaults, before admission and before its kind resets fields. `live` is the existing object, or None on create.
 pub fn update(write: Write<'_>, live: Option<&Value>, object: &mut Value) {
     let sent = entries::take(object);
-    let mut managed = known(write, sent, live);
+    let mut managed = entries::distinct(known(write, sent, live));
     // An existing object without managed fields is not tracked until the first apply.
     if managed.is_empty() && live.is_some() {
         return;
@@ -142,7 +142,7 @@ fn same_without(keys: &[&str], a: Option<&Value>, b: Option<&Value>) -> bool {
 
 /// Returns a copy of the entries of an existing object.
 fn entries_of(live: &Value) -> Vec<Value> {
-    entries::of(live).to_vec()
+    entries::distinct(entries::of(live).to_vec())
 }
 
 /// Returns the entries before the write: the client's if it sent valid ones, otherwise those of the existing object.

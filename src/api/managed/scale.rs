@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use serde_json::Value;
 
 use super::entries::{self, Id};
+use super::entries_of;
 use super::set::{self, Set};
 use super::shape::path;
 use kontiki_values::object::Fields;
@@ -45,18 +46,19 @@ pub struct ScaledVersions<'s> {
 impl<'s> ScaledVersions<'s> {
     /// Copies the managed fields of the object to its scale.
     pub fn lend(self, scale: &mut Value) {
-        let owners = entries::of(self.object).iter().filter(|entry| self.owned_by(entry).is_some());
+        let managed = entries_of(self.object);
+        let owners = managed.iter().filter(|entry| self.owned_by(entry).is_some());
         let entry = |entry: &Value| entries::new(entries::id(entry), SCALE, entries::time(entry), one(REPLICAS));
         entries::put(scale, owners.map(entry).collect());
     }
 
     /// Copies the managed fields of the written scale to the updated object.
     pub fn take_back(self, scale: &Value, object: &mut Value) {
-        let (managed, scale) = (entries::of(self.object), entries::of(scale));
+        let (managed, scale) = (entries_of(self.object), entries::of(scale));
         let mut out = Vec::with_capacity(managed.len() + 1);
         let places: HashMap<Id<'_>, usize> = scale.iter().map(entries::id).zip(0..).collect();
         let mut is_known = vec![false; scale.len()];
-        for mut entry in managed.iter().cloned() {
+        for mut entry in managed {
             if let Some(replicas) = self.owned_by(&entry) {
                 // Apply entries have the same ID in the object and its scale. Update entries have another API version
                 // in the scale, so upstream treats them as new.
