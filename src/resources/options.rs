@@ -1,13 +1,11 @@
 //! Options of write requests: `CreateOptions`, `UpdateOptions` and `PatchOptions` from the query, and `DeleteOptions`
 //! from the body or the query.
 
-use std::sync::LazyLock;
-
 use kontiki_api::codec::{self, Media, Meta, Target, Validation};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path, Raw, go_quote};
+use kontiki_api::kinds::meta;
 use kontiki_api::object::Fields;
-use regex::Regex;
 use serde_json::Value;
 
 use super::list::int;
@@ -23,9 +21,6 @@ pub struct WriteOptions {
     /// For apply: take ownership of fields that other managers own.
     pub force: bool,
 }
-
-/// Maximum length of a field manager's name, in bytes.
-const MAX_MANAGER_BYTES: usize = 128;
 
 impl WriteOptions {
     /// Decodes and validates the options. `kind` is their name in errors. `apply` is whether a patch is an apply, and
@@ -43,7 +38,7 @@ impl WriteOptions {
             }
             _ => {}
         }
-        check_manager(manager, &mut errors);
+        meta::manager(&mut errors, &Path::new("fieldManager"), manager);
         let dry_run: Vec<&str> = query.all("dryRun").collect();
         check_dry_run(&dry_run, &mut errors);
         let validation = match query.text("fieldValidation") {
@@ -64,16 +59,6 @@ impl WriteOptions {
     }
 }
 
-fn check_manager(name: &str, errors: &mut Errors) {
-    let path = Path::new("fieldManager");
-    if name.len() > MAX_MANAGER_BYTES {
-        errors.too_long(&path, MAX_MANAGER_BYTES);
-    }
-    for (at, c) in name.char_indices().filter(|(_, c)| !printable(*c)) {
-        errors.invalid(&path, name, format!("invalid character U+{:04X} (at position {at})", u32::from(c)));
-    }
-}
-
 fn check_dry_run(dry_run: &[&str], errors: &mut Errors) {
     if dry_run.iter().any(|value| *value != "All") {
         let shown = Value::from(dry_run.to_vec()).to_string();
@@ -81,19 +66,13 @@ fn check_dry_run(dry_run: &[&str], errors: &mut Errors) {
     }
 }
 
-/// Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the plain space.
-fn printable(c: char) -> bool {
-    static OTHER: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"[\p{C}\p{Z}]").expect("categories of Unicode"));
-    c == ' ' || !c.is_control() && (c.is_ascii() || !OTHER.is_match(c.encode_utf8(&mut [0; 4])))
-}
-
 /// Returns the default field manager: the user agent up to the first slash.
 fn manager_of_agent(request: &Request) -> String {
     let agent = request.headers.get(http::header::USER_AGENT).map(|value| String::from_utf8_lossy(value.as_bytes()));
     let agent = agent.unwrap_or_default();
     let mut name = String::new();
-    for c in agent.split('/').next().unwrap_or_default().chars().filter(|c| printable(*c)) {
-        if name.len() + c.len_utf8() > MAX_MANAGER_BYTES {
+    for c in agent.split('/').next().unwrap_or_default().chars().filter(|c| meta::is_printable(*c)) {
+        if name.len() + c.len_utf8() > meta::MAX_MANAGER_BYTES {
             break;
         }
         name.push(c);
@@ -300,13 +279,6 @@ fn options_schema() -> Result<kontiki_api::schema::Node<'static>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn format_characters_are_not_printable() {
-        let found = ["a", "é", "日", "\u{301}", " ", "\u{a0}", "\u{200b}", "\u{7}", "\u{ad}"]
-            .map(|text| text.chars().all(printable));
-        assert_eq!(found, [true, true, true, true, true, false, false, false, false]);
-    }
 
     #[test]
     fn delete_bodies_must_be_delete_options() {

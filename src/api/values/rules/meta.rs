@@ -1,12 +1,15 @@
 //! Rules shared by all kinds: the validation of `metadata`, labels, selectors, finalizers and immutable fields, and the mark
 //! of deletion.
 
+use std::cell::LazyCell;
 use std::collections::HashSet;
+use std::sync::LazyLock;
 
+use regex::Regex;
 use serde_json::Value;
 
 use super::names;
-use super::{Kind, NameForm};
+use super::{Kind, NameForm, texts_of};
 use crate::field::{Errors, Lazy, Path, Raw, abridged, go_quote};
 use crate::object::Fields;
 
@@ -209,6 +212,7 @@ pub fn long_name(errors: &mut Errors, object: &Value) {
 /// Validates the metadata of a new object, whose name has already been generated.
 pub fn validate_create(rules: &dyn Kind, namespaced: bool, object: &Value, errors: &mut Errors) {
     check_whole(rules.name_form_with(errors.gates()), namespaced, object, errors);
+    check_new_managers(object, &Value::Null, errors);
     if rules.facts().meta_looks.finalizers {
         check_kubernetes_finalizers(object, errors);
     }
@@ -313,6 +317,7 @@ fn check_change(object: &Value, old: &Value, errors: &mut Errors) {
         immutable(errors, &METADATA.child(field), object.at(&path), old.at(&path));
     }
     check_maps_and_owners(object, errors);
+    check_new_managers(object, old, errors);
 }
 
 fn check_maps_and_owners(object: &Value, errors: &mut Errors) {
@@ -340,6 +345,44 @@ fn check_managers(object: &Value, errors: &mut Errors) {
             errors.invalid(&path.child("fieldsType"), kind, "must be `FieldsV1`");
         }
     }
+}
+
+/// Validates the names in managed fields, except those that `old` has: earlier releases accepted any.
+fn check_new_managers(object: &Value, old: &Value, errors: &mut Errors) {
+    const MAX_SUBRESOURCE_BYTES: usize = 256;
+    let list = METADATA.child("managedFields");
+    let before = |field: &str| texts_of(old.list_at(&["metadata", "managedFields"]), field);
+    let (managers, subresources) = (LazyCell::new(|| before("manager")), LazyCell::new(|| before("subresource")));
+    for (i, entry) in object.list_at(&["metadata", "managedFields"]).iter().enumerate() {
+        let (name, subresource) = (entry.text_at(&["manager"]), entry.text_at(&["subresource"]));
+        if (name.len() > MAX_MANAGER_BYTES || !name.chars().all(is_printable)) && !managers.contains(name) {
+            manager(errors, &list.index(i).child("manager"), name);
+        }
+        if subresource.len() > MAX_SUBRESOURCE_BYTES && !subresources.contains(subresource) {
+            errors.too_long(&list.index(i).child("subresource"), MAX_SUBRESOURCE_BYTES);
+        }
+    }
+}
+
+#[doc(hidden)]
+pub const MAX_MANAGER_BYTES: usize = 128;
+
+/// Validates the name of a field manager.
+#[doc(hidden)]
+pub fn manager(errors: &mut Errors, path: &Path<'_>, name: &str) {
+    if name.len() > MAX_MANAGER_BYTES {
+        errors.too_long(path, MAX_MANAGER_BYTES);
+    }
+    for (at, c) in name.char_indices().filter(|(_, c)| !is_printable(*c)) {
+        errors.invalid(path, name, format!("invalid character U+{:04X} (at position {at})", u32::from(c)));
+    }
+}
+
+/// Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the plain space.
+#[doc(hidden)]
+pub fn is_printable(c: char) -> bool {
+    static OTHER: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"[\p{C}\p{Z}]").expect("categories of Unicode"));
+    c == ' ' || !c.is_control() && (c.is_ascii() || !OTHER.is_match(c.encode_utf8(&mut [0; 4])))
 }
 
 fn check_owners(object: &Value, errors: &mut Errors) {
@@ -425,6 +468,32 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn format_characters_are_not_printable() {
+        let found = ['a', 'é', '日', '\u{301}', ' ', '\u{a0}', '\u{200b}', '\u{7}', '\u{ad}'].map(is_printable);
+        assert_eq!(found, [true, true, true, true, true, false, false, false, false]);
+    }
+
+    #[test]
+    fn managed_fields_have_valid_names_unless_they_are_stored() {
+        for (field, name, expected) in [
+            ("manager", "m".repeat(128), ""),
+            ("manager", "m".repeat(129), "[0].manager: Too long: may not be more than 128 bytes"),
+            ("manager", "a\tb".to_owned(), "invalid character U+0009 (at position 1)"),
+            ("subresource", "s".repeat(257), "[0].subresource: Too long: may not be more than 256 bytes"),
+        ] {
+            let object = json!({"metadata": {"name": "a", "managedFields": [{"operation": "Apply", field: name}]}});
+            let [mut created, mut changed, mut kept] = [(); 3].map(|()| Errors::default());
+            validate_create(&crate::rules::PLAIN, false, &object, &mut created);
+            check_change(&object, &json!({"metadata": {"name": "a"}}), &mut changed);
+            check_change(&object, &object, &mut kept);
+            for found in [created, changed] {
+                assert!(found.to_string().contains(expected) && found.is_empty() == expected.is_empty(), "{found}");
+            }
+            assert!(kept.is_empty(), "{kept}");
+        }
+    }
 
     #[test]
     fn rejects_second_controller_and_finalizers_added_during_deletion() {
