@@ -1,6 +1,6 @@
 //! Validation of the defaults in a schema: they must be valid values of the schema and must not have unknown fields.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::coerce::{is_meta, is_pruned};
 use super::embedded::{self, Malformed};
@@ -9,12 +9,14 @@ use super::shape::{Others, Shape, Type};
 use super::validate::validate;
 use kontiki_values::codec::bounds::Report;
 use kontiki_values::field::{Errors, Path};
+use kontiki_values::object::Fields;
 
 /// Validates the defaults in the schema of a whole object.
 pub fn check(schema: &Value, path: &Path<'_>, errors: &mut Errors) {
     let mut shape = Shape::of(schema);
     ignore_int_or_string(&mut shape);
-    check_within(&shape, schema, Inside { resource: true, meta: false }, path, errors);
+    (shape.embedded, shape.has.embedded) = (true, true);
+    check_within(&shape, schema, None, path, errors);
 }
 
 /// Upstream accepts any default for `x-kubernetes-int-or-string`, so definitions in use may have such a default.
@@ -29,37 +31,52 @@ fn ignore_int_or_string(shape: &mut Shape) {
     }
 }
 
-#[derive(Clone, Copy)]
-struct Inside {
-    /// Whether the schema describes a whole object.
-    resource: bool,
-    /// Whether the schema is inside the object's type or metadata fields.
-    meta: bool,
-}
+/// For a schema inside the type or metadata of a resource: returns a resource that has only this value there.
+type InResource<'a> = &'a dyn Fn(Value) -> Value;
 
-fn check_within(shape: &Shape, schema: &Value, inside: Inside, path: &Path<'_>, errors: &mut Errors) {
+fn check_within(shape: &Shape, schema: &Value, meta: Option<InResource<'_>>, path: &Path<'_>, errors: &mut Errors) {
     if !shape.has.defaults || errors.is_full() {
         return;
     }
-    let resource = inside.resource || shape.embedded;
-    let meta = inside.meta && !shape.embedded;
+    let meta = meta.filter(|_| !shape.embedded);
     if let Some(default) = &shape.default {
-        check_default(shape, schema, default, Inside { resource, meta }, &path.child("default"), errors);
+        check_default(shape, schema, default, meta, &path.child("default"), errors);
     }
-    let next = Inside { resource: false, meta };
+    let around = |value: Value| match meta {
+        Some(in_resource) => in_resource(value),
+        None => value,
+    };
     if let Some(items) = &shape.items {
-        check_within(items, &schema["items"], next, &path.child("items"), errors);
+        let inner: InResource<'_> = &|value| around(json!([value]));
+        check_within(items, &schema["items"], meta.map(|_| inner), &path.child("items"), errors);
     }
     let list = path.child("properties");
     for (name, property) in &shape.fields {
-        let inside = Inside { resource: false, meta: meta || (resource && is_meta(name)) };
-        check_within(property, &schema["properties"][&**name], inside, &list.key(name), errors);
+        let name = &**name;
+        let inner: InResource<'_> = &|value| around(json!({ name: value }));
+        let meta = (meta.is_some() || (shape.embedded && is_meta(name))).then_some(inner);
+        check_within(property, &schema["properties"][name], meta, &list.key(name), errors);
     }
 }
 
-fn check_default(shape: &Shape, schema: &Value, default: &Value, inside: Inside, path: &Path<'_>, errors: &mut Errors) {
+fn check_default(
+    shape: &Shape,
+    schema: &Value,
+    default: &Value,
+    meta: Option<InResource<'_>>,
+    path: &Path<'_>,
+    errors: &mut Errors,
+) {
     let mut found = Errors::default();
-    if !inside.meta {
+    if let Some(in_resource) = meta {
+        let mut resource = in_resource(default.clone());
+        resource.set_default("apiVersion", "validation/v1");
+        resource.set_default("kind", "Validation");
+        embedded::check_resource(&resource, &Path::new(""), &mut found);
+        if !found.is_empty() {
+            return errors.invalid(path, default, format!("must result in valid metadata: {found}"));
+        }
+    } else {
         if !is_pruned(shape, default) {
             errors.invalid(path, default, "must not have unknown fields");
         }
@@ -72,7 +89,7 @@ fn check_default(shape: &Shape, schema: &Value, default: &Value, inside: Inside,
         found.append(validate(shape, default, None, &path.to_string()));
     }
     if found.is_empty() && shape.has.rules {
-        let rules = Rules::compile(schema, inside.resource);
+        let rules = Rules::compile(schema, shape.embedded);
         // The default is checked as a new value and as an unchanged one.
         rules.check(shape, default, Some(default), path, &mut found);
         if found.is_empty() {
@@ -84,8 +101,6 @@ fn check_default(shape: &Shape, schema: &Value, default: &Value, inside: Inside,
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn run(property: Value) -> Vec<String> {

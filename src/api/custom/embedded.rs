@@ -151,7 +151,7 @@ pub fn check(shape: &Shape, value: &Value, path: &Path<'_>, errors: &mut Errors)
     }
 }
 
-fn check_resource(resource: &Value, path: &Path<'_>, errors: &mut Errors) {
+pub fn check_resource(resource: &Value, path: &Path<'_>, errors: &mut Errors) {
     for field in ["apiVersion", "kind"] {
         let at = path.child(field);
         match resource.get(field).map(|value| value.as_str()) {

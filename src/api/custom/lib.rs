@@ -15,6 +15,8 @@ pub mod conversion;
 pub mod defaults;
 mod embedded;
 #[doc(hidden)]
+pub mod field_path;
+#[doc(hidden)]
 pub mod json_path;
 mod kind;
 mod openapi;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+use super::field_path;
 use super::shape::{Others, Shape};
 use super::unique::{Keyed, is_unchanged};
 use super::validate::NOWHERE;
@@ -66,6 +67,7 @@ impl Rule {
         let message = scope.filter(|_| !message_text.is_empty());
         let message = message.and_then(|scope| cel::compile(message_text, &scope, Output::RuleMessage).ok());
         let said = rule.text_at(&["message"]);
+        let field = field_path::resolve(schema, rule.text_at(&["fieldPath"]), true);
         Some(Rule {
             uses_old: program.as_ref().is_ok_and(|program| program.uses("oldSelf")),
             program,
@@ -74,7 +76,7 @@ impl Rule {
             has_message: !said.is_empty(),
             message,
             message_text: message_text.into(),
-            field: field_path(rule.text_at(&["fieldPath"]), schema).into(),
+            field: field.map(|(_, shown)| shown).unwrap_or_default().into(),
             reason: match rule.text_at(&["reason"]) {
                 "FieldValueForbidden" => ErrorKind::Forbidden,
                 "FieldValueRequired" => ErrorKind::Required,
@@ -83,33 +85,6 @@ impl Rule {
             },
         })
     }
-}
-
-/// Converts a path such as `.spec['a'].b` to the form of error messages, with map keys in brackets and field names
-/// after dots.
-fn field_path(path: &str, schema: &Value) -> String {
-    let (mut out, mut rest, mut schema) = (String::new(), path, schema);
-    while !rest.is_empty() {
-        let quoted = rest.strip_prefix("['").and_then(|rest| rest.split_once("']"));
-        let (name, after) = match (quoted, rest.strip_prefix('.')) {
-            (Some((name, after)), _) => (name.replace("\\'", "'").replace("\\\\", "\\"), after),
-            (None, Some(rest)) => {
-                let (name, after) = rest.split_at(rest.find(['.', '[']).unwrap_or(rest.len()));
-                (name.to_owned(), after)
-            }
-            (None, None) => return String::new(),
-        };
-        if schema.map_at(&["properties"]).is_some_and(|properties| !properties.is_empty()) {
-            out.push_str(if out.is_empty() { "" } else { "." });
-            out.push_str(&name);
-            schema = &schema["properties"][&*name];
-        } else {
-            out.push_str(&format!("[{name}]"));
-            schema = &schema["additionalProperties"];
-        }
-        rest = after;
-    }
-    out
 }
 
 impl Rules {

@@ -3,7 +3,7 @@
 //! Upstream validates the internal version. There, a field that is equal in all versions moves to the top level of the
 //! spec, and errors use that path (`spec.validation` for the schema).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -22,6 +22,7 @@ use kontiki_values::field::{Errors, Path, Raw, go_quote};
 use kontiki_values::go::url::Url;
 use kontiki_values::object::Fields;
 use kontiki_values::release::Release;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&CustomResourceDefinition];
 
@@ -133,7 +134,9 @@ impl Kind for CustomResourceDefinition {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        check_spec(object, Some(old), errors);
+        // Pruning needs valid schemas, so a definition that turns it on can't keep its faults.
+        let kept = Some(old).filter(|old| preserves(object) || !preserves(old));
+        new_faults(errors, object, kept, |object, errors| check_spec(object, kept, errors));
         let spec = Path::new("spec");
         let names = spec.child("names");
         let established = is_established(old);
@@ -243,7 +246,7 @@ fn check_spec(object: &Value, old: Option<&Value>, errors: &mut Errors) {
         "Cluster" | "Namespaced" => {}
         scope => errors.not_supported(&path.child("scope"), scope, &["Cluster", "Namespaced"]),
     }
-    let preserve = spec.bool_at(&["preserveUnknownFields"]) == Some(true);
+    let preserve = preserves(object);
     if preserve && has_defaults(object) {
         let detail = "must be false in order to use defaults in the schema";
         errors.invalid(&path.child("preserveUnknownFields"), true, detail);
@@ -265,6 +268,10 @@ fn check_spec(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     check_conversion(&spec["conversion"], &conversion, errors);
 }
 
+fn preserves(object: &Value) -> bool {
+    object.bool_at(&["spec", "preserveUnknownFields"]) == Some(true)
+}
+
 fn has_defaults(object: &Value) -> bool {
     let mut found = false;
     for schema in versions(object).iter().filter_map(|version| version.at(&["schema", "openAPIV3Schema"])) {
@@ -279,12 +286,15 @@ fn has_status(version: &Value) -> bool {
 
 fn check_versions(object: &Value, old: Option<&Value>, spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     let before = old.map(versions).unwrap_or_default().iter();
+    let before = before.filter_map(|version| Some((version, version.at(&["schema", "openAPIV3Schema"])?)));
     let known: HashSet<(&Value, bool)> =
-        before.filter_map(|version| Some((version.at(&["schema", "openAPIV3Schema"])?, has_status(version)))).collect();
+        before.clone().map(|(version, schema)| (schema, has_status(version))).collect();
+    let replaced: HashMap<&str, &Value> =
+        before.map(|(version, schema)| (version.text_at(&["name"]), schema)).collect();
     // A schema that a version of the old definition has isn't validated again.
-    let check_schema = |schema: &Value, has_status: bool, path: &Path<'_>, errors: &mut Errors| {
+    let check_schema = |schema: &Value, version: &str, has_status: bool, path: &Path<'_>, errors: &mut Errors| {
         if !known.contains(&(schema, has_status)) {
-            schemas::check(schema, has_status, path, errors);
+            schemas::check_change(schema, replaced.get(version).copied(), has_status, path, errors);
         }
     };
     let list = path.child("versions");
@@ -305,7 +315,7 @@ fn check_versions(object: &Value, old: Option<&Value>, spec: &Value, path: &Path
         }
         check_deprecation(version, &path, errors);
         if let Some(schema) = schema.filter(|_| schema_alike.is_none()) {
-            check_schema(schema, has_status(version), &path.child("schema"), errors);
+            check_schema(schema, name, has_status(version), &path.child("schema"), errors);
         }
         let own = |field: &str| !shared.contains(&field);
         check_parts(version, schema.filter(|_| schema_alike.is_none()), false, &own, &path, errors);
@@ -317,7 +327,7 @@ fn check_versions(object: &Value, old: Option<&Value>, spec: &Value, path: &Path
         errors.invalid(&path.child("version"), name, messages.join(","));
     }
     if let Some(schema) = whole {
-        check_schema(schema, all.iter().any(has_status), &path.child("validation"), errors);
+        check_schema(schema, name, all.iter().any(has_status), &path.child("validation"), errors);
     }
     if let Some(first) = all.first() {
         let schema = schema_alike.flatten().map(|schema| schema.at(&["openAPIV3Schema"]).unwrap_or(&Value::Null));
@@ -396,7 +406,7 @@ fn check_deprecation(version: &Value, path: &Path<'_>, errors: &mut Errors) {
     if warning.is_empty() {
         errors.invalid(&path, warning, "must not be an empty string");
     }
-    if let Some((at, _)) = warning.char_indices().find(|(_, c)| c.is_control() || (c.is_whitespace() && *c != ' ')) {
+    if let Some((at, _)) = warning.char_indices().find(|(_, c)| !meta::is_printable(*c)) {
         let detail =
             format!("must only contain printable UTF-8 characters; non-printable character found at index {at}");
         errors.invalid(&path, warning, detail);
@@ -683,7 +693,6 @@ fn check_approval(object: &Value, old: Option<&Value>, errors: &mut Errors) {
 }
 
 fn check_preserve(object: &Value, old: Option<&Value>, errors: &mut Errors) {
-    let preserves = |object: &Value| object.bool_at(&["spec", "preserveUnknownFields"]) == Some(true);
     if preserves(object) && !old.is_some_and(preserves) {
         let spec = Path::new("spec");
         let detail =
@@ -695,7 +704,7 @@ fn check_preserve(object: &Value, old: Option<&Value>, errors: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::validated;
+    use crate::fixtures::{reported, validated};
 
     fn definition(versions: Value) -> Value {
         let names = json!({"kind": "Widget", "plural": "widgets"});
@@ -728,6 +737,27 @@ mod tests {
             run(&definition(json!([version("v1", "object"), version("v2", "string")]))),
             [format!("spec.versions[1].schema.openAPIV3Schema.{path}")]
         );
+    }
+
+    #[test]
+    fn stored_faults_stay_until_pruning_is_turned_on() {
+        let untyped = json!({"openAPIV3Schema": {"properties": {"a": {}}}});
+        let mut old = definition(json!([
+            {"name": "v1", "served": true, "storage": true, "schema": untyped},
+            {"name": "v2", "served": true, "deprecated": true, "deprecationWarning": "a\u{200b}"},
+        ]));
+        assert!(run(&old).iter().any(|error| error.ends_with("non-printable character found at index 1")));
+        old.set(&["spec", "preserveUnknownFields"], true);
+        let errors = |pointer: &str, value: Value| {
+            let mut object = old.clone();
+            *object.pointer_mut(pointer).unwrap() = value;
+            reported(|errors| CustomResourceDefinition.validate_update(&object, &old, errors)).len()
+        };
+        let property = "/spec/versions/0/schema/openAPIV3Schema/properties/a";
+        assert_eq!(errors(property, json!({"minimum": 1})), 0);
+        assert_eq!(errors(property, json!({"type": "array"})), 1);
+        assert_eq!(errors("/spec/versions/1/deprecationWarning", json!("b\u{200b}")), 1);
+        assert_eq!(errors("/spec/preserveUnknownFields", json!(false)), 4);
     }
 
     #[test]

@@ -11,6 +11,8 @@ use kontiki_custom as custom;
 use kontiki_values::field::{Errors, Lazy, Path, Raw};
 use kontiki_values::object::Fields;
 pub use kontiki_values::openapi::{EMBEDDED, INT_OR_STRING, LIST_KEYS, LIST_TYPE, MAP_TYPE, PRESERVE, RULES, is_set};
+use kontiki_values::release::Release;
+use kontiki_values::rules::new_faults;
 use kontiki_values::schema::{Struct, builtin};
 
 const TYPES: &[&str] = &["array", "boolean", "integer", "number", "object", "string"];
@@ -45,8 +47,11 @@ const ROOT_FIELDS: &[&str] = &[
 /// Whether a field is set to anything but Go's zero value.
 fn has(schema: &Value, field: &str) -> bool {
     match schema.at(&[field]) {
-        None | Some(Value::Bool(false)) => field == PRESERVE && schema.at(&[field]).is_some(),
-        Some(Value::String(text)) => !text.is_empty() || field == "$ref",
+        None => false,
+        // Go holds these by pointer.
+        Some(_) if matches!(field, "$ref" | "default" | "example" | PRESERVE) => true,
+        Some(Value::Bool(is_true)) => *is_true,
+        Some(Value::String(text)) => !text.is_empty(),
         Some(Value::Array(items)) => !items.is_empty(),
         Some(Value::Object(map)) => {
             !map.is_empty() || !matches!(field, "properties" | "patternProperties" | "definitions")
@@ -94,6 +99,17 @@ pub fn walk(schema: &Value, visit: &mut dyn FnMut(&Value)) {
 
 /// Validates the schema of one version, or the common schema of all versions.
 pub fn check(schema: &Value, has_status: bool, path: &Path<'_>, errors: &mut Errors) {
+    check_change(schema, None, has_status, path, errors);
+}
+
+/// Validates a schema that replaces `old`, and may keep its faults, except for those of CEL expressions.
+pub(super) fn check_change(
+    schema: &Value,
+    old: Option<&Value>,
+    has_status: bool,
+    path: &Path<'_>,
+    errors: &mut Errors,
+) {
     let before = errors.count();
     let at = path.child("openAPIV3Schema");
     if has_status {
@@ -106,15 +122,15 @@ pub fn check(schema: &Value, has_status: bool, path: &Path<'_>, errors: &mut Err
     let mut compile = false;
     if unsupported.is_none() {
         let found = errors.count();
-        structural(schema, &at, errors);
+        new_faults(errors, schema, old, |schema, errors| structural(schema, &at, errors));
         if errors.count() == found {
-            custom::defaults::check(schema, &at, errors);
+            new_faults(errors, schema, old, |schema, errors| custom::defaults::check(schema, &at, errors));
             compile = errors.count() == found;
         }
     }
     let (values, mut costs) = (Values::whole(), Costs::default());
     let values = compile.then_some(&values);
-    let context = Context { no_defaults: None, meta: false, root: true, values, uncorrelated: None };
+    let context = Context { old, no_defaults: None, meta: false, root: true, values, uncorrelated: None };
     open_api(schema, context, &at, &mut costs, errors);
     costs.check(&at, errors);
     if let Some(why) = unsupported.filter(|_| errors.count() == before) {
@@ -269,8 +285,13 @@ fn check_meta(schema: &Value, level: Level, embedded: bool, list: &Path<'_>, err
     let plain_names =
         names.is_none_or(|names| names.keys().all(|name| matches!(name.as_str(), "name" | "generateName")));
     let mut fields = metadata.as_object().into_iter().flat_map(|map| map.keys());
-    let others =
-        fields.any(|field| !matches!(field.as_str(), "type" | "default" | "properties") && has(metadata, field));
+    let is_ignored = |field: &str| match field {
+        // Structural schemas have these since 1.36.
+        "example" | "externalDocs" => errors.gates().release() < Release::V1_36,
+        _ => matches!(field, "type" | "default" | "properties"),
+    };
+    let others = metadata.at(&["additionalProperties"]).is_some()
+        || fields.any(|field| !is_ignored(field) && has(metadata, field));
     if level == Level::Root && (!plain_names || others) {
         let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
         errors.forbidden(&path, detail);
@@ -359,6 +380,8 @@ fn complete_nested(validation: &Value, structure: Option<&Value>, at: &Path<'_>,
 /// The position in a schema, as far as validation depends on it.
 #[derive(Clone, Copy)]
 struct Context<'a> {
+    /// The schema that was here before an update.
+    old: Option<&'a Value>,
     /// Why defaults are forbidden here, if they are.
     no_defaults: Option<&'a str>,
     /// Whether the schema is within `kind`, `apiVersion` or `metadata` of an object.
@@ -375,7 +398,7 @@ fn open_api(schema: &Value, context: Context<'_>, path: &Path<'_>, costs: &mut C
     let before = errors.count();
     let values = context.values.map(|values| values.typed(schema, context.root));
     let mut compiled = 0;
-    features(schema, context, path, errors);
+    new_faults(errors, schema, context.old, |schema, errors| features(schema, context, path, errors));
     let mut inner = |child: &Value, context: Context<'_>, path: &Path<'_>, errors: &mut Errors| {
         let start = errors.count();
         if open_api(child, context, path, costs, errors) {
@@ -397,7 +420,12 @@ fn open_api(schema: &Value, context: Context<'_>, path: &Path<'_>, costs: &mut C
             }
             _ => None,
         };
-        let mut next = Context { root: false, values: inner_values.as_ref(), ..context };
+        let old = context.old.and_then(|old| match key {
+            None => old.get(field),
+            Some(Key::Index(i)) => old[field].get(i),
+            Some(Key::Name(name)) => old[field].get(name),
+        });
+        let mut next = Context { old, root: false, values: inner_values.as_ref(), ..context };
         match field {
             "additionalProperties" if context.meta => {
                 next.no_defaults = Some("inside additionalProperties applying to object metadata");
@@ -427,8 +455,10 @@ fn open_api(schema: &Value, context: Context<'_>, path: &Path<'_>, costs: &mut C
             Some(Key::Name(name)) => inner(child, next, &at.key(name), errors),
         }
     }
-    extensions(schema, path, errors);
-    check_rules(schema, path, errors);
+    new_faults(errors, schema, context.old, |schema, errors| {
+        extensions(schema, path, errors);
+        check_rules(schema, path, errors);
+    });
     let clean = errors.count() - before == compiled;
     if let Some(values) = values.filter(|_| clean) {
         rules::compile(schema, &values, context.uncorrelated, path, costs, errors);
@@ -445,7 +475,7 @@ fn features(schema: &Value, context: Context<'_>, path: &Path<'_>, errors: &mut 
         errors.forbidden(&path.child("default"), format!("must not be set {reason}"));
     }
     for field in ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"] {
-        if has(schema, field) {
+        if has(schema, field) || schema.bool_at(&[field]).is_some() {
             errors.forbidden(&path.child(field), format!("{field} is not supported"));
         }
     }
@@ -621,44 +651,7 @@ fn check_rules(schema: &Value, path: &Path<'_>, errors: &mut Errors) {
 
 /// Returns the schema of the field at a simple JSON path. `brackets` allows the form `['name']`.
 pub fn find<'a>(schema: &'a Value, path: &str, brackets: bool) -> Result<&'a Value, String> {
-    const NOWHERE: &str = "does not refer to a valid field";
-    const SHORT: &str = "unexpected end of JSON path";
-    let step = |schema: &'a Value, name: &str| {
-        let next = match schema.map_at(&["properties"]) {
-            Some(properties) => properties.get(name),
-            None => schema.at(&["additionalProperties"]).filter(|values| values.is_object()),
-        };
-        next.ok_or_else(|| NOWHERE.to_owned())
-    };
-    let mut at = schema;
-    let mut rest = path;
-    while !rest.is_empty() {
-        if let Some(after) = rest.strip_prefix('.') {
-            if after.is_empty() {
-                return Err(SHORT.to_owned());
-            }
-            let end = after.find(['.', '[', ']']).unwrap_or(after.len()).max(1);
-            at = step(at, &after[..end])?;
-            rest = &after[end..];
-        } else if let Some(after) = rest.strip_prefix('[') {
-            if !brackets {
-                return Err("array notation is not allowed".to_owned());
-            }
-            let Some((name, after)) = after.strip_prefix('\'').and_then(|quoted| quoted.split_once("']")) else {
-                return Err(if after.is_empty() {
-                    SHORT.to_owned()
-                } else {
-                    format!("expected single quoted string but got {after}")
-                });
-            };
-            at = step(at, &name.replace("\\'", "'"))?;
-            rest = after;
-        } else {
-            let end = rest.find(['.', '[', ']']).unwrap_or(rest.len()).max(1);
-            return Err(format!("expected [ or . but got: {}", rest.get(..end).unwrap_or(rest)));
-        }
-    }
-    Ok(at)
+    custom::field_path::resolve(schema, path, brackets).map(|(found, _)| found)
 }
 
 #[cfg(test)]
@@ -666,6 +659,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fixtures::reported;
 
     fn run(property: Value) -> Vec<String> {
         let mut errors = Errors::default();
@@ -714,10 +708,68 @@ mod tests {
 
     #[test]
     fn find_resolves_json_paths() {
-        let schema = json!({"properties": {"spec": {"properties": {"a b": {"type": "string"}}}}});
-        assert!(find(&schema, ".spec['a b']", true).is_ok());
+        let open = json!({"additionalProperties": true});
+        let schema =
+            json!({"properties": {"spec": {"properties": {"a b": {}, "t\t\\'": {}, "x']": {}, "open": open}}}});
+        for (path, expected) in [
+            (".spec['a b']", ""),
+            (r".spec['t\t\\\'']", ""),
+            (r".spec['x\']']", ""),
+            (".spec.open.key", ""),
+            (".spec.open.key.inner", "does not refer to a valid field"),
+            (".spec.x", "does not refer to a valid field"),
+            (r".spec.open['\d']", r"invalid string literal: invalid escape char \d"),
+            (".spec.open['it's']", "expected ] but got s'"),
+            (".spec.open[0]", "expected single quoted string but got 0"),
+            (".spec['a b'", "unexpected end of JSON path"),
+            (".spec.", "unexpected end of JSON path"),
+            ("spec", "expected [ or . but got: spec"),
+        ] {
+            assert_eq!(find(&schema, path, true).err().unwrap_or_default(), expected, "{path}");
+        }
         assert_eq!(find(&schema, ".spec['a b']", false), Err("array notation is not allowed".to_owned()));
-        assert_eq!(find(&schema, ".spec.x", true), Err("does not refer to a valid field".to_owned()));
-        assert_eq!(find(&schema, "spec", true), Err("expected [ or . but got: spec".to_owned()));
+    }
+
+    #[test]
+    fn faults_are_refused_unless_the_old_schema_has_them() {
+        let embedded = |fields: Value| json!({"type": "object", EMBEDDED: true, "properties": fields});
+        let metadata = |fields: Value| embedded(json!({"metadata": {"type": "object", "properties": fields}}));
+        let text = |default: &str| json!({"type": "string", "default": default});
+        let finalizers = |default: &str| json!({"finalizers": {"type": "array", "items": text(default)}});
+        let objects = json!({"type": "array", LIST_TYPE: "set", "items": {"type": "object"}});
+        for (property, expected) in [
+            (json!({"type": "boolean", "not": {"default": false}}), "not.default: Forbidden"),
+            (json!({"type": "string", "allOf": [{"default": ""}]}), "allOf[0].default: Forbidden"),
+            (json!({"type": "object", "allOf": [{"additionalProperties": false}]}), ""),
+            (json!({"type": "string", "additionalItems": false}), "additionalItems is not supported"),
+            (embedded(json!({"kind": text("Lamp"), "apiVersion": text("a.test/v1")})), ""),
+            (embedded(json!({"kind": text("a lamp")})), "must result in valid metadata: kind: Invalid value"),
+            (metadata(json!({"name": text("a/b")})), "must result in valid metadata: metadata.name: Invalid"),
+            (metadata(json!({"name": {"type": "integer", "default": 1}})), "must result in valid metadata"),
+            (metadata(finalizers("a.test/b")), ""),
+            (metadata(finalizers("a b")), "must result in valid metadata: metadata.finalizers: Invalid"),
+            (objects, "must be atomic as item of a list"),
+            (json!({"type": "text"}), "Unsupported value"),
+        ] {
+            let found = run(property.clone()).join("; ");
+            assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{property}: {found}");
+            let old = json!({"type": "object", "properties": {"a": property}});
+            let errors_with = |rule: &str| {
+                let mut schema = old.clone();
+                schema.set(&["properties", "b"], json!({"type": "integer", RULES: [{"rule": rule}]}));
+                reported(|errors| check_change(&schema, Some(&old), true, &Path::new("s"), errors)).len()
+            };
+            assert_eq!([errors_with("self > 1"), errors_with("other > 1")], [0, 1], "{property}");
+        }
+    }
+
+    #[test]
+    fn root_is_a_resource() {
+        let of = |field: &str, value: Value| {
+            reported(|errors| check(&json!({"type": "object", field: value}), false, &Path::new("s"), errors)).len()
+        };
+        assert_eq!(of("default", json!({})), 2);
+        assert_eq!(of("default", json!({"apiVersion": "a.test/v1", "kind": "Lamp"})), 0);
+        assert_eq!(of("properties", json!({"metadata": {"type": "object", "additionalProperties": false}})), 1);
     }
 }

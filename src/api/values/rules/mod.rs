@@ -256,6 +256,21 @@ impl Kind for Plain {
 /// A field that field selectors support, and the function that reads it.
 pub type Selectable = (&'static str, fn(&Value) -> String);
 
+/// Validates a value, and omits the errors that `old` has too. What an earlier release or an imported cluster has accepted
+/// then doesn't prevent other changes.
+#[doc(hidden)]
+pub fn new_faults(errors: &mut Errors, value: &Value, old: Option<&Value>, check: impl Fn(&Value, &mut Errors)) {
+    let Some(old) = old.filter(|_| !errors.is_full()) else { return check(value, errors) };
+    let (mut found, mut known) = (errors.nested(), errors.nested());
+    check(value, &mut found);
+    if !found.is_empty() {
+        check(old, &mut known);
+        let known: HashSet<String> = known.kept().iter().map(ToString::to_string).collect();
+        found.retain(|error| !known.contains(&error.to_string()));
+    }
+    errors.append(found);
+}
+
 /// Returns the values of a text field in a list of objects.
 pub fn texts_of<'v>(items: &'v [Value], field: &str) -> HashSet<&'v str> {
     items.iter().map(|item| item.text_at(&[field])).collect()
