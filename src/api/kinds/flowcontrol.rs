@@ -97,7 +97,7 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
             errors.duplicate(&path.child("type"), kind);
         }
         if kind.is_empty() {
-            errors.required(&path.child("type"), "must not be empty");
+            errors.required(&path.child("type"), "");
         }
     }
 }
@@ -379,7 +379,7 @@ impl Kind for PriorityLevelConfiguration {
 fn check_level(name: &str, spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     let kind = spec.text_at(&["type"]);
     if (name == EXEMPT) != (kind == "Exempt") {
-        errors.invalid(&path.child("type"), kind, "type must be 'Exempt' if and only if name is 'exempt'");
+        errors.invalid(&path.child("type"), kind, "must be 'Exempt' if and only if `name` is 'exempt'");
     }
     let (limited, exempt) = (spec.at(&["limited"]), spec.at(&["exempt"]));
     match kind {

@@ -10,6 +10,7 @@ use crate::names;
 use crate::{Facts, Kind, copy_field, keep_metadata};
 use kontiki_cel::{self as cel, Output, Scope};
 use kontiki_custom::json_path::JsonPath;
+use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path, abridged};
 use kontiki_values::object::Fields;
 use kontiki_values::rules::reset;
@@ -61,13 +62,15 @@ impl Kind for Policy {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        self.check(object, true, errors);
+        self.check(object, None, errors);
     }
 
-    /// Skips match conditions if neither they nor `paramKind` changed: they were compiled when they were first written.
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        let same = |field: &str| object.at(&["spec", field]) == old.at(&["spec", field]);
-        self.check(object, !(same("paramKind") && same("matchConditions")), errors);
+        self.check(object, Some(old), errors);
+    }
+
+    fn warnings_with(&self, object: &Value, old: Option<&Value>, gates: Gates) -> Vec<String> {
+        webhooks::reserved_name_warnings(object, old, gates)
     }
 
     fn validate_status_update(&self, object: &Value, _old: &Value, errors: &mut Errors) {
@@ -91,7 +94,8 @@ impl Kind for Policy {
 }
 
 impl Policy {
-    fn check(&self, object: &Value, conditions: bool, errors: &mut Errors) {
+    fn check(&self, object: &Value, old: Option<&Value>, errors: &mut Errors) {
+        let same = |field: &str| old.is_some_and(|old| object.at(&["spec", field]) == old.at(&["spec", field]));
         let path = Path::new("spec");
         let empty = json!({});
         let spec = object.at(&["spec"]).unwrap_or(&empty);
@@ -114,7 +118,8 @@ impl Policy {
                 }
             }
         }
-        if conditions {
+        // Unchanged match conditions were compiled when they were first written.
+        if !(same("paramKind") && same("matchConditions")) {
             webhooks::check_match_conditions(spec, &Scope::condition(params.is_some()), &path, errors);
         }
         let composed = !spec.list_at(&["variables"]).is_empty();
@@ -122,7 +127,10 @@ impl Policy {
             true => Scope::mutating_policy(params.is_some()),
             false => Scope::policy(params.is_some(), true, composed),
         };
+        // Only mutations can make objects and patches. Earlier releases allowed that in variables, too.
+        scope.makes_objects = self.mutating && same("variables");
         check_variables(spec, &mut scope, &path, errors);
+        scope.makes_objects = self.mutating;
         if self.mutating {
             check_mutations(spec, &scope, &path, errors);
             webhooks::check_reinvocation_policy(spec, &path, errors);
@@ -168,8 +176,10 @@ fn check_resources(matched: &Value, path: &Path<'_>, errors: &mut Errors) {
 /// Rejects DELETE: a mutating policy can't change an object that is being deleted.
 fn check_mutated_operations(matched: &Value, path: &Path<'_>, errors: &mut Errors) {
     for rule in matched.list_at(&["resourceRules"]) {
-        for operation in rule.list_at(&["operations"]).iter().filter(|operation| *operation == "DELETE") {
-            errors.not_supported(path, operation, MUTATED_OPERATIONS);
+        for operation in rule.list_at(&["operations"]) {
+            if !MUTATED_OPERATIONS.iter().any(|known| operation == known) {
+                errors.not_supported(path, operation, MUTATED_OPERATIONS);
+            }
         }
     }
 }
@@ -398,6 +408,10 @@ impl Kind for Binding {
             check_actions(object, &spec.child("validationActions"), errors);
         }
     }
+
+    fn warnings_with(&self, object: &Value, old: Option<&Value>, gates: Gates) -> Vec<String> {
+        webhooks::reserved_name_warnings(object, old, gates)
+    }
 }
 
 fn check_param_ref(params: &Value, path: &Path<'_>, errors: &mut Errors) {
@@ -511,6 +525,20 @@ mod tests {
                 r#"spec.mutations[0].applyConfiguration: Invalid value: "{applyConfiguration}": must not be specified when patchType is JSONPatch"#,
             ]
         );
+    }
+
+    #[test]
+    fn only_stored_variables_can_make_patches() {
+        let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": ["*"]});
+        let patch = "[JSONPatch{op: 'remove', path: '/a'}]";
+        let mut policy = json!({"spec": {
+            "matchConstraints": {"resourceRules": [rule]}, "reinvocationPolicy": "Never",
+            "variables": [{"name": "patch", "expression": patch}],
+            "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": patch}}]}});
+        KINDS[1].default(&mut policy);
+        let errors = validated(KINDS[1], &policy);
+        assert!(matches!(&errors[..], [only] if only.starts_with("spec.variables[0].expression")), "{errors:?}");
+        assert_eq!(reported(|errors| KINDS[1].validate_update(&policy, &policy, errors)), [""; 0]);
     }
 
     #[test]

@@ -11,9 +11,12 @@ use crate::meta;
 use crate::names;
 use crate::{Facts, Kind};
 use kontiki_cel::{self as cel, Scope};
-use kontiki_values::field::{Errors, Path};
+use kontiki_values::features::{Gate, Gates};
+use kontiki_values::field::{Errors, MAX_ERRORS, Path};
 use kontiki_values::go::url::Url;
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
+use kontiki_values::rules::new_faults;
 
 pub const GROUP: &str = "admissionregistration.k8s.io";
 
@@ -75,11 +78,57 @@ impl Kind for WebhookConfiguration {
     /// Skips unchanged match conditions: they were compiled when they were first written.
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         let options = ValidationOptions::after(old);
-        let (new, old) = (object.list_at(&["webhooks"]), old.list_at(&["webhooks"]));
+        let (hooks, before) = (object.list_at(&["webhooks"]), old.list_at(&["webhooks"]));
         let same = |(a, b): (&Value, &Value)| a.get("matchConditions") == b.get("matchConditions");
-        let conditions = new.len() != old.len() || !new.iter().zip(old).all(same);
-        self.check(object, ValidationOptions { conditions, ..options }, errors);
+        let conditions = hooks.len() != before.len() || !hooks.iter().zip(before).all(same);
+        let options = ValidationOptions { conditions, ..options };
+        new_faults(errors, object, Some(old), |object, errors| self.check(object, options, errors));
     }
+
+    fn warnings_with(&self, object: &Value, old: Option<&Value>, gates: Gates) -> Vec<String> {
+        let mut warnings = reserved_name_warnings(object, old, gates);
+        if gates.is_on(Gate::ExcludeAdmissionWebhookVirtualResources) {
+            for (i, hook) in object.list_at(&["webhooks"]).iter().enumerate() {
+                for (j, rule) in hook.list_at(&["rules"]).iter().enumerate() {
+                    let what = "is excluded from admission webhooks; this rule will have no effect";
+                    warnings.extend(named_reviews(rule).map(|name| format!("webhooks[{i}].rules[{j}]: {name} {what}")));
+                }
+            }
+        }
+        warnings.truncate(MAX_ERRORS);
+        warnings
+    }
+}
+
+/// The reviews that a rule names without a wildcard.
+fn named_reviews(rule: &Value) -> impl Iterator<Item = &'static str> {
+    const REVIEWS: [&str; 6] = [
+        "selfsubjectreviews.authentication.k8s.io",
+        "tokenreviews.authentication.k8s.io",
+        "localsubjectaccessreviews.authorization.k8s.io",
+        "selfsubjectaccessreviews.authorization.k8s.io",
+        "selfsubjectrulesreviews.authorization.k8s.io",
+        "subjectaccessreviews.authorization.k8s.io",
+    ];
+    let has = move |list: &str, name: &str| rule.list_at(&[list]).iter().any(|item| item == name);
+    REVIEWS.into_iter().filter(move |review| {
+        review.split_once('.').is_some_and(|(resource, group)| has("apiGroups", group) && has("resources", resource))
+    })
+}
+
+const STATIC_SUFFIX: &str = ".static.k8s.io";
+
+/// Warns about a name that is reserved for admission from manifests. With that feature, a new object is refused instead.
+pub(super) fn reserved_name_warnings(object: &Value, old: Option<&Value>, gates: Gates) -> Vec<String> {
+    let is_reserved =
+        gates.release() >= Release::V1_36 && object.text_at(&["metadata", "name"]).ends_with(STATIC_SUFFIX);
+    if !is_reserved || (old.is_none() && gates.is_on(Gate::ManifestBasedAdmissionControlConfig)) {
+        return Vec::new();
+    }
+    vec![format!(
+        "metadata.name: names ending with \"{STATIC_SUFFIX}\" are reserved for static manifest-based configurations and \
+         cannot be managed via the API"
+    )]
 }
 
 /// What is checked. Configurations of old clusters may break some rules, and can still be updated.
@@ -445,6 +494,41 @@ mod tests {
             reported(|errors| KINDS[0].validate_update(&new, &old, errors)).len()
         };
         assert_eq!([update("Unknown", "Unknown"), update("None", "Unknown"), update("None", "None")], [0, 1, 0]);
+    }
+
+    #[test]
+    fn stored_selector_may_have_an_invalid_value() {
+        let configuration = |value: &str, url: &str| {
+            json!({"webhooks": [{
+                "name": "a.b.c", "sideEffects": "None", "admissionReviewVersions": ["v1"], "clientConfig": {"url": url},
+                "objectSelector": {"matchExpressions": [{"key": "k", "operator": "In", "values": [value]}]},
+            }]})
+        };
+        let new = configuration("a b", "https://b");
+        let update = |old| reported(|errors| KINDS[0].validate_update(&new, &configuration(old, "https://a"), errors));
+        assert_eq!([update("a b").len(), update("a").len()], [0, 1]);
+    }
+
+    #[test]
+    fn names_of_manifests_cause_a_warning() {
+        for kind in KINDS.iter().chain(crate::admissionregistration::policies::KINDS) {
+            let count = |name| kind.warnings_with(&json!({"metadata": {"name": name}}), None, Gates::DEFAULT).len();
+            assert_eq!([count("a.static.k8s.io"), count("static.k8s.io")], [1, 0], "{}", kind.facts().kind);
+        }
+    }
+
+    #[test]
+    fn rules_for_excluded_reviews_cause_a_warning() {
+        let rule = |group: &str| json!({"apiGroups": [group], "resources": ["pods", "tokenreviews"]});
+        let object = json!({"webhooks": [{"rules": [rule("*"), rule("authentication.k8s.io")]}]});
+        assert_eq!(KINDS[0].warnings_with(&object, None, Gates::DEFAULT), [""; 0]);
+        assert_eq!(
+            KINDS[0].warnings_with(&object, None, Gates::of(Release::V1_37)),
+            [
+                "webhooks[0].rules[1]: tokenreviews.authentication.k8s.io is excluded from admission webhooks; this rule \
+              will have no effect"
+            ]
+        );
     }
 
     #[test]

@@ -5,6 +5,9 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
+const RSA_WITH_SHA256: &str = "1.2.840.113549.1.1.11";
+const RSA_WITH_SHA512: &str = "1.2.840.113549.1.1.13";
+const ECDSA_WITH_SHA1: &str = "1.2.840.10045.4.1";
 const ECDSA_WITH_SHA256: &str = "1.2.840.10045.4.3.2";
 const ECDSA_WITH_SHA384: &str = "1.2.840.10045.4.3.3";
 const ECDSA_WITH_SHA512: &str = "1.2.840.10045.4.3.4";
@@ -57,23 +60,27 @@ pub fn proves_possession(key: &SubjectPublicKeyInfo<'_>, message: &[u8], proof: 
     match key_type(key) {
         Some(KeyType::Ed25519) => verifies(&signature::ED25519),
         Some(KeyType::Rsa { .. }) => verifies(&PSS_WITH_LONGEST_SALT) || verifies(&signature::RSA_PSS_2048_8192_SHA256),
-        Some(curve) => ecdsa(curve, ECDSA_WITH_SHA256).is_some_and(verifies),
+        Some(curve) => algorithm_of(curve, ECDSA_WITH_SHA256).is_some_and(verifies),
         None => false,
     }
 }
 
-/// Whether a request is signed with its own key. x509-parser alone lacks P-521 and ECDSA with SHA-512.
+/// Whether a request is signed with its own key. x509-parser alone lacks some keys and hashes that Go accepts.
 pub fn is_self_signed(request: &X509CertificationRequest<'_>) -> bool {
     let info = &request.certification_request_info;
     let algorithm = request.signature_algorithm.algorithm.to_id_string();
-    match key_type(&info.subject_pki).and_then(|curve| ecdsa(curve, &algorithm)) {
+    match key_type(&info.subject_pki).and_then(|key| algorithm_of(key, &algorithm)) {
         Some(algorithm) => verifies(algorithm, &info.subject_pki, info.raw, &request.signature_value.data),
         None => request.verify_signature().is_ok(),
     }
 }
 
-fn ecdsa(curve: KeyType, algorithm: &str) -> Option<&'static dyn VerificationAlgorithm> {
-    Some(match (curve, algorithm) {
+fn algorithm_of(key: KeyType, algorithm: &str) -> Option<&'static dyn VerificationAlgorithm> {
+    Some(match (key, algorithm) {
+        (KeyType::Rsa { .. }, RSA_WITH_SHA256) => &signature::RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY,
+        (KeyType::Rsa { .. }, RSA_WITH_SHA512) => &signature::RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY,
+        (KeyType::P256, ECDSA_WITH_SHA1) => &signature::ECDSA_P256_SHA1_ASN1,
+        (KeyType::P521, ECDSA_WITH_SHA1) => &signature::ECDSA_P521_SHA1_ASN1,
         (KeyType::P256, ECDSA_WITH_SHA256) => &signature::ECDSA_P256_SHA256_ASN1,
         (KeyType::P256, ECDSA_WITH_SHA384) => &signature::ECDSA_P256_SHA384_ASN1,
         (KeyType::P256, ECDSA_WITH_SHA512) => &signature::ECDSA_P256_SHA512_ASN1,

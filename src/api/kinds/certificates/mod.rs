@@ -185,7 +185,10 @@ fn has_duplicates<'a>(mut values: impl Iterator<Item = &'a str>) -> bool {
 /// Validates the whole object. Some rules are skipped if `old` already violates them.
 fn check(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let spec = Path::new("spec");
-    if let Err(why) = check_request(object.text_at(&["spec", "request"])) {
+    // No update changes the request.
+    if old.is_none()
+        && let Err(why) = check_request(object.text_at(&["spec", "request"]))
+    {
         let shown = object.at(&["spec", "request"]).map_or_else(|| "null".to_owned(), Value::to_string);
         errors.invalid(&spec.child("request"), Raw(shown), why);
     }
@@ -357,10 +360,16 @@ fn pem_blocks(text: &str) -> impl Iterator<Item = Pem<'_>> {
     })
 }
 
-/// Parses a certificate. Like Go, it refuses data after the certificate, and repeated extensions.
-fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
+/// Parses a certificate, and returns the data after it. Like Go, it refuses repeated extensions and negative serial numbers.
+fn next_certificate(der: &[u8]) -> Option<(&[u8], X509Certificate<'_>)> {
     let (rest, certificate) = X509Certificate::from_der(der).ok()?;
-    (rest.is_empty() && certificate.extensions_map().is_ok()).then_some(certificate)
+    let is_negative = certificate.raw_serial().first().is_some_and(|byte| *byte >= 0x80);
+    (!is_negative && certificate.extensions_map().is_ok()).then_some((rest, certificate))
+}
+
+/// Parses a certificate without data after it.
+fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
+    next_certificate(der).and_then(|(rest, certificate)| rest.is_empty().then_some(certificate))
 }
 
 fn decoded(base64: &str) -> String {
@@ -373,9 +382,9 @@ fn request_der(base64: &str) -> Result<Vec<u8>, String> {
     pem.map(|pem| pem.bytes).ok_or_else(|| "PEM block type must be CERTIFICATE REQUEST".to_owned())
 }
 
-fn parse_request(der: &[u8]) -> Result<X509CertificationRequest<'_>, String> {
-    let parsed = X509CertificationRequest::from_der(der);
-    parsed.map(|(_, request)| request).map_err(|_| "x509: malformed certificate request".to_owned())
+/// Parses a request, and returns the data after it.
+fn parse_request(der: &[u8]) -> Result<(&[u8], X509CertificationRequest<'_>), String> {
+    X509CertificationRequest::from_der(der).map_err(|_| "x509: malformed certificate request".to_owned())
 }
 
 /// Returns the subject of the requested certificate.
@@ -386,13 +395,13 @@ pub fn requested_subject(object: &Value) -> Result<subject::Subject, String> {
         return Err("there is more than one PEM block".to_owned());
     }
     let der = request_der(request)?;
-    subject::read(&parse_request(&der)?.certification_request_info.subject)
+    subject::read(&parse_request(&der)?.1.certification_request_info.subject)
 }
 
 /// Validates a certificate request and its signature.
 fn check_request(base64: &str) -> Result<(), String> {
     let der = request_der(base64)?;
-    let request = parse_request(&der)?;
+    let ([], request) = parse_request(&der)? else { return Err("asn1: syntax error: trailing data".to_owned()) };
     keys::is_self_signed(&request).then_some(()).ok_or_else(|| {
         let algorithm = request.certification_request_info.subject_pki.algorithm.algorithm.to_id_string();
         let words = match algorithm.as_str() {
@@ -422,7 +431,10 @@ fn check_certificate(base64: &str) -> Result<(), String> {
         if pem.bytes.is_empty() {
             return Err("found CERTIFICATE PEM block containing 0 certificates".to_owned());
         }
-        X509Certificate::from_der(&pem.bytes).map_err(|_| "x509: malformed certificate".to_owned())?;
+        let mut der = &pem.bytes[..];
+        while !der.is_empty() {
+            (der, _) = next_certificate(der).ok_or("x509: malformed certificate")?;
+        }
         found = true;
         rest = remainder;
     }
@@ -432,6 +444,7 @@ fn check_certificate(base64: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::{reported, validated};
 
     fn request() -> String {
         let key = rcgen::KeyPair::generate().unwrap();
@@ -460,6 +473,36 @@ mod tests {
         assert!(check_request(&STANDARD.encode(bytes)).is_err());
         assert_eq!(check_request(""), Err("PEM block type must be CERTIFICATE REQUEST".to_owned()));
         assert_eq!(check_certificate("AAEC"), Err("must contain at least one CERTIFICATE PEM block".to_owned()));
+    }
+
+    fn encoded(label: &str, parts: &[&[u8]]) -> String {
+        let data = STANDARD.encode(parts.concat());
+        STANDARD.encode(format!("-----BEGIN {label}-----\n{data}\n-----END {label}-----\n"))
+    }
+
+    #[test]
+    fn new_request_has_no_trailing_data() {
+        let mut object = csr(&[]);
+        let der = request_der(&request()).unwrap();
+        object["spec"]["request"] = json!(encoded("CERTIFICATE REQUEST", &[&der, b"x"]));
+        assert!(validated(&CertificateSigningRequest, &object)[0].ends_with("trailing data"));
+        assert_eq!(reported(|errors| CertificateSigningRequest.validate_update(&object, &object, errors)), [""; 0]);
+    }
+
+    #[test]
+    fn request_may_have_a_short_rsa_key() {
+        assert_eq!(check_request(&STANDARD.encode(include_str!("rsa-1024.csr"))), Ok(()));
+    }
+
+    #[test]
+    fn issued_block_has_only_certificates() {
+        let mut params = rcgen::CertificateParams::default();
+        params.serial_number = Some(vec![0x7e; 8].into());
+        let der = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().to_vec();
+        let mut negative = der.clone();
+        negative[der.windows(8).position(|bytes| bytes == [0x7e; 8]).unwrap()] = 0x80;
+        let is_valid = |parts: &[&[u8]]| check_certificate(&encoded("CERTIFICATE", parts)).is_ok();
+        assert_eq!([is_valid(&[&der, &der]), is_valid(&[&der, b"x"]), is_valid(&[&negative])], [true, false, false]);
     }
 
     #[test]
