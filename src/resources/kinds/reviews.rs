@@ -39,9 +39,6 @@ pub async fn review(request: &mut Request) -> Result<Answer> {
         }
         "SelfSubjectRulesReview" => {
             let namespace = object.text_at(&["spec", "namespace"]);
-            if namespace.is_empty() {
-                return Err(ApiError::bad_request("no namespace on request"));
-            }
             let status = compute::decide(&resource.table, || rules(request, namespace));
             object.set(&["metadata"], json!({}));
             object.set(&["spec"], json!({}));
@@ -49,9 +46,6 @@ pub async fn review(request: &mut Request) -> Result<Answer> {
         }
         "TokenReview" => {
             let token = object.text_at(&["spec", "token"]);
-            if token.is_empty() {
-                return Err(ApiError::bad_request("token is required for TokenReview in authentication"));
-            }
             let context = request.context.clone();
             let asked = texts(object.list_at(&["spec", "audiences"]));
             let audiences = if asked.is_empty() { &context.authenticator.service_accounts.audiences } else { &asked };
@@ -67,12 +61,6 @@ pub async fn review(request: &mut Request) -> Result<Answer> {
             object.set(&["status"], status);
         }
         kind @ ("SubjectAccessReview" | "LocalSubjectAccessReview" | "SelfSubjectAccessReview") => {
-            let mut errors = Errors::default();
-            check_access(kind, &object, &mut errors);
-            if !errors.is_empty() {
-                // Upstream omits the kind in this error.
-                return Err(ApiError::invalid(&resource.group, "", "", &errors));
-            }
             let status = access(request, kind, &object["spec"]).await?;
             object.set(&["status"], status);
         }
@@ -82,17 +70,35 @@ pub async fn review(request: &mut Request) -> Result<Answer> {
     Ok(Answer::Object { code: 201, object: Object::Made(object) })
 }
 
-/// Runs admission: webhooks can change or reject reviews.
+/// Runs admission and validation. Webhooks can change reviews, and can reject valid ones.
 async fn admit(request: &mut Request, object: Value) -> Result<Value> {
     let view = request.context.replica.store().view();
     let write = admission::Write { operation: Operation::Create, old: None };
     let admit = |request: &mut Request| {
         let mut object = object.clone();
         admission::mutate(request, &view, write, &mut object)?;
+        check(&request.resource.group, &request.resource.kind, &object)?;
         admission::validate(request, &view, write, &object)?;
         Ok(object)
     };
     request.decide(admit).await
+}
+
+fn check(group: &str, kind: &str, review: &Value) -> Result<()> {
+    let lacks = |field: &str| review.text_at(&["spec", field]).is_empty();
+    match kind {
+        "SelfSubjectRulesReview" if lacks("namespace") => Err(ApiError::bad_request("no namespace on request")),
+        "TokenReview" if lacks("token") => {
+            Err(ApiError::bad_request("token is required for TokenReview in authentication"))
+        }
+        "SubjectAccessReview" | "LocalSubjectAccessReview" | "SelfSubjectAccessReview" => {
+            let mut errors = Errors::default();
+            check_access(kind, review, &mut errors);
+            // Upstream omits the kind in this error.
+            if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid(group, "", "", &errors)) }
+        }
+        _ => Ok(()),
+    }
 }
 
 fn user_info(user: &User) -> Value {
@@ -195,7 +201,10 @@ async fn access(request: &Request, kind: &str, spec: &Value) -> Result<Value> {
         }
     };
     let (selectors, mut ignored) = selectors(&spec["resourceAttributes"]);
-    let version = spec.text_at(&["resourceAttributes", "version"]);
+    let version = match spec.text_at(&["resourceAttributes", "version"]) {
+        "" => "*",
+        version => version,
+    };
     let attributes = Attributes { version, selectors: &selectors, ..Attributes::new(&asked, verb, what) };
     let Context { authorizer, replica, .. } = &*request.context;
     let mut status = match authorizer.authorize_current(&attributes, replica, &request.calls).await? {
@@ -279,7 +288,7 @@ fn subject(spec: &Value) -> User {
         name: spec.text_at(&["user"]).to_owned(),
         uid: spec.text_at(&["uid"]).to_owned(),
         groups: texts(spec.list_at(&["groups"])),
-        extra: extra.map(|(key, values)| (key.to_lowercase(), texts(values.list_at(&[])))).collect(),
+        extra: extra.map(|(key, values)| (key.clone(), texts(values.list_at(&[])))).collect(),
         ..User::default()
     }
 }
@@ -374,6 +383,6 @@ mod tests {
     fn the_subject_may_be_a_group_with_extra_data() {
         let user = subject(&json!({"groups": ["g"], "extra": {"Scopes": ["a", "b"]}}));
         assert_eq!(user.groups, ["g"]);
-        assert_eq!(user.extra["scopes"], ["a", "b"]);
+        assert_eq!(user.extra["Scopes"], ["a", "b"]);
     }
 }
