@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use crate::{meta, names};
+use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Error, Errors, Path};
 use kontiki_values::object::Fields;
 
@@ -10,6 +11,11 @@ const EFFECTS: &[&str] = &["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// Validates the tolerations that a runtime class adds to its pods.
 pub fn tolerations(errors: &mut Errors, list: &Path<'_>, tolerations: &[Value]) {
+    tolerations_with(errors, list, tolerations, errors.gates());
+}
+
+/// `gates` include those whose features the old object uses.
+pub(crate) fn tolerations_with(errors: &mut Errors, list: &Path<'_>, tolerations: &[Value], gates: Gates) {
     for (i, toleration) in tolerations.iter().enumerate() {
         let path = list.index(i);
         let key = toleration.text_at(&["key"]);
@@ -39,6 +45,11 @@ pub fn tolerations(errors: &mut Errors, list: &Path<'_>, tolerations: &[Value]) 
                 errors.invalid(&path.child("operator"), value, "value must be empty when `operator` is 'Exists'");
             }
             "Exists" => {}
+            "Lt" | "Gt" if gates.is_on(Gate::TaintTolerationComparisonOperators) => {
+                if !value.parse::<i64>().is_ok_and(|number| number.to_string() == value) {
+                    errors.invalid(&path.child("value"), value, "must be a valid decimal integer in canonical form");
+                }
+            }
             "Lt" | "Gt" => errors.not_supported(&path.child("operator"), operator, &["Equal", "Exists", "Lt", "Gt"]),
             _ => errors.not_supported(&path.child("operator"), operator, &["Equal", "Exists"]),
         }

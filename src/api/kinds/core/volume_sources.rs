@@ -133,18 +133,13 @@ pub(super) fn check_source(
         }
     };
     match kind {
-        "hostPath" => {
-            if !text("path").is_empty() {
-                no_backsteps(&path.child("path"), text("path"), errors);
-                if text("path").trim_end_matches('/').is_empty()
-                    && volume.is_some_and(|(spec, _)| spec.text_at(&["persistentVolumeReclaimPolicy"]) == "Recycle")
-                {
-                    let policy = Path::new("spec");
-                    errors.forbidden(
-                        &policy.child("persistentVolumeReclaimPolicy"),
-                        "may not be 'recycle' for a hostPath mount of '/'",
-                    );
-                }
+        "hostPath" if !text("path").is_empty() => {
+            no_backsteps(&path.child("path"), text("path"), errors);
+            if text("path").trim_end_matches('/').is_empty()
+                && volume.is_some_and(|(spec, _)| spec.text_at(&["persistentVolumeReclaimPolicy"]) == "Recycle")
+            {
+                let policy = Path::new("spec.persistentVolumeReclaimPolicy");
+                errors.forbidden(&policy, "may not be 'recycle' for a hostPath mount of '/'");
             }
             let known =
                 ["", "DirectoryOrCreate", "Directory", "FileOrCreate", "File", "Socket", "CharDevice", "BlockDevice"];
@@ -240,7 +235,7 @@ fn check_quobyte(source: &Value, path: &Path<'_>, errors: &mut Errors) {
         return errors.required(&at, "must be a host:port pair or multiple pairs separated by commas");
     }
     if source.text_at(&["tenant"]).len() >= 65 {
-        errors.required(&path.child("tenant"), "must be a UUID and may not exceed a length of 64 characters");
+        return errors.required(&path.child("tenant"), "must be a UUID and may not exceed a length of 64 characters");
     }
     for pair in registry.split(',') {
         let host = pair.rsplit_once(':').map(|(host, _)| host);
@@ -253,9 +248,12 @@ fn check_quobyte(source: &Value, path: &Path<'_>, errors: &mut Errors) {
 pub(super) const PORTAL_TOO_LONG: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
                                           characters if iscsi.initiatorName is specified.";
 
-/// The three formats of iSCSI names (RFC 3720).
+/// The three formats of iSCSI names (RFC 3720). Upstream searches for the first one anywhere in a name that starts with `iqn`.
 static ISCSI_NAME: LazyLock<Regex> = LazyLock::new(|| {
-    let formats = r"^iqn\.\d{4}-\d{2}\.[[:alnum:]\-.]+:[^,;*&$|\s]+$|^eui.[[:alnum:]]{16}$|^naa.[[:alnum:]]{32}$";
+    let formats = concat!(
+        r"^(?s:iqn.*)?iqn\.\d{4}-\d{2}\.[[:alnum:]\-.]+:[^,;*&$| \t\n\f\r]+$",
+        r"|^eui.[[:alnum:]]{16}$|^naa.[[:alnum:]]{32}$",
+    );
     Regex::new(formats).expect("a valid expression")
 });
 
@@ -291,8 +289,7 @@ fn check_iscsi(source: &Value, volume: Option<&str>, path: &Path<'_>, errors: &m
     }
     let target = source.text_at(&["targetPortal"]);
     if source.at(&["initiatorName"]).is_some() && name.len() + 1 + target.len() > 64 {
-        let metadata = Path::new("metadata");
-        errors.invalid(&metadata.child("name"), name, PORTAL_TOO_LONG);
+        errors.invalid(&path.child("targetportal"), target, PORTAL_TOO_LONG);
     }
 }
 

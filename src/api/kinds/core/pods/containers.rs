@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
 use super::resources::{amounts, fits_whole_pod, is_huge_pages, is_sidecar, restarting_policies};
 use super::security::check_security_context;
@@ -402,7 +402,8 @@ const BYTE_DIVISORS: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki",
 /// Validates a `resourceFieldRef`. In a volume, `containerName` is required.
 pub fn resource_ref(reference: &Value, in_volume: bool, path: &Path<'_>, errors: &mut Errors) {
     let resource = reference.text_at(&["resource"]);
-    let pages = resource.strip_prefix("limits.").or(resource.strip_prefix("requests.")).is_some_and(is_huge_pages);
+    let name = resource.strip_prefix("limits.").or(resource.strip_prefix("requests.")).unwrap_or_default();
+    let pages = is_huge_pages(name);
     if in_volume && reference.text_at(&["containerName"]).is_empty() {
         errors.required(&path.child("containerName"), "");
     } else if resource.is_empty() {
@@ -414,10 +415,10 @@ pub fn resource_ref(reference: &Value, in_volume: bool, path: &Path<'_>, errors:
     if Quantity::parse(divisor).is_ok_and(|divisor| divisor.is_zero()) || divisor.is_empty() {
         return;
     }
-    let (known, what) = match resource.split_once('.') {
-        Some((_, "cpu")) => (&["1m", "1"][..], "cpu"),
-        Some((_, "memory")) => (BYTE_DIVISORS, "memory"),
-        Some((_, "ephemeral-storage")) => (BYTE_DIVISORS, "local ephemeral storage"),
+    let (known, what) = match name {
+        "cpu" => (&["1m", "1"][..], "cpu"),
+        "memory" => (BYTE_DIVISORS, "memory"),
+        "ephemeral-storage" => (BYTE_DIVISORS, "local ephemeral storage"),
         _ if pages => (BYTE_DIVISORS, "hugepages"),
         _ => return,
     };
@@ -517,7 +518,7 @@ fn check_recursive_read_only(mount: &Value, path: &Path<'_>, errors: &mut Errors
             if mount.bool_at(&["readOnly"]) != Some(true) {
                 errors.forbidden(path, "may only be specified when readOnly is true");
             }
-            if !matches!(mount.text_at(&["mountPropagation"]), "" | "None") {
+            if mount.at(&["mountPropagation"]).is_some_and(|mode| mode != "None") {
                 errors.forbidden(path, "may only be specified when mountPropagation is None or not specified");
             }
         }
@@ -569,10 +570,40 @@ fn check_devices(container: &Value, pod: &Pod<'_>, path: &Path<'_>, errors: &mut
     }
 }
 
+const ONLY_HUGE_PAGES: &str = "HugePages require cpu or memory";
+
 /// Validates `resources` of a container or of the pod.
 pub fn check_resources(owner: &Value, pod: &Pod<'_>, whole: bool, path: &Path<'_>, errors: &mut Errors) {
+    check_amounts(owner, pod.options, whole, path, errors);
+    if has_only_huge_pages(resource_lists(owner)) {
+        errors.forbidden(path, ONLY_HUGE_PAGES);
+    }
+    check_claims(owner, pod, &path.child("claims"), errors);
+}
+
+/// Validates the overhead of a pod like the limits of a container.
+pub fn check_overhead(pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors) {
+    let Some(overhead) = pod.spec.map_at(&["overhead"]) else { return };
+    check_amounts(&json!({"resources": {"limits": overhead}}), pod.options, false, path, errors);
+    if has_only_huge_pages([Some(overhead)]) && !pod.options.any_overhead_pages {
+        errors.forbidden(path, ONLY_HUGE_PAGES);
+    }
+}
+
+type ResourceList<'v> = Option<&'v Map<String, Value>>;
+
+pub fn resource_lists(owner: &Value) -> [ResourceList<'_>; 2] {
+    ["limits", "requests"].map(|list| owner.map_at(&["resources", list]))
+}
+
+/// Returns true if the lists have huge pages, but neither cpu nor memory.
+pub fn has_only_huge_pages<const N: usize>(lists: [ResourceList<'_>; N]) -> bool {
+    let names = || lists.iter().flatten().flat_map(|list| list.keys());
+    names().any(|name| is_huge_pages(name)) && !names().any(|name| name == "cpu" || name == "memory")
+}
+
+fn check_amounts(owner: &Value, options: &ValidationOptions, whole: bool, path: &Path<'_>, errors: &mut Errors) {
     let limits = amounts(owner, "limits");
-    let (mut pages, mut usual) = (false, false);
     for list in ["limits", "requests"] {
         let at = path.child(list);
         for (name, value) in owner.map_at(&["resources", list]).into_iter().flatten() {
@@ -587,20 +618,12 @@ pub fn check_resources(owner: &Value, pod: &Pod<'_>, whole: bool, path: &Path<'_
             if let (Some(amount), "requests") = (amount, list) {
                 compare_to_limit(name, amount, limits.get(name), path, errors);
             }
-            if is_huge_pages(name) {
-                pages = true;
-                if !pod.options.any_huge_pages && amount.is_some_and(|amount| !divides(name, amount)) {
-                    let text = value.as_str().unwrap_or_default();
-                    errors.invalid(&key, text, format!("{text} is not positive integer multiple of {name}"));
-                }
+            if !options.any_huge_pages && splits_huge_page(name, value) {
+                let text = value.as_str().unwrap_or_default();
+                errors.invalid(&key, text, format!("{text} is not positive integer multiple of {name}"));
             }
-            usual |= matches!(name.as_str(), "cpu" | "memory");
         }
     }
-    if pages && !usual {
-        errors.forbidden(path, "HugePages require cpu or memory");
-    }
-    check_claims(owner, pod, &path.child("claims"), errors);
 }
 
 fn whole_pod_resource_name(name: &str, path: &Path<'_>, errors: &mut Errors) {
@@ -629,11 +652,11 @@ fn compare_to_limit(name: &str, amount: Quantity, limit: Option<&Quantity>, path
     }
 }
 
-/// Returns true if an amount is a multiple of the huge page size.
-pub fn divides(name: &str, amount: Quantity) -> bool {
-    let size = name.strip_prefix("hugepages-").and_then(|size| Quantity::parse(size).ok());
-    let size = size.map_or(0, |size| size.value());
-    size > 0 && amount.milli_value() % 1000 == 0 && amount.value() % size == 0
+/// Returns true for an amount of huge pages that is not a multiple of their size, or whose size is not a positive integer.
+pub fn splits_huge_page(name: &str, amount: &Value) -> bool {
+    let Some(size) = name.strip_prefix("hugepages-").map(Value::from) else { return false };
+    let bytes = quantity::of(&size).value();
+    bytes <= 0 || !quantity::is_whole_amount(&size) || quantity::of(amount).value() % bytes != 0
 }
 
 fn check_claims(owner: &Value, pod: &Pod<'_>, path: &Path<'_>, errors: &mut Errors) {

@@ -1,7 +1,7 @@
 //! Parsing of image references, to derive the default pull policy from the tag.
 
-/// Maximum length of an image name, including its registry.
-const MAX_NAME_BYTES: usize = 255;
+/// Maximum length of an image name without its registry.
+const MAX_PATH_BYTES: usize = 255;
 
 /// The default `imagePullPolicy`: `Always` for the tag `latest`, otherwise `IfNotPresent`.
 pub fn pull_policy(image: &str) -> &'static str {
@@ -11,11 +11,18 @@ pub fn pull_policy(image: &str) -> &'static str {
 /// Returns the tag of an image reference, or `latest` if it has neither a tag nor a digest. Returns `None` if the
 /// reference is malformed or has only a digest.
 fn tag(image: &str) -> Option<&str> {
-    if image.len() == 64 && image.bytes().all(|b| b.is_ascii_digit() || matches!(b, b'a'..=b'f')) {
+    if is_hex(image, 64) {
         return None;
     }
     let (domain, rest) = match image.split_once('/') {
-        Some((domain, rest)) if names_a_registry(domain) => (domain, rest),
+        // If it is no valid host, it may still be the first component of the path.
+        Some((domain, rest)) if names_a_registry(domain) => {
+            if is_domain(domain) {
+                (domain, rest)
+            } else {
+                ("", image)
+            }
+        }
         _ => ("docker.io", image),
     };
     let (rest, digest) = match rest.split_once('@') {
@@ -27,10 +34,9 @@ fn tag(image: &str) -> Option<&str> {
         None => (rest, None),
     };
     // Docker Hub images without a namespace belong to `library/`.
-    let library = if domain == "docker.io" && !path.contains('/') { "library/".len() } else { 0 };
-    let well_formed = is_domain(domain)
-        && path.split('/').all(is_component)
-        && domain.len() + 1 + library + path.len() <= MAX_NAME_BYTES
+    let is_library = matches!(domain, "docker.io" | "index.docker.io") && !path.contains('/');
+    let well_formed = path.split('/').all(is_component)
+        && path.len() + if is_library { "library/".len() } else { 0 } <= MAX_PATH_BYTES
         && tag.is_none_or(is_tag)
         && digest.is_none_or(is_digest);
     match (well_formed, tag, digest) {
@@ -97,12 +103,13 @@ fn is_tag(tag: &str) -> bool {
         && bytes.iter().all(|b| word(*b) || matches!(b, b'.' | b'-'))
 }
 
+fn is_hex(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+}
+
 fn is_digest(digest: &str) -> bool {
-    let Some((algorithm, hex)) = digest.split_once(':') else { return false };
-    let word = |word: &str| {
-        word.starts_with(|c: char| c.is_ascii_alphabetic()) && word.bytes().all(|b| b.is_ascii_alphanumeric())
-    };
-    algorithm.split(['-', '_', '+', '.']).all(word) && hex.len() >= 32 && hex.bytes().all(|b| b.is_ascii_hexdigit())
+    let algorithms = [("sha256:", 64), ("sha384:", 96), ("sha512:", 128)];
+    algorithms.iter().any(|(name, digits)| digest.strip_prefix(name).is_some_and(|hex| is_hex(hex, *digits)))
 }
 
 #[cfg(test)]
@@ -118,6 +125,22 @@ mod tests {
         let digest = format!("x@sha256:{}", "0".repeat(64));
         for image in ["nginx:1.2", "", "Nginx", "a b", "x:", "a//b", "a___b", &digest, &"a".repeat(64)] {
             assert_eq!(pull_policy(image), "IfNotPresent", "{image}");
+        }
+    }
+
+    #[test]
+    fn malformed_references_are_not_always_pulled() {
+        let long = |start: &str, count: usize| format!("{start}{}", "b".repeat(count));
+        for (valid, malformed) in [
+            (long("x:latest@sha256:", 64), long("x:latest@sha256:", 32)),
+            (long("x:latest@sha512:", 128), long("x:latest@md5:", 32)),
+            (long("x:latest@sha384:a", 95), long("x:latest@sha384:A", 95)),
+            (long("", 247), long("", 248)),
+            (long("registry.test/", 255), long("registry.test/", 256)),
+            (long("index.docker.io/", 247), long("index.docker.io/", 248)),
+            ("my_host.test/x".into(), "my_host.test:1/x".into()),
+        ] {
+            assert_eq!([pull_policy(&valid), pull_policy(&malformed)], ["Always", "IfNotPresent"], "{valid}");
         }
     }
 }

@@ -52,6 +52,8 @@ pub struct ValidationOptions {
     gates: Gates,
     any_deletion_cost: bool,
     any_huge_pages: bool,
+    any_image_reference: bool,
+    any_overhead_pages: bool,
     any_host_process: bool,
     any_host_sysctls: bool,
     any_node_values: bool,
@@ -80,6 +82,8 @@ impl ValidationOptions {
             merged_spread_keys: scheduling::has_merged_spread_keys(spec, gates),
             any_deletion_cost: update::deletion_cost(old).is_err(),
             any_huge_pages: has_odd_huge_pages(spec),
+            any_image_reference: spec.list_at(&["volumes"]).iter().any(lacks_image_reference),
+            any_overhead_pages: containers::has_only_huge_pages([spec.map_at(&["overhead"])]),
             any_host_process: security::containers(spec).any(|(_, _, own)| security::is_host_process(own, spec)),
             any_annotated_tolerations: update::has_odd_annotated_tolerations(old),
             any_host_sysctls: has_host_sysctls(spec),
@@ -99,6 +103,13 @@ fn with_used(gates: Gates, spec: &Value) -> Gates {
     let mut gates = fields::with_used(gates, spec);
     if spec.at(&["securityContext", "seLinuxChangePolicy"]).is_some() {
         gates = gates.with(Gate::SELinuxMount, true);
+    }
+    // These two gates can't be enabled, but an imported cluster may have had them.
+    if spec.list_at(&["tolerations"]).iter().any(|own| matches!(own.text_at(&["operator"]), "Lt" | "Gt")) {
+        gates = gates.with(Gate::TaintTolerationComparisonOperators, true);
+    }
+    if spec.bool_at(&["hostUsers"]) == Some(false) && spec.bool_at(&["hostNetwork"]) == Some(true) {
+        gates = gates.with(Gate::UserNamespacesHostNetworkSupport, true);
     }
     let restarts_all = |container: &Value| {
         let mut rules = container.list_at(&["restartPolicyRules"]).iter();
@@ -120,11 +131,20 @@ fn restarts_to_resize(container: &Value) -> bool {
 }
 
 fn has_odd_huge_pages(spec: &Value) -> bool {
-    let owners = security::containers(spec).map(|(_, _, container)| container);
-    let odd = |list: resources::Amounts| {
-        list.into_iter().any(|(name, amount)| resources::is_huge_pages(&name) && !containers::divides(&name, amount))
-    };
-    owners.into_iter().any(|owner| ["limits", "requests"].iter().any(|list| odd(resources::amounts(owner, list))))
+    let owners = security::containers(spec).map(|(_, _, container)| container).chain([spec]);
+    let lists = owners.flat_map(containers::resource_lists).chain([spec.map_at(&["overhead"])]);
+    lists.flatten().flatten().any(|(name, amount)| containers::splits_huge_page(name, amount))
+}
+
+fn lacks_image_reference(volume: &Value) -> bool {
+    volume.at(&["image"]).is_some_and(|image| image.text_at(&["reference"]).is_empty())
+}
+
+/// Whether a check finds an error.
+fn fails(check: impl FnOnce(&mut Errors)) -> bool {
+    let mut found = Errors::default();
+    check(&mut found);
+    !found.is_empty()
 }
 
 fn has_host_sysctls(spec: &Value) -> bool {
@@ -135,7 +155,5 @@ fn has_host_sysctls(spec: &Value) -> bool {
 fn has_odd_token_path(spec: &Value) -> bool {
     let sources = spec.list_at(&["volumes"]).iter().flat_map(|volume| volume.list_at(&["projected", "sources"]));
     let paths = sources.map(|source| source.text_at(&["serviceAccountToken", "path"])).filter(|path| !path.is_empty());
-    let mut found = Errors::default();
-    paths.for_each(|path| volumes::local_path(&Path::new(""), path, &mut found));
-    !found.is_empty()
+    fails(|errors| paths.for_each(|path| volumes::local_path(&Path::new(""), path, errors)))
 }

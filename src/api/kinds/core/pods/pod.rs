@@ -12,7 +12,7 @@ use super::update::{check_pod, check_update};
 use super::warnings::{app_armor_warning, warnings};
 use super::{ValidationOptions, status};
 use crate::default_gates::prepare_with_default_gates;
-use crate::{Facts, Kind, PartialUpdate, Selectable, copy_field, names};
+use crate::{Facts, Kind, PartialUpdate, Selectable, copy_field, names, quantity};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
@@ -132,6 +132,10 @@ impl Kind for Pod {
             let detail = "cannot be set until all schedulingGates have been cleared";
             errors.forbidden(&spec_path.child("nodeName"), detail);
         }
+        // Updates can change neither the claims nor the annotation.
+        for _ in spec.list_at(&["resourceClaims"]).iter().filter(|_| super::admission::is_mirror(object)) {
+            errors.forbidden(&Path::new("[]"), "static pods do not support resource claims");
+        }
         let annotations = object.at(&["metadata", "annotations"]).unwrap_or(&Value::Null);
         check_profile_annotations(annotations, spec, &spec_path, errors);
     }
@@ -161,6 +165,10 @@ impl Kind for Pod {
         found.extend(adopted_annotations(object));
         found.extend(warnings(object, ""));
         found
+    }
+
+    fn generation_moves(&self, object: &Value, old: &Value) -> bool {
+        quantity::differ("PodSpec", &object["spec"], &old["spec"])
     }
 
     fn grace(&self, object: &Value, asked: Option<i64>) -> Option<i64> {

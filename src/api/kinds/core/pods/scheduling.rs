@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Value, json};
 
-use super::ValidationOptions;
+use super::{ValidationOptions, fails};
 use crate::core::pod_parts::{self, about_a_value, leniently};
 use crate::{meta, names, texts_of};
 use kontiki_values::features::{Gate, Gates};
@@ -58,9 +58,7 @@ fn has_odd_values(selector: &Value) -> bool {
 /// Returns true if a topology spread constraint has an invalid label selector.
 pub fn has_odd_spread(spec: &Value) -> bool {
     let selectors = spec.list_at(&["topologySpreadConstraints"]).iter().filter_map(|c| c.at(&["labelSelector"]));
-    let mut found = Errors::default();
-    selectors.for_each(|selector| meta::label_selector(&mut found, &ROOT, selector));
-    !found.is_empty()
+    fails(|errors| selectors.for_each(|selector| meta::label_selector(errors, &ROOT, selector)))
 }
 
 pub fn check_affinity(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
@@ -194,9 +192,8 @@ pub fn merges_spread_keys(gates: Gates) -> bool {
 pub fn has_merged_spread_keys(spec: &Value, gates: Gates) -> bool {
     let merges = merges_spread_keys(gates);
     let check = if merges { check_label_keys } else { check_unmerged_keys };
-    let mut found = Errors::default();
-    spec.list_at(&["topologySpreadConstraints"]).iter().for_each(|constraint| check(constraint, &ROOT, &mut found));
-    merges == found.is_empty()
+    let constraints = spec.list_at(&["topologySpreadConstraints"]).iter();
+    merges != fails(|errors| constraints.for_each(|constraint| check(constraint, &ROOT, errors)))
 }
 
 const ACTIONS: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];

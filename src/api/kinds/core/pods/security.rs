@@ -154,19 +154,6 @@ fn is_sysctl(name: &str) -> bool {
     name.len() <= MAX_SYSCTL && name.split(['.', '/']).all(segment)
 }
 
-/// The kernel namespace of a sysctl (`ipc` or `net`), or an empty string if it is not namespaced.
-fn namespace_of(sysctl: &str) -> &'static str {
-    let name = sysctl.replace('/', ".");
-    let ipc = ["kernel.shm", "kernel.msg", "fs.mqueue."];
-    if name == "kernel.sem" || ipc.iter().any(|prefix| name.starts_with(prefix)) {
-        "ipc"
-    } else if name.starts_with("net.") {
-        "net"
-    } else {
-        ""
-    }
-}
-
 fn check_sysctls(spec: &Value, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let mut seen = HashSet::new();
     for (i, sysctl) in spec.list_at(&["securityContext", "sysctls"]).iter().enumerate() {
@@ -188,14 +175,21 @@ fn check_sysctls(spec: &Value, path: &Path<'_>, options: &ValidationOptions, err
     }
 }
 
+/// The sysctls below `kernel` that Kubernetes assigns to the IPC namespace.
+const IPC_SYSCTLS: &[&str] =
+    &["msg", "msgmax", "msgmnb", "msgmni", "sem", "shm", "shm_rmid_forced", "shmall", "shmmax", "shmmni"];
+
 /// Returns the field (`hostNetwork` or `hostIPC`) that makes a sysctl apply to the host, if the pod sets it.
 pub fn host_sysctl(spec: &Value, name: &str) -> Option<&'static str> {
-    let shared = |field: &'static str| spec.bool_at(&[field]) == Some(true);
-    match namespace_of(name) {
-        "net" if shared("hostNetwork") => Some("hostNetwork"),
-        "ipc" if shared("hostIPC") => Some("hostIPC"),
-        _ => None,
-    }
+    // The first of these characters is the separator. The other one is then part of a segment.
+    let separator = name.chars().find(|c| matches!(c, '.' | '/'))?;
+    let field = match name.split_once(separator)? {
+        ("net", _) => "hostNetwork",
+        ("kernel", rest) if IPC_SYSCTLS.contains(&rest) => "hostIPC",
+        ("fs", rest) if rest.split_once(separator)?.0 == "mqueue" => "hostIPC",
+        _ => return None,
+    };
+    (spec.bool_at(&[field]) == Some(true)).then_some(field)
 }
 
 const MAX_GMSA_SPEC: usize = 64 * 1024;

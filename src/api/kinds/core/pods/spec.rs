@@ -4,14 +4,16 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
-use super::containers::{Pod, check_containers, check_ephemeral_containers, check_init_containers, check_resources};
+use super::containers::{
+    Pod, check_containers, check_ephemeral_containers, check_init_containers, check_overhead, check_resources,
+};
 use super::resources::{aggregate, amounts, is_huge_pages};
 use super::scheduling::{check_affinity, check_spread_constraints};
 use super::security::{check_os, check_pod_security_context};
 use super::volumes::check_volumes;
 use super::{ValidationOptions, security};
 use crate::core::pod_parts;
-use crate::{go_struct, meta, names, quantity};
+use crate::{go_struct, meta, names};
 use kontiki_values::features::Gate;
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
@@ -65,7 +67,7 @@ pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, options: &Va
     }
     form("hostname", names::dns_label, errors);
     form("subdomain", names::dns_label, errors);
-    pod_parts::tolerations(errors, &path.child("tolerations"), spec.list_at(&["tolerations"]));
+    pod_parts::tolerations_with(errors, &path.child("tolerations"), spec.list_at(&["tolerations"]), options.gates);
     check_host_aliases(spec, &path.child("hostAliases"), errors);
     form("priorityClassName", names::dns_subdomain, errors);
     if let Some(class) = spec.at(&["runtimeClassName"]).and_then(Value::as_str) {
@@ -74,11 +76,7 @@ pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, options: &Va
     if let Some(policy) = spec.at(&["preemptionPolicy"]).and_then(Value::as_str) {
         enumerated(policy, &["PreemptLowerPriority", "Never"], &path.child("preemptionPolicy"), errors);
     }
-    let overhead = path.child("overhead");
-    for (name, amount) in spec.map_at(&["overhead"]).into_iter().flatten() {
-        quantity::container_resource_name(errors, &overhead.key(name), name);
-        quantity::resource_value(errors, &overhead.key(name), name, amount);
-    }
+    check_overhead(&whole, &path.child("overhead"), errors);
     check_os(spec, path, errors);
     check_file_volumes(spec, path, errors);
     if let Some(group) = spec.at(&["schedulingGroup"]) {
@@ -253,7 +251,8 @@ fn check_host_users(spec: &Value, path: &Path<'_>, options: &ValidationOptions, 
         return;
     }
     for (field, shown) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
-        if spec.bool_at(&[field]) == Some(true) {
+        let is_allowed = field == "hostNetwork" && options.gates.is_on(Gate::UserNamespacesHostNetworkSupport);
+        if spec.bool_at(&[field]) == Some(true) && !is_allowed {
             errors.forbidden(&path.child(shown), DETAIL);
         }
     }

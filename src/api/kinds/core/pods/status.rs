@@ -1,6 +1,7 @@
 //! Validation of the pod status, which the kubelet and the scheduler write.
 
 use std::collections::{HashMap, HashSet};
+use std::net::Ipv4Addr;
 
 use serde_json::{Map, Value};
 
@@ -9,7 +10,7 @@ use super::update::check_annotation_change;
 use super::{ValidationOptions, drop_stop_signals};
 use crate::{changed, copy_field, meta, names, texts_of};
 use kontiki_values::features::Gate;
-use kontiki_values::field::{Errors, Path, Raw};
+use kontiki_values::field::{ErrorKind, Errors, Path, Raw};
 use kontiki_values::object::Fields;
 
 const STATUS: Path<'static> = Path::new("status");
@@ -226,11 +227,21 @@ fn check_addresses(status: &Value, before: &Value, list: &str, errors: &mut Erro
     for (i, ip) in texts.iter().enumerate().filter(|(_, ip)| !known.contains(**ip)) {
         names::ip(errors, &path.index(i), ip);
     }
-    if texts.len() < 2 {
+    for (i, ip) in texts.iter().enumerate().take(2).filter(|(_, ip)| ip.parse::<Ipv4Addr>().is_err()) {
+        if let Some(warning) = names::spelling_warning(&format!("status.{list}[{i}].ip"), ip) {
+            errors.warn(warning);
+        }
+    }
+    if texts.len() < 2 || changed(status, Some(before), &[list]).is_none() {
         return;
     }
-    let families = texts.iter().filter(|ip| ip.contains(':')).count();
-    if texts.len() > 2 || families != 1 {
+    let is_v6 = |ip: &str| names::parse_ip(ip).map(|ip| ip.to_canonical().is_ipv6());
+    let malformed = texts.iter().position(|ip| is_v6(ip).is_none());
+    if let Some(i) = malformed {
+        let detail = format!("failed to check for dual stack with error:invalid IP[{i}]: {}", texts[i]);
+        errors.push(ErrorKind::Internal, &path, "", detail);
+    }
+    if texts.len() > 2 || malformed.is_some() || is_v6(texts[0]) == is_v6(texts[1]) {
         let shown: Vec<String> = texts.iter().map(|ip| format!("{{\"IP\":{}}}", Value::from(*ip))).collect();
         let shown = Raw(format!("[{}]", shown.join(",")));
         errors.invalid(&path, shown, "may specify no more than one IP for each IP family");

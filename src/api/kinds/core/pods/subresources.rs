@@ -8,6 +8,7 @@ use super::admission::is_mirror;
 use super::resources::{Amounts, amounts, is_sidecar, qos_class, restarting_policies};
 use super::update::{check_annotation_change, check_pod};
 use super::{ValidationOptions, drop_stop_signals};
+use crate::quantity::differ;
 use crate::{copy_field, go_struct};
 use kontiki_values::error::ApiError;
 use kontiki_values::features::fields::has;
@@ -59,7 +60,7 @@ pub fn validate_ephemeral_update(pod: &Value, old: &Value, errors: &mut Errors) 
         let what = format!("existing ephemeral containers {}", go_quote(name));
         match containers.get(name).copied() {
             None => errors.forbidden(&path, format!("{what} may not be removed\n")),
-            Some((i, now)) if now != before => {
+            Some((i, now)) if differ("EphemeralContainer", now, before) => {
                 let change = go_struct::change(Some(before), Some(now), "core/v1.EphemeralContainer");
                 errors.forbidden_change(&path, &path.index(i), &format!("{what} may not be changed"), change);
             }
@@ -137,7 +138,7 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
     } else {
         check_kept_resources(spec, before, "pod-level resource", &whole, errors);
         keep_usual_resources(&mut rest, before);
-        if rest.at(&["resources"]) != before.at(&["resources"]) {
+        if differ("ResourceRequirements", &rest["resources"], &before["resources"]) {
             errors.forbidden(&SPEC, format!("{ONLY_USUAL} at pod-level"));
         }
     }
@@ -155,19 +156,21 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
     }
     for (container, before) in rest.items_mut(&["containers"]).zip(before.list_at(&["containers"])) {
         keep_usual_resources(container, before);
-        if container != before {
+        if differ("Container", container, before) {
             errors.forbidden(&SPEC, ONLY_USUAL);
         }
     }
     let path = SPEC.child("initContainers");
     let starting = rest.items_mut(&["initContainers"]).zip(before.list_at(&["initContainers"]));
-    for (i, (container, before)) in starting.enumerate().filter(|(_, (container, before))| container != before) {
+    for (i, (container, before)) in
+        starting.enumerate().filter(|(_, (container, before))| differ("Container", container, before))
+    {
         if is_fixed(container) {
             errors.forbidden(&SPEC, "resources for non-sidecar init containers are immutable");
             continue;
         }
         keep_usual_resources(container, before);
-        if container != before {
+        if differ("Container", container, before) {
             let detail = "only cpu and memory resources for init or sidecar containers are mutable";
             errors.forbidden(&path.index(i), detail);
         }
@@ -178,7 +181,7 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
             }
         }
     }
-    if errors.count() == start && rest != *before {
+    if errors.count() == start && differ("PodSpec", &rest, before) {
         errors.forbidden(&SPEC, ONLY_USUAL);
     }
 }

@@ -9,7 +9,7 @@ use super::update::check_pod_annotations;
 use super::warnings::warnings;
 pub use crate::default_gates::drop_disabled_fields;
 use crate::default_gates::prepare_with_default_gates;
-use crate::{Facts, Kind, meta};
+use crate::{Facts, Kind, meta, quantity};
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
@@ -104,6 +104,10 @@ impl Kind for PodTemplate {
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         validate_template(&object["template"], old.at(&["template"]), &Path::new("template"), errors);
+    }
+
+    fn generation_moves(&self, object: &Value, old: &Value) -> bool {
+        quantity::differ("PodTemplateSpec", &object["template"], &old["template"])
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {

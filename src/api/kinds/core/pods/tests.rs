@@ -10,9 +10,12 @@ use super::template::PodTemplate;
 use super::validate_template;
 use super::warnings::warnings;
 use crate::Kind;
+use crate::core::volume_sources::check_sources;
 use crate::fixtures::reported;
-use kontiki_values::field::Path;
+use kontiki_values::features::{Gate, Gates};
+use kontiki_values::field::{ErrorKind, Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
 
 /// Creates a pod with one container, applies `change`, and prepares it as for storage.
 fn pod(change: impl FnOnce(&mut Value)) -> Value {
@@ -26,13 +29,14 @@ fn pod(change: impl FnOnce(&mut Value)) -> Value {
     pod
 }
 
+/// Returns a stored pod with additional spec fields, which may be invalid.
+fn stored(more: &Value) -> Value {
+    pod(|pod| pod.make_map(&["spec"]).extend(more.as_object().cloned().unwrap_or_default()))
+}
+
 /// Returns the validation errors of a pod with additional spec fields.
 fn wrong(more: Value) -> Vec<String> {
-    let pod = pod(|pod| {
-        if let (Value::Object(spec), Value::Object(more)) = (&mut pod["spec"], more) {
-            spec.extend(more);
-        }
-    });
+    let pod = stored(&more);
     reported(|errors| Pod.validate(&pod, errors))
 }
 
@@ -481,7 +485,7 @@ fn disabled_fields_stay_in_pods_that_have_them() {
     updated["metadata"]["labels"] = json!({"a": "b"});
     let sent = updated.clone();
     let prepare = |updated: &mut Value, old: &Value| {
-        crate::drop_disabled(&Pod, kontiki_values::features::Gates::DEFAULT, updated, Some(old));
+        crate::drop_disabled(&Pod, Gates::DEFAULT, updated, Some(old));
         Pod.prepare_update(updated, old);
     };
     prepare(&mut updated, &old);
@@ -575,4 +579,137 @@ fn too_many_label_keys_are_refused_before_they_are_merged() {
         reported(|errors| Pod.validate(&more, errors)),
         ["spec: Forbidden: may not have more than 10000 matchLabelKeys and mismatchLabelKeys in total"]
     );
+}
+
+#[test]
+fn new_pods_are_refused_for_values_that_stored_ones_keep() {
+    let pages = json!({"cpu": "1", "hugepages-2500m": "3"});
+    let cases = [
+        (json!({"overhead": {"hugepages-1Gi": "1Gi"}}), "spec.overhead: Forbidden: HugePages require cpu or memory"),
+        (
+            json!({"overhead": {"memory": "1Mi", "hugepages-1Gi": "1Mi"}}),
+            "spec.overhead.limits[hugepages-1Gi]: Invalid value: \"1Mi\": 1Mi is not positive integer multiple",
+        ),
+        (json!({"resources": {"limits": pages}}), "spec.resources.limits[hugepages-2500m]: Invalid value: \"3\""),
+        (json!({"hostNetwork": true, "hostUsers": false}), "spec.hostNetwork: Forbidden"),
+        (
+            json!({"tolerations": [{"key": "a", "operator": "Lt", "value": "7"}]}),
+            "spec.tolerations[0].operator: Unsupported",
+        ),
+    ];
+    for (more, expected) in cases {
+        let (odd, usual) = (stored(&more), pod(|_| {}));
+        let in_template = |old: &Value| reported(|errors| validate_template(&odd, Some(old), &Path::new("t"), errors));
+        assert!(wrong(more.clone())[0].starts_with(expected), "{more}");
+        assert!(in_template(&usual)[0].contains(expected), "{more}");
+        assert_eq!(in_template(&odd), [""; 0]);
+        assert_eq!(reported(|errors| Pod.validate_update(&odd, &odd, errors)), [""; 0]);
+    }
+}
+
+#[test]
+fn added_comparisons_in_tolerations_need_integers() {
+    let toleration = |value: &str| json!({"key": "a", "operator": "Gt", "value": value});
+    let old = stored(&json!({"tolerations": [toleration("1")]}));
+    for (value, is_valid) in [("-20", true), ("020", false), ("many", false)] {
+        let new = stored(&json!({"tolerations": [toleration("1"), toleration(value)]}));
+        assert_eq!(reported(|errors| Pod.validate_update(&new, &old, errors)).is_empty(), is_valid, "{value}");
+    }
+}
+
+#[test]
+fn new_mirror_pods_cannot_have_resource_claims() {
+    let mut pod = stored(&json!({"nodeName": "n1", "resourceClaims": [{"name": "a", "resourceClaimName": "b"}]}));
+    assert_eq!(reported(|errors| Pod.validate(&pod, errors)), [""; 0]);
+    pod["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "1"});
+    let found = reported(|errors| Pod.validate(&pod, errors));
+    assert_eq!(found, ["[]: Forbidden: static pods do not support resource claims"]);
+    assert_eq!(reported(|errors| Pod.validate_update(&pod, &pod, errors)), [""; 0]);
+}
+
+#[test]
+fn image_volumes_of_new_templates_need_a_reference_from_1_37() {
+    let template = stored(&json!({"volumes": [{"name": "v", "image": {}}]}));
+    let count = |release: Release, old: Option<&Value>| {
+        let mut errors = Errors::under(Gates::of(release));
+        validate_template(&template, old, &Path::new("template"), &mut errors);
+        errors.count()
+    };
+    assert_eq!(
+        [count(Release::V1_36, None), count(Release::V1_37, None), count(Release::V1_37, Some(&template))],
+        [0, 1, 0]
+    );
+}
+
+#[test]
+fn only_listed_sysctls_conflict_with_the_ipc_of_the_host() {
+    let count = |name: &str| {
+        wrong(json!({"hostIPC": true, "securityContext": {"sysctls": [{"name": name, "value": "1"}]}})).len()
+    };
+    assert_eq!(["kernel.msgmnb", "kernel/sem", "fs.mqueue.msg_max", "fs/mqueue/msg_max"].map(count), [1; 4]);
+    assert_eq!(["kernel.shm_next_id", "fs.mqueue/x", "fs.mqueue", "net.core.rmem_max", "kernel"].map(count), [0; 5]);
+}
+
+#[test]
+fn errors_in_volumes_have_upstreams_fields() {
+    let iscsi = |name: &str| json!({"targetPortal": "p", "iqn": name});
+    let cases: &[(&str, Value, &[&str])] = &[
+        ("hostPath", json!({"type": "Pipe"}), &["path"]),
+        ("quobyte", json!({"registry": "r", "volume": "v", "tenant": "t".repeat(65)}), &["tenant"]),
+        ("iscsi", iscsi("iqn:iqn.2020-05.test.a:disk\u{a0}1"), &[]),
+        ("iscsi", iscsi("iqn.2020-05.test.a:disk 1"), &["iqn"]),
+        ("iscsi", iscsi("eui.iqn.2020-05.test.a:disk"), &["iqn"]),
+    ];
+    for (kind, source, expected) in cases {
+        let found = wrong(json!({"volumes": [{"name": "v", *kind: source}]}));
+        let fields: Vec<&str> = found.iter().filter_map(|error| error.split(':').next()?.rsplit('.').next()).collect();
+        assert_eq!(fields, *expected, "{source}");
+    }
+    let name = "iqn.2020-05.test.a:disk";
+    let spec = json!({"iscsi": {"targetPortal": "p".repeat(63), "iqn": name, "initiatorName": name}});
+    let found = reported(|errors| check_sources(&spec, "v", &Path::new("spec"), errors));
+    assert!(
+        matches!(&found[..], [only] if only.starts_with("spec.iscsi.targetportal: Invalid value: \"ppp")),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn another_format_of_a_quantity_is_no_change() {
+    let with = |amount: &str, argument: &str| {
+        let resources = json!({"requests": {"ephemeral-storage": amount}});
+        let container = |name: &str| json!([{"name": name, "image": "i", "args": [argument], "resources": resources}]);
+        stored(&json!({"containers": container("c"), "initContainers": container("d")}))
+    };
+    let old = with("2Ki", "2Ki");
+    for (new, is_change) in [(with("2048", "2Ki"), false), (with("2k", "2Ki"), true), (with("2Ki", "2048"), true)] {
+        assert_eq!(Pod.generation_moves(&new, &old), is_change);
+        assert_eq!(PodTemplate.generation_moves(&json!({"template": new}), &json!({"template": old})), is_change);
+        assert_eq!(reported(|errors| Pod.validate_update(&new, &old, errors)).is_empty(), !is_change);
+        assert_eq!(reported(|errors| validate_resize(&new, &old, errors)).is_empty(), !is_change);
+    }
+}
+
+#[test]
+fn addresses_in_the_status_are_compared_by_family_and_cause_warnings() {
+    let with = |ips: [&str; 2]| {
+        let mut pod = pod(|_| {});
+        pod["status"]["podIPs"] = ips.map(|ip| json!({ "ip": ip })).into_iter().collect();
+        pod
+    };
+    let check = |new: &Value, old: &Value| {
+        let mut errors = Errors::under(Gates::DEFAULT.with(Gate::StrictIPCIDRValidation, false));
+        Pod.validate_status_update(new, old, &mut errors);
+        errors
+    };
+    let kinds = |errors: Errors| errors.kept().iter().map(|error| error.kind).collect::<Vec<_>>();
+    let (old, mapped) = (pod(|_| {}), with(["10.1.0.1", "::ffff:10.1.0.2"]));
+    assert_eq!(kinds(check(&mapped, &old)), [ErrorKind::Invalid]);
+    assert!(check(&mapped, &mapped).is_empty());
+    let malformed = check(&with(["10.1.0.1", "a:b"]), &old);
+    assert_eq!(kinds(malformed), [ErrorKind::Invalid, ErrorKind::Internal, ErrorKind::Invalid]);
+    let padded = check(&with(["10.1.0.1", "fd00::01"]), &old);
+    assert!(padded.is_empty());
+    let warning = r#"status.podIPs[1].ip: IPv6 address "fd00::01" should be in RFC 5952 canonical format ("fd00::1")"#;
+    assert_eq!(padded.warnings(), [warning]);
 }

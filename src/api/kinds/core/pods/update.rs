@@ -4,13 +4,13 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::ValidationOptions;
 use super::containers::check_image_padding;
 use super::scheduling::REQUIRED;
 use super::security::{APP_ARMOR, check_security_annotations};
 use super::spec::check_spec;
+use super::{ValidationOptions, fails};
 use crate::core::pod_parts;
-use crate::{copy_field, go_struct, texts_of};
+use crate::{copy_field, go_struct, quantity, texts_of};
 use kontiki_values::features::Gate;
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
@@ -52,15 +52,13 @@ pub fn check_pod_annotations(pod: &Value, path: &Path<'_>, options: &ValidationO
 fn check_annotated_tolerations(pod: &Value, path: &Path<'_>, errors: &mut Errors) {
     let fields = ["key", "operator", "value", "effect", "tolerationSeconds"];
     match crate::decode_annotated_list(annotations(pod).text_at(&[TOLERATIONS]), &fields) {
-        Ok(list) => crate::core::pod_parts::tolerations(errors, &path.child(TOLERATIONS), &list),
+        Ok(list) => pod_parts::tolerations(errors, &path.child(TOLERATIONS), &list),
         Err(why) => errors.invalid(path, TOLERATIONS, why),
     }
 }
 
 pub fn has_odd_annotated_tolerations(pod: &Value) -> bool {
-    let mut errors = Errors::default();
-    check_annotated_tolerations(pod, &METADATA, &mut errors);
-    !errors.is_empty()
+    fails(|errors| check_annotated_tolerations(pod, &METADATA, errors))
 }
 
 /// Validates a pod, except for the metadata that all kinds have in common.
@@ -134,7 +132,7 @@ pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
     if !check_deadline(spec, before, errors) {
         return;
     }
-    check_added_tolerations(spec, before, errors);
+    check_added_tolerations(spec, before, &options, errors);
     check_removed_gates(spec, before, errors);
     if spec == before {
         return;
@@ -156,7 +154,7 @@ pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
     if !before.list_at(&["schedulingGates"]).is_empty() {
         check_gated(&mut rest, before, errors);
     }
-    if rest != *before {
+    if quantity::differ("PodSpec", &rest, before) {
         let reason = format!("pod updates may not change fields other than {MAY_CHANGE}");
         let change = go_struct::change(Some(before), Some(&rest), "core/v1.PodSpec");
         errors.forbidden_change(&SPEC, &SPEC, &reason, change);
@@ -202,7 +200,7 @@ fn check_deadline(spec: &Value, before: &Value, errors: &mut Errors) -> bool {
     }
 }
 
-fn check_added_tolerations(spec: &Value, before: &Value, errors: &mut Errors) {
+fn check_added_tolerations(spec: &Value, before: &Value, options: &ValidationOptions, errors: &mut Errors) {
     let path = SPEC.child("tolerations");
     let without_seconds = |toleration: &Value| {
         let mut toleration = toleration.clone();
@@ -214,7 +212,7 @@ fn check_added_tolerations(spec: &Value, before: &Value, errors: &mut Errors) {
     if before.list_at(&["tolerations"]).iter().any(|old| !kept.contains(&without_seconds(old))) {
         errors.forbidden(&path, "existing toleration can not be modified except its tolerationSeconds");
     } else {
-        pod_parts::tolerations(errors, &path, tolerations);
+        pod_parts::tolerations_with(errors, &path, tolerations, options.gates);
     }
 }
 

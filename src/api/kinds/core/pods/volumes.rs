@@ -12,6 +12,7 @@ use crate::core::volume_sources::{PORTAL_TOO_LONG, SOURCES, check_source, csi_dr
 use crate::{meta, names, quantity};
 use kontiki_values::field::{Errors, Path, abridged};
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
 
 /// The valid volumes of a pod by name, which containers can mount.
 pub type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
@@ -196,7 +197,7 @@ fn check_content(
             }
         }
         "image" => {
-            if options.pod {
+            if options.pod || options.gates.release() >= Release::V1_37 && !options.any_image_reference {
                 require("reference", errors);
             }
             pull_policy(text("pullPolicy"), &path.child("pullPolicy"), errors);
