@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::go_struct;
 use super::meta;
 use super::names;
-use super::{Facts, Kind, NameForm, copy_field, keep_metadata, texts_of};
+use super::{Facts, Kind, NameForm, changed, keep_all_but_status, texts_of};
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
@@ -28,7 +28,7 @@ impl Kind for Ingress {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        check_ingress(object, service_names(None, errors.gates()), errors);
+        check_ingress(object, None, errors);
         let annotation = object.at(&["metadata", "annotations", CLASS_ANNOTATION]).and_then(Value::as_str);
         let class = object.at(&["spec", "ingressClassName"]).and_then(Value::as_str);
         if let (Some(annotation), Some(class)) = (annotation, class)
@@ -44,7 +44,7 @@ impl Kind for Ingress {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        check_ingress(object, service_names(Some(old), errors.gates()), errors);
+        check_ingress(object, Some(old), errors);
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
@@ -54,10 +54,7 @@ impl Kind for Ingress {
         let known = texts_of(old.list_at(&["status", "loadBalancer", "ingress"]), "ip");
         for (i, ingress) in object.list_at(&["status", "loadBalancer", "ingress"]).iter().enumerate() {
             let path = list.index(i);
-            let ip = ingress.text_at(&["ip"]);
-            if !ip.is_empty() && !known.contains(ip) {
-                names::ip(errors, &path.child("ip"), ip);
-            }
+            balancer_ip(ingress.text_at(&["ip"]), &known, &path, errors);
             balancer_hostname(ingress, &path, errors);
         }
     }
@@ -70,6 +67,16 @@ impl Kind for Ingress {
             )];
         }
         Vec::new()
+    }
+}
+
+/// Validates an address in a load balancer's status, unless it is `known` from the old one, and warns of its spelling.
+pub(crate) fn balancer_ip(ip: &str, known: &HashSet<&str>, path: &Path<'_>, errors: &mut Errors) {
+    if !ip.is_empty() && !known.contains(ip) {
+        names::ip(errors, &path.child("ip"), ip);
+    }
+    if let Some(warning) = names::spelling_warning(&path.to_string(), ip) {
+        errors.warn(warning);
     }
 }
 
@@ -100,7 +107,10 @@ fn service_names(old: Option<&Value>, gates: Gates) -> names::Check {
     }
 }
 
-fn check_ingress(object: &Value, services: names::Check, errors: &mut Errors) {
+/// Unchanged rules and secrets are not validated: v1beta1 accepted any name of a secret, and any rule for a wildcard.
+fn check_ingress(object: &Value, old: Option<&Value>, errors: &mut Errors) {
+    let services = service_names(old, errors.gates());
+    let items = |field| changed(object, old, &["spec", field]).and_then(Value::as_array).into_iter().flatten();
     let spec = Path::new("spec");
     let rules = object.list_at(&["spec", "rules"]);
     let backend = object.at(&["spec", "defaultBackend"]);
@@ -112,11 +122,11 @@ fn check_ingress(object: &Value, services: names::Check, errors: &mut Errors) {
         check_backend(backend, services, &spec.child("defaultBackend"), errors);
     }
     let list = spec.child("rules");
-    for (i, rule) in rules.iter().enumerate() {
+    for (i, rule) in items("rules").enumerate() {
         check_rule(rule, services, &list.index(i), errors);
     }
     let list = spec.child("tls");
-    for (i, tls) in object.list_at(&["spec", "tls"]).iter().enumerate() {
+    for (i, tls) in items("tls").enumerate() {
         let path = list.index(i);
         let hosts = path.child("hosts");
         for (j, host) in tls.list_at(&["hosts"]).iter().enumerate() {
@@ -312,7 +322,7 @@ impl Kind for NetworkPolicy {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        check_policy(object, &HashSet::new(), errors);
+        check_policy(object, None, &HashSet::new(), errors);
     }
 
     /// Accepts any CIDR that the old policy contains, even if it has moved within the policy.
@@ -326,7 +336,7 @@ impl Kind for NetworkPolicy {
                 }
             }
         }
-        check_policy(object, &known, errors);
+        check_policy(object, Some(old), &known, errors);
     }
 
     fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
@@ -348,9 +358,9 @@ impl Kind for NetworkPolicy {
 
 const DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 
-fn check_policy(object: &Value, known: &HashSet<&str>, errors: &mut Errors) {
+fn check_policy(object: &Value, old: Option<&Value>, known: &HashSet<&str>, errors: &mut Errors) {
     let spec = Path::new("spec");
-    if let Some(selector) = object.at(&["spec", "podSelector"]) {
+    if let Some(selector) = changed(object, old, &["spec", "podSelector"]) {
         meta::label_selector(errors, &spec.child("podSelector"), selector);
     }
     for (direction, peers) in DIRECTIONS {
@@ -555,8 +565,7 @@ impl Kind for ServiceCidr {
     }
 
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {
-        copy_field(object, old, "spec");
-        keep_metadata(object, old);
+        keep_all_but_status(object, old);
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
@@ -588,7 +597,7 @@ impl Kind for ServiceCidr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::validated;
+    use crate::fixtures::{reported, validated};
 
     #[test]
     fn ingress_paths_must_be_normalized() {
@@ -638,5 +647,28 @@ mod tests {
         IpAddress.validate_update(&parent("a"), &parent("b"), &mut errors);
         assert_eq!(errors.kept()[0].value, r#"{"Group":"","Resource":"services","Namespace":"","Name":"a"}"#);
         assert!(validated(&IpAddress, &parent("a")).is_empty());
+    }
+
+    #[test]
+    fn updates_keep_what_older_releases_accepted() {
+        let ingress = json!({"rules": [{"host": "*.a.test", "http": {}}], "tls": [{"secretName": "other/a"}]});
+        let policy = json!({"podSelector": {"matchExpressions": [{"key": "a", "operator": "In", "values": ["-"]}]}});
+        for (kind, spec, count) in [(&Ingress as &dyn Kind, ingress, 2), (&NetworkPolicy, policy, 1)] {
+            let object = json!({"spec": spec});
+            let update = |old: &Value| reported(|errors| kind.validate_update(&object, old, errors)).len();
+            assert_eq!((validated(kind, &object).len(), update(&json!({})), update(&object)), (count, count, 0));
+        }
+    }
+
+    #[test]
+    fn status_of_a_load_balancer_warns_of_spellings() {
+        let ingress = json!([{"hostname": "a.test"}, {"ip": "FD00::1", "ipMode": "VIP"}]);
+        let object = json!({"spec": {"type": "LoadBalancer"}, "status": {"loadBalancer": {"ingress": ingress}}});
+        for kind in [&Ingress as &dyn Kind, &crate::core::service::Service] {
+            let mut errors = Errors::default();
+            kind.validate_status_update(&object, &object, &mut errors);
+            let warning = r#"IPv6 address "FD00::1" should be in RFC 5952 canonical format ("fd00::1")"#;
+            assert_eq!(errors.warnings(), [format!("status.loadBalancer.ingress[1]: {warning}")]);
+        }
     }
 }

@@ -9,8 +9,8 @@ use super::endpoints::{PROTOCOLS, not_special};
 use crate::go_struct;
 use crate::meta;
 use crate::names;
-use crate::networking::balancer_hostname;
-use crate::{Facts, Kind, NameForm, Selectable, copy_field, texts_of};
+use crate::networking::{balancer_hostname, balancer_ip};
+use crate::{Facts, Kind, NameForm, Selectable, copy_field, reset_status, texts_of};
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Lazy, Path, Raw};
 use kontiki_values::object::Fields;
@@ -124,9 +124,15 @@ impl Kind for Service {
         }
     }
 
+    fn prepare_create(&self, object: &mut Value) {
+        reset_status(object);
+        drop_unused_policy(object);
+    }
+
     fn prepare_update(&self, object: &mut Value, old: &Value) {
         copy_field(object, old, "status");
         drop_by_type(object, old);
+        drop_unused_policy(object);
     }
 
     fn name_form_with(&self, gates: Gates) -> NameForm {
@@ -167,9 +173,7 @@ impl Kind for Service {
         for (i, ingress) in items.iter().enumerate() {
             let path = list.index(i);
             let ip = ingress.text_at(&["ip"]);
-            if !ip.is_empty() && !known.contains(ip) {
-                names::ip(errors, &path.child("ip"), ip);
-            }
+            balancer_ip(ip, &known, &path, errors);
             match ingress.at(&["ipMode"]).and_then(Value::as_str) {
                 None if !ip.is_empty() => {
                     errors.required(&path.child("ipMode"), "must be specified when `ip` is set");
@@ -195,16 +199,15 @@ impl Kind for Service {
         if object.at(&["metadata", "annotations", TOPOLOGY_HINTS]).is_some() {
             warnings.push(format!("annotation {TOPOLOGY_HINTS} is deprecated, please use {TOPOLOGY_MODE} instead"));
         }
-        for field in ["clusterIPs", "externalIPs", "loadBalancerSourceRanges"] {
-            warnings.extend(names::spelling_warnings(&format!("spec.{field}"), object.list_at(&["spec", field])));
-        }
-        warnings.extend(names::spelling_warning("spec.loadBalancerIP", object.text_at(&["spec", "loadBalancerIP"])));
+        let spellings = |field| names::spelling_warnings(&format!("spec.{field}"), object.list_at(&["spec", field]));
+        warnings.extend(spellings("clusterIPs"));
+        let asked_ip = object.text_at(&["spec", "loadBalancerIP"]);
         let external_ips = !object.list_at(&["spec", "externalIPs"]).is_empty();
         let external_name = kind_of(object) == "ExternalName";
         let headless = kind_of(object) == "ClusterIP" && object.text_at(&["spec", "clusterIP"]) == "None";
         if headless {
             for (ignored, what) in [
-                (!object.text_at(&["spec", "loadBalancerIP"]).is_empty(), "loadBalancerIP"),
+                (!asked_ip.is_empty(), "loadBalancerIP"),
                 (external_ips, "externalIPs"),
                 (object.text_at(&["spec", "sessionAffinity"]) != "None", "SessionAffinity"),
             ] {
@@ -212,10 +215,16 @@ impl Kind for Service {
                     warnings.push(format!("spec.{what} is ignored for headless services"));
                 }
             }
-        } else if external_ips && !external_name && gates.release() >= Release::V1_36 {
+        }
+        warnings.extend(spellings("externalIPs"));
+        if external_ips && !headless && !external_name && gates.release() >= Release::V1_36 {
             warnings
                 .push("spec.externalIPs is deprecated and may no longer be implemented in some clusters".to_owned());
         }
+        if names::parse_ip(asked_ip).is_some() {
+            warnings.extend(names::spelling_warning("spec.loadBalancerIP", asked_ip));
+        }
+        warnings.extend(spellings("loadBalancerSourceRanges"));
         if external_ips && external_name {
             warnings.push("spec.externalIPs is ignored when spec.type is \"ExternalName\"".to_owned());
         }
@@ -236,6 +245,14 @@ impl Kind for Service {
     }
 }
 
+/// Removes the `internalTrafficPolicy` of an external name. Upstream validates it, but never shows it.
+pub(super) fn drop_unused_policy(service: &mut Value) {
+    let policy = ["spec", "internalTrafficPolicy"];
+    if !needs_cluster_ip(service) && TRAFFIC_POLICIES.contains(&service.text_at(&policy)) {
+        service.take_at(&policy);
+    }
+}
+
 /// Removes fields that don't apply to the new service type. Fields that the client changed in the same update are kept.
 fn drop_by_type(object: &mut Value, old: &Value) {
     let same = |object: &Value, field: &str| spec(object, field) == spec(old, field);
@@ -244,7 +261,7 @@ fn drop_by_type(object: &mut Value, old: &Value) {
         if same(object, "clusterIPs") {
             drop.extend(["clusterIP", "clusterIPs"]);
         }
-        drop.extend(["ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"].iter().filter(|f| same(object, f)));
+        drop.extend(["ipFamilies", "ipFamilyPolicy"].iter().filter(|f| same(object, f)));
     }
     if needs_health_check(old) && !needs_health_check(object) && same(object, "healthCheckNodePort") {
         drop.push("healthCheckNodePort");
@@ -687,6 +704,38 @@ fn check_family_change(object: &Value, old: &Value, errors: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::validated;
+
+    #[test]
+    fn external_name_has_no_internal_traffic_policy() {
+        for (policy, errors) in [("Local", 0), ("Near", 1)] {
+            let sent = json!({"spec": {
+                "type": "ExternalName", "externalName": "a.test", "sessionAffinity": "None", "internalTrafficPolicy": policy,
+            }});
+            let (mut created, mut updated) = (sent.clone(), sent.clone());
+            Service.prepare_create(&mut created);
+            Service.prepare_update(&mut updated, &sent);
+            assert_eq!(created, updated);
+            assert_eq!(created.at(&["spec", "internalTrafficPolicy"]).iter().count(), errors);
+            assert_eq!(validated(&Service, &created).len(), errors);
+        }
+    }
+
+    #[test]
+    fn warnings_follow_the_order_of_the_fields() {
+        let mut service = json!({"spec": {
+            "externalIPs": ["FD00::1"], "loadBalancerIP": "FD00::2", "loadBalancerSourceRanges": ["FD00::/8"],
+        }});
+        let fields = |service: &Value| {
+            let warnings = Service.warnings(service, None);
+            warnings.iter().map(|warning| warning.split([':', ' ']).next().unwrap().to_owned()).collect::<Vec<_>>()
+        };
+        let all =
+            ["spec.externalIPs[0]", "spec.externalIPs", "spec.loadBalancerIP", "spec.loadBalancerSourceRanges[0]"];
+        assert_eq!(fields(&service), all);
+        service["spec"] = json!({"loadBalancerIP": "FD00::/8"});
+        assert!(fields(&service).is_empty());
+    }
 
     #[test]
     fn unknown_traffic_distribution_is_reported_with_the_known_ones() {

@@ -14,7 +14,8 @@ use rand::{Rng, RngCore};
 use serde_json::{Value, json};
 
 use super::service::{
-    check_cluster_ips, has_node_ports, headless, kind_of, needs_cluster_ip, needs_health_check, node_ports, shown_list,
+    check_cluster_ips, drop_unused_policy, has_node_ports, headless, kind_of, needs_cluster_ip, needs_health_check,
+    node_ports, shown_list,
 };
 use crate::names;
 use kontiki_values::error::{ApiError, Result};
@@ -135,7 +136,7 @@ pub fn update(service: &mut Value, old: &Value, claims: &dyn Claims, rng: &mut d
 /// whenever it reads one.
 pub fn complete(service: &mut Value) {
     if !needs_cluster_ip(service) {
-        return;
+        return drop_unused_policy(service);
     }
     pair_cluster_ips(service, None);
     if !headless(service)
@@ -149,8 +150,7 @@ pub fn complete(service: &mut Value) {
 
 /// Releases the allocations of a deleted service.
 pub fn delete(service: &Value) -> Plan {
-    let ports: BTreeSet<u16> = node_ports(service).into_iter().filter_map(|port| u16::try_from(port).ok()).collect();
-    let release_ports = ports.into_iter().collect();
+    let release_ports = claimed_ports(service).into_iter().collect();
     let mut plan = Plan { release_addresses: addresses(service), release_ports, ..Plan::default() };
     if needs_health_check(service) {
         plan.release_ports.extend(health_check_port(service));
@@ -165,6 +165,12 @@ fn addresses(service: &Value) -> Vec<IpAddr> {
     }
     let ips = service.list_at(&["spec", "clusterIPs"]);
     ips.iter().filter_map(Value::as_str).filter_map(names::parse_ip).collect()
+}
+
+/// Returns the node ports that a service has claimed. An external name may list those of other services.
+fn claimed_ports(service: &Value) -> BTreeSet<u16> {
+    let ports = node_ports(service).into_iter().filter_map(|port| u16::try_from(port).ok());
+    if has_node_ports(service) { ports.collect() } else { BTreeSet::new() }
 }
 
 fn health_check_port(service: &Value) -> Option<u16> {
@@ -190,7 +196,6 @@ fn keep_allocated(service: &mut Value, old: &Value) {
             service.set(&single, ip.clone());
         }
         if service.list_at(&plural).is_empty()
-            && service.at(&single) == old.at(&single)
             && let Some(ips) = old.at(&plural)
         {
             service.set(&plural, ips.clone());
@@ -589,8 +594,9 @@ impl Allocator<'_> {
     }
 
     fn change_node_ports(&mut self, service: &mut Value, old: &Value) -> Result<()> {
-        let before: HashSet<i64> = node_ports(old).into_iter().collect();
-        let (mut nodes, mut seen) = (HashSet::new(), HashSet::new());
+        let before = claimed_ports(old);
+        let mut nodes: HashSet<i64> = before.iter().copied().map(i64::from).collect();
+        let mut seen = HashSet::new();
         if has_node_ports(service) {
             let allocates = allocates_ports(service);
             for i in 0..service.list_at(&["spec", "ports"]).len() {
@@ -605,7 +611,7 @@ impl Allocator<'_> {
                     if let Some(port) = service.items_mut(&["spec", "ports"]).nth(i) {
                         port.set(&["nodePort"], node);
                     }
-                } else if !before.contains(&node) && !nodes.contains(&node) {
+                } else if !nodes.contains(&node) {
                     self.named_port(service, i, node)?;
                 }
                 nodes.insert(node);
@@ -614,14 +620,7 @@ impl Allocator<'_> {
                 }
             }
         }
-        if has_node_ports(old) {
-            let kept = if has_node_ports(service) { node_ports(service) } else { Vec::new() };
-            let mut gone: BTreeSet<i64> = before.into_iter().collect();
-            for port in &kept {
-                gone.remove(port);
-            }
-            self.plan.release_ports.extend(gone.into_iter().filter_map(|port| u16::try_from(port).ok()));
-        }
+        self.plan.release_ports.extend(before.difference(&claimed_ports(service)));
         Ok(())
     }
 
@@ -865,5 +864,23 @@ mod tests {
         let mut service = service(json!({"ports": [{"port": 80}]}));
         let plan = create(&mut service, &claims, &mut rand::rng());
         assert_eq!(message(plan), "Internal error occurred: failed to allocate a serviceIP: range is full");
+    }
+
+    #[test]
+    fn external_name_holds_no_node_port() {
+        let ports = json!([{"port": 80, "nodePort": 30100}]);
+        let (old, plan) = made(json!({"type": "ExternalName", "ports": ports}));
+        assert_eq!((plan.unwrap(), delete(&old)), (Plan::default(), Plan::default()));
+        let mut new = service(json!({"type": "NodePort", "ports": ports}));
+        assert!(message(update(&mut new, &old, &cluster(&["10.0.0.0/24"]), &mut rand::rng())).contains(PORT_TAKEN));
+    }
+
+    #[test]
+    fn other_cluster_ip_is_a_change_of_the_list() {
+        let [(old, _), (mut new, _)] = ["10.0.0.7", "10.0.0.8"].map(|ip| made(json!({"clusterIP": ip})));
+        new.take_at(&["spec", "clusterIPs"]);
+        assert_eq!(update(&mut new, &old, &cluster(&["10.0.0.0/24"]), &mut rand::rng()).unwrap(), Plan::default());
+        let errors = crate::fixtures::reported(|errors| Service.validate_update(&new, &old, errors));
+        assert_eq!(errors[0], r#"spec.clusterIPs[0]: Invalid value: ["10.0.0.8"]: may not change once set"#);
     }
 }
