@@ -2,19 +2,21 @@
 
 use std::collections::HashSet;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::go_struct;
 use super::meta;
 use super::names;
 use super::quantity;
-use super::{Facts, Kind};
+use super::{Facts, Kind, changed};
 use crate::core::node;
 use crate::core::pod_parts;
+use crate::core::pods::resources::is_huge_pages;
 use crate::default_gates::prepare_with_default_gates;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::quantity::Quantity;
 
 pub static KINDS: &[&dyn Kind] = &[&Lease, &RuntimeClass];
 
@@ -96,44 +98,64 @@ impl Kind for RuntimeClass {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        let handler = object.text_at(&["handler"]);
-        let path = Path::new("handler");
-        if handler.is_empty() {
-            errors.required(&path, "");
-        } else {
-            names::invalid_each(errors, &path, handler, names::dns_label(handler));
-        }
-        let overhead = Path::new("overhead");
-        for (name, amount) in object.map_at(&["overhead", "podFixed"]).into_iter().flatten() {
-            let limits = overhead.child("limits");
-            quantity::container_resource_name(errors, &limits.key(name), name);
-            quantity::resource_value(errors, &limits.key(name), name, amount);
-        }
-        let scheduling = Path::new("scheduling");
-        if let Some(selector) = object.at(&["scheduling", "nodeSelector"]) {
-            meta::labels(errors, &scheduling.child("nodeSelector"), selector);
-        }
-        let path = scheduling.child("tolerations");
-        let tolerations = object.list_at(&["scheduling", "tolerations"]);
-        pod_parts::tolerations(errors, &path, tolerations);
-        let mut seen = HashSet::new();
-        for (i, toleration) in tolerations.iter().enumerate() {
-            if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.text_at(&[field]))) {
-                errors.duplicate(&path.index(i), go_struct::by_value(Some(toleration), "core/v1.Toleration"));
-            }
-        }
+        check_runtime_class(object, None, errors);
+    }
+
+    fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        check_runtime_class(object, Some(old), errors);
+        meta::immutable_text(errors, &Path::new("handler"), object.text_at(&["handler"]), old.text_at(&["handler"]));
     }
 
     fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
         let selector = object.map_at(&["scheduling", "nodeSelector"]).into_iter().flatten();
-        selector
-            .filter_map(|(key, _)| Some(format!("scheduling.nodeSelector[{key}]: {}", node::better_label(key)?)))
-            .collect()
+        selector.filter_map(|(key, _)| Some(format!("scheduling.nodeSelector: {}", node::better_label(key)?))).collect()
     }
+}
 
-    fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.validate(object, errors);
-        meta::immutable_text(errors, &Path::new("handler"), object.text_at(&["handler"]), old.text_at(&["handler"]));
+fn check_runtime_class(object: &Value, old: Option<&Value>, errors: &mut Errors) {
+    let handler = object.text_at(&["handler"]);
+    let path = Path::new("handler");
+    if handler.is_empty() {
+        errors.required(&path, "");
+    } else {
+        names::invalid_each(errors, &path, handler, names::dns_label(handler));
+    }
+    if let Some(amounts) = changed(object, old, &["overhead", "podFixed"]).and_then(Value::as_object) {
+        check_overhead(amounts, errors);
+    }
+    let scheduling = Path::new("scheduling");
+    if let Some(selector) = object.at(&["scheduling", "nodeSelector"]) {
+        meta::labels(errors, &scheduling.child("nodeSelector"), selector);
+    }
+    let path = scheduling.child("tolerations");
+    let tolerations = object.list_at(&["scheduling", "tolerations"]);
+    pod_parts::tolerations(errors, &path, tolerations);
+    let mut seen = HashSet::new();
+    for (i, toleration) in tolerations.iter().enumerate() {
+        if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.text_at(&[field]))) {
+            errors.duplicate(&path.index(i), go_struct::by_value(Some(toleration), "core/v1.Toleration"));
+        }
+    }
+}
+
+/// Validates an overhead like the limits of a container.
+fn check_overhead(amounts: &Map<String, Value>, errors: &mut Errors) {
+    let limits = Path::new("overhead.limits");
+    for (name, amount) in amounts {
+        let path = limits.key(name);
+        quantity::container_resource_name(errors, &path, name);
+        quantity::resource_value(errors, &path, name, amount);
+        if let Some((size, text)) = name.strip_prefix("hugepages-").zip(amount.as_str()) {
+            let [size, bytes] = [size, text].map(|text| Quantity::parse(text).map_or(0, |parsed| parsed.value()));
+            if size <= 0 || bytes % size != 0 || !quantity::is_whole_amount(amount) {
+                errors.invalid(&path, text, format!("{text} is not positive integer multiple of {name}"));
+            }
+        }
+    }
+    if amounts.keys().any(|name| is_huge_pages(name))
+        && !["cpu", "memory"].iter().any(|name| amounts.contains_key(*name))
+    {
+        errors.forbidden(&Path::new("overhead"), "HugePages require cpu or memory");
     }
 }
 
@@ -142,6 +164,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fixtures::{reported, validated};
 
     #[test]
     fn lease_keeps_only_known_election_fields() {
@@ -159,5 +182,27 @@ mod tests {
         let mut errors = Errors::default();
         RuntimeClass.validate(&json!({"handler": "h", "overhead": {"podFixed": {"cpu": "-1"}}}), &mut errors);
         assert!(!errors.is_empty() && errors.kept().iter().all(|error| error.field == "overhead.limits[cpu]"));
+    }
+
+    #[test]
+    fn overhead_has_whole_huge_pages_beside_cpu_or_memory() {
+        let class = |amounts: Value| json!({"handler": "h", "overhead": {"podFixed": amounts}});
+        assert!(validated(&RuntimeClass, &class(json!({"cpu": "1", "hugepages-2Mi": "4Mi"}))).is_empty());
+        assert_eq!(validated(&RuntimeClass, &class(json!({"memory": "1", "hugepages-x": "2"}))).len(), 1);
+        let odd = class(json!({"hugepages-2Mi": "3Mi"}));
+        assert_eq!(
+            validated(&RuntimeClass, &odd),
+            [
+                r#"overhead.limits[hugepages-2Mi]: Invalid value: "3Mi": 3Mi is not positive integer multiple of hugepages-2Mi"#,
+                "overhead: Forbidden: HugePages require cpu or memory",
+            ]
+        );
+        assert!(reported(|errors| RuntimeClass.validate_update(&odd, &odd, errors)).is_empty());
+    }
+
+    #[test]
+    fn deprecated_label_of_nodes_causes_a_warning() {
+        let class = json!({"scheduling": {"nodeSelector": {"app.kubernetes.io/created-by": "a"}}});
+        assert_eq!(RuntimeClass.warnings(&class, None), ["scheduling.nodeSelector: deprecated since v1.9"]);
     }
 }

@@ -111,6 +111,9 @@ impl Kind for Endpoints {
 
     fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
         let mut warnings = Vec::new();
+        if object.text_at(&["metadata", "labels", "endpoints.kubernetes.io/managed-by"]) == "endpoint-controller" {
+            return warnings;
+        }
         for (i, subset) in object.list_at(&["subsets"]).iter().enumerate() {
             for field in ["addresses", "notReadyAddresses"] {
                 for (j, address) in subset.list_at(&[field]).iter().enumerate() {
@@ -175,25 +178,27 @@ impl Kind for EndpointSlice {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        drop_topology(object);
+        drop_topology(object, &Value::Null);
     }
 
     fn prepare_update(&self, object: &mut Value, old: &Value) {
         if object.at(&["endpoints"]) != old.at(&["endpoints"]) {
-            drop_topology(object);
+            drop_topology(object, old);
         }
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
         check_slice(object, errors);
-        check_endpoints(object, errors);
+        check_endpoints(object, &HashSet::new(), errors);
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         check_slice(object, errors);
         // Older releases accepted addresses that are invalid now.
         if object.at(&["endpoints"]) != old.at(&["endpoints"]) {
-            check_endpoints(object, errors);
+            let addresses = old.list_at(&["endpoints"]).iter().flat_map(|endpoint| endpoint.list_at(&["addresses"]));
+            let ipv6 = addresses.filter_map(Value::as_str).filter(|text| text.contains(':'));
+            check_endpoints(object, &ipv6.collect(), errors);
         }
         let field = "addressType";
         meta::immutable_text(errors, &Path::new(field), object.text_at(&[field]), old.text_at(&[field]));
@@ -215,9 +220,16 @@ impl Kind for EndpointSlice {
     }
 }
 
-/// Drops a field that only clients of v1beta1 could write.
-fn drop_topology(slice: &mut Value) {
+/// Drops a field that only clients of v1beta1 could write. A node that `old` names there moves to `nodeName`.
+fn drop_topology(slice: &mut Value, old: &Value) {
+    const NODE: &[&str] = &["deprecatedTopology", "kubernetes.io/hostname"];
+    let nodes: HashSet<&Value> = old.list_at(&["endpoints"]).iter().filter_map(|endpoint| endpoint.at(NODE)).collect();
     for endpoint in slice.items_mut(&["endpoints"]) {
+        if let Some(node) = endpoint.at(NODE).filter(|node| nodes.contains(node)).cloned()
+            && names::dns_subdomain(endpoint.text_at(NODE)).is_empty()
+        {
+            endpoint.set_default("nodeName", node);
+        }
         endpoint.take_at(&["deprecatedTopology"]);
     }
 }
@@ -233,18 +245,19 @@ fn check_slice(object: &Value, errors: &mut Errors) {
     check_slice_ports(object, errors);
 }
 
-fn check_endpoints(object: &Value, errors: &mut Errors) {
+/// The `known` IPv6 addresses are stored already, and need not be canonical.
+fn check_endpoints(object: &Value, known: &HashSet<&str>, errors: &mut Errors) {
     let endpoints = object.list_at(&["endpoints"]);
     let list = Path::new("endpoints");
     if endpoints.len() > MAX_ENDPOINTS {
         return errors.too_many(&list, endpoints.len(), MAX_ENDPOINTS);
     }
     for (i, endpoint) in endpoints.iter().enumerate() {
-        check_endpoint(endpoint, object.text_at(&["addressType"]), &list.index(i), errors);
+        check_endpoint(endpoint, object.text_at(&["addressType"]), known, &list.index(i), errors);
     }
 }
 
-fn check_endpoint(endpoint: &Value, kind: &str, path: &Path<'_>, errors: &mut Errors) {
+fn check_endpoint(endpoint: &Value, kind: &str, known: &HashSet<&str>, path: &Path<'_>, errors: &mut Errors) {
     let addresses = endpoint.list_at(&["addresses"]);
     let list = path.child("addresses");
     if addresses.is_empty() {
@@ -260,8 +273,8 @@ fn check_endpoint(endpoint: &Value, kind: &str, path: &Path<'_>, errors: &mut Er
                 let before = errors.count();
                 if kind == "IPv4" {
                     names::ip(errors, &at, text);
-                } else {
-                    names::strict_ip(errors, &at, text);
+                } else if !known.contains(text) {
+                    names::canonical_ip(errors, &at, text);
                 }
                 if errors.count() > before {
                     continue;
@@ -363,6 +376,25 @@ mod tests {
     }
 
     #[test]
+    fn node_of_an_old_topology_becomes_the_node_name() {
+        let on = |node: &str| json!({"deprecatedTopology": {"kubernetes.io/hostname": node}});
+        let mut new = json!({"endpoints": [on("a"), on("b")]});
+        EndpointSlice.prepare_update(&mut new, &json!({"endpoints": [on("a")]}));
+        assert_eq!(new, json!({"endpoints": [{"nodeName": "a"}, {}]}));
+    }
+
+    #[test]
+    fn new_ipv6_addresses_must_be_canonical() {
+        let slice = |addresses: &[&str]| json!({"addressType": "IPv6", "endpoints": [{"addresses": addresses}]});
+        let (old, new) = (slice(&["FD00::1"]), slice(&["FD00::1", "fd00::2", "fd00:0::3"]));
+        assert_eq!(reported(|errors| EndpointSlice.validate(&new, errors)).len(), 2);
+        assert_eq!(
+            reported(|errors| EndpointSlice.validate_update(&new, &old, errors)),
+            [r#"endpoints[0].addresses[2]: Invalid value: "fd00:0::3": must be in canonical form ("fd00::3")"#]
+        );
+    }
+
+    #[test]
     fn unchanged_endpoints_keep_old_spellings() {
         let mut old = json!({"addressType": "IPv4", "endpoints": [{"addresses": ["010.1.1.1"]}]});
         let said = |new: &Value, old: &Value| reported(|errors| EndpointSlice.validate_update(new, old, errors));
@@ -374,11 +406,15 @@ mod tests {
     }
 
     #[test]
-    fn slices_of_controllers_cause_no_address_warnings() {
+    fn objects_of_controllers_cause_no_address_warnings() {
         let mut slice = json!({"metadata": {"labels": {}}, "endpoints": [{"addresses": ["FD00::1"]}]});
         assert_eq!(EndpointSlice.warnings(&slice, None).len(), 1);
         slice["metadata"]["labels"]["endpointslice.kubernetes.io/managed-by"] = CONTROLLERS[0].into();
         assert!(EndpointSlice.warnings(&slice, None).is_empty());
+        let mut endpoints = json!({"subsets": [{"addresses": [{"ip": "FD00::1"}]}]});
+        assert_eq!(Endpoints.warnings(&endpoints, None).len(), 1);
+        endpoints.set(&["metadata", "labels", "endpoints.kubernetes.io/managed-by"], "endpoint-controller");
+        assert!(Endpoints.warnings(&endpoints, None).is_empty());
     }
 
     #[test]
