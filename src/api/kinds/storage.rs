@@ -9,12 +9,12 @@ use super::go_struct;
 use super::meta;
 use super::names;
 use super::quantity;
-use super::{Facts, Kind, Selectable, copy_field, keep_metadata};
+use super::{Facts, Kind, changed, keep_all_but_status, selector};
 use crate::core::node;
 use crate::core::persistent;
 use crate::core::volume_sources::csi_driver_name;
 use kontiki_values::features::{Gate, Gates};
-use kontiki_values::field::{Errors, MAX_ERRORS, Path, Raw};
+use kontiki_values::field::{Errors, MAX_ERRORS, Path};
 use kontiki_values::object::Fields;
 use kontiki_values::rules::reset;
 
@@ -100,7 +100,7 @@ impl Kind for StorageClass {
         for (i, term) in object.list_at(&["allowedTopologies"]).iter().enumerate() {
             for (j, expression) in term.list_at(&["matchLabelExpressions"]).iter().enumerate() {
                 let path = format!("allowedTopologies[{i}].matchLabelExpressions[{j}].key");
-                warnings.extend(node::deprecated_label(&path, expression.text_at(&["key"])));
+                warnings.extend(node::better_label(expression.text_at(&["key"])).map(|why| format!("{path}: {why}")));
             }
         }
         warnings
@@ -374,32 +374,46 @@ impl Kind for CsiNode {
 
 pub struct CsiStorageCapacity;
 
+fn check_capacity(object: &Value, old: Option<&Value>, errors: &mut Errors) {
+    if let Some(selector) = changed(object, old, &["nodeTopology"]) {
+        meta::label_selector(errors, &Path::new("nodeTopology"), selector);
+    }
+    let class = object.text_at(&["storageClassName"]);
+    names::invalid_each(errors, &Path::new("storageClassName"), class, names::dns_subdomain(class));
+    if let Some(capacity) = object.at(&["capacity"]) {
+        quantity::nonnegative(errors, &Path::new("capacity"), capacity);
+    }
+}
+
 impl Kind for CsiStorageCapacity {
     fn facts(&self) -> Facts<'_> {
         Facts { has_status: false, unconditional_update: false, ..Facts::new(GROUP, "CSIStorageCapacity") }
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        if let Some(selector) = object.at(&["nodeTopology"]) {
-            meta::label_selector(errors, &Path::new("nodeTopology"), selector);
-        }
-        let class = object.text_at(&["storageClassName"]);
-        names::invalid_each(errors, &Path::new("storageClassName"), class, names::dns_subdomain(class));
-        if let Some(capacity) = object.at(&["capacity"]) {
-            quantity::nonnegative(errors, &Path::new("capacity"), capacity);
-        }
+        check_capacity(object, None, errors);
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.validate(object, errors);
+        check_capacity(object, Some(old), errors);
         if object.at(&["nodeTopology"]) != old.at(&["nodeTopology"]) {
-            let shown = object.at(&["nodeTopology"]).map_or("null".to_owned(), Value::to_string);
-            errors.invalid(&Path::new("nodeTopology"), Raw(shown), meta::FIELD_IMMUTABLE);
+            let shown = selector::shown(object.at(&["nodeTopology"]));
+            errors.invalid(&Path::new("nodeTopology"), shown, meta::FIELD_IMMUTABLE);
         }
         let field = "storageClassName";
-        if object.text_at(&[field]) != old.text_at(&[field]) {
-            errors.invalid(&Path::new(field), object.text_at(&[field]), meta::FIELD_IMMUTABLE);
+        meta::immutable_text(errors, &Path::new(field), object.text_at(&[field]), old.text_at(&[field]));
+    }
+
+    fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (i, expression) in object.list_at(&["nodeTopology", "matchExpressions"]).iter().enumerate() {
+            let path = format!("nodeTopology.matchExpressions[{i}].key");
+            warnings.extend(node::deprecated_label(&path, expression.text_at(&["key"])));
         }
+        for (label, _) in object.map_at(&["nodeTopology", "matchLabels"]).into_iter().flatten() {
+            warnings.extend(node::better_label(label).map(|why| format!("nodeTopology.matchLabels.{label}: {why}")));
+        }
+        warnings
     }
 }
 
@@ -477,24 +491,20 @@ impl Kind for VolumeAttachment {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.check(object, errors);
-        if object.at(&["spec"]) != old.at(&["spec"]) {
-            let shown = go_struct::by_value(object.at(&["spec"]), "storage/v1.VolumeAttachmentSpec");
-            errors.invalid(&Path::new("spec"), shown, meta::FIELD_IMMUTABLE);
+        if object.at(&["spec"]) == old.at(&["spec"]) {
+            return self.check_status(object, errors);
         }
+        self.check(object, errors);
+        let shown = go_struct::by_value(object.at(&["spec"]), "storage/v1.VolumeAttachmentSpec");
+        errors.invalid(&Path::new("spec"), shown, meta::FIELD_IMMUTABLE);
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         self.validate_update(object, old, errors);
     }
 
-    fn selectable(&self) -> &'static [Selectable] {
-        &[]
-    }
-
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {
-        copy_field(object, old, "spec");
-        keep_metadata(object, old);
+        keep_all_but_status(object, old);
     }
 }
 
@@ -523,6 +533,7 @@ impl Kind for VolumeAttributesClass {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::{reported, validated};
 
     #[test]
     fn csi_driver_sets_defaults_and_increments_generation() {
@@ -582,5 +593,40 @@ mod tests {
         StorageClass.validate(&class(json!([term(json!(["a", "b"])), term(json!(["b", "a"]))])), &mut errors);
         assert_eq!(errors.count(), 1);
         assert_eq!(errors.kept()[0].field, "allowedTopologies[1].matchLabelExpressions");
+    }
+
+    #[test]
+    fn deprecated_labels_of_nodes_cause_warnings() {
+        let (label, why) = ("beta.kubernetes.io/os", r#"deprecated since v1.14; use "kubernetes.io/os" instead"#);
+        let class = json!({"allowedTopologies": [{"matchLabelExpressions": [{"key": label}]}]});
+        let path = "allowedTopologies[0].matchLabelExpressions[0].key";
+        assert_eq!(StorageClass.warnings(&class, None), [format!("{path}: {why}")]);
+        let capacity = json!({"nodeTopology": {"matchLabels": {label: "a"}, "matchExpressions": [{"key": label}]}});
+        assert_eq!(
+            CsiStorageCapacity.warnings(&capacity, None),
+            [
+                format!("nodeTopology.matchExpressions[0].key: {label} is {why}"),
+                format!("nodeTopology.matchLabels.{label}: {why}")
+            ]
+        );
+    }
+
+    #[test]
+    fn updates_keep_what_older_releases_accepted() {
+        let inline = json!({
+            "accessModes": ["ReadWriteOnce"], "csi": {"driver": "a", "volumeHandle": "h"}, "volumeMode": "",
+            "volumeAttributesClassName": "",
+        });
+        let attachment = json!({"spec": {"attacher": "a", "nodeName": "n", "source": {"inlineVolumeSpec": inline}}});
+        let odd = json!([{"key": "a", "operator": "In", "values": ["-"]}]);
+        let capacity = json!({"storageClassName": "a", "nodeTopology": {"matchExpressions": odd}});
+        for (kind, object, field) in [
+            (&VolumeAttachment as &dyn Kind, attachment, "volumeMode: "),
+            (&CsiStorageCapacity, capacity, "values[0]: "),
+        ] {
+            let errors = validated(kind, &object);
+            assert!(matches!(&errors[..], [error] if error.contains(field)), "{errors:?}");
+            assert!(reported(|errors| kind.validate_update(&object, &object, errors)).is_empty());
+        }
     }
 }

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::node;
 use super::pod_parts;
+use super::pods::resources::{default_amounts, default_resources};
 use super::volume_sources::{DEPRECATED_SOURCES, SOURCES, check_sources, default_sources};
 use crate::go_struct;
 use crate::meta;
@@ -51,48 +52,51 @@ fn check_volume_mode(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
 /// Validates the spec of a persistent volume. The spec is `inline` if it is part of a volume attachment.
 pub fn check_volume_spec(spec: &Value, name: &str, inline: bool, path: &Path<'_>, errors: &mut Errors) {
     const INLINE: &str = "may not be specified in the context of inline volumes";
+    let forbid = |field: &str, errors: &mut Errors| {
+        if spec.at(&[field]).is_some() {
+            errors.forbidden(&path.child(field), INLINE);
+        }
+    };
     if inline {
-        for field in ["claimRef", "capacity", "nodeAffinity"] {
-            if spec.at(&[field]).is_some() {
-                errors.forbidden(&path.child(field), INLINE);
-            }
-        }
-        if !spec.text_at(&["storageClassName"]).is_empty() {
-            errors.forbidden(&path.child("storageClassName"), INLINE);
-        }
+        forbid("claimRef", errors);
+        forbid("capacity", errors);
         if spec.at(&["csi"]).is_none() {
             errors.required(&path.child("csi"), "has to be specified in the context of inline volumes");
         }
-        if !matches!(spec.text_at(&["persistentVolumeReclaimPolicy"]), "" | "Retain") {
-            let path = path.child("persistentVolumeReclaimPolicy");
-            errors.forbidden(&path, "may only be Retain in the context of inline volumes");
-        }
-        if !matches!(spec.text_at(&["volumeMode"]), "" | "Filesystem") {
-            let path = path.child("volumeMode");
-            errors
-                .forbidden(&path, "may not specify volumeMode other than Filesystem in the context of inline volumes");
-        }
-    } else {
-        check_capacity(spec, path, errors);
-        let policy = spec.text_at(&["persistentVolumeReclaimPolicy"]);
-        if !policy.is_empty() && !RECLAIM_POLICIES.contains(&policy) {
-            errors.not_supported(&path.child("persistentVolumeReclaimPolicy"), policy, RECLAIM_POLICIES);
-        }
-        if spec.at(&["nodeAffinity"]).is_some() {
-            let affinity = path.child("nodeAffinity");
-            match spec.at(&["nodeAffinity", "required"]) {
-                Some(required) => pod_parts::node_selector(errors, &affinity.child("required"), required),
-                None => errors.required(&affinity.child("required"), "must specify required node constraints"),
-            }
-        }
-        check_class_name(spec, "storageClassName", path, errors);
-        check_volume_mode(spec, path, errors);
     }
     if spec.list_at(&["accessModes"]).is_empty() {
         errors.required(&path.child("accessModes"), "");
     }
     check_access_modes(spec, path, errors);
+    let policy = spec.text_at(&["persistentVolumeReclaimPolicy"]);
+    if inline {
+        if !matches!(policy, "" | "Retain") {
+            let path = path.child("persistentVolumeReclaimPolicy");
+            errors.forbidden(&path, "may only be Retain in the context of inline volumes");
+        }
+        forbid("nodeAffinity", errors);
+        check_sources(spec, name, path, errors);
+        forbid("storageClassName", errors);
+        if spec.at(&["volumeMode"]).is_some_and(|mode| mode != "Filesystem") {
+            let detail = "may not specify volumeMode other than Filesystem in the context of inline volumes";
+            errors.forbidden(&path.child("volumeMode"), detail);
+        }
+        return;
+    }
+    check_capacity(spec, path, errors);
+    if !policy.is_empty() && !RECLAIM_POLICIES.contains(&policy) {
+        errors.not_supported(&path.child("persistentVolumeReclaimPolicy"), policy, RECLAIM_POLICIES);
+    }
+    if spec.at(&["nodeAffinity"]).is_some() {
+        let affinity = path.child("nodeAffinity");
+        match spec.at(&["nodeAffinity", "required"]) {
+            Some(required) => pod_parts::node_selector(errors, &affinity.child("required"), required),
+            None => errors.required(&affinity.child("required"), "must specify required node constraints"),
+        }
+    }
     check_sources(spec, name, path, errors);
+    check_class_name(spec, "storageClassName", path, errors);
+    check_volume_mode(spec, path, errors);
     if let Some(class) = spec.at(&["volumeAttributesClassName"]).and_then(Value::as_str) {
         if class.is_empty() {
             errors.required(&path.child("volumeAttributesClassName"), "an empty string is disallowed");
@@ -194,6 +198,7 @@ impl Kind for PersistentVolume {
         if let Some(spec) = object.at_mut(&["spec"]) {
             spec.set_default("persistentVolumeReclaimPolicy", "Retain");
             spec.set_default("volumeMode", "Filesystem");
+            default_amounts(spec, "capacity");
             default_sources(spec);
         }
         if object.text_at(&["status", "phase"]).is_empty() {
@@ -255,13 +260,6 @@ impl Kind for PersistentVolume {
 
     fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
         let mut warnings = beta_class_warning(object);
-        let terms = object.list_at(&["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
-        for (i, term) in terms.iter().enumerate() {
-            for (j, requirement) in term.list_at(&["matchExpressions"]).iter().enumerate() {
-                let path = format!("spec.nodeAffinity.required.nodeSelectorTerms[{i}].matchExpressions[{j}].key");
-                warnings.extend(node::deprecated_label(&path, requirement.text_at(&["key"])));
-            }
-        }
         if object.at(&["metadata", "annotations", MOUNT_OPTIONS]).is_some() {
             warnings.push(format!(
                 "metadata.annotations[{MOUNT_OPTIONS}]: deprecated since v1.31; use \"mountOptions\" attribute instead"
@@ -273,6 +271,13 @@ impl Kind for PersistentVolume {
                  recommended approach is to use dynamic provisioning."
                     .to_owned(),
             );
+        }
+        let terms = object.list_at(&["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
+        for (i, term) in terms.iter().enumerate() {
+            for (j, requirement) in term.list_at(&["matchExpressions"]).iter().enumerate() {
+                let path = format!("spec.nodeAffinity.required.nodeSelectorTerms[{i}].matchExpressions[{j}].key");
+                warnings.extend(node::deprecated_label(&path, requirement.text_at(&["key"])));
+            }
         }
         for (field, what) in DEPRECATED_SOURCES {
             if object.at(&["spec", field]).is_some() {
@@ -409,6 +414,10 @@ fn settle_data_source(object: &mut Value, old: Option<&Value>) {
             spec.take_at(&["dataSource"]);
         }
     }
+    mirror_data_source(spec);
+}
+
+fn mirror_data_source(spec: &mut Value) {
     match (spec.at(&["dataSource"]).cloned(), spec.at(&["dataSourceRef"]).cloned()) {
         (Some(source), None) => spec.set(&["dataSourceRef"], source),
         (None, Some(mut reference)) if reference.text_at(&["namespace"]).is_empty() => {
@@ -431,6 +440,11 @@ impl Kind for PersistentVolumeClaim {
         object.make_map(&["spec"]);
         if let Some(spec) = object.at_mut(&["spec"]) {
             default_claim_spec(spec);
+            default_resources(spec);
+        }
+        if let Some(status) = object.at_mut(&["status"]) {
+            default_amounts(status, "capacity");
+            default_amounts(status, "allocatedResources");
         }
         if object.text_at(&["status", "phase"]).is_empty() {
             object.set(&["status", "phase"], "Pending");
@@ -454,12 +468,29 @@ impl Kind for PersistentVolumeClaim {
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         revalidate(object, old, ["spec", "selector"], errors, |errors| self.validate(object, errors));
+        // Older releases accepted any group, and it is immutable.
+        if ["dataSource", "dataSourceRef"].iter().any(|field| old.at(&["spec", field, "apiGroup"]).is_some()) {
+            errors.retain(|error| !error.field.ends_with(".apiGroup"));
+        }
         let spec = Path::new("spec");
         let bound = object.text_at(&["status", "phase"]) == "Bound";
         let beta = ["metadata", "annotations", BETA_CLASS];
         // Compare copies in which permitted changes are reverted.
         let (mut new, mut before) = (object.clone(), old.clone());
         let copy = |to: &mut Value, from: &Value, path: &[&str]| to.put(path, from.at(path).cloned());
+        // Older releases neither rounded amounts nor mirrored the data source.
+        for spec in [&mut new, &mut before].into_iter().filter_map(|claim| claim.at_mut(&["spec"])) {
+            default_resources(spec);
+            mirror_data_source(spec);
+        }
+        for list in ["requests", "limits"] {
+            for (name, amount) in before.map_at(&["spec", "resources", list]).into_iter().flatten() {
+                let path = ["spec", "resources", list, name];
+                if new.at(&path).is_some_and(|new| quantity::compare(new, amount).is_eq()) {
+                    copy(&mut new, &before, &path);
+                }
+            }
+        }
         if old.text_at(&["spec", "volumeName"]).is_empty() {
             copy(&mut before, object, &["spec", "volumeName"]);
         }
@@ -480,7 +511,7 @@ impl Kind for PersistentVolumeClaim {
             let requests = ["spec", "resources", "requests", "storage"];
             copy(&mut new, old, &attributes);
             if new.at(&requests[..3]).is_some() {
-                copy(&mut new, old, &requests);
+                copy(&mut new, &before, &requests);
             }
         }
         if new.at(&["spec"]) != before.at(&["spec"]) {
@@ -519,9 +550,10 @@ impl Kind for PersistentVolumeClaim {
         warnings
     }
 
-    fn validate_status_update(&self, object: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         let status = Path::new("status");
-        for (name, amount) in object.map_at(&["status", "capacity"]).into_iter().flatten() {
+        let capacity = changed(object, Some(old), &["status", "capacity"]).and_then(Value::as_object);
+        for (name, amount) in capacity.into_iter().flatten() {
             let capacity = status.child("capacity");
             quantity::basic(errors, &capacity.key(name), amount);
         }
@@ -675,5 +707,54 @@ mod tests {
         assert_eq!((run(Value::Null, Value::Null), run("".into(), Value::Null)), (0, 0));
         assert_eq!((run(Value::Null, "gold".into()), run("".into(), "gold".into())), (1, 1));
         assert_eq!(run("silver".into(), "gold".into()), 0);
+    }
+
+    #[test]
+    fn errors_and_warnings_of_a_volume_have_upstreams_order() {
+        let term = json!({"matchExpressions": [{"key": "beta.kubernetes.io/os", "operator": "Exists"}]});
+        let volume = json!({"spec": {
+            "capacity": {"storage": "0"}, "storageClassName": "A", "persistentVolumeReclaimPolicy": "Recycle",
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+        }});
+        let mut errors = Errors::default();
+        PersistentVolume.validate(&volume, &mut errors);
+        assert_eq!(fields(&errors), ["spec.accessModes", "spec.capacity[storage]", "spec", "spec.storageClassName"]);
+        let warnings = PersistentVolume.warnings(&volume, None);
+        assert!(warnings[0].contains("Recycle") && warnings[1].starts_with("spec.nodeAffinity"), "{warnings:?}");
+    }
+
+    #[test]
+    fn amounts_are_rounded_up_to_thousandths() {
+        let objects = |amount: &str| {
+            let list = json!({"storage": amount});
+            let status = json!({"capacity": list, "allocatedResources": list});
+            let mut volume = json!({"spec": {"capacity": list}});
+            let mut claim = json!({"spec": {"resources": {"requests": list, "limits": list}}, "status": status});
+            PersistentVolume.default(&mut volume);
+            PersistentVolumeClaim.default(&mut claim);
+            (volume, claim)
+        };
+        assert_eq!(objects("1500u"), objects("2m"));
+    }
+
+    #[test]
+    fn other_forms_of_a_claim_are_no_change() {
+        let claim = |size: &str, source: Value| {
+            let resources = json!({"requests": {"storage": size}, "limits": {"storage": size}});
+            let mut claim = json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": resources}});
+            claim.put(&["spec", "dataSource"], Some(source).filter(Value::is_object));
+            claim
+        };
+        let source = json!({"apiGroup": "Not_A_Group", "kind": "Tape", "name": "a"});
+        for (old, size, count) in [("1Ki", "1024", 0), ("1500u", "1500u", 0), ("1Ki", "1025", 1)] {
+            for source in [&Value::Null, &source] {
+                let (old, mut new) = (claim(old, source.clone()), claim(size, source.clone()));
+                default_resources(&mut new["spec"]);
+                PersistentVolumeClaim.prepare_update(&mut new, &old);
+                let mut errors = Errors::default();
+                PersistentVolumeClaim.validate_update(&new, &old, &mut errors);
+                assert_eq!(errors.count(), count, "{size}: {errors}");
+            }
+        }
     }
 }

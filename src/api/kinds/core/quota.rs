@@ -11,8 +11,10 @@ use crate::meta;
 use crate::names;
 use crate::quantity;
 use crate::{Facts, Kind};
+use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Lazy, MAX_ERRORS, Path, Raw};
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
 
 pub static KINDS: &[&dyn Kind] = &[&ResourceQuota, &LimitRange];
 
@@ -192,6 +194,26 @@ impl Kind for ResourceQuota {
         for list in ["hard", "used"] {
             check_amounts(object, "status", list, errors);
         }
+    }
+
+    fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
+        self.warnings_with(object, old, Gates::DEFAULT)
+    }
+
+    fn warnings_with(&self, object: &Value, old: Option<&Value>, gates: Gates) -> Vec<String> {
+        if old.is_some() || gates.release() < Release::V1_35 {
+            return Vec::new();
+        }
+        let hard = |name: String| object.at(&["spec", "hard", &name]).map(|amount| (name, amount));
+        let warning = |resource: &str| {
+            let bare = || hard(resource.to_owned()).filter(|_| POD_COMPUTE.contains(&resource));
+            let (requests, request) = hard(format!("requests.{resource}")).or_else(bare)?;
+            let (limits, limit) = hard(format!("limits.{resource}"))?;
+            let (shown, highest) = (text(request), text(limit));
+            let is_above = quantity::compare(request, limit).is_gt();
+            is_above.then(|| format!("ResourceQuota {requests} ({shown}) should be less than {limits} ({highest})"))
+        };
+        ["cpu", "memory", "ephemeral-storage"].into_iter().filter_map(warning).collect()
     }
 }
 
@@ -403,5 +425,19 @@ mod tests {
                 "spec.limits[1].default: Forbidden: may not be specified when `type` is 'Pod'",
             ]
         );
+    }
+
+    #[test]
+    fn new_quota_warns_of_requests_above_limits() {
+        let quota = json!({"spec": {"hard": {
+            "cpu": "3", "limits.cpu": "2500m", "memory": "9Gi", "requests.memory": "1Gi", "limits.memory": "1Gi",
+            "ephemeral-storage": "2", "limits.ephemeral-storage": "1",
+        }}});
+        assert_eq!(
+            ResourceQuota.warnings(&quota, None),
+            ["ResourceQuota cpu (3) should be less than limits.cpu (2500m)"]
+        );
+        assert!(ResourceQuota.warnings(&quota, Some(&quota)).is_empty());
+        assert!(ResourceQuota.warnings_with(&quota, None, Gates::of(Release::V1_34)).is_empty());
     }
 }
