@@ -193,7 +193,8 @@ const SETTINGS: &[Setting] = &[
         flags: &["feature-gates"],
         what: "gates of the API server that are not at their defaults",
         value: |own| {
-            let changed = own.config.settings.gates.changed().filter(|(gate, _)| gate.support() == Support::Switched);
+            let gates = own.config.settings.gates;
+            let changed = gates.changed().filter(|(gate, _)| gate.support_in(gates.release()) == Support::Switched);
             changed.map(|(gate, on)| format!("{gate}={on}")).collect()
         },
         inherit: |config, value| {

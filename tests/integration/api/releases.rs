@@ -34,6 +34,17 @@ fn cases() -> Vec<Case> {
     let driver = |spec| of("storage.k8s.io/v1", "CSIDriver", spec);
     let taint = json!({"taint": {"key": "a", "effect": "NoSchedule"}});
     let migration = json!({"resource": {"group": "", "resource": "secrets"}});
+    let mut node = of("v1", "Node", json!({}));
+    node["status"] = json!({"nodeInfo": {"runningInUserNamespace": true}});
+    let exactly = json!({"deviceClassName": "c", "derivedAttributes": [{"name": "a.b/c", "expression": "1"}]});
+    let claim = json!({"devices": {"requests": [{"name": "r", "exactly": exactly}]}});
+    let claim = of("resource.k8s.io/v1", "ResourceClaim", claim);
+    let used = json!({"counterSet": "s", "counters": {"c": {"value": "1"}}, "compatibilityGroups": ["grouped"]});
+    let slice = json!({
+        "driver": "a.b", "allNodes": true, "pool": {"name": "p", "resourceSliceCount": 2},
+        "devices": [{"name": "d", "consumesCounters": [used]}],
+    });
+    let slice = of("resource.k8s.io/v1", "ResourceSlice", slice);
     vec![
         (pod(image), "layers", "-+++"),
         (pod(json!({"hostnameOverride": "other"})), "other", "-+++"),
@@ -55,6 +66,11 @@ fn cases() -> Vec<Case> {
             "\"generation\": 1",
             "---+",
         ),
+        (node, "\"runningInUserNamespace\": true", "---+"),
+        (claim.clone(), "unknown field", "+++-"),
+        (claim, "a.b/c", "----"),
+        (slice.clone(), "unknown field", "+++-"),
+        (slice, "grouped", "----"),
         (of("resource.k8s.io/v1", "DeviceTaintRule", taint), "\"apiVersion\": \"resource.k8s.io/v1\"", "---+"),
         (
             of("storagemigration.k8s.io/v1", "StorageVersionMigration", migration),

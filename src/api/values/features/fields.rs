@@ -87,6 +87,11 @@ const ROWS: &[Row] = &[
         &["spec.devices.*.allowMultipleAllocations", "spec.devices.*.capacity.*.requestPolicy"],
     ),
     (
+        Gate::DRADerivedAttributes,
+        ClaimSpec,
+        &["devices.requests.*.exactly.derivedAttributes", "devices.requests.*.firstAvailable.*.derivedAttributes"],
+    ),
+    (
         Gate::DRADeviceBindingConditions,
         CLAIM,
         &["status.allocation.devices.results.*.bindingConditions|bindingFailureConditions"],
@@ -96,6 +101,7 @@ const ROWS: &[Row] = &[
         SLICE,
         &["spec.devices.*.bindingConditions|bindingFailureConditions|bindsToNode"],
     ),
+    (Gate::DRADeviceCompatibilityGroups, SLICE, &["spec.devices.*.consumesCounters.*.compatibilityGroups"]),
     (
         Gate::DRADeviceTaints,
         ClaimSpec,
@@ -151,6 +157,7 @@ const ROWS: &[Row] = &[
     ),
     (Gate::InPlacePodLevelResourcesVerticalScaling, POD, &["status.resources|allocatedResources"]),
     (Gate::InPlacePodVerticalScalingSchedulerPreemption, Object("", "Node"), &["spec.podPreemptionPolicy"]),
+    (Gate::KubeletInUserNamespace, Object("", "Node"), &["status.nodeInfo.runningInUserNamespace"]),
     (Gate::MatchLabelKeysInPodTopologySpread, PodSpec, &["topologySpreadConstraints.*.matchLabelKeys"]),
     (
         Gate::MaxUnavailableStatefulSet,

@@ -100,11 +100,14 @@ impl Gate {
     }
 
     /// Like [`Gate::support`], which holds for most releases.
-    pub(super) fn support_in(self, release: Release) -> Support {
+    #[doc(hidden)]
+    pub fn support_in(self, release: Release) -> Support {
         match (self, self.support()) {
             // The kinds of these releases have other fields than those that Kontiki has rules for.
             (GenericWorkload, _) if release != Release::V1_36 => Support::Missing,
             (StorageVersionMigrator, _) if release == Release::V1_34 => Support::Missing,
+            // Earlier, only the kubelet asked for it.
+            (KubeletInUserNamespace, _) if release >= Release::V1_37 => Support::Switched,
             (_, Support::Foreign | Support::Missing) => match self.spec_in(release) {
                 Some(spec) if spec.concerns_server => Support::Missing,
                 _ => Support::Foreign,

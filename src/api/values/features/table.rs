@@ -208,7 +208,7 @@ gates! {
         "[36..]" Beta default=true locked=false server=true needs=[DynamicResourceAllocation] fields=["AllocatedDeviceStatus.shareID" "BasicDevice.allowMultipleAllocations" "Device.allowMultipleAllocations" "DeviceCapacity.requestPolicy" "DeviceConstraint.distinctAttribute" "DeviceRequest.capacity" "DeviceRequestAllocationResult.consumedCapacity" "DeviceRequestAllocationResult.shareID" "DeviceSubRequest.capacity" "ExactDeviceRequest.capacity"];
     }
     #[doc(hidden)] DRADerivedAttributes {
-        "[37..]" Alpha default=false locked=false server=true needs=[DynamicResourceAllocation] fields=[];
+        "[37..]" Alpha default=false locked=false server=true needs=[DynamicResourceAllocation] fields=["DeviceRequest.derivedAttributes" "DeviceSubRequest.derivedAttributes" "ExactDeviceRequest.derivedAttributes"];
     }
     DRADeviceBindingConditions {
         "[..34]" Alpha default=false locked=false server=true needs=[] fields=["AllocationResult.allocationTimestamp" "BasicDevice.bindingConditions" "BasicDevice.bindingFailureConditions" "BasicDevice.bindsToNode" "Device.bindingConditions" "Device.bindingFailureConditions" "Device.bindsToNode" "DeviceRequestAllocationResult.bindingConditions" "DeviceRequestAllocationResult.bindingFailureConditions"];
@@ -216,7 +216,7 @@ gates! {
         "[36..]" Beta default=true locked=false server=true needs=[DRAResourceClaimDeviceStatus DynamicResourceAllocation] fields=["AllocationResult.allocationTimestamp" "BasicDevice.bindingConditions" "BasicDevice.bindingFailureConditions" "BasicDevice.bindsToNode" "Device.bindingConditions" "Device.bindingFailureConditions" "Device.bindsToNode" "DeviceRequestAllocationResult.bindingConditions" "DeviceRequestAllocationResult.bindingFailureConditions"];
     }
     #[doc(hidden)] DRADeviceCompatibilityGroups {
-        "[37..]" Alpha default=false locked=false server=true needs=[DRAPartitionableDevices DynamicResourceAllocation] fields=[];
+        "[37..]" Alpha default=false locked=false server=true needs=[DRAPartitionableDevices DynamicResourceAllocation] fields=["DeviceCounterConsumption.compatibilityGroups"];
     }
     DRADeviceTaintRules {
         "[35..35]" Alpha default=false locked=false server=true needs=[DRADeviceTaints] fields=[];
@@ -504,7 +504,7 @@ gates! {
     }
     KubeletInUserNamespace {
         "[..36]" Alpha default=false locked=false server=false needs=[] fields=[];
-        "[37..]" Beta default=true locked=false server=false needs=[] fields=[];
+        "[37..]" Beta default=true locked=false server=true needs=[] fields=[];
     }
     KubeletPSI {
         "[..35]" Beta default=true locked=false server=false needs=[] fields=[];
