@@ -4,13 +4,14 @@
 //! preconditions and further writes to the transaction that writes the object.
 //!
 //! [`Attributes`] is their input. `plugins` lists all plugins and has the built-in ones. `policies` and `webhooks` are those
-//! that users configure, and share `matching`, `conditions`, `expressions` and `subject`.
+//! that users configure, and share `matching`, `conditions`, `expressions` and `subject`. `manifests` loads them from files.
 
 mod attributes;
 mod conditions;
 pub mod config;
 mod configuration;
 mod expressions;
+mod manifests;
 mod matching;
 mod metrics;
 mod plugins;

@@ -162,6 +162,7 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     if let Some(file) = authorization_file {
         follow_authorization(&server, &config, file);
     }
+    tasks::spawn_finite("reloads admission manifests", &server.stopping, server.context.admission.follow_manifests());
     let listener = match listener {
         Some(listener) => listener,
         None => tokio::select! {

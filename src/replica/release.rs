@@ -147,7 +147,10 @@ impl Follower {
         let (own, choices) = (release.minor(), &self.server.context.types.releases().choices);
         let refusal = |minor: u8| match Release::with_minor(minor.into()) {
             Some(_) if minor == own => None,
-            Some(other) => choices.strictly(other).err().map(|error| format!("{}: {}", error.flag, error.problem)),
+            Some(other) => match choices.strictly(other) {
+                Ok(chosen) => self.server.context.admission.manifests_refusal(chosen.gates),
+                Err(error) => Some(format!("{}: {}", error.flag, error.problem)),
+            },
             None => Some(format!("Kontiki {} doesn't have this release", version::OWN)),
         };
         self.statement.serves = Some(own);

@@ -134,7 +134,8 @@ impl Prepared {
         let authorization_file = config.authorization.file.as_deref().map(authorization_config::file);
         let authorization = authorization_file.as_ref().map(File::content).transpose()?.unwrap_or_default();
         let authorizers = watch::Sender::new(settings::authorizers(&config.authorization, &authorization)?);
-        let admission = Plugins::new(&config.admission)?.with_params_cache(config.memory_limit.policy_params());
+        let admission = Plugins::under(&config.admission, config.settings.gates)?;
+        let admission = admission.with_params_cache(config.memory_limit.policy_params());
         let providers = config.encryption_file.as_deref().map(Providers::read).transpose()?;
         let encrypted = providers.map(|providers| providers.encrypted()).unwrap_or_default();
         let in_force = InForce::new(config, &authenticator, &admission, authorizers.subscribe(), encrypted);

@@ -23,15 +23,16 @@ mod storage;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use kontiki_api::features::{Gate, Gates};
 use kontiki_base::config::ConfigError;
 use kontiki_storage::View;
 use serde::Deserialize;
 
 use super::configuration::Configuration;
 use super::metrics::Timer;
-use super::policies::{Mutations, Params, Policies, Validations};
+use super::policies::{Mutations, Params, Policies, Rules, Validations};
 use super::webhooks::{Hooks, Phase};
-use super::{Plugin, Step, admitted, config, policies, unchanged, webhooks};
+use super::{Plugin, Step, admitted, config, manifests, policies, unchanged, webhooks};
 use events::EventLimits;
 use images::ImagePolicy;
 use placement::{NodeSelectors, Tolerations};
@@ -93,6 +94,7 @@ static CHAIN: &[(&str, When, &dyn Step)] = &[
     // These run after all plugins that modify objects, so a webhook can't add permissions that the user may not grant.
     ("RoleEscalation", Always, &escalation::PLUGIN),
     ("ReplicaAdministration", Always, &escalation::ADMINISTRATION),
+    ("ReservedNames", Always, &manifests::RESERVED_NAMES),
     ("PolicyAuthors", Always, &policies::AUTHORS),
     ("ValidatingAdmissionPolicy", ByDefault, &policies::VALIDATING),
     ("ValidatingAdmissionWebhook", ByDefault, &webhooks::VALIDATING),
@@ -135,6 +137,10 @@ pub struct Plugins {
 
 impl Plugins {
     pub fn new(config: &config::Admission) -> Result<Plugins, ConfigError> {
+        Plugins::under(config, Gates::DEFAULT)
+    }
+
+    pub(crate) fn under(config: &config::Admission, gates: Gates) -> Result<Plugins, ConfigError> {
         let names = enabled(config)?;
         let runs = |name: &str| names.contains(&name);
         let configuration = match &config.configuration_file {
@@ -151,13 +157,18 @@ impl Plugins {
                 quota::NAME,
                 Phase::Mutating.plugin(),
                 Phase::Validating.plugin(),
+                Mutations::PLUGIN,
+                Validations::PLUGIN,
             ];
-            if !runs(plugin) {
+            if !runs(plugin) || plugin == Mutations::PLUGIN && !gates.is_on(Gate::MutatingAdmissionPolicy) {
                 tracing::warn!(plugin, "the configuration of this admission plugin has no effect: it isn't enabled");
             } else if !takes_configuration.contains(&plugin) {
                 return Err(configuration.error(plugin, "this plugin can't be configured"));
             }
         }
+        // A plugin that doesn't run loads no manifests.
+        let loads = |name: &str| runs(name).then_some(gates);
+        let hooks = |phase: Phase| Hooks::configured(phase, &configuration, loads(phase.plugin()));
         Ok(Plugins {
             enabled: CHAIN
                 .iter()
@@ -174,11 +185,11 @@ impl Plugins {
             event_limits: if runs(events::NAME) { EventLimits::read(&configuration)? } else { EventLimits::default() },
             images: runs(images::NAME).then(|| ImagePolicy::read(&configuration)).transpose()?,
             limited: quota::Limited::read(&configuration)?,
-            mutating_policies: Policies::default(),
-            validating_policies: Policies::default(),
+            mutating_policies: Policies::configured(&configuration, loads(Mutations::PLUGIN))?,
+            validating_policies: Policies::configured(&configuration, loads(Validations::PLUGIN))?,
             params: Params::default(),
-            mutating_webhooks: Hooks::configured(Phase::Mutating, &configuration)?,
-            validating_webhooks: Hooks::configured(Phase::Validating, &configuration)?,
+            mutating_webhooks: hooks(Phase::Mutating)?,
+            validating_webhooks: hooks(Phase::Validating)?,
         })
     }
 

@@ -28,10 +28,10 @@ use super::matching::Form;
 use super::subject::Subject;
 use super::webhooks::policy_conditions_evaluated;
 use super::{Admission, Operation, Plugin, admitted, unchanged};
-use compiled::{Binding, Hook, Policy, Rules};
+use compiled::{Binding, Hook, Policy};
 
 pub(super) use authors::AUTHORS;
-pub use compiled::Policies;
+pub use compiled::{Policies, Rules};
 pub use mutating::Mutations;
 pub use params::Params;
 pub use validating::Validations;
@@ -47,15 +47,9 @@ pub(super) const MUTATING: Plugin<Undecided> = Plugin {
     validate: admitted,
 };
 
-/// Policies don't apply to policies and their bindings, so they can't prevent their repair. They also don't apply to
-/// authentication and authorization reviews.
+/// Policies don't apply to authentication and authorization reviews.
 fn handles(admission: &Admission<'_>) -> bool {
-    let resource = admission.request.resource;
-    match &*resource.group {
-        "admissionregistration.k8s.io" => !resource.plural.contains("admissionpolic"),
-        "authentication.k8s.io" | "authorization.k8s.io" => false,
-        _ => true,
-    }
+    !matches!(&*admission.request.resource.group, "authentication.k8s.io" | "authorization.k8s.io")
 }
 
 /// The reason why a policy can't be evaluated: an error in the policy or in one of its bindings.

@@ -32,6 +32,9 @@ enum Change {
 }
 
 impl Rules for Mutations {
+    const PLUGIN: &'static str = "MutatingAdmissionPolicy";
+    const KINDS: &'static [&'static str] = &[Self::PLUGIN, "MutatingAdmissionPolicyBinding"];
+    const CONFIGURATION: &'static str = "MutatingAdmissionPolicyConfiguration";
     const POLICIES: &'static str = "mutatingadmissionpolicies.admissionregistration.k8s.io";
     const BINDINGS: &'static str = "mutatingadmissionpolicybindings.admissionregistration.k8s.io";
 
@@ -75,7 +78,7 @@ impl Refusal {
 }
 
 pub fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
-    let hooks = admission.plugins().mutating_policies.of(admission.view);
+    let hooks = admission.plugins().mutating_policies.of_write(admission);
     if hooks.is_empty() {
         return Ok(());
     }

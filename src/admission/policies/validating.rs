@@ -37,6 +37,9 @@ struct Check {
 }
 
 impl Rules for Validations {
+    const PLUGIN: &'static str = "ValidatingAdmissionPolicy";
+    const KINDS: &'static [&'static str] = &[Self::PLUGIN, "ValidatingAdmissionPolicyBinding"];
+    const CONFIGURATION: &'static str = "ValidatingAdmissionPolicyConfiguration";
     const POLICIES: &'static str = "validatingadmissionpolicies.admissionregistration.k8s.io";
     const BINDINGS: &'static str = "validatingadmissionpolicybindings.admissionregistration.k8s.io";
 
@@ -107,7 +110,7 @@ impl Objection {
 }
 
 pub fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
-    let hooks = admission.plugins().validating_policies.of(admission.view);
+    let hooks = admission.plugins().validating_policies.of_write(admission);
     if hooks.is_empty() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Compiled webhook configurations, cached until their table changes.
+//! Compiled webhook configurations, cached until their table or their manifests change.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use kontiki_api::cel::{Composed, Scope};
 use kontiki_api::error::ApiError;
+use kontiki_api::features::Gates;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_base::config::ConfigError;
@@ -15,7 +16,7 @@ use kontiki_base::config::file::Kind;
 use kontiki_outgoing::callouts::{CallError, Callouts, Webhook};
 use kontiki_outgoing::credentials::kubeconfig::Users;
 use kontiki_outgoing::external::Decided;
-use kontiki_storage::{Record, Revision, View};
+use kontiki_storage::{Revision, View};
 use kontiki_store::decode_stored;
 use serde::Deserialize;
 use serde_json::Value;
@@ -23,10 +24,11 @@ use serde_json::Value;
 use super::leases::Leases;
 use super::metrics;
 use crate::admission::conditions::Conditions;
-use crate::admission::configuration;
 use crate::admission::expressions::{Bindings, Inputs};
+use crate::admission::manifests::{Manifests, name_of};
 use crate::admission::matching::{Criteria, Form};
 use crate::admission::subject::Subject;
+use crate::admission::{Attributes, configuration};
 
 /// The type of a webhook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +45,13 @@ impl Phase {
         }
     }
 
+    const fn kinds(self) -> &'static [&'static str] {
+        match self {
+            Phase::Mutating => &["MutatingWebhookConfiguration"],
+            Phase::Validating => &["ValidatingWebhookConfiguration"],
+        }
+    }
+
     const fn table(self) -> &'static str {
         match self {
             Phase::Mutating => "mutatingwebhookconfigurations.admissionregistration.k8s.io",
@@ -53,9 +62,10 @@ impl Phase {
 
 /// A webhook of a configuration.
 pub struct Hook {
-    /// Name of the configuration, name of the webhook, and number of preceding webhooks with the same name.
+    /// Name of the configuration, name of the webhook, and number of preceding webhooks with the same name. That of a
+    /// manifest ends in `/manifest`, because an older object of the API may have the same name.
     pub id: String,
-    /// The revision of the configuration.
+    /// The revision of the configuration, or the generation of the manifests.
     pub revision: Revision,
     pub name: String,
     pub phase: Phase,
@@ -79,6 +89,7 @@ pub struct Hooks {
     phase: Phase,
     /// The credentials for webhooks.
     users: Users,
+    pub(in crate::admission) manifests: Option<Arc<Manifests>>,
     compiled: ArcSwap<Compiled>,
 }
 
@@ -87,7 +98,10 @@ struct Compiled {
     /// The revision of the last change to the table.
     at: Revision,
     configurations: HashMap<String, Configuration>,
-    /// In the order of the calls: by configuration name, then by position in the configuration.
+    /// The generation of the manifests.
+    generation: u64,
+    of_manifests: Arc<[Arc<Hook>]>,
+    /// In the order of the calls: manifests first, then by configuration name, then by position in the configuration.
     hooks: Arc<[Arc<Hook>]>,
 }
 
@@ -98,70 +112,95 @@ struct Configuration {
 }
 
 impl Hooks {
-    pub fn new(phase: Phase) -> Hooks {
-        Hooks { phase, users: Users::default(), compiled: ArcSwap::default() }
-    }
-
-    /// With the kubeconfig that the configuration of the phase's plugin names.
-    pub fn configured(phase: Phase, plugins: &configuration::Configuration) -> Result<Hooks, ConfigError> {
+    /// With the kubeconfig that the configuration of the phase's plugin names. With `gates`, it also loads its manifests.
+    pub fn configured(
+        phase: Phase,
+        plugins: &configuration::Configuration,
+        gates: Option<Gates>,
+    ) -> Result<Hooks, ConfigError> {
         #[derive(Default, Deserialize)]
         #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
         struct WebhookAdmission {
             kube_config_file: PathBuf,
+            static_manifests_dir: PathBuf,
         }
         let plugin = phase.plugin();
         const KIND: Kind = (&["apiserver.config.k8s.io/v1"], "WebhookAdmissionConfiguration");
         const OLD_KIND: Kind = (&["apiserver.config.k8s.io/v1alpha1"], "WebhookAdmission");
         let read = |kind| plugins.of::<WebhookAdmission>(plugin, kind);
         let found = read(KIND).or_else(|error| read(OLD_KIND).map_err(|_| error))?;
-        let users = match found.unwrap_or_default().kube_config_file {
+        let WebhookAdmission { kube_config_file, static_manifests_dir } = found.unwrap_or_default();
+        let users = match kube_config_file {
             path if path.as_os_str().is_empty() => Users::default(),
             path if path.is_relative() => return Err(plugins.error(plugin, "kubeConfigFile must be an absolute path")),
             path => Users::read(&path).map_err(|error| plugins.error(plugin, error))?,
         };
-        Ok(Hooks { users, ..Hooks::new(phase) })
+        let manifests =
+            gates.map(|gates| Manifests::read(plugins, (plugin, phase.kinds()), static_manifests_dir, gates));
+        Ok(Hooks { phase, users, manifests: manifests.transpose()?.flatten(), compiled: ArcSwap::default() })
     }
 
     /// Returns the webhooks that are active in this snapshot.
     pub fn of(&self, view: &View, callouts: &Callouts) -> Arc<[Arc<Hook>]> {
+        self.with(view, callouts, |compiled| compiled.hooks.clone())
+    }
+
+    /// Those of the API aren't called for webhook and policy configurations, so they can't prevent their repair.
+    pub fn of_write(&self, request: &Attributes<'_>, view: &View) -> Arc<[Arc<Hook>]> {
+        let callouts = request.services.callouts;
+        match &*request.resource.group {
+            "admissionregistration.k8s.io" => self.with(view, callouts, |compiled| compiled.of_manifests.clone()),
+            _ => self.of(view, callouts),
+        }
+    }
+
+    fn with<T>(&self, view: &View, callouts: &Callouts, read: impl FnOnce(&Compiled) -> T) -> T {
         let at = view.changed(self.phase.table());
         let known = self.compiled.load();
-        if known.at == at {
-            return known.hooks.clone();
+        if known.at == at && known.generation == Manifests::generation(self.manifests.as_deref()) {
+            return read(&known);
         }
-        let (mut configurations, mut hooks) = (HashMap::new(), Vec::new());
+        let connect = |config: &Value| callouts.webhook_with(config, &self.users);
+        let (generation, of_manifests) = match self.manifests.as_deref().map(Manifests::in_force) {
+            Some(loaded) if loaded.generation != known.generation => {
+                let hooks = |object| compile(self.phase, object, loaded.generation, "/manifest", &connect);
+                (loaded.generation, loaded.objects.iter().flat_map(hooks).collect())
+            }
+            _ => (known.generation, known.of_manifests.clone()),
+        };
+        let (mut configurations, mut hooks) = (HashMap::new(), of_manifests.to_vec());
         for record in view.prefix(&format!("{}/", self.phase.table())) {
             let name = record.key.as_str().rsplit('/').next().unwrap_or_default();
             let same = known.configurations.get(name).filter(|known| known.modified == record.modified);
-            let configuration = same.cloned().unwrap_or_else(|| Configuration {
-                modified: record.modified,
-                hooks: read(self.phase, name, record, &|config| callouts.webhook_with(config, &self.users)),
+            let configuration = same.cloned().unwrap_or_else(|| {
+                // Configurations that can't be decoded are counted and logged. They have no effect.
+                let (object, modified) = (decode_stored(record).unwrap_or_default(), record.modified);
+                Configuration { modified, hooks: compile(self.phase, &object, modified, "", &connect) }
             });
             hooks.extend(configuration.hooks.iter().cloned());
             configurations.insert(name.to_owned(), configuration);
         }
-        let hooks: Arc<[Arc<Hook>]> = hooks.into();
+        let compiled = Arc::new(Compiled { at, configurations, generation, of_manifests, hooks: hooks.into() });
         // A request that is based on an older snapshot doesn't replace the newer cache entry.
-        if at > known.at {
-            self.compiled.store(Arc::new(Compiled { at, configurations, hooks: hooks.clone() }));
+        if at >= known.at {
+            self.compiled.store(compiled.clone());
         }
-        hooks
+        read(&compiled)
     }
 }
 
 /// Returns the server of a `clientConfig`.
 type Connect<'c> = &'c dyn Fn(&Value) -> Result<Webhook, CallError>;
 
-fn read(phase: Phase, configuration: &str, record: &Record, connect: Connect<'_>) -> Vec<Arc<Hook>> {
-    // Configurations that can't be decoded are counted and logged. They have no effect.
-    let Ok(object) = decode_stored(record) else { return Vec::new() };
+/// Compiles the webhooks of a configuration. `source` ends their ids.
+fn compile(phase: Phase, object: &Value, revision: Revision, source: &str, connect: Connect<'_>) -> Vec<Arc<Hook>> {
     let mut namesakes: HashMap<&str, usize> = HashMap::new();
     let hook = |hook| {
         let name = Value::text_at(hook, &["name"]);
         let count = namesakes.entry(name).or_default();
-        let id = format!("{configuration}/{name}/{count}");
+        let id = format!("{}/{name}/{count}{source}", name_of(object));
         *count += 1;
-        Arc::new(Hook::compile(phase, id, record.modified, hook, connect))
+        Arc::new(Hook::compile(phase, id, revision, hook, connect))
     };
     object.list_at(&["webhooks"]).iter().map(hook).collect()
 }

@@ -39,10 +39,8 @@ pub use metrics::policy_conditions_evaluated;
 pub(super) const MUTATING: Plugin<Undecided> = Plugin { handles, mutate, validate: admitted };
 pub(super) const VALIDATING: Plugin<Undecided> = Plugin { handles, mutate: unchanged, validate };
 
-/// Webhooks aren't called for webhook and policy configurations, so they can't prevent their repair.
 fn handles(admission: &Admission<'_>) -> bool {
     match &*admission.request.resource.group {
-        "admissionregistration.k8s.io" => false,
         "authentication.k8s.io" | "authorization.k8s.io" => {
             !admission.is_on(Gate::ExcludeAdmissionWebhookVirtualResources)
         }
@@ -52,7 +50,7 @@ fn handles(admission: &Admission<'_>) -> bool {
 
 fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
     let (request, view, operation) = (admission.request, admission.view, admission.operation);
-    let hooks = admission.plugins().mutating_webhooks.of(view, request.services.callouts);
+    let hooks = admission.plugins().mutating_webhooks.of_write(request, view);
     if hooks.is_empty() {
         return Ok(());
     }
@@ -175,7 +173,7 @@ fn patched(subject: &Subject<'_>, form: &Form, shown: &Value, patch: &[Value]) -
 
 fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
     let (request, view, operation) = (admission.request, admission.view, admission.operation);
-    let hooks = admission.plugins().validating_webhooks.of(view, request.services.callouts);
+    let hooks = admission.plugins().validating_webhooks.of_write(request, view);
     if hooks.is_empty() {
         return Ok(());
     }

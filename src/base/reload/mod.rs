@@ -3,6 +3,7 @@
 
 pub mod metrics;
 
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
@@ -28,19 +29,33 @@ pub enum Failure {
 
 /// Calls `apply` with the new content whenever the file changes. `content` is in force already. Never returns. `kind` names
 /// the configuration in the log, and in metrics if kube-apiserver has them.
-pub async fn follow<A>(file: File, content: Vec<u8>, kind: &'static str, mut apply: impl FnMut(Vec<u8>) -> A)
+pub async fn follow<A>(file: File, content: Vec<u8>, kind: &'static str, apply: impl FnMut(Vec<u8>) -> A)
 where
     A: Future<Output = Result<(), Failure>>,
 {
-    metrics::in_force(kind, &content);
+    follow_with(&file.path, |path| std::fs::read(path).map_err(|error| error.to_string()), content, kind, apply).await;
+}
+
+/// Like [`follow`], for whatever `read` finds at a path, such as the files of a directory.
+#[doc(hidden)]
+pub async fn follow_with<C, A>(
+    path: &Path,
+    read: fn(&Path) -> Result<C, String>,
+    content: C,
+    kind: &'static str,
+    mut apply: impl FnMut(C) -> A,
+) where
+    C: AsRef<[u8]> + Clone + PartialEq + Send + 'static,
+    A: Future<Output = Result<(), Failure>>,
+{
+    metrics::in_force(kind, content.as_ref());
     let (mut seen, mut retry) = (Ok(content), None);
     loop {
         sleep(CHECK_INTERVAL).await;
         crate::tasks::progress(MAX_STALL);
         // The file may be on a mount that hangs.
-        let path = file.path.clone();
-        let found = spawn_blocking(|| std::fs::read(path)).await.unwrap_or_else(|error| Err(error.into()));
-        let found = found.map_err(|error| error.to_string());
+        let own = path.to_owned();
+        let found = spawn_blocking(move || read(&own)).await.unwrap_or_else(|error| Err(error.to_string()));
         if found == seen && retry.is_none_or(|at| Instant::now() < at) {
             continue;
         }
@@ -50,10 +65,10 @@ where
         };
         metrics::reloaded(kind, if outcome.is_ok() { "success" } else { "failure" });
         retry = matches!(outcome, Err(Failure::Unavailable(_))).then(|| Instant::now() + RETRY_INTERVAL);
-        let path = file.path.display();
+        let path = path.display();
         match outcome {
             Ok(()) => {
-                metrics::in_force(kind, found.as_deref().unwrap_or_default());
+                metrics::in_force(kind, found.as_ref().map(C::as_ref).unwrap_or_default());
                 tracing::info!(file = %path, "reloaded the {kind} configuration");
             }
             Err(Failure::Invalid(error) | Failure::Unavailable(error)) => {

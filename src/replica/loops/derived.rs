@@ -51,7 +51,7 @@ pub async fn sweep(server: Arc<Server>) {
         let (changed, own) = (change_of(&news), server.clone());
         compute::run(move || {
             sweep_resources(&own);
-            sweep_named_series(&own.context.replica.store().view());
+            sweep_named_series(&own.context.replica.store().view(), own.context.admission.manifest_names());
         })
         .await;
         let _ = tokio::time::timeout(MAX_INTERVAL, changed).await;
@@ -91,8 +91,9 @@ fn sweep_resources(server: &Server) {
     }
 }
 
-/// The series of API services, flow schemas, admission webhooks and policies.
-fn sweep_named_series(view: &View) {
+/// The series of API services, flow schemas, admission webhooks and policies. Those with the names of `manifests` stay.
+fn sweep_named_series(view: &View, manifests: Vec<String>) {
+    let mut kept: HashSet<String> = manifests.into_iter().collect();
     let exists = |table: &str, name: &str| view.kept(&format!("{table}/{name}")).is_some();
     series::retain("aggregator_", ["name"], |[name]| exists(API_SERVICES, name));
     // These two are in force before their objects exist.
@@ -103,16 +104,16 @@ fn sweep_named_series(view: &View) {
     for (prefix, [policies, bindings]) in POLICIES {
         // An error in a policy itself has no binding.
         series::retain(prefix, ["policy", "policy_binding"], |[policy, binding]| {
-            exists(policies, policy) && (binding.is_empty() || exists(bindings, binding))
+            let has = |table, name: &str| exists(table, name) || kept.contains(name);
+            has(policies, policy) && (binding.is_empty() || has(bindings, binding))
         });
     }
-    let mut webhooks = HashSet::new();
     for table in WEBHOOKS {
         for configuration in view.scan(&format!("{table}/")).map(Kept::open).flat_map(|it| decode_stored(&it)) {
-            webhooks.extend(configuration.list_at(&["webhooks"]).iter().map(|it| it.text_at(&["name"]).to_owned()));
+            kept.extend(configuration.list_at(&["webhooks"]).iter().map(|it| it.text_at(&["name"]).to_owned()));
         }
     }
-    let has_webhook = |[name]: [&str; 1]| webhooks.contains(name);
+    let has_webhook = |[name]: [&str; 1]| kept.contains(name);
     series::retain("apiserver_admission_webhook_", ["name"], has_webhook);
     series::retain("apiserver_admission_match_condition_", ["name"], |[name]| {
         has_webhook([name]) || POLICIES.iter().any(|(_, [policies, _])| exists(policies, name))

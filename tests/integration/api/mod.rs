@@ -7,6 +7,7 @@ mod egress;
 mod fidelity;
 mod golden;
 mod images;
+mod manifests;
 mod releases;
 mod revisions;
 mod status;

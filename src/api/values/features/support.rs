@@ -51,6 +51,7 @@ const SWITCHED: &[Gate] = &[
     InPlacePodLevelResourcesVerticalScaling,
     InPlacePodVerticalScalingInitContainers,
     KubeletServiceAccountTokenForCredentialProviders,
+    ManifestBasedAdmissionControlConfig,
     MatchLabelKeysInPodTopologySpread,
     MatchLabelKeysInPodTopologySpreadSelectorMerge,
     MaxUnavailableStatefulSet,
@@ -85,12 +86,7 @@ const SWITCHED: &[Gate] = &[
 ];
 
 /// Gates that are on by default in some release, and whose features Kontiki doesn't have.
-const LACKING: &[Gate] = &[
-    ManifestBasedAdmissionControlConfig,
-    PodLevelResourcesFixDefaulting,
-    PodLevelResourcesFixKubeletQOSClass,
-    WatchListCompression,
-];
+const LACKING: &[Gate] = &[PodLevelResourcesFixDefaulting, PodLevelResourcesFixKubeletQOSClass, WatchListCompression];
 
 impl Gate {
     /// Whether Kontiki behaves as if the gate were off, whatever its default.
