@@ -211,6 +211,11 @@ impl Watch {
         &self.resource
     }
 
+    /// Whether it takes the place of a list: a bookmark is still to mark the end of the existing objects.
+    pub(super) fn is_list(&self) -> bool {
+        self.initial_end.is_some()
+    }
+
     /// Resolves at the timeout of the watch, or when the replica ends it.
     pub async fn ended(&self) {
         let _ = tokio::time::timeout_at(self.ends, self.dismissed.cancelled()).await;

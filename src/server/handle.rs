@@ -428,8 +428,9 @@ impl Exchange {
         if peer.is_in_process() {
             return Ok(not_found());
         }
-        // The gate doesn't concern OpenAPI documents, nor the responses of backends.
+        // The gate doesn't concern OpenAPI documents, watches, nor the responses of backends.
         if !self.server.context.gates().is_on(Gate::APIResponseCompression)
+            && self.info.verb != Verb::Watch
             && !connects(&self.info)
             && !self.info.path.starts_with("/openapi/")
         {

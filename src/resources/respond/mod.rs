@@ -4,6 +4,7 @@
 //! ([`super::versions`]), so lists and watches in protobuf and tables are copies, too.
 
 mod body;
+mod members;
 mod messages;
 mod represent;
 mod watch;
@@ -14,11 +15,12 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use http::header::{
-    ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, VARY, WARNING,
+    ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, UPGRADE, VARY, WARNING,
 };
 use http::{Response, StatusCode};
 use kontiki_api::codec::Media;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
@@ -178,11 +180,16 @@ fn respond(request: &Request, answer: Answer<Kept>, connection: &Arc<Connection>
         }
         Answer::Watch(watch) => {
             let content_type = representation.watch_content_type()?;
-            Ok(with_type(
-                200,
-                content_type,
-                Body::Watch(Box::pin(watch::stream(representation, watch, connection.clone()))),
-            ))
+            // A WebSocket needs the plain events.
+            let is_compressed = gzip
+                && watch.is_list()
+                && request.gates().is_on(Gate::WatchListCompression)
+                && !request.headers.contains_key(UPGRADE);
+            let chunks = watch::stream(representation, watch, connection.clone());
+            if !is_compressed {
+                return Ok(with_type(200, content_type, Body::Watch(Box::pin(chunks))));
+            }
+            Ok(in_gzip(with_type(200, content_type, Body::Watch(Box::pin(members::of(chunks, connection.clone()))))))
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use flate2::read::MultiGzDecoder;
 use kontiki_api::codec::{decode, protobuf};
 use kontiki_api::discovery::{RuntimeConfig, all_versions, lost_fields, split};
 use kontiki_api::etcd::Layout;
@@ -11,7 +12,7 @@ use kontiki_api::release::Release;
 use kontiki_api::schema;
 use serde_json::{Value, json};
 
-use crate::support::Cluster;
+use crate::support::{Client, Cluster};
 
 /// An object, a text, and whether the answer to a create of the object has that text in each release from 1.34 on.
 type Case = (Value, &'static str, &'static str);
@@ -117,6 +118,38 @@ fn policy_versions_and_compatibility_are_relative_to_the_release() {
 }
 
 #[test]
+fn watch_that_replaces_a_list_is_compressed_in_1_37() {
+    const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+    let list =
+        format!("{MAPS}?watch=true&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan");
+    let cluster = Cluster::start(1, &["--emulated-version=1.37", "--feature-gates=APIResponseCompression=false"]);
+    let (plain, client) = (cluster.client(0), cluster.client(0).with_header("accept-encoding", "gzip"));
+    client.create(MAPS, "large", json!({"data": {"a": "a".repeat(200_000)}}));
+    let is_compressed = |client: &Client, path: &str| client.watch(path).headers.contains_key("content-encoding");
+    assert!(!is_compressed(&plain, &list) && !is_compressed(&client, &format!("{MAPS}?watch=true")));
+
+    let (mut watch, mut received) = (client.watch(&list), Vec::new());
+    assert_eq!(watch.headers["content-encoding"], "gzip");
+    // Each event can be read before the next one is sent.
+    let mut read_until = |wanted: &str| loop {
+        received.extend(watch.chunk().unwrap().unwrap());
+        match std::io::read_to_string(MultiGzDecoder::new(&received[..])) {
+            Ok(text) if text.contains(wanted) && text.ends_with('\n') => break (text, received.len()),
+            _ => {}
+        }
+    };
+    read_until("k8s.io/initial-events-end");
+    client.create(MAPS, "small", json!({}));
+    let (text, length) = read_until("\"small\"");
+    let types: Vec<_> = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["type"].take()).collect();
+    assert_eq!(types, ["ADDED", "BOOKMARK", "ADDED"]);
+    assert!(length < 20_000, "{length}");
+
+    let older = Cluster::start(1, &[]);
+    assert!(!is_compressed(&older.client(0).with_header("accept-encoding", "gzip"), &list));
+}
+
+#[test]
 fn gates_and_versions_that_a_release_lacks_are_refused() {
     let refusal =
         |release, item| flag::parse_for(release, [item]).err().map(|refusal| refusal.problem).unwrap_or_default();
@@ -133,7 +166,10 @@ fn gates_and_versions_that_a_release_lacks_are_refused() {
     assert_eq!(refusal(Release::V1_34, "ImageVolume=true"), "");
     assert_eq!(refusal(Release::V1_37, "WatchListCompression=false"), "");
     let warnings = Release::ALL.map(|release| flag::parse_for(release, []).unwrap().warnings.concat());
-    assert!(warnings[..3].concat().is_empty() && warnings[3].contains("WatchListCompression"), "{warnings:?}");
+    assert!(
+        warnings[..3].concat().is_empty() && warnings[3].contains("PodLevelResourcesFixDefaulting"),
+        "{warnings:?}"
+    );
     let error = RuntimeConfig::parse_for(Release::V1_37, ["scheduling.k8s.io/v1beta1=true"]).unwrap_err();
     assert!(error.contains("does not implement scheduling.k8s.io/v1beta1"), "{error}");
 }

@@ -83,10 +83,11 @@ const SWITCHED: &[Gate] = &[
     TranslateStreamCloseWebsocketRequests,
     VolumeLimitScaling,
     WatchList,
+    WatchListCompression,
 ];
 
 /// Gates that are on by default in some release, and whose features Kontiki doesn't have.
-const LACKING: &[Gate] = &[PodLevelResourcesFixDefaulting, PodLevelResourcesFixKubeletQOSClass, WatchListCompression];
+const LACKING: &[Gate] = &[PodLevelResourcesFixDefaulting, PodLevelResourcesFixKubeletQOSClass];
 
 impl Gate {
     /// Whether Kontiki behaves as if the gate were off, whatever its default.
