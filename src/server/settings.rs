@@ -150,7 +150,7 @@ pub fn write_gates(gates: Gates, text: &mut String) -> fmt::Result {
     let name = "kubernetes_feature_enabled";
     family(text, name, "gauge", "Whether a feature gate is on.")?;
     for spec in Gate::specs_in(gates.release()) {
-        let (gate, is_on) = (spec.gate, gates.is_on(spec.gate) && !spec.gate.is_lacking());
+        let (gate, is_on) = (spec.gate, gates.is_on(spec.gate));
         let stage = match spec.stage {
             Stage::Alpha => "ALPHA",
             Stage::Beta => "BETA",

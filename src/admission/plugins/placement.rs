@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_api::error::{ApiError, Result};
-use kontiki_api::kinds::core::pods::resources::qos_class;
+use kontiki_api::kinds::core::pods::resources::qos_class_with;
 use kontiki_api::kinds::names;
 use kontiki_api::kinds::quantity::is_extended;
 use kontiki_api::object::Fields;
@@ -162,7 +162,7 @@ fn add_tolerations(admission: &mut Admission<'_>, pod: &mut Value) -> Result<()>
             .unwrap_or_else(|| admission.plugins().tolerations.default.clone()),
         _ => Vec::new(),
     };
-    if qos_class(&pod["spec"]) != "BestEffort" {
+    if qos_class_with(&pod["spec"], admission.request.services.gates) != "BestEffort" {
         let key = "node.kubernetes.io/memory-pressure";
         more.push(json!({"key": key, "operator": "Exists", "effect": "NoSchedule"}));
     }

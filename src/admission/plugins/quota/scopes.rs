@@ -25,8 +25,8 @@ pub fn has((scope, selector): Scope<'_>, table: &str, object: &Value) -> bool {
     match (table, scope) {
         ("pods", "Terminating") => is_terminating(object),
         ("pods", "NotTerminating") => !is_terminating(object),
-        ("pods", "BestEffort") => qos_class(spec) == "BestEffort",
-        ("pods", "NotBestEffort") => qos_class(spec) != "BestEffort",
+        ("pods", "BestEffort") => is_best_effort(object),
+        ("pods", "NotBestEffort") => !is_best_effort(object),
         ("pods", "PriorityClass") => selects(selector, spec.text_at(&["priorityClassName"])),
         ("pods", "CrossNamespacePodAffinity") => crosses_namespaces(spec),
         ("persistentvolumeclaims", "VolumeAttributesClass") => {
@@ -57,6 +57,11 @@ fn selects(selector: &Value, name: &str) -> bool {
         "DoesNotExist" => name.is_empty(),
         _ => !name.is_empty(),
     }
+}
+
+/// A pod keeps the class that it got when it was created, whatever the gates are now.
+fn is_best_effort(pod: &Value) -> bool {
+    pod["status"]["qosClass"].as_str().unwrap_or_else(|| qos_class(&pod["spec"])) == "BestEffort"
 }
 
 fn crosses_namespaces(spec: &Value) -> bool {

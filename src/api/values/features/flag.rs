@@ -97,21 +97,11 @@ fn check_support(gates: Gates, warnings: &mut Vec<String>) -> Result<(), Refusal
     let (mut missing, mut foreign) = (Vec::new(), Vec::new());
     for (gate, on) in gates.changed() {
         match gate.support_in(gates.release()) {
-            // That is how Kontiki behaves.
-            Support::Missing if !on && gate.is_lacking() => {}
             Support::Switched => {}
             Support::NoEffect(why) => warnings.push(format!("{gate}={on} has no effect: {why}")),
             Support::Foreign => foreign.push(gate.name()),
             Support::Missing => missing.push(format!("{gate}={on}")),
         }
-    }
-    let on = Gate::specs_in(gates.release()).filter(|spec| spec.default && gates.is_on(spec.gate));
-    let lacking: Vec<&str> = on.filter(|spec| spec.gate.is_lacking()).map(|spec| spec.name).collect();
-    if !lacking.is_empty() {
-        let (release, names) = (gates.release(), lacking.join(", "));
-        warnings.push(format!(
-            "these gates are on in Kubernetes {release}, but Kontiki behaves as if they were off: {names}"
-        ));
     }
     if !foreign.is_empty() {
         warnings.push(format!("these gates only have an effect in other components: {}", foreign.join(", ")));

@@ -64,6 +64,8 @@ const SWITCHED: &[Gate] = &[
     PodCertificateRequest,
     PodDeletionCost,
     PodLevelResources,
+    PodLevelResourcesFixDefaulting,
+    PodLevelResourcesFixKubeletQOSClass,
     PodTopologyLabelsAdmission,
     PortForwardWebsockets,
     RelaxedServiceNameValidation,
@@ -86,16 +88,7 @@ const SWITCHED: &[Gate] = &[
     WatchListCompression,
 ];
 
-/// Gates that are on by default in some release, and whose features Kontiki doesn't have.
-const LACKING: &[Gate] = &[PodLevelResourcesFixDefaulting, PodLevelResourcesFixKubeletQOSClass];
-
 impl Gate {
-    /// Whether Kontiki behaves as if the gate were off, whatever its default.
-    #[doc(hidden)]
-    pub fn is_lacking(self) -> bool {
-        LACKING.contains(&self)
-    }
-
     /// Like [`Gate::support`], which holds for most releases.
     #[doc(hidden)]
     pub fn support_in(self, release: Release) -> Support {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::defaults::default_pod;
-use super::resources::{default_resources, qos_class};
+use super::resources::{default_resources, default_whole, qos_class_with};
 use super::scheduling::{check_label_key_count, merge_label_keys};
 use super::security::{APP_ARMOR, app_armor_field, check_profile_annotations};
 use super::subresources::{self, grace_period};
@@ -23,6 +23,20 @@ use kontiki_values::time;
 pub static KINDS: &[&dyn Kind] = &[&Pod, &PodTemplate];
 
 pub struct Pod;
+
+fn default_admitted(pod: &mut Value, gates: Gates) {
+    if let Some(spec) = pod.at_mut(&["spec"]).filter(|_| gates.is_on(Gate::PodLevelResourcesFixDefaulting)) {
+        default_whole(spec, true);
+    }
+}
+
+/// Clients that don't know pod-level resources leave them out.
+fn keep_resources(pod: &mut Value, old: &Value, gates: Gates) {
+    let path = ["spec", "resources"];
+    if gates.is_on(Gate::PodLevelResourcesFixDefaulting) && pod.at(&path).is_none() {
+        pod.put(&path, old.at(&path).cloned());
+    }
+}
 
 impl Kind for Pod {
     fn facts(&self) -> Facts<'_> {
@@ -55,10 +69,12 @@ impl Kind for Pod {
         default_pod(object);
     }
 
-    /// Pod-level resources get no defaults from the containers while their gate is off.
+    /// Pod-level resources get no defaults from the containers while their gate is off. With the fix, they get them after
+    /// admission, which may add containers.
     fn default_with(&self, object: &mut Value, gates: Gates) {
         let path = ["spec", "resources"];
-        let aside = if gates.is_on(Gate::PodLevelResources) { None } else { object.take_at(&path) };
+        let is_now = gates.is_on(Gate::PodLevelResources) && !gates.is_on(Gate::PodLevelResourcesFixDefaulting);
+        let aside = if is_now { None } else { object.take_at(&path) };
         default_pod(object);
         if let Some(resources) = aside {
             object.set(&path, resources);
@@ -69,7 +85,8 @@ impl Kind for Pod {
     prepare_with_default_gates!();
 
     fn prepare_create_with(&self, object: &mut Value, gates: Gates) {
-        let class = object.at(&["spec"]).map_or("BestEffort", qos_class);
+        default_admitted(object, gates);
+        let class = qos_class_with(&object["spec"], gates);
         object.set(&["status"], json!({ "phase": "Pending", "qosClass": class }));
         drop_stop_signals(object, None);
         if !object.list_at(&["spec", "schedulingGates"]).is_empty() {
@@ -86,8 +103,9 @@ impl Kind for Pod {
         adopt_app_armor_annotations(object);
     }
 
-    fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
+    fn prepare_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
         copy_field(object, old, "status");
+        keep_resources(object, old, gates);
         drop_stop_signals(object, Some(old));
     }
 
@@ -118,6 +136,10 @@ impl Kind for Pod {
             object.put(&["spec", "resources"], old.at(&["spec", "resources"]).cloned());
         }
         (part.prepare)(object, old);
+        if part.name == "resize" {
+            keep_resources(object, old, gates);
+            default_admitted(object, gates);
+        }
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde_json::{Map, Value};
 
+use kontiki_values::features::{Gate, Gates};
 use kontiki_values::object::Fields;
 use kontiki_values::quantity::Quantity;
 
@@ -134,6 +135,11 @@ pub fn asks_as_a_whole(spec: &Value) -> bool {
 
 /// Computes `status.qosClass`.
 pub fn qos_class(spec: &Value) -> &'static str {
+    qos_class_with(spec, Gates::DEFAULT)
+}
+
+#[doc(hidden)]
+pub fn qos_class_with(spec: &Value, gates: Gates) -> &'static str {
     let (mut requests, mut limits) = (Amounts::new(), Amounts::new());
     let mut guaranteed = true;
     let mut count = |owner: &Value| {
@@ -147,7 +153,12 @@ pub fn qos_class(spec: &Value) -> &'static str {
         add(&mut requests, &counted("requests"));
         add(&mut limits, &limited);
     };
-    if asks_as_a_whole(spec) {
+    // Without the fix, even empty pod-level resources hide those of the containers.
+    let is_whole = match gates.is_on(Gate::PodLevelResourcesFixKubeletQOSClass) {
+        true => asks_as_a_whole(spec),
+        false => spec.at(&["resources"]).is_some(),
+    };
+    if is_whole && gates.is_on(Gate::PodLevelResources) {
         count(spec);
     } else {
         spec.list_at(&["containers"]).iter().chain(spec.list_at(&["initContainers"])).for_each(&mut count);
@@ -211,13 +222,20 @@ pub fn default_pod_resources(spec: &mut Value) {
     for list in ["containers", "initContainers"] {
         spec.items_mut(&[list]).for_each(default_requests);
     }
+    default_whole(spec, false);
+}
+
+/// Defaults pod-level resources. `is_fixed` adds the rules of `PodLevelResourcesFixDefaulting`: requests are completed even
+/// without limits, and a resource that all containers limit gets a limit.
+pub(super) fn default_whole(spec: &mut Value, is_fixed: bool) {
     let has = |spec: &Value, list: &str| spec.map_at(&["resources", list]).is_some_and(|map| !map.is_empty());
-    if has(spec, "limits") || has(spec, "requests") {
-        let mut pages = aggregate(spec, "limits");
-        pages.retain(|name, _| is_huge_pages(name) && spec.at(&["resources", "requests", name]).is_none());
-        fill(spec, "limits", pages);
+    if !has(spec, "limits") && !has(spec, "requests") {
+        return;
     }
-    if has(spec, "limits") {
+    let mut pages = aggregate(spec, "limits");
+    pages.retain(|name, _| is_huge_pages(name) && spec.at(&["resources", "requests", name]).is_none());
+    fill(spec, "limits", pages);
+    if is_fixed || has(spec, "limits") {
         let mut asked = aggregate(spec, "requests");
         asked.retain(|name, _| matches!(name.as_str(), "cpu" | "memory"));
         fill(spec, "requests", asked);
@@ -225,10 +243,25 @@ pub fn default_pod_resources(spec: &mut Value) {
         limits.retain(|name, _| fits_whole_pod(name));
         fill(spec, "requests", limits);
     }
+    if is_fixed {
+        let lists = ["containers", "initContainers", "ephemeralContainers"].map(|list| spec.list_at(&[list]));
+        let mut limits = aggregate(spec, "limits");
+        let asked = amounts(spec, "requests");
+        limits.retain(|name, limit| {
+            let Some(asked) = asked.get(name) else { return false };
+            if *asked > *limit {
+                *limit = *asked;
+            }
+            fits_whole_pod(name)
+                && lists.into_iter().flatten().all(|it| it.at(&["resources", "limits", name]).is_some())
+        });
+        fill(spec, "limits", limits);
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use kontiki_values::release::Release;
     use serde_json::json;
 
     use super::*;
@@ -257,6 +290,50 @@ mod tests {
         sidecar["restartPolicy"] = "Always".into();
         let spec = json!({"containers": [ask("1")], "initContainers": [ask("3"), sidecar, ask("4")]});
         assert_eq!(aggregate(&spec, "requests")["cpu"].to_string(), "5");
+    }
+
+    #[test]
+    fn empty_pod_level_resources_decide_the_class_until_1_37() {
+        let both = json!({"cpu": "1", "memory": "1Gi"});
+        let spec = json!({"containers": [container(both.clone(), both)], "resources": {}});
+        let classes = [Release::V1_36, Release::V1_37].map(|release| qos_class_with(&spec, Gates::of(release)));
+        assert_eq!(classes, ["BestEffort", "Guaranteed"]);
+    }
+
+    #[test]
+    fn pod_level_defaults_of_1_37_follow_admission_and_resizes() {
+        let (rules, gates) = (crate::find("", "Pod").unwrap(), Gates::of(Release::V1_37));
+        let asked = json!({"requests": {"cpu": "4"}});
+        let own = json!({"name": "a", "resources": {"limits": {"cpu": "1", "memory": "1Gi"}}});
+        let mut pod = json!({"spec": {"containers": [own], "resources": asked}});
+        rules.default_with(&mut pod, gates);
+        assert_eq!(pod["spec"]["resources"], asked);
+        let created = |added: Value| {
+            let mut pod = pod.clone();
+            pod["spec"]["containers"].as_array_mut().unwrap().push(added);
+            rules.prepare_create_with(&mut pod, gates);
+            pod
+        };
+        let small = json!({"cpu": "1", "memory": "2Gi"});
+        let (old, all) = (created(container(small.clone(), small.clone())), json!({"cpu": "4", "memory": "3Gi"}));
+        assert_eq!(old["spec"]["resources"], json!({"requests": all, "limits": all}));
+        assert_eq!(old["status"]["qosClass"], "Guaranteed");
+        let partly = created(container(small, json!({"cpu": "5"})));
+        assert_eq!(partly["spec"]["resources"], json!({"requests": all, "limits": {"cpu": "6"}}));
+
+        let resize = rules.partial_updates().iter().find(|part| part.name == "resize").unwrap();
+        for sent in [None, Some(asked)] {
+            let mut resized = old.clone();
+            resized.put(&["spec", "resources"], sent);
+            rules.prepare_partial_update_with(resize, &mut resized, &old, gates);
+            assert_eq!(resized["spec"], old["spec"]);
+        }
+        for (gates, is_kept) in [(gates, true), (Gates::DEFAULT, false)] {
+            let mut updated = old.clone();
+            updated.take_at(&["spec", "resources"]);
+            rules.prepare_update_with(&mut updated, &old, gates);
+            assert_eq!(updated == old, is_kept);
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use serde_json::{Map, Value, json};
 
 use super::admission::is_mirror;
-use super::resources::{Amounts, amounts, is_sidecar, qos_class, restarting_policies};
+use super::resources::{Amounts, amounts, is_sidecar, qos_class_with, restarting_policies};
 use super::update::{check_annotation_change, check_pod};
 use super::{ValidationOptions, drop_stop_signals};
 use crate::quantity::differ;
@@ -117,7 +117,7 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
     let start = errors.count();
     check_pod(pod, &ValidationOptions::of(Some(old), true, errors.gates()), errors);
     let (spec, before) = (&pod["spec"], &old["spec"]);
-    if qos_class(before) != qos_class(spec) {
+    if qos_class_with(before, errors.gates()) != qos_class_with(spec, errors.gates()) {
         let class = pod.text_at(&["status", "qosClass"]);
         errors.invalid(&SPEC, class, "Pod QOS Class may not change as a result of resizing");
     }
