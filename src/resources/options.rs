@@ -104,7 +104,7 @@ pub struct DeleteOptions {
     pub ignore_read_error: bool,
 }
 
-const IGNORE_READ_ERROR: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
+pub(super) const IGNORE_READ_ERROR: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 
 /// The scheme that decodes `DeleteOptions` in upstream, as named in errors.
 const SCHEME: &str = "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27";

@@ -11,12 +11,11 @@ use super::quantity;
 use super::{Facts, Kind, changed};
 use crate::core::node;
 use crate::core::pod_parts;
-use crate::core::pods::resources::is_huge_pages;
+use crate::core::pods::{has_only_huge_pages, splits_huge_page};
 use crate::default_gates::prepare_with_default_gates;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
-use kontiki_values::quantity::Quantity;
 
 pub static KINDS: &[&dyn Kind] = &[&Lease, &RuntimeClass];
 
@@ -145,16 +144,11 @@ fn check_overhead(amounts: &Map<String, Value>, errors: &mut Errors) {
         let path = limits.key(name);
         quantity::container_resource_name(errors, &path, name);
         quantity::resource_value(errors, &path, name, amount);
-        if let Some((size, text)) = name.strip_prefix("hugepages-").zip(amount.as_str()) {
-            let [size, bytes] = [size, text].map(|text| Quantity::parse(text).map_or(0, |parsed| parsed.value()));
-            if size <= 0 || bytes % size != 0 || !quantity::is_whole_amount(amount) {
-                errors.invalid(&path, text, format!("{text} is not positive integer multiple of {name}"));
-            }
+        if let Some(text) = amount.as_str().filter(|_| splits_huge_page(name, amount)) {
+            errors.invalid(&path, text, format!("{text} is not positive integer multiple of {name}"));
         }
     }
-    if amounts.keys().any(|name| is_huge_pages(name))
-        && !["cpu", "memory"].iter().any(|name| amounts.contains_key(*name))
-    {
+    if has_only_huge_pages([Some(amounts)]) {
         errors.forbidden(&Path::new("overhead"), "HugePages require cpu or memory");
     }
 }

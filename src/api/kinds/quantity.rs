@@ -55,9 +55,9 @@ pub fn positive(errors: &mut Errors, path: &Path<'_>, value: &Value) {
     }
 }
 
-/// Validates that the integer part of a quantity isn't negative.
+/// Validates that a quantity, rounded away from zero, isn't negative.
 pub fn basic(errors: &mut Errors, path: &Path<'_>, value: &Value) {
-    let units = of(value).nanos() / NANOS_PER_UNIT;
+    let units = of(value).value();
     if units < 0 {
         errors.invalid(path, Raw(units.to_string()), "must be a valid resource quantity");
     }

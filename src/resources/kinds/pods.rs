@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kontiki_api::codec::{canonicalize, encode_for_store};
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
-use kontiki_api::field::Errors;
+use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::core::config::Binding;
 use kontiki_api::kinds::core::pods::subresources::{bind_with, set_condition};
 use kontiki_api::kinds::policy;
@@ -23,7 +23,7 @@ use crate::resources::admission::{self, Operation};
 use crate::resources::commit::{Plan, Reply, commit};
 use crate::resources::create::again;
 use crate::resources::delete::{self, Next};
-use crate::resources::options::{DeleteOptions, WriteOptions};
+use crate::resources::options::{DeleteOptions, IGNORE_READ_ERROR, WriteOptions};
 use crate::resources::subresource::Strategy;
 use crate::resources::update::not_this_object;
 use crate::resources::{Answer, Request, fields, input, target};
@@ -163,6 +163,11 @@ pub async fn eviction(request: &mut Request) -> Result<Answer> {
 /// `dryRun`, the values must match.
 fn deletion(eviction: &Value, dry_run: Vec<&str>) -> Result<Value> {
     let mut options = eviction.at(&["deleteOptions"]).cloned().unwrap_or_else(|| json!({}));
+    if options[IGNORE_READ_ERROR] == true {
+        let (mut errors, why) = (Errors::default(), "can not be set for pod eviction, try after removing the option");
+        errors.invalid(&Path::new("deleteOptions").child(IGNORE_READ_ERROR), &options[IGNORE_READ_ERROR], why);
+        return Err(ApiError::invalid("policy", "Eviction", eviction.text_at(&["metadata", "name"]), &errors));
+    }
     let said: Vec<&str> = options.list_at(&["dryRun"]).iter().filter_map(Value::as_str).collect();
     if !dry_run.is_empty() && !said.is_empty() && dry_run != said {
         let (asked, said) = (dry_run.join(" "), said.join(" "));
@@ -247,6 +252,14 @@ mod tests {
         assert_eq!(error.code, 409);
         assert!(error.message.contains("Key: /registry/pods/n/p,"), "{}", error.message);
         assert!(error.message.ends_with("UID in precondition: a, UID in object meta: b"), "{}", error.message);
+    }
+
+    #[test]
+    fn eviction_never_ignores_errors_of_the_store() {
+        let code = |flag: bool| {
+            deletion(&json!({"deleteOptions": {IGNORE_READ_ERROR: flag}}), Vec::new()).err().map(|it| it.code)
+        };
+        assert_eq!([code(true), code(false)], [Some(422), None]);
     }
 
     #[test]

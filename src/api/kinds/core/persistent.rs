@@ -13,6 +13,7 @@ use crate::quantity;
 use crate::{Facts, Kind, changed, copy_field};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 use kontiki_values::time;
 
 pub static KINDS: &[&dyn Kind] = &[&PersistentVolume, &PersistentVolumeClaim];
@@ -155,6 +156,21 @@ fn check_volume(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let empty = json!({});
     let spec = object.at(&["spec"]).unwrap_or(&empty);
     check_volume_spec(spec, object.text_at(&["metadata", "name"]), false, &Path::new("spec"), errors);
+    new_faults(errors, object, old, |volume, errors| {
+        let path = volume.text_at(&["spec", "hostPath", "path"]);
+        let depth = path.split('/').fold(0_usize, |depth, part| match part {
+            "" | "." => depth,
+            ".." => depth.saturating_sub(1),
+            _ => depth + 1,
+        });
+        if path.starts_with('/')
+            && depth == 0
+            && volume.text_at(&["spec", "persistentVolumeReclaimPolicy"]) == "Recycle"
+        {
+            let policy = Path::new("spec.persistentVolumeReclaimPolicy");
+            errors.forbidden(&policy, "may not be 'recycle' for a hostPath mount of '/'");
+        }
+    });
     if changed(object, old, &["spec", "glusterfs", "endpointsNamespace"]).is_some() {
         let (at, name) =
             (Path::new("spec.glusterfs.endpointsNamespace"), spec.text_at(&["glusterfs", "endpointsNamespace"]));
@@ -619,6 +635,27 @@ mod tests {
         volume["spec"]["hostPath"] = json!({"path": "/a/../b"});
         volume["spec"]["nfs"] = json!({});
         assert_eq!(fields(&run(&volume)), ["spec.hostPath.path", "spec.nfs"]);
+    }
+
+    #[test]
+    fn root_of_a_host_is_never_recycled_however_it_is_spelled() {
+        for (path, faults) in [("/", 1), ("//", 1), ("/./", 1), ("/./a", 0), (".", 0)] {
+            let volume = json!({"spec": {
+                "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": path},
+                "persistentVolumeReclaimPolicy": "Recycle",
+            }});
+            let (mut created, mut updated) = (Errors::default(), Errors::default());
+            PersistentVolume.validate(&volume, &mut created);
+            PersistentVolume.validate_update(&volume, &volume, &mut updated);
+            assert_eq!((created.count(), updated.count()), (faults, 0), "{path}");
+        }
+    }
+
+    #[test]
+    fn negative_fraction_is_no_capacity() {
+        let mut errors = Errors::default();
+        quantity::basic(&mut errors, &Path::new("capacity"), &json!("-500m"));
+        assert_eq!(fields(&errors), ["capacity"]);
     }
 
     #[test]

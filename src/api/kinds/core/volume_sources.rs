@@ -135,12 +135,6 @@ pub(super) fn check_source(
     match kind {
         "hostPath" if !text("path").is_empty() => {
             no_backsteps(&path.child("path"), text("path"), errors);
-            if text("path").trim_end_matches('/').is_empty()
-                && volume.is_some_and(|(spec, _)| spec.text_at(&["persistentVolumeReclaimPolicy"]) == "Recycle")
-            {
-                let policy = Path::new("spec.persistentVolumeReclaimPolicy");
-                errors.forbidden(&policy, "may not be 'recycle' for a hostPath mount of '/'");
-            }
             let known =
                 ["", "DirectoryOrCreate", "Directory", "FileOrCreate", "File", "Socket", "CharDevice", "BlockDevice"];
             if !known.contains(&text("type")) {

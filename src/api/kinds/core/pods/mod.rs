@@ -32,6 +32,7 @@ mod warnings;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use containers::{has_only_huge_pages, splits_huge_page};
 pub use defaults::{default_pod_spec, default_template};
 pub use pod::KINDS;
 pub use security::forbid_privileged;
