@@ -37,12 +37,13 @@ pub mod storagemigration;
 #[path = "../fixtures.rs"]
 mod fixtures;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
 use serde_json::Value;
 
 use kontiki_values::features::Gates;
+use kontiki_values::field::Errors;
 pub use kontiki_values::go_regex;
 use kontiki_values::object::Fields;
 pub use kontiki_values::rules::{
@@ -62,6 +63,18 @@ fn changed<'o>(object: &'o Value, old: Option<&Value>, path: &[&str]) -> Option<
     object.at(path).filter(|value| old.and_then(|old| old.at(path)) != Some(value))
 }
 
+/// Drops the errors in `fields` that `check_old` finds in the stored object too. Like [`changed`], for rules that read several
+/// fields or are shared.
+fn tolerate_stored(errors: &mut Errors, fields: &[&str], check_old: impl FnOnce(&mut Errors)) {
+    let concerns = |path: &str| fields.iter().any(|field| path.starts_with(field));
+    if errors.kept().iter().any(|error| concerns(&error.field)) {
+        let mut before = errors.nested();
+        check_old(&mut before);
+        let stored: HashSet<String> = before.kept().iter().map(ToString::to_string).collect();
+        errors.retain(|error| !concerns(&error.field) || !stored.contains(&error.to_string()));
+    }
+}
+
 /// Decodes an annotation that was a field once. As in Go, the names of `fields` may have any case. An empty text is null.
 fn decode_annotation(text: &str, fields: &[&str]) -> Result<Value, String> {
     fn respell(value: Value, fields: &[&str]) -> Value {
@@ -70,7 +83,13 @@ fn decode_annotation(text: &str, fields: &[&str]) -> Result<Value, String> {
         };
         match value {
             Value::Array(items) => items.into_iter().map(|item| respell(item, fields)).collect(),
-            Value::Object(map) => map.into_iter().map(|(key, value)| (name(key), respell(value, fields))).collect(),
+            Value::Object(map) => {
+                // The keys of labels are not fields.
+                let entry = |key: String, value| {
+                    if key == "matchLabels" { (key, value) } else { (key, respell(value, fields)) }
+                };
+                map.into_iter().map(|(key, value)| entry(name(key), value)).collect()
+            }
             other => other,
         }
     }

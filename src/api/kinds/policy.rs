@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::apps::{at_most_all, int_or_percent, nonnegative_fields};
 use crate::core::pods::subresources::set_condition;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, meta};
+use crate::{Facts, Kind, NameForm, meta, tolerate_stored};
 use kontiki_values::error::{ApiError, Cause, Details, Result};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
@@ -54,6 +54,11 @@ impl Kind for PodDisruptionBudget {
         if let Some(policy) = policy.filter(|policy| !POLICIES.contains(policy)) {
             errors.not_supported(&path.child("unhealthyPodEvictionPolicy"), policy, POLICIES);
         }
+    }
+
+    fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        self.validate(object, errors);
+        tolerate_stored(errors, &["spec."], |errors| self.validate(old, errors));
     }
 
     fn validate_status_update(&self, object: &Value, _old: &Value, errors: &mut Errors) {

@@ -5,11 +5,12 @@ use serde_json::Value;
 use super::go_struct;
 use super::meta;
 use super::names;
-use super::{Facts, Kind, NameForm};
+use super::{Facts, Kind, NameForm, tolerate_stored};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
+const PREFIX: &str = "metadata.generateName";
 
 pub static KINDS: &[&dyn Kind] = &[
     &Role { kind: "Role", namespaced: true },
@@ -34,6 +35,7 @@ impl Kind for Role {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
+        check_prefix(object, errors);
         let rules = Path::new("rules");
         for (i, rule) in object.list_at(&["rules"]).iter().enumerate() {
             check_rule(rule, self.namespaced, &rules.index(i), errors);
@@ -53,6 +55,18 @@ impl Kind for Role {
                 }
             }
         }
+    }
+
+    fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        self.validate(object, errors);
+        tolerate_stored(errors, &[PREFIX], |errors| check_prefix(old, errors));
+    }
+}
+
+/// Unlike that of other path segments, the prefix of these names must be a valid name itself.
+fn check_prefix(object: &Value, errors: &mut Errors) {
+    if let prefix @ ("." | "..") = object.text_at(&["metadata", "generateName"]) {
+        names::invalid_each(errors, &Path::new(PREFIX), prefix, names::path_segment(prefix));
     }
 }
 
@@ -111,6 +125,7 @@ impl Kind for Binding {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
+        check_prefix(object, errors);
         let path = Path::new("roleRef");
         let group = object.text_at(&["roleRef", "apiGroup"]);
         if group != GROUP {
@@ -135,6 +150,7 @@ impl Kind for Binding {
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         self.validate(object, errors);
+        tolerate_stored(errors, &[PREFIX], |errors| check_prefix(old, errors));
         if object.at(&["roleRef"]) != old.at(&["roleRef"]) {
             let shown = go_struct::by_value(object.at(&["roleRef"]), "rbac/v1.RoleRef");
             errors.invalid(&Path::new("roleRef"), shown, "cannot change roleRef");

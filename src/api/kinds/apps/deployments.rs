@@ -10,7 +10,7 @@ use super::{
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, selector};
+use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, selector, tolerate_stored};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path};
@@ -145,6 +145,7 @@ impl Kind for Deployment {
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         Self::check(object, Some(old), errors);
+        tolerate_stored(errors, &["spec.strategy"], |errors| self.validate(old, errors));
         immutable_selector(errors, object, old);
     }
 
@@ -333,8 +334,9 @@ impl Kind for ReplicationController {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
-        if old.is_some() {
-            return Vec::new();
+        // Upstream warns about the template that is replaced.
+        if let Some(old) = old {
+            return template_warnings(old, self.generation_moves(object, old));
         }
         let has_template = object.at(&["spec", "template"]).is_some();
         name_warning(object).into_iter().chain(template_warnings(object, has_template)).collect()
@@ -423,11 +425,13 @@ mod tests {
     }
 
     #[test]
-    fn replication_controller_warns_only_when_created() {
+    fn replication_controller_warns_of_its_first_and_of_its_replaced_template() {
         let controller =
             json!({"metadata": {"name": "a"}, "spec": {"template": {"spec": {"terminationGracePeriodSeconds": -1}}}});
         assert_eq!(ReplicationController.warnings(&controller, None).len(), 1);
         assert!(ReplicationController.warnings(&controller, Some(&json!({}))).is_empty());
+        assert!(ReplicationController.warnings(&controller, Some(&controller)).is_empty());
+        assert_eq!(ReplicationController.warnings(&json!({}), Some(&controller)).len(), 1);
     }
 
     #[test]

@@ -154,7 +154,11 @@ pub fn name_warning(object: &Value) -> Option<String> {
 pub fn amount(value: Option<&Value>) -> i64 {
     match value {
         Some(Value::Number(number)) => number.as_i64().unwrap_or_default(),
-        Some(Value::String(text)) => text.strip_suffix('%').unwrap_or(text).parse().unwrap_or_default(),
+        // The digits of a percentage only fail to parse if there are too many.
+        Some(Value::String(text)) if names::percent(text).is_empty() => {
+            text.trim_end_matches('%').parse().unwrap_or(i64::MAX)
+        }
+        Some(Value::String(text)) => text.parse().unwrap_or_default(),
         _ => 0,
     }
 }
@@ -200,7 +204,40 @@ mod tests {
         for (value, wrong) in [(json!(5), 0), (json!(-1), 1), (json!("50%"), 0), (json!("5"), 1), (json!("101%"), 1)] {
             assert_eq!(said(value.clone()), wrong, "{value}");
         }
-        assert_eq!(amount(Some(&json!("25%"))), 25);
+        assert_eq!(["25%", "+25%", "25"].map(|text| amount(Some(&json!(text)))), [25, 0, 25]);
+    }
+
+    #[test]
+    fn invalid_values_are_refused_unless_they_are_stored() {
+        let huge = json!(format!("1{}%", "0".repeat(20)));
+        let odd = json!([{"key": "app", "operator": "NotIn", "values": ["no label"]}]);
+        let rolling = ["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"];
+        let expressions = ["spec", "selector", "matchExpressions"];
+        for (group, kind, path, value) in [
+            ("apps", "Deployment", &["spec", "strategy", "rollingUpdate", "maxUnavailable"][..], &huge),
+            ("apps", "StatefulSet", &rolling, &huge),
+            ("apps", "DaemonSet", &rolling, &huge),
+            ("apps", "DaemonSet", &expressions, &odd),
+            ("batch", "Job", &expressions, &odd),
+            ("policy", "PodDisruptionBudget", &["spec", "minAvailable"], &huge),
+            ("policy", "PodDisruptionBudget", &expressions, &odd),
+            ("rbac.authorization.k8s.io", "Role", &["metadata", "generateName"], &json!("..")),
+        ] {
+            let rules = crate::find(group, kind).unwrap();
+            let restarts = if kind == "Job" { "Never" } else { "Always" };
+            let pod = json!({"restartPolicy": restarts, "containers": [{"name": "c", "image": "x:1"}]});
+            let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": pod});
+            let spec = json!({"manualSelector": true, "selector": {"matchLabels": {"app": "a"}}, "template": template});
+            let mut valid = json!({"metadata": {"name": "a"}, "spec": spec});
+            rules.default(&mut valid);
+            let mut object = valid.clone();
+            object.set(path, value.clone());
+            let updated = |old| crate::fixtures::reported(|errors| rules.validate_update(&object, old, errors));
+            for found in [crate::fixtures::validated(rules, &object), updated(&valid)] {
+                assert!(found.iter().any(|error| error.starts_with(&path.join("."))), "{kind}: {found:?}");
+            }
+            assert_eq!(updated(&object), [""; 0], "{kind}");
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::core::persistent::{check_claim_spec, claim_spec_warnings, default_cla
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, copy_field, meta, names, selector};
+use crate::{Facts, Kind, NameForm, copy_field, meta, names, selector, tolerate_stored};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path, go_quote};
@@ -147,7 +147,7 @@ impl Kind for DaemonSet {
         prepare_workload_update(object, old);
         let template = ["spec", "template"];
         let moved = object.at(&template) != old.at(&template);
-        set_template_generation(object, template_generation(old) + i64::from(moved));
+        set_template_generation(object, template_generation(old).wrapping_add(moved.into()));
     }
 
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {
@@ -160,8 +160,17 @@ impl Kind for DaemonSet {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        // The counter has overflowed.
+        if template_generation(object) < template_generation(old) {
+            errors.invalid(
+                &Path::new("spec.templateGeneration"),
+                template_generation(object),
+                "must not be decremented",
+            );
+        }
         immutable_selector(errors, object, old);
         Self::check(object, Some(old), errors);
+        tolerate_stored(errors, &["spec.selector", "spec.updateStrategy"], |errors| self.validate(old, errors));
     }
 
     fn unread_by_status(&self) -> Option<Unread> {
@@ -277,7 +286,7 @@ impl StatefulSet {
         // Sets with an invalid template, created before templates were validated, can still be updated.
         let accepted = old.as_ref().is_none_or(|old| {
             let mut before = errors.nested();
-            pods::validate_template(old, None, path, &mut before);
+            pods::validate_template(old, Some(old), path, &mut before);
             before.is_empty()
         });
         if accepted {
@@ -392,6 +401,7 @@ impl Kind for StatefulSet {
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         Self::check(object, Some(old), errors);
+        tolerate_stored(errors, &["spec.updateStrategy"], |errors| self.validate(old, errors));
         let fixed = |object: &Value| {
             let mut spec = object["spec"].clone();
             for field in MUTABLE_FIELDS {
@@ -462,6 +472,10 @@ mod tests {
         let mut same = set("b");
         DaemonSet.prepare_update(&mut same, &second);
         assert_eq!(template_generation(&same), 2);
+        set_template_generation(&mut first, i64::MAX);
+        DaemonSet.prepare_update(&mut second, &first);
+        let errors = crate::fixtures::reported(|errors| DaemonSet.validate_update(&second, &first, errors));
+        assert!(errors[0].ends_with("must not be decremented"), "{errors:?}");
     }
 
     #[test]
@@ -506,6 +520,22 @@ mod tests {
         let start = |old: Option<&Value>, path: &str| StatefulSet.warnings(&set, old)[0].starts_with(path);
         assert!(start(None, "spec.volumeClaimTemplates[0].resources.requests[storage]: "));
         assert!(start(Some(&set), "spec.volumeClaimTemplates[0].Spec.resources.requests[storage]: "));
+    }
+
+    #[test]
+    fn tolerated_value_does_not_exempt_the_rest_of_the_template() {
+        let annotations = json!({"controller.kubernetes.io/pod-deletion-cost": "cheap"});
+        let template = json!({
+            "metadata": {"labels": {"a": "b"}, "annotations": annotations},
+            "spec": {"containers": [{"name": "c", "image": "x:1"}]},
+        });
+        let mut old = json!({"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
+        StatefulSet.default(&mut old);
+        let count =
+            |new: &Value| crate::fixtures::reported(|errors| StatefulSet.validate_update(new, &old, errors)).len();
+        let mut new = old.clone();
+        new["spec"]["template"]["spec"]["containers"][0]["name"] = "C".into();
+        assert_eq!((count(&old), count(&new)), (0, 1));
     }
 
     #[test]

@@ -6,7 +6,7 @@ mod v1;
 use serde_json::{Value, json};
 
 use crate::apps::nonnegative_fields;
-use crate::{Facts, Kind, meta, names, quantity};
+use crate::{Facts, Kind, meta, names, quantity, tolerate_stored};
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
@@ -289,6 +289,24 @@ fn default_rules(behavior: &mut Value, direction: &str) {
     rules.set_default("selectPolicy", "Max");
 }
 
+/// Completes a behavior that was written in v1, as upstream does when it reads the stored object. The controller relies on
+/// these defaults. Rules without policies stay as they are, because upstream validates them first.
+fn complete_behavior(object: &mut Value) {
+    let Some(behavior) = object.at_mut(&["spec", "behavior"]) else { return };
+    for direction in ["scaleUp", "scaleDown"] {
+        if behavior.at(&[direction]).is_none_or(|rules| rules.at(&["policies"]).is_some()) {
+            default_rules(behavior, direction);
+        }
+    }
+}
+
+fn check_conditions(object: &Value, errors: &mut Errors) {
+    let list = Path::new("status.conditions");
+    for (i, condition) in object.list_at(&["status", "conditions"]).iter().enumerate() {
+        nonnegative_fields(errors, &list.index(i), condition, &["observedGeneration"]);
+    }
+}
+
 /// The default metrics: 80% CPU utilization.
 pub fn default_metrics() -> Value {
     json!([v1::cpu_metric(80)])
@@ -334,6 +352,7 @@ impl Kind for HorizontalPodAutoscaler {
 
     fn prepare_create_with(&self, object: &mut Value, gates: Gates) {
         self.prepare_create(object);
+        complete_behavior(object);
         if gates.is_on(Gate::HPAGeneration) {
             object.set(&["metadata", "generation"], 1);
         }
@@ -341,6 +360,7 @@ impl Kind for HorizontalPodAutoscaler {
 
     fn prepare_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
         self.prepare_update(object, old);
+        complete_behavior(object);
         if gates.is_on(Gate::HPAGeneration) && object.at(&["spec"]) != old.at(&["spec"]) {
             let generation = old.int_at(&["metadata", "generation"]).unwrap_or_default();
             object.set(&["metadata", "generation"], generation.wrapping_add(1));
@@ -355,7 +375,9 @@ impl Kind for HorizontalPodAutoscaler {
         check_spec(object, Some(old), errors);
     }
 
-    fn validate_status_update(&self, object: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        check_conditions(object, errors);
+        tolerate_stored(errors, &["status.conditions"], |errors| check_conditions(old, errors));
         let numbers = ["currentReplicas", "desiredReplicas"];
         nonnegative_fields(errors, &Path::new("status"), &object["status"], &numbers);
     }

@@ -2,12 +2,12 @@
 //!
 //! v1 has fields for CPU utilization only. All other metrics, conditions and the behavior are JSON in annotations.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::autoscaling::default_metrics;
-use crate::go_struct;
-use crate::quantity;
+use crate::{decode_annotated_list, decode_annotation, go_struct, quantity};
 use kontiki_patch::conform::conform;
+use kontiki_values::codec::escape_html;
 use kontiki_values::field::Raw;
 use kontiki_values::object::Fields;
 use kontiki_values::schema::builtin;
@@ -16,7 +16,15 @@ const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
-const ANNOTATIONS: &[&str] = &[METRICS, BEHAVIOR, CURRENT_METRICS, CONDITIONS];
+/// Those for tolerances belong to versions that are no longer served, and are only dropped.
+const ANNOTATIONS: &[&str] = &[
+    METRICS,
+    BEHAVIOR,
+    CURRENT_METRICS,
+    CONDITIONS,
+    "autoscaling.alpha.kubernetes.io/scale-down-tolerance",
+    "autoscaling.alpha.kubernetes.io/scale-up-tolerance",
+];
 
 /// A field of an annotation and its path in v2. The fields are listed in the order of the annotation. Quantities with
 /// `always` are required in v1, and are zero if v2 does not set them.
@@ -130,7 +138,23 @@ const STATUSES: &[Source] = &[
     ),
 ];
 
-const CONDITION: &[&str] = &["type", "status", "lastTransitionTime", "reason", "message"];
+const CONDITION: &[&str] = &["type", "status", "lastTransitionTime", "reason", "message", "observedGeneration"];
+
+const BEHAVIOR_FIELDS: &[&str] = &[
+    "scaleUp",
+    "scaleDown",
+    "stabilizationWindowSeconds",
+    "selectPolicy",
+    "policies",
+    "tolerance",
+    "type",
+    "value",
+    "periodSeconds",
+];
+
+/// The fields of metrics that [`Source`] doesn't name.
+const METRIC_FIELDS: &[&str] =
+    &["type", "kind", "apiVersion", "matchLabels", "matchExpressions", "key", "operator", "values"];
 
 /// The CPU utilization metric, for which v1 has a field.
 pub fn cpu_metric(percent: i64) -> Value {
@@ -194,14 +218,16 @@ fn target_type(source: &str, target: &Value) -> &'static str {
 }
 
 fn metrics_of(text: &str, sources: &[Source]) -> Option<Vec<Value>> {
-    let read: Vec<Value> = serde_json::from_str(text).ok()?;
+    let names = sources.iter().flat_map(|(name, fields)| fields.iter().map(|field| field.name).chain([*name]));
+    let read = decode_annotated_list(text, &[METRIC_FIELDS, &names.collect::<Vec<_>>()].concat()).ok()?;
     if !read.iter().all(|metric| metric.is_object() || metric.is_null()) {
         return None;
     }
     let one = |metric: &Value| {
-        let mut made = json!({ "type": metric.text_at(&["type"]) });
+        let mut made = json!({ "type": metric["type"] });
         for (name, fields) in sources {
             let Some(source) = metric.at(&[name]) else { continue };
+            source.as_object()?;
             let mut inner = json!({});
             for field in *fields {
                 match source.at(&[field.name]) {
@@ -218,15 +244,15 @@ fn metrics_of(text: &str, sources: &[Source]) -> Option<Vec<Value>> {
             {
                 inner.take_at(&["target", "value"]);
             }
-            if let Some(target) = inner.at(&["target"]).filter(|target| target.is_object()) {
-                let kind = target_type(name, target);
+            if fields.iter().any(|field| field.at[0] == "target") {
+                let kind = target_type(name, &inner["target"]);
                 inner.set(&["target", "type"], kind);
             }
             made.set(&[name], inner);
         }
-        made
+        Some(made)
     };
-    Some(read.iter().map(one).collect())
+    read.iter().map(one).collect()
 }
 
 fn conditions_text(conditions: &[Value]) -> String {
@@ -237,27 +263,6 @@ fn conditions_text(conditions: &[Value]) -> String {
         ordered(CONDITION.iter().filter_map(|name| given(name).or_else(|| null(name))))
     };
     format!("[{}]", conditions.iter().map(one).collect::<Vec<_>>().join(","))
-}
-
-/// Decodes the behavior annotation, which uses the Go field names, and converts them to API names.
-fn behavior_of(text: &str) -> Option<Value> {
-    fn lowered(value: Value) -> Value {
-        match value {
-            Value::Object(map) => {
-                let pairs = map.into_iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| {
-                    let mut name = name;
-                    if let Some(first) = name.get_mut(0..1) {
-                        first.make_ascii_lowercase();
-                    }
-                    (name, lowered(value))
-                });
-                Value::Object(pairs.collect::<Map<_, _>>())
-            }
-            Value::Array(items) => items.into_iter().map(lowered).collect(),
-            other => other,
-        }
-    }
-    serde_json::from_str(text).ok().map(lowered)
 }
 
 /// Converts v2 to v1.
@@ -282,7 +287,7 @@ pub fn to_v1(object: &mut Value) {
         annotations.push((BEHAVIOR, text));
     }
     for (name, text) in annotations {
-        object.set(&["metadata", "annotations", name], text);
+        object.set(&["metadata", "annotations", name], escape_html(text));
     }
     if let Some(share) = metrics.iter().find(|m| is_cpu(m)).and_then(|m| m.int_at(&utilization)) {
         object.set(&["spec", "targetCPUUtilizationPercentage"], share);
@@ -328,13 +333,14 @@ pub fn to_v2(object: &mut Value) {
         Some(json!([{ "type": "Resource", "resource": { "name": "cpu", "current": current } }]))
     });
     let conditions =
-        text(CONDITIONS).and_then(|text| decoded(["status", "conditions"], serde_json::from_str(&text).ok()?));
-    let behavior = text(BEHAVIOR).and_then(|text| decoded(["spec", "behavior"], behavior_of(&text)?));
+        text(CONDITIONS).and_then(|text| decoded(["status", "conditions"], decode_annotation(&text, CONDITION).ok()?));
+    let behavior =
+        text(BEHAVIOR).and_then(|text| decoded(["spec", "behavior"], decode_annotation(&text, BEHAVIOR_FIELDS).ok()?));
     object.take_at(&["spec", "targetCPUUtilizationPercentage"]);
     object.take_at(&["status", "currentCPUUtilizationPercentage"]);
     drop_annotations(object);
     object.set(&["spec", "metrics"], if metrics.is_empty() { default_metrics() } else { metrics.into() });
-    if let Some(behavior) = behavior.filter(|behavior| *behavior != json!({})) {
+    if let Some(behavior) = behavior.filter(|behavior| behavior.as_object().is_some_and(|rules| !rules.is_empty())) {
         object.set(&["spec", "behavior"], behavior);
     }
     if let Some(current) = current {
@@ -402,6 +408,44 @@ mod tests {
         to_v1(&mut scaler);
         to_v2(&mut scaler);
         assert_eq!(scaler["spec"]["metrics"], metrics);
+    }
+
+    /// Creates an autoscaler in v1, and returns its spec and its errors.
+    fn created(name: &str, text: &str) -> (Value, Vec<String>) {
+        let rules = crate::find("autoscaling", "HorizontalPodAutoscaler").unwrap();
+        let spec =
+            json!({"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}});
+        let mut scaler =
+            json!({"apiVersion": "autoscaling/v1", "metadata": {"annotations": {name: text}}, "spec": spec});
+        rules.to_storage(&mut scaler);
+        rules.prepare_create_with(&mut scaler, Default::default());
+        assert_eq!(scaler["metadata"]["annotations"], json!({}));
+        (scaler["spec"].clone(), crate::fixtures::validated(rules, &scaler))
+    }
+
+    #[test]
+    fn behavior_in_v1_is_validated_and_then_completed() {
+        let (spec, errors) =
+            created(BEHAVIOR, r#"{"SCALEUP": {"Policies": [{"type": "Pods", "value": 1, "periodseconds": 5}]}}"#);
+        assert_eq!(errors, [""; 0]);
+        assert_eq!(spec["behavior"]["scaleUp"]["selectPolicy"], "Max");
+        assert_eq!(spec["behavior"]["scaleDown"]["policies"][0]["value"], 100);
+        assert!(created(BEHAVIOR, r#"{"ScaleUp": {}}"#).1[0].starts_with("spec.behavior.scaleUp.policies: Required"));
+        for (name, text) in [(BEHAVIOR, ""), (BEHAVIOR, r#"{"ScaleUp": null}"#), (ANNOTATIONS[4], "1")] {
+            assert_eq!(created(name, text).0.get("behavior"), None);
+        }
+    }
+
+    #[test]
+    fn metrics_in_v1_are_decoded_as_in_go() {
+        let text = r#"[{"Type": "Pods", "PODS": {"metricname": "m", "Selector": {"matchLabels": {"Type": "a"}}}}]"#;
+        let metric = json!({"name": "m", "selector": {"matchLabels": {"Type": "a"}}});
+        assert_eq!(created(METRICS, text).0["metrics"][0]["pods"]["metric"], metric);
+        for text in [r#"[{"type": 1}]"#, r#"[{"type": "Pods", "pods": 3}]"#] {
+            assert_eq!(created(METRICS, text).0["metrics"], default_metrics());
+        }
+        assert_eq!(created(METRICS, r#"[{"type": "Resource", "resource": {"name": "memory"}}]"#).1.len(), 1);
+        assert!(created(METRICS, "[null]").1[0].starts_with("spec.metrics[0].type: Required"));
     }
 
     #[test]

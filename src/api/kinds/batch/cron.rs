@@ -67,7 +67,7 @@ fn check_range(text: &str, bounds: &RangeInclusive<u64>, names: &[&str]) -> Resu
             (only, only)
         }
         [start, end] => (number_or_name(start, bounds, names)?, number_or_name(end, bounds, names)?),
-        _ => return Err(format!("too many hyphens: {text}")),
+        _ => return number_or_name(ends[0], bounds, names).and(Err(format!("too many hyphens: {text}"))),
     };
     let step = match parts[..] {
         [_] => 1,
@@ -155,6 +155,7 @@ mod tests {
             ("* * 0 * *", "beginning of range (0) below minimum (1): 0"),
             ("* * * * 7", "end of range (7) above maximum (6): 7"),
             ("5-3 * * * *", "beginning of range (5) beyond end of range (3): 5-3"),
+            ("x-2-3 * * * *", "failed to parse int from x: strconv.Atoi: parsing \"x\": invalid syntax"),
             ("1-2-3 * * * *", "too many hyphens: 1-2-3"),
             ("*/2/3 * * * *", "too many slashes: */2/3"),
             ("*/0 * * * *", "step of range should be a positive number: */0"),

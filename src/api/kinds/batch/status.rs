@@ -8,8 +8,10 @@ use serde_json::Value;
 use crate::apps::nonnegative_fields;
 use crate::batch::is_indexed;
 use crate::go_struct;
-use kontiki_values::field::{Errors, Path, Raw, go_quote};
+use kontiki_values::field::{Errors, Path, go_quote};
 use kontiki_values::object::Fields;
+
+const MET: &str = "SuccessCriteriaMet";
 
 /// Whether a condition of a job is true.
 pub fn has_condition(job: &Value, kind: &str) -> bool {
@@ -110,10 +112,10 @@ pub fn check_change(new: &Value, old: &Value, errors: &mut Errors) {
     nonnegative_fields(errors, &path, &new["status"], &["active", "succeeded", "failed", "ready", "terminating"]);
     check_uncounted(new, &path, errors);
     let change = Change { new, old };
-    check_conditions(&change, &path, errors);
-    check_times(&change, &path, errors);
-    check_indexes(&change, &path, errors);
-    check_counters(&change, &path, errors);
+    check_outcome(&change, &path, errors);
+    check_pods(&change, &path, errors);
+    check_success(new, errors);
+    check_progress(&change, &path, errors);
 }
 
 fn check_uncounted(job: &Value, path: &Path<'_>, errors: &mut Errors) {
@@ -131,59 +133,37 @@ fn check_uncounted(job: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates that no conditions contradict each other, and that required preceding conditions are set.
-fn check_conditions(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
-    let path = path.child("conditions");
+fn refuse_conditions(errors: &mut Errors, holds: bool, detail: &str) {
+    if holds {
+        errors.invalid_unshown(&Path::new("status.conditions"), detail);
+    }
+}
+
+fn count(job: &Value, field: &str) -> i64 {
+    job.int_at(&["status", field]).unwrap_or_default()
+}
+
+fn time<'j>(job: &'j Value, field: &str) -> Option<&'j str> {
+    job.at(&["status", field]).and_then(Value::as_str)
+}
+
+/// Validates that the conditions of a finished job agree with each other and with its completion time.
+fn check_outcome(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
     let is = |kind: &str| has_condition(change.new, kind);
-    let was = |kind: &str| has_condition(change.old, kind);
-    let mut refuse = |holds: bool, detail: &str| {
-        if holds {
-            errors.invalid_unshown(&path, detail);
-        }
-    };
     let (complete, failed) = (change.turned("Complete"), change.turned("Failed"));
-    let (target, met) = (change.turned("FailureTarget"), is("SuccessCriteriaMet"));
-    let met_turned = change.turned("SuccessCriteriaMet");
-    refuse(
+    refuse_conditions(
+        errors,
         (complete || failed) && is("Complete") && is("Failed"),
         "cannot set Complete=True and Failed=true conditions",
     );
-    refuse(
-        (complete || target) && is("Complete") && is("FailureTarget"),
+    refuse_conditions(
+        errors,
+        (complete || change.turned("FailureTarget")) && is("Complete") && is("FailureTarget"),
         "cannot set Complete=True and FailureTarget=true conditions",
     );
-    refuse(
-        (failed || change.moved("failedIndexes")) && is("Failed") && !is("FailureTarget"),
-        "cannot set Failed=True condition without the FailureTarget=true condition",
-    );
-    refuse(
-        (complete || met_turned) && is("Complete") && !met,
-        "cannot set Complete=True condition without the SuccessCriteriaMet=true condition",
-    );
-    refuse(met && is("Failed"), "cannot set SuccessCriteriaMet=True and Failed=true conditions");
-    refuse(met && is("FailureTarget"), "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions");
-    refuse(
-        change.new.at(&["spec", "successPolicy"]).is_some() && !met && is("Complete"),
-        "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True",
-    );
-    for kind in ["Failed", "Complete", "FailureTarget"] {
-        refuse(was(kind) && !is(kind), &format!("cannot disable the terminal {kind}=True condition"));
-    }
-    refuse(was("SuccessCriteriaMet") && !met, "cannot disable the SuccessCriteriaMet=True condition");
-    refuse(
-        was("Complete") && !was("SuccessCriteriaMet") && met,
-        "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions",
-    );
-}
-
-fn check_times(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
-    let Change { new, old } = change;
-    let time = |job: &'_ Value, field: &str| job.at(&["status", field]).and_then(Value::as_str).map(str::to_owned);
-    let (start, end) = (time(new, "startTime"), time(new, "completionTime"));
-    let complete = has_condition(new, "Complete");
-    let at = path.child("completionTime");
-    if change.turned("Complete") || change.moved("completionTime") {
-        match (&end, complete) {
+    let (at, end) = (path.child("completionTime"), time(change.new, "completionTime"));
+    if complete || change.moved("completionTime") {
+        match (end, is("Complete")) {
             (Some(end), false) => {
                 errors.invalid(&at, end, "cannot set completionTime when there is no Complete=True condition")
             }
@@ -192,32 +172,51 @@ fn check_times(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
         }
     }
     if (change.moved("startTime") || change.moved("completionTime"))
-        && let (Some(start), Some(end)) = (&start, &end)
+        && let (Some(start), Some(end)) = (time(change.new, "startTime"), end)
         && end < start
     {
         errors.invalid(&at, end, "must be equal to or after `startTime`");
     }
-    if let (Some(end), Some(_)) = (&end, time(old, "completionTime"))
-        && change.moved("completionTime")
-    {
-        errors.invalid(&at, end, "field is immutable");
-    }
-    let at = path.child("startTime");
-    let suspended = new.bool_at(&["spec", "suspend"]) == Some(true);
+    refuse_conditions(
+        errors,
+        (failed || change.moved("failedIndexes")) && is("Failed") && !is("FailureTarget"),
+        "cannot set Failed=True condition without the FailureTarget=true condition",
+    );
+    refuse_conditions(
+        errors,
+        (complete || change.turned(MET)) && is("Complete") && !is(MET),
+        "cannot set Complete=True condition without the SuccessCriteriaMet=true condition",
+    );
+}
+
+/// Validates the pods of a job: none is left when it has finished.
+fn check_pods(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
+    let Change { new, old } = change;
+    let is_final = |field: &str| finished(new) && (!finished(old) || change.moved(field));
+    let none_left = |errors: &mut Errors, field: &str| {
+        if is_final(field) && count(new, field) > 0 {
+            errors.invalid(&path.child(field), count(new, field), format!("{field}>0 is invalid for finished job"));
+        }
+    };
+    none_left(errors, "active");
     // A suspended job without completions is complete before it starts.
-    let never_starts = suspended && new.int_at(&["spec", "completions"]) == Some(0);
-    if start.is_none()
-        && finished(new)
-        && !never_starts
-        && (finished(old) != finished(new) || change.moved("startTime"))
-    {
-        errors.required(&at, "startTime is required for finished job");
+    let never_starts =
+        new.bool_at(&["spec", "suspend"]) == Some(true) && new.int_at(&["spec", "completions"]) == Some(0);
+    if is_final("startTime") && time(new, "startTime").is_none() && !never_starts {
+        errors.required(&path.child("startTime"), "startTime is required for finished job");
     }
-    // The controller restarts the clock when it resumes a job, which is after `spec.suspend` has changed.
-    let resumes = has_condition(old, "Suspended") && condition_is(new, "Suspended", "False");
-    if time(old, "startTime").is_some() && change.moved("startTime") && !suspended && !resumes {
-        let shown = start.map_or("null".to_owned(), |start| Value::from(start).to_string());
-        errors.invalid(&at, Raw(shown), "field is immutable for unsuspended job once set");
+    let uncounted = ["status", "uncountedTerminatedPods"];
+    let left = ["succeeded", "failed"].iter().any(|list| !new["status"][uncounted[1]].list_at(&[list]).is_empty());
+    if is_final(uncounted[1]) && left {
+        let shown = go_struct::pointer(new.at(&uncounted), "batch/v1.UncountedTerminatedPods");
+        errors.invalid(&path.child(uncounted[1]), shown, "must be empty for finished job");
+    }
+    check_indexes(change, path, errors);
+    none_left(errors, "terminating");
+    if new.int_at(&["status", "ready"]).is_some_and(|ready| ready > count(new, "active"))
+        && (change.moved("ready") || change.moved("active"))
+    {
+        errors.invalid(&path.child("ready"), count(new, "ready"), "cannot set more ready pods than active");
     }
 }
 
@@ -229,26 +228,27 @@ fn check_indexes(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
     let failed = job.at(&["status", "failedIndexes"]).and_then(Value::as_str);
     let (completed_at, failed_at) = (path.child("completedIndexes"), path.child("failedIndexes"));
     let per_index = spec.at(&["backoffLimitPerIndex"]).is_some();
-    if change.moved("completedIndexes") {
-        if let Some(Err(why)) = completions.map(|completions| count_indexes(completed, completions)) {
-            errors.invalid(&completed_at, completed, format!("error parsing completedIndexes: {why}"));
-        }
-        if !completed.is_empty() && !is_indexed(spec) {
-            let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
-            errors.invalid(&completed_at, completed, detail);
-        }
+    let (completed_moved, failed_moved) = (change.moved("completedIndexes"), change.moved("failedIndexes"));
+    if completed_moved && let Some(Err(why)) = completions.map(|most| count_indexes(completed, most)) {
+        errors.invalid(&completed_at, completed, format!("error parsing completedIndexes: {why}"));
+    }
+    if let Some((failed, most)) = failed.zip(completions).filter(|_| failed_moved && per_index)
+        && let Err(why) = count_indexes(failed, most)
+    {
+        errors.invalid(&failed_at, failed, format!("error parsing failedIndexes: {why}"));
+    }
+    if completed_moved && !completed.is_empty() && !is_indexed(spec) {
+        errors.invalid(
+            &completed_at,
+            completed,
+            "cannot set non-empty completedIndexes when non-indexed completion mode",
+        );
     }
     let Some(failed) = failed else { return };
-    if change.moved("failedIndexes") {
-        if let Some(Err(why)) = completions.filter(|_| per_index).map(|most| count_indexes(failed, most)) {
-            errors.invalid(&failed_at, failed, format!("error parsing failedIndexes: {why}"));
-        }
-        if !per_index {
-            let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
-            errors.invalid(&failed_at, failed, detail);
-        }
+    if failed_moved && !per_index {
+        errors.invalid(&failed_at, failed, "cannot set non-null failedIndexes when backoffLimitPerIndex is null");
     }
-    if (change.moved("failedIndexes") || change.moved("completedIndexes"))
+    if (failed_moved || completed_moved)
         && let Some(index) = completions.and_then(|most| overlap(completed, failed, most))
     {
         let detail = format!("failedIndexes and completedIndexes overlap at index: {index}");
@@ -256,26 +256,29 @@ fn check_indexes(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_counters(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
+fn check_success(job: &Value, errors: &mut Errors) {
+    let is = |kind: &str| has_condition(job, kind);
+    for kind in ["Failed", "FailureTarget"] {
+        let detail = format!("cannot set SuccessCriteriaMet=True and {kind}=true conditions");
+        refuse_conditions(errors, is(MET) && is(kind), &detail);
+    }
+    refuse_conditions(
+        errors,
+        job.at(&["spec", "successPolicy"]).is_some() && !is(MET) && is("Complete"),
+        "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True",
+    );
+}
+
+/// Validates that nothing is taken back.
+fn check_progress(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
     let Change { new, old } = change;
-    let count = |job: &Value, field: &str| job.int_at(&["status", field]).unwrap_or_default();
-    let done = finished(new);
-    let ended = finished(new) != finished(old);
-    for field in ["active", "terminating"] {
-        if done && count(new, field) > 0 && (ended || change.moved(field)) {
-            errors.invalid(&path.child(field), count(new, field), format!("{field}>0 is invalid for finished job"));
-        }
-    }
-    let uncounted = ["status", "uncountedTerminatedPods"];
-    let left = ["succeeded", "failed"].iter().any(|list| !new["status"][uncounted[1]].list_at(&[list]).is_empty());
-    if done && left && (ended || change.moved(uncounted[1])) {
-        let shown = go_struct::pointer(new.at(&uncounted), "batch/v1.UncountedTerminatedPods");
-        errors.invalid(&path.child(uncounted[1]), shown, "must be empty for finished job");
-    }
-    if new.int_at(&["status", "ready"]).is_some_and(|ready| ready > count(new, "active"))
-        && (change.moved("ready") || change.moved("active"))
-    {
-        errors.invalid(&path.child("ready"), count(new, "ready"), "cannot set more ready pods than active");
+    let (is, was) = (|kind: &str| has_condition(new, kind), |kind: &str| has_condition(old, kind));
+    for kind in ["Failed", "Complete", "FailureTarget"] {
+        refuse_conditions(
+            errors,
+            was(kind) && !is(kind),
+            &format!("cannot disable the terminal {kind}=True condition"),
+        );
     }
     let spec = &new["spec"];
     // An elastic indexed job, with equal completions and parallelism, can be scaled down.
@@ -285,6 +288,22 @@ fn check_counters(change: &Change<'_>, path: &Path<'_>, errors: &mut Errors) {
             errors.invalid(&path.child(field), count(new, field), format!("cannot decrease the {field} counter"));
         }
     }
+    let is_replaced = |field: &str| time(old, field).is_some() && change.moved(field);
+    if let Some(end) = time(new, "completionTime").filter(|_| is_replaced("completionTime")) {
+        errors.invalid(&path.child("completionTime"), end, "field is immutable");
+    }
+    // The controller restarts the clock when it resumes a job, which is after `spec.suspend` has changed.
+    let resumes = was("Suspended") && condition_is(new, "Suspended", "False");
+    if is_replaced("startTime") && spec.bool_at(&["suspend"]) != Some(true) && !resumes {
+        let detail = "field is immutable for unsuspended job once set";
+        errors.invalid(&path.child("startTime"), &new["status"]["startTime"], detail);
+    }
+    refuse_conditions(errors, was(MET) && !is(MET), "cannot disable the SuccessCriteriaMet=True condition");
+    refuse_conditions(
+        errors,
+        was("Complete") && !was(MET) && is(MET),
+        "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions",
+    );
 }
 
 #[cfg(test)]
@@ -325,6 +344,16 @@ mod tests {
             ]
         );
         assert_eq!(said(json!({"failed": 2}), json!({"failed": 1})).len(), 1);
+    }
+
+    #[test]
+    fn errors_are_in_the_order_of_kubernetes() {
+        let conditions = ["Complete", "Failed", MET].map(|kind| json!({"type": kind, "status": "True"}));
+        let new = json!({"active": 1, "ready": 2, "terminating": 1, "completedIndexes": "x", "conditions": conditions});
+        let found = said(json!({"failed": 1}), new);
+        let fields: Vec<&str> = found.iter().filter_map(|error| error.split(['.', ':']).nth(1)).collect();
+        let expected = "conditions completionTime conditions active startTime completedIndexes terminating ready conditions failed";
+        assert_eq!(fields.join(" "), expected);
     }
 
     #[test]
