@@ -36,6 +36,8 @@ pub mod storagemigration;
 #[allow(dead_code, reason = "shared with other crates")]
 #[path = "../fixtures.rs"]
 mod fixtures;
+#[cfg(test)]
+mod unread;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
