@@ -110,7 +110,7 @@ fn families(scrape: &str) -> BTreeMap<String, Option<Description>> {
         let kind = lines.next().unwrap().rsplit(' ').next().unwrap();
         let description = lines.next().map(|series| Description {
             kind: kind.to_owned(),
-            labels: label.captures_iter(series).map(|found| found[1].to_owned()).collect(),
+            labels: label.captures_iter(series).map(|found| found[1].to_owned()).filter(|name| name != "le").collect(),
             help: help.to_owned(),
         });
         (name.to_owned(), description)

@@ -17,6 +17,7 @@ use hashbrown::HashMap;
 use tokio::sync::oneshot;
 
 use super::queues::{Queues, Queuing};
+use super::utilization::Utilization;
 
 /// The maximum number of seats of one request.
 pub const MAX_WIDTH: u32 = 10;
@@ -81,9 +82,11 @@ pub struct Level {
     pub seats: u32,
     pub running: usize,
     pub waiting: usize,
+    /// The running requests that have been answered, and keep their seats until [`MIN_SEAT_TIME`] is over.
+    answered: usize,
     pub queues: Queues,
     /// The maximum number of seats of a queue. A flow that fills all queues of its hand still leaves half of the seats
-    /// to others, so they don't have to wait for its requests.
+    /// to others, so they don't have to wait for its requests. It may always take those that the level doesn't lend.
     queue_limit: u32,
     pub dispatched: u64,
     pub rejected: u64,
@@ -92,6 +95,7 @@ pub struct Level {
     /// Cancelled by the client while they waited.
     pub cancelled: u64,
     retry_after: RetryAfter,
+    utilization: Utilization,
 }
 
 impl Level {
@@ -103,6 +107,7 @@ impl Level {
             seats: 0,
             running: 0,
             waiting: 0,
+            answered: 0,
             queues: Queues::default(),
             queue_limit: u32::MAX,
             dispatched: 0,
@@ -110,6 +115,7 @@ impl Level {
             timed_out: 0,
             cancelled: 0,
             retry_after: RetryAfter::default(),
+            utilization: Utilization::default(),
         }
     }
 
@@ -145,6 +151,12 @@ impl Level {
     fn load(&self) -> f64 {
         f64::from(self.seats) / f64::from(self.limits.nominal.max(1))
     }
+
+    pub fn utilization(&self, now: Instant) -> Utilization {
+        let mut utilization = self.utilization.clone();
+        utilization.set(self.load(), now);
+        utilization
+    }
 }
 
 /// A waiting or running request.
@@ -157,6 +169,7 @@ pub struct Request<L> {
     /// `None` while the request waits.
     pub started: Option<Instant>,
     pub label: L,
+    is_answered: bool,
     wake: Option<oneshot::Sender<()>>,
 }
 
@@ -238,8 +251,9 @@ impl<L> Levels<L> {
             let most = level.limits.upper.min(level.limits.lower + pool);
             level.queue_limit = level.spec.queuing.map_or(u32::MAX, |Queuing { queues, hand_size, .. }| {
                 // The queues together must be able to use all seats.
-                (most / 2 / hand_size.max(1)).max(most.div_ceil(queues.max(1))).max(1)
+                ((most / 2).max(level.limits.lower) / hand_size.max(1)).max(most.div_ceil(queues.max(1))).max(1)
             });
+            level.utilization.set(level.load(), now);
         }
         self.dispatch(now);
     }
@@ -283,7 +297,8 @@ impl<L> Levels<L> {
             // Without queues, each request is a flow of its own.
             None => id as u32,
         };
-        let mut request = Request { level: index, queue, width, arrived: now, started: None, label, wake: None };
+        let mut request =
+            Request { level: index, queue, width, arrived: now, started: None, label, is_answered: false, wake: None };
         let (seats, length) = level.queues.get(queue).map_or((0, 0), |queue| (queue.seats, queue.waiting.len()));
         // Free seats are those that no waiting request may take, because its flow or its level has enough.
         let starts = level.room(free) > 0 && seats < level.queue_limit;
@@ -293,7 +308,8 @@ impl<L> Levels<L> {
             self.occupy(index, queue, width, now);
             return Entry::Running(id);
         }
-        if length >= level.spec.queuing.map_or(0, |queuing| queuing.length_limit) {
+        // A client that has its answer sends the next request, which must not be rejected for the seat of the last one.
+        if length >= level.spec.queuing.map_or(0, |queuing| queuing.length_limit + level.answered) {
             return Entry::Rejected(self.reject(index, now));
         }
         let (wake, woken) = oneshot::channel();
@@ -306,12 +322,15 @@ impl<L> Levels<L> {
         Entry::Waiting(id, woken, length + 1)
     }
 
-    /// The time until which a request that has ended keeps its seats, if that is later than `now`.
-    pub fn keeps_seats_until(&self, id: u64, now: Instant) -> Option<Instant> {
-        let request = self.requests.get(&id)?;
-        let level = &self.levels[request.level];
+    /// Notes that a request has ended. Returns the time until which it keeps its seats, if that is later than `now`.
+    pub fn end(&mut self, id: u64, now: Instant) -> Option<Instant> {
+        let request = self.requests.get_mut(&id)?;
+        let level = &mut self.levels[request.level];
         let is_full = level.spec.queuing.is_some() && level.seats >= level.limits.nominal;
-        Some(request.started? + MIN_SEAT_TIME).filter(|until| is_full && now < *until)
+        let until = Some(request.started? + MIN_SEAT_TIME).filter(|until| is_full && now < *until)?;
+        request.is_answered = true;
+        level.answered += 1;
+        Some(until)
     }
 
     /// Removes a request that has ended, or whose client has cancelled it. Returns `None` if it was rejected.
@@ -323,6 +342,8 @@ impl<L> Levels<L> {
             level.seats -= request.width;
             self.claimed += level.claim();
             level.running -= 1;
+            level.answered -= usize::from(request.is_answered);
+            level.utilization.set(level.load(), now);
             level.queues.release(request.queue, request.width, now);
         } else {
             level.queues.remove(request.queue, id);
@@ -382,6 +403,7 @@ impl<L> Levels<L> {
         self.claimed += level.claim();
         level.running += 1;
         level.dispatched += 1;
+        level.utilization.set(level.load(), now);
         level.queues.occupy(queue, width, now);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kontiki_base::metrics::{counters, family, histograms};
 use kontiki_base::request::{RequestInfo, Verb};
@@ -195,6 +195,14 @@ impl Fairness {
             for level in levels.levels() {
                 writeln!(text, "{name}{{priority_level=\"{}\"}} {}", level.spec.name, value(&levels, level))?;
             }
+        }
+        let name = "apiserver_flowcontrol_priority_level_seat_utilization";
+        let help =
+            "Nanoseconds by the part of a priority level's nominal seats that was occupied. Borrowed seats count as 1.";
+        family(text, name, "histogram", help)?;
+        for level in levels.levels() {
+            let labels = format!("phase=\"executing\",priority_level=\"{}\"", level.spec.name);
+            level.utilization(Instant::now()).write(text, name, &labels)?;
         }
 
         let schemas = self.schemas.load();

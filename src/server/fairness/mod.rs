@@ -16,6 +16,7 @@ mod queues;
 mod schemas;
 #[cfg(test)]
 mod tests;
+mod utilization;
 mod width;
 
 use std::sync::Arc;
@@ -169,8 +170,8 @@ impl Drop for Seat {
         if let Some(kind) = self.running {
             self.fairness.running[kind].end();
         }
-        let (id, levels) = (self.id, self.fairness.levels.lock());
-        let Some(until) = levels.keeps_seats_until(id, Instant::now()) else { return leave(levels, id) };
+        let (id, mut levels) = (self.id, self.fairness.levels.lock());
+        let Some(until) = levels.end(id, Instant::now()) else { return leave(levels, id) };
         drop(levels);
         let fairness = self.fairness.clone();
         tokio::spawn(async move {

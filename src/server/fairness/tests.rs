@@ -308,7 +308,47 @@ fn quick_request_keeps_the_seat_of_a_full_level_for_a_moment() {
     let now = Instant::now();
     for (level, expected) in [(0, Some(now + MILLISECOND)), (1, None), (2, None)] {
         let Entry::Running(id) = levels.enter(level, 0, 1, (), now) else { panic!("a seat is free") };
-        assert_eq!(levels.keeps_seats_until(id, now), expected);
-        assert_eq!(levels.keeps_seats_until(id, now + MILLISECOND), None);
+        assert_eq!(levels.end(id, now + MILLISECOND), None);
+        assert_eq!(levels.end(id, now), expected);
+    }
+}
+
+#[test]
+fn seat_of_an_answered_request_costs_no_place_in_the_queue() {
+    let queuing = Some(Queuing { queues: 1, hand_size: 1, length_limit: 1 });
+    let mut levels = levels(1, vec![Spec { queuing, ..level("narrow", 1, 0) }]);
+    let now = Instant::now();
+    let enter = |levels: &mut Levels<()>| levels.enter(0, 0, 1, (), now);
+    let Entry::Running(answered) = enter(&mut levels) else { panic!("a seat is free") };
+    assert!(matches!([(); 2].map(|()| enter(&mut levels)), [Entry::Waiting(..), Entry::Rejected(_)]));
+    let until = levels.end(answered, now).unwrap();
+    assert!(matches!([(); 2].map(|()| enter(&mut levels)), [Entry::Waiting(..), Entry::Rejected(_)]));
+    levels.leave(answered, until);
+    assert!(matches!(enter(&mut levels), Entry::Rejected(_)));
+}
+
+#[test]
+fn one_flow_can_use_the_seats_that_its_level_does_not_lend() {
+    let queuing = Some(Queuing { queues: 16, hand_size: 1, length_limit: 5 });
+    let mut levels = levels(8, vec![Spec { queuing, ..level("closed", 1, 0) }]);
+    while let Entry::Running(_) = levels.enter(0, flow(1), 1, (), Instant::now()) {}
+    assert_eq!(levels.level(0).seats, 8);
+}
+
+#[test]
+fn utilization_is_weighted_by_time() {
+    let (mut levels, start) = (Levels::new(4), Instant::now());
+    levels.configure(vec![level("one", 1, 0)], start);
+    let Entry::Running(id) = levels.enter(0, 0, 1, (), start + SECOND) else { panic!("a seat is free") };
+    levels.leave(id, start + 3 * SECOND);
+    let mut text = String::new();
+    levels.level(0).utilization(start + 5 * SECOND).write(&mut text, "u", "l").unwrap();
+    for line in [
+        r#"u_bucket{l,le="0.2"} 3000000000"#,
+        r#"u_bucket{l,le="0.3"} 5000000000"#,
+        "u_sum{l} 500000000",
+        "u_count{l} 5000000000",
+    ] {
+        assert!(text.lines().any(|found| found == line), "{text}");
     }
 }

@@ -230,3 +230,33 @@ async fn request_needs_a_seat_to_call_the_authorization_webhook() {
     let admin = cluster.client(0);
     wait_until("requests that wait while others call", || matches!(requests(&admin, "global-default"), (1.., 1..)));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_fit_into_the_seat_and_the_queue_are_never_rejected() {
+    const GROUP: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
+    let cluster = start(&["--max-requests-inflight=1", "--max-mutating-requests-inflight=1"]);
+    let (admin, alice) = (connect(&cluster, "admin"), connect(&cluster, "alice"));
+    let response = json!({"type": "Queue", "queuing": {"queues": 1, "handSize": 1, "queueLengthLimit": 3}});
+    let limited = json!({"nominalConcurrencyShares": 1, "borrowingLimitPercent": 0, "limitResponse": response});
+    let spec = json!({"type": "Limited", "limited": limited});
+    admin.create(&format!("{GROUP}/prioritylevelconfigurations"), "narrow", json!({"spec": spec}));
+    let rule = json!({
+        "subjects": [{"kind": "User", "user": {"name": "alice"}}],
+        "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}],
+    });
+    let spec = json!({"priorityLevelConfiguration": {"name": "narrow"}, "matchingPrecedence": 600, "rules": [rule]});
+    let schema = admin.create(&format!("{GROUP}/flowschemas"), "alice", json!({"spec": spec}));
+    let uid = schema["metadata"]["uid"].as_str().unwrap();
+    wait_until("the flow schema", || alice.get("/version").headers[SCHEMA_UID] == uid);
+
+    let client = |alice: Client| async move {
+        for _ in 0..50 {
+            alice.exchange("GET", "/version", &Value::Null).await.unwrap().ok();
+        }
+    };
+    (0..4).map(|_| client(alice.clone())).collect::<JoinSet<_>>().join_all().await;
+    let used =
+        r#"apiserver_flowcontrol_priority_level_seat_utilization_sum{phase="executing",priority_level="narrow"}"#;
+    // Each request has had the only seat for about a millisecond, or longer.
+    assert!(admin.metric(used).unwrap() >= 100e6);
+}
