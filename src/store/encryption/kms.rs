@@ -93,12 +93,8 @@ impl Kms {
     /// The id of the key that encrypts now. Fails if the plugin is not healthy.
     pub async fn key_id(&self) -> Result<String, String> {
         let answer = self.plugin.call("/v2.KeyManagementService/Status", (), self.timeout).await;
-        let StatusResponse { version, health, key_id } = answer.map_err(|status| {
-            format!(
-                "failed to perform status section of the healthz check for KMS Provider {}, error: {status}",
-                self.name
-            )
-        })?;
+        let StatusResponse { version, health, key_id } =
+            answer.map_err(|status| format!("{}{status}", self.introduction()))?;
         let problem = if health != "ok" {
             format!("got unexpected healthz status: {health}")
         } else if !["v2", "v2beta1"].contains(&version.as_str()) {
@@ -109,6 +105,11 @@ impl Kms {
             return Ok(key_id);
         };
         Err(format!("kmsv2 Provider {} is not healthy, error: {problem}", self.name))
+    }
+
+    /// What precedes the error of the plugin in one of [`Kms::key_id`].
+    pub fn introduction(&self) -> String {
+        format!("failed to perform status section of the healthz check for KMS Provider {}, error: ", self.name)
     }
 
     pub async fn encrypt(&self, value: &[u8]) -> Result<Vec<u8>, String> {

@@ -295,22 +295,27 @@ impl DataKeys {
         Ok(Some(DataKeys { configuration, content, path, encryption, encrypted, state, health }))
     }
 
-    /// Why key management services are not healthy, in the words of kube-apiserver's health check.
+    /// Why key management services are not healthy, in the words of kube-apiserver's health check. As there, a result
+    /// that is used again has only the errors of the plugins.
     #[doc(hidden)]
     pub async fn problems(&self) -> Vec<String> {
         let mut health = self.health.lock().await;
-        if Instant::now() >= health.1 {
-            let providers = self.state.lock().await.0.clone();
-            let all: Vec<&Provider> = providers.0.iter().flat_map(|rule| &rule.providers).collect();
-            let (mut problems, mut index) = (Vec::new(), 0);
-            for provider in all {
-                let Provider::Kms(kms) = provider else { continue };
-                problems.extend(kms.key_id().await.err().map(|error| format!("kms-provider-{index}: {error}")));
-                index += 1;
-            }
-            *health = (problems, Instant::now() + HEALTH_LIFETIME);
+        if Instant::now() < health.1 {
+            return health.0.clone();
         }
-        health.0.clone()
+        let providers = self.state.lock().await.0.clone();
+        let all: Vec<&Provider> = providers.0.iter().flat_map(|rule| &rule.providers).collect();
+        let (mut problems, mut repeated, mut index) = (Vec::new(), Vec::new(), 0);
+        for provider in all {
+            let Provider::Kms(kms) = provider else { continue };
+            if let Err(error) = kms.key_id().await {
+                problems.push(format!("kms-provider-{index}: {error}"));
+                repeated.push(format!("kms-provider-{index}: {}", error.trim_start_matches(&kms.introduction())));
+            }
+            index += 1;
+        }
+        *health = (repeated, Instant::now() + HEALTH_LIFETIME);
+        problems
     }
 
     /// [`Providers::encrypted`] of the configuration in force.

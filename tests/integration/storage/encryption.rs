@@ -2,18 +2,26 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kontiki_api::codec::protobuf::{Item, raw_fields, write_bytes};
 
-use crate::support::{Cluster, grpc, program, wait_until};
+use crate::support::logged::run;
+use crate::support::{Cluster, assert_has, eventually, grpc, program, wait_until};
 
 /// Values that compression leaves as they are, in the encoding of a Secret's data.
 const SECRETS: [(&str, &str); 2] =
     [("early", "q8Zr1xKw0vTnH3mYc7PdL5sBfJ2uGe9X"), ("late", "Wb4tNk6RzQ1yVhC8oDa3MiE7lUp0FjSg")];
 
-/// A key management service that reverses values.
-fn start_service(socket: &Path) {
-    grpc::start(socket, |method, message| {
+/// A key management service that reverses values. It fails while the returned switch is on.
+fn start_service(socket: &Path) -> Arc<AtomicBool> {
+    let switch = Arc::new(AtomicBool::new(false));
+    let is_sealed = switch.clone();
+    grpc::start(socket, move |method, message| {
+        if is_sealed.load(Ordering::SeqCst) {
+            return Err("sealed".into());
+        }
         let mut answer = Vec::new();
         if method.ends_with("/Status") {
             for (number, text) in [(1, "v2"), (2, "ok"), (3, "key")] {
@@ -29,6 +37,7 @@ fn start_service(socket: &Path) {
         write_bytes(&mut answer, 2, b"key");
         Ok(answer)
     });
+    switch
 }
 
 fn configure(path: &Path, providers: &str) {
@@ -121,4 +130,35 @@ fn absent_key_management_service_fails_only_its_own_check() {
     assert_eq!(paths.map(|path| client.get(path).code), [500, 404, 200, 200]);
     let text = client.get(paths[0]).text();
     assert!(text.contains("kms-provider-0: ") && text.contains("KMS Provider safe"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_key_management_service_is_a_finding_because_a_start_needs_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, socket) = (dir.path().join("encryption.yaml"), dir.path().join("kms.sock"));
+    let is_sealed = start_service(&socket);
+    configure(&file, &format!("{{kms: {{apiVersion: v2, name: safe, endpoint: 'unix://{}'}}}}", socket.display()));
+    let cluster = Cluster::start(1, &[&format!("--encryption-provider-config={}", file.display())]);
+    let client = cluster.client(0);
+    let status_with = |answer: &str| {
+        eventually(|| {
+            let text = run(&mut cluster.kontiki(0, &["status", "-o", "json"]))?;
+            let status: serde_json::Value = serde_json::from_str(&text).unwrap();
+            if status["survives"]["powerCut"]["answer"] == answer { Ok(status) } else { Err(text) }
+        })
+    };
+    status_with("yes");
+
+    is_sealed.store(true, Ordering::SeqCst);
+    let findings = status_with("no")["findings"].to_string();
+    assert_has(&findings, &["would_not_start", "--encryption-provider-config", "KMS Provider safe", "sealed"]);
+    create(&cluster, SECRETS[0]);
+    client.get("/readyz").ok();
+    let check = || client.get("/healthz/kms-providers").text();
+    assert_has(&check(), &["kms-provider-0: failed to perform status section", "sealed"]);
+    wait_until("a repeated result", || check().contains("kms-provider-0: rpc error: code = Unknown desc = sealed"));
+
+    is_sealed.store(false, Ordering::SeqCst);
+    status_with("yes");
+    wait_until("the check passes", || check() == "ok");
 }
