@@ -362,12 +362,17 @@ impl<R> Answer<R> {
     }
 }
 
-/// Finds the resource for a path and checks that it supports the method. Returns `None` if the group is unknown.
+/// Finds the resource for a path and checks that it supports the method. Returns `None` if the group is unknown, or
+/// if a custom resource has another scope.
 pub fn resolve(registry: &Registry, info: &RequestInfo, method: &Method) -> Option<Result<Arc<Resource>>> {
     let group = registry.group(&info.group)?;
     let found = group.version(&info.version).and_then(|version| version.resource(&info.resource));
     let Some(resource) = found else { return group.is_builtin().then(|| Err(ApiError::unknown_path())) };
     let custom = resource.custom().is_some();
+    let spans_namespaces = resource.namespaced && matches!(info.verb, Verb::List | Verb::Watch);
+    if custom && resource.namespaced != info.within && !spans_namespaces {
+        return None;
+    }
     Some(match allowed(resource, info) {
         None if custom && !info.subresource.is_empty() => {
             Err(ApiError::not_found(&info.group, &info.resource, &info.name))

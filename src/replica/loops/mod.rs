@@ -98,6 +98,8 @@ async fn lead(server: Arc<Server>, identity: Arc<Identity>) {
     let mut compactor = Compactor::default();
     let mut bootstrapped = Instant::now();
     let mut addresses = 0;
+    let ranges_changed = || server.context.replica.store().view().changed("servicecidrs.networking.k8s.io");
+    let mut ranges = ranges_changed();
     loop {
         ticks.tick().await;
         tasks::progress(MAX_STALL);
@@ -109,8 +111,10 @@ async fn lead(server: Arc<Server>, identity: Arc<Identity>) {
         if let Err(error) = endpoints.reconcile(&server, &identity).await {
             tracing::warn!(%error, "failed to update the endpoints of the API");
         }
-        if bootstrapped.elapsed() >= BOOTSTRAP_INTERVAL {
-            bootstrapped = Instant::now();
+        // A move to another range of services deletes the default ServiceCIDR, and waits for the new one.
+        let changed = ranges_changed();
+        if bootstrapped.elapsed() >= BOOTSTRAP_INTERVAL || changed != ranges {
+            (bootstrapped, ranges) = (Instant::now(), changed);
             if let Err(error) = bootstrap::ensure(&server, Scope::Kept).await {
                 tracing::warn!(%error, "failed to restore bootstrap objects");
             }

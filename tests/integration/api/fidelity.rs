@@ -342,6 +342,38 @@ fn documents_and_errors_have_the_form_of_kube_apiserver() {
 }
 
 #[test]
+fn custom_resource_is_not_found_outside_its_scope() {
+    let (_dir, _running, server) = start(&[]);
+    for (plural, scope) in [("rooms", "Namespaced"), ("houses", "Cluster")] {
+        let version =
+            json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+        let names = json!({"plural": plural, "kind": scope});
+        let spec = json!({"group": "a.test", "scope": scope, "names": names, "versions": [version]});
+        let name = format!("{plural}.a.test");
+        server.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &name, json!({"spec": spec}));
+        eventually(|| server.get(&format!("/apis/a.test/v1/{plural}")).result());
+    }
+    for collection in ["/apis/a.test/v1/rooms", "/apis/a.test/v1/namespaces/default/houses"] {
+        for (method, rest) in [("POST", ""), ("DELETE", ""), ("PUT", "/a"), ("PATCH", "/a/status")] {
+            let answer = server.ask(method, &format!("{collection}{rest}"), &json!({}));
+            assert_eq!((answer.code, answer.text()), (404, "404 page not found\n".into()), "{method} {collection}");
+        }
+    }
+}
+
+#[test]
+fn deleted_default_range_of_services_returns_at_once() {
+    const RANGE: &str = "/apis/networking.k8s.io/v1/servicecidrs/kubernetes";
+    let (_dir, _running, server) = start(&[]);
+    // The periodic restoration could explain two returns within the time limit, but not four.
+    let mut deleted = 0;
+    wait_until("four returns", || {
+        deleted += usize::from(server.delete(RANGE).is_ok());
+        deleted > 4
+    });
+}
+
+#[test]
 fn missing_binding_for_public_information_follows_that_for_discovery() {
     const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/system:";
     let mut cluster = Cluster::start(1, &[]);
