@@ -17,7 +17,7 @@ use crate::metrics::METRICS;
 use crate::recent::InUse;
 use crate::{NODE_PREFIX, User, split_account};
 
-/// A token counts as in use for this long.
+/// A token, or a certificate to which a holder has gone back, counts as in use for this long.
 const USE_LASTS: Duration = Duration::from_secs(60);
 /// Beyond it, new holders aren't noted. Nodes and pods then count as not moved.
 const MAX_HOLDERS: usize = 1 << 16;
@@ -47,11 +47,17 @@ struct Entry {
     holding: Holding,
     used: Option<Instant>,
     connections: Weak<()>,
+    /// The first and the last time.
+    connected: Option<(Instant, Instant)>,
 }
 
 impl Entry {
     fn is_in_use(&self) -> bool {
         self.connections.strong_count() > 0 || self.used.is_some_and(|at| at.elapsed() < USE_LASTS)
+    }
+
+    fn recent_connections(&self) -> Option<(Instant, Instant)> {
+        self.connected.filter(|(_, last)| last.elapsed() < USE_LASTS)
     }
 }
 
@@ -96,7 +102,7 @@ impl Holders {
         if all.len() >= MAX_HOLDERS && !all.contains_key(&key) {
             return None;
         }
-        let new = || Entry { holding: holding.clone(), used: None, connections: Weak::new() };
+        let new = || Entry { holding: holding.clone(), used: None, connections: Weak::new(), connected: None };
         let entry = all.entry(key).or_insert_with(new);
         entry.used = (event == Event::UsesToken).then(Instant::now).or(entry.used);
         if holding.expires >= entry.holding.expires {
@@ -104,6 +110,7 @@ impl Holders {
         }
         let connection = (event == Event::Connects).then(|| entry.connections.upgrade().unwrap_or_default())?;
         entry.connections = Arc::downgrade(&connection);
+        entry.connected = Some((entry.connected.map_or_else(Instant::now, |(first, _)| first), Instant::now()));
         Some(connection)
     }
 
@@ -139,14 +146,22 @@ impl Holders {
 
     pub fn forget_unused(&self, keeps_pods: bool) {
         let mut all = self.recent.lock();
-        all.retain(|(holder, _), entry| entry.is_in_use() || keeps_pods && holder.starts_with("pod/"));
+        all.retain(|(holder, _), entry| {
+            entry.is_in_use() || entry.recent_connections().is_some() || keeps_pods && holder.starts_with("pod/")
+        });
         METRICS.holders.set(all.len().max(self.unstored.lock().len()) as i64);
     }
 
-    /// Each holder that `selects` takes, by its holding and whether that is in use.
-    pub fn select(&self, selects: impl Fn(&str, &Holding, bool) -> bool) -> Vec<String> {
+    /// Each holder that `selects` takes, by its holding and whether that is in use. One that has gone back from the issuer `new` is.
+    pub fn select(&self, new: &KeyId, selects: impl Fn(&str, &Holding, bool) -> bool) -> Vec<String> {
         let all = self.recent.lock();
-        let selected = all.iter().filter(|((holder, _), entry)| selects(holder, &entry.holding, entry.is_in_use()));
+        let has_gone_back = |holder: &String, entry: &Entry| {
+            let moved = all.get(&(holder.clone(), new.clone())).and_then(|it| it.connected);
+            moved.zip(entry.recent_connections()).is_some_and(|((moved, _), (_, last))| moved < last)
+        };
+        let selected = all.iter().filter(|((holder, _), entry)| {
+            selects(holder, &entry.holding, entry.is_in_use() || has_gone_back(holder, entry))
+        });
         selected.map(|((holder, _), _)| holder.clone()).collect()
     }
 }

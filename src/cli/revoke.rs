@@ -214,6 +214,11 @@ fn revoke(mut parameters: Parameters, what: &str, limit: &str, caution: &Caution
     let (access, output) = (caution.common.kubeconfig.read()?, &caution.common.output);
     let preview: Effect =
         request(&access, Method::POST, PATH, [&parameters[..], &[("dryRun", "true".into())]].concat())?;
+    // With a mistyped name, the thief would stay in.
+    ensure!(
+        caution.unseen || !preview.is_unseen,
+        "the cluster has never seen that name, so nothing was revoked: correct it, or use --unseen"
+    );
     let mut text = format!("This revokes {what}.\n");
     text.extend(preview.holders.iter().map(|holder| format!("  used by {}\n", inline(holder))));
     text.extend(preview.deleted.iter().map(|key| format!("  deletes {}\n", inline(key))));
@@ -230,11 +235,6 @@ fn revoke(mut parameters: Parameters, what: &str, limit: &str, caution: &Caution
     ensure!(
         caution.include_self || !preview.hits_caller,
         "it is the credential of this command: use another one, or --include-self"
-    );
-    // With a mistyped name, the thief would stay in.
-    ensure!(
-        caution.unseen || !preview.is_unseen,
-        "the cluster has never seen that name, so nothing was revoked: correct it, or use --unseen"
     );
     if !caution.yes {
         confirm("Revoke it?")?;

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
+use super::rotation::STALL_TIMEOUT;
 use super::{Call, ROTATION, WRITE_TIMEOUT, ask_all, members, read, transact};
 use crate::server::status::finding::{Finding, NODE_LOCKED_OUT};
 use crate::server::{Server, health};
@@ -71,13 +72,20 @@ async fn store(server: &Server, start: &str) -> Result<()> {
     let plan = |view: &View, start: &str, count: usize| {
         let (in_use, is_full) = (keys.in_use.load(), LazyCell::new(|| view.scan(HOLDERS).nth(MAX_RECORDS).is_some()));
         let signers = LazyCell::new(|| BTreeSet::from_iter(in_use.signers.values().filter_map(|text| first_id(text))));
+        let leaving = LazyCell::new(|| {
+            BTreeSet::from_iter(moving(&in_use.keyring.rotation).flat_map(|(_, slot)| old_keys(slot)))
+        });
         let record = |holder: &str| read::<Holding>(view, &format!("{HOLDERS}{holder}"));
         let has_no_room = |holder: &str| !holder.starts_with("node/") && record(holder).is_none() && *is_full;
         let is_news = |holder: &str, new: &Holding| {
             let is_later = |old: Holding| match old.issuer == new.issuer {
                 true => old.expires < new.expires || is_revoked(view, &old),
+                // In a rotation the last use counts, also if it goes back.
                 false => {
-                    signers.contains(&new.issuer) || !in_use.trusted.contains(&old.issuer) || is_revoked(view, &old)
+                    signers.contains(&new.issuer)
+                        || leaving.contains(&new.issuer)
+                        || !in_use.trusted.contains(&old.issuer)
+                        || is_revoked(view, &old)
                 }
             };
             match has_no_room(holder) {
@@ -120,7 +128,9 @@ async fn store(server: &Server, start: &str) -> Result<()> {
 pub(crate) async fn record(server: &Server, start: &str) -> bool {
     let replica = &server.context.replica;
     let can_write = replica.store().level() >= level::KEYS && replica.has_quorum();
-    if can_write && !matches!(timeout(WRITE_TIMEOUT, store(server, start)).await, Ok(Ok(()))) {
+    // The loss of a quorum shows only after some seconds. A read barrier and a commit take a slack each.
+    let time = STALL_TIMEOUT + 2 * replica.slack();
+    if can_write && !matches!(timeout(time, store(server, start)).await, Ok(Ok(()))) {
         tracing::debug!("failed to record the holders of credentials");
     }
     can_write
@@ -164,11 +174,10 @@ pub(crate) async fn seen(server: &Server) -> Result<Seen> {
     let (holders, view) = (server.context.authenticator.holders(), server.context.replica.store().view());
     let mut seen = Seen::default();
     for (kind, slot) in moving(&read(&view, ROTATION).unwrap_or_default()) {
-        let (old, new) = (old_keys(slot), first_id(&slot.new));
+        let (old, new) = (old_keys(slot), first_id(&slot.new).unwrap_or_default());
         let uses = |_: &str, it: &Holding, is_in_use| is_in_use && old.contains(&it.issuer) && !is_revoked(&view, it);
-        seen.in_use.insert(kind, holders.select(uses));
-        seen.moved
-            .extend(holders.select(|holder, it, _| holder.starts_with("pod/") && new.as_ref() == Some(&it.issuer)));
+        seen.in_use.insert(kind, holders.select(&new, uses));
+        seen.moved.extend(holders.select(&new, |holder, it, _| holder.starts_with("pod/") && it.issuer == new));
     }
     Ok(seen)
 }

@@ -133,7 +133,9 @@ fn mistyped_user_is_not_reported_as_revoked() {
     n1.post(ACCOUNTS, &json!({"metadata": {"name": "ci"}}));
     assert_eq!(issue(dir, &n1, "user alice").get("/api").code, 200);
     for name in ["alice", "bound", "listed", "system:serviceaccount:default:ci"] {
-        assert_has(&n1.admin_fails(&format!("revoke user {name}x --yes")), &["never seen", "--unseen"]);
+        for flag in ["--dry-run", "--yes"] {
+            assert_has(&n1.admin_fails(&format!("revoke user {name}x {flag}")), &["never seen", "--unseen"]);
+        }
         assert_has(&n1.admin(&format!("revoke user {name} --yes")), &["Revoked"]);
         assert!(!n1.admin("revoke list").contains(&format!("{name}x")));
     }

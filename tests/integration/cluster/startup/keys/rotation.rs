@@ -183,6 +183,22 @@ fn holder_is_known_after_the_loss_of_the_only_replica_that_has_answered_it() {
 }
 
 #[test]
+fn holder_that_goes_back_to_its_old_certificate_has_not_moved() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start("");
+    let old = ["alice", "bob"].map(|name| issue(dir, &n1, &format!("user {name}")));
+    n1.admin("rotate start ca");
+    let new = ["alice", "bob"].map(|name| issue(dir, &n1, &format!("user {name}")));
+    let connect = |client: &Client, machine: &Machine| assert_eq!(client.at(machine.port).get("/api").code, 200);
+    [&old[0], &new[0], &old[0]].into_iter().for_each(|client| connect(client, &n1));
+    n1.kill();
+    n1.start("");
+    [&old[1], &new[1], &old[1], &new[1]].into_iter().for_each(|client| connect(client, &n1));
+    assert_has(&n1.admin_fails("rotate finish"), &["user/alice@", "user/bob@"]);
+}
+
+#[test]
 fn abort_keeps_the_holders_of_both_keys() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, [mut n1, mut n2, mut n3]) = (dir.path(), machines(dir.path()));
