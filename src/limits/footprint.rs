@@ -26,6 +26,8 @@ const EXHAUSTED_PERCENT: u64 = 85;
 const HYSTERESIS_PERCENT: u64 = 5;
 /// Caches are dropped again after this much growth. Otherwise a replica that stays near its limit would have none.
 const REGROWTH_PERCENT: u64 = 2;
+/// While writes are refused, they are also dropped after this many steps. They may have taken the place of what was deleted.
+const MAX_STEPS_WITH_CACHES: u32 = 20;
 /// A measurement is valid until growth at this rate would make memory short, and at least for the minimum.
 const MAX_BYTES_PER_MILLISECOND: u64 = 1 << 20;
 const MIN_VALIDITY: Duration = Duration::from_millis(10);
@@ -107,12 +109,13 @@ pub struct Governor {
     last: Reading,
     /// The lowest use since the caches were last dropped.
     low_bytes: u64,
+    steps_with_caches: u32,
 }
 
 impl Governor {
     pub fn new(limit: MemoryLimit) -> Governor {
         let last = Reading { used_bytes: 0, limit_bytes: limit.0, level: Level::Ample };
-        Governor { last, low_bytes: 0 }
+        Governor { last, low_bytes: 0, steps_with_caches: 0 }
     }
 
     /// Frees what it must, the cheapest first. Only what is still in use after that counts for the level.
@@ -129,11 +132,13 @@ impl Governor {
             used = process.used_bytes();
         }
         let has_grown = used >= self.low_bytes + last.part(REGROWTH_PERCENT);
-        if used >= short && has_grown || used >= exhausted && last.level < Level::Exhausted {
+        self.steps_with_caches = self.steps_with_caches.saturating_add(1);
+        let is_due = last.level < Level::Exhausted || self.steps_with_caches >= MAX_STEPS_WITH_CACHES;
+        if used >= short && has_grown || used >= exhausted && is_due {
             process.drop_caches();
             process.return_pages();
             used = process.used_bytes();
-            self.low_bytes = used;
+            (self.low_bytes, self.steps_with_caches) = (used, 0);
         }
         self.low_bytes = self.low_bytes.min(used);
         let level = match used {
@@ -323,18 +328,19 @@ mod tests {
     fn no_mix_of_work_reaches_the_limit_or_is_refused_for_memory_that_could_be_freed() {
         for seed in 0..200 {
             let (mut rng, mut governor, model) = (StdRng::seed_from_u64(seed), Governor::new(LIMIT), Model::default());
-            let (mut level, mut refusals) = (Ample, 0);
-            for _ in 0..2000 {
+            let (mut level, mut refusals, mut needless) = (Ample, 0, 0);
+            for step in 0..2000 {
                 let grow = |part: &Cell<u64>, more: u64| part.set(part.get() + more);
                 grow(&model.live, if level == Exhausted { 0 } else { rng.random_range(0..5) });
-                grow(&model.cached, rng.random_range(0..4));
+                grow(&model.cached, rng.random_range(0..4) * u64::from(step % 100 < 50));
                 grow(&model.freed, rng.random_range(0..4));
                 if rng.random_ratio(1, 50) {
                     grow(&model.freed, model.live.replace(rng.random_range(0..=model.live.get())) - model.live.get());
                 }
                 assert!(model.used_bytes() < 100 * PERCENT, "seed {seed}");
                 level = governor.step(&model).level;
-                assert!(level < Exhausted || model.live.get() >= 78, "seed {seed}");
+                needless = if level == Exhausted && model.live.get() < 80 { needless + 1 } else { 0 };
+                assert!(needless <= 20, "seed {seed}");
                 refusals += u32::from(level == Exhausted);
             }
             assert!(refusals > 0, "seed {seed}");
