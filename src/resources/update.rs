@@ -150,12 +150,15 @@ pub(super) fn plan(
     devices::check_status(request, view, strategy, &object, &old, &mut errors);
     devices::check_texts(request, &texts, &old_texts, &mut errors);
     signers::check_status(request, &object, &old, &mut errors);
+    // A refusal also names the rules of a definition that unchanged values fail.
+    if errors.is_empty() || resource.custom().is_some() {
+        request.warnings.extend(errors.warnings().iter().cloned());
+    }
     if !errors.is_empty() {
         texts.show(&mut errors);
         let name = object.text_at(&["metadata", "name"]);
         return Err(request.invalid(name, Some(&old), errors).into());
     }
-    request.warnings.extend(errors.warnings().iter().cloned());
     request.warnings.extend(strategy.warnings_with(rules, &object, &old, gates));
     let validated = admission::validate(request, view, write, &object)?;
     let (mut value, revision_at) = encode_for_store(&*convert::to_stored(request, &object)?)?;

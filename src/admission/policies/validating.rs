@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use kontiki_api::cel::{Composed, Output, RUNTIME_BUDGET, Scope};
+use kontiki_api::codec::escape_html;
 use kontiki_api::error::ApiError;
 use kontiki_api::object::Fields;
 use kontiki_outgoing::external::Decided;
@@ -118,7 +119,7 @@ pub fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
     let subject = Subject::new(admission.request, admission.view, admission.operation, admission.old, given);
     let trail = admission.request.trail;
     let mut denials: Vec<ApiError> = Vec::new();
-    let mut audited: Vec<Value> = Vec::new();
+    let mut audited: Vec<String> = Vec::new();
     for hook in hooks.iter() {
         let policy = &*hook.policy;
         let mut deny = |binding: Option<&str>, message: &str, reason: &'static str| {
@@ -155,13 +156,13 @@ pub fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
                 }
                 if binding.audit && !objection.denies {
                     observe("audit");
-                    audited.push(json!({
-                        "message": objection.message,
-                        "policy": policy.name,
-                        "binding": binding.name,
-                        "expressionIndex": objection.index,
-                        "validationActions": binding.actions,
-                    }));
+                    let (message, index, actions) =
+                        (json!(objection.message), json!(objection.index), &binding.actions);
+                    let (policy, binding) = (json!(policy.name), json!(binding.name));
+                    // The annotation is a string, which tools match as text. So the keys have kube-apiserver's order.
+                    audited.push(format!(
+                        r#"{{"message":{message},"policy":{policy},"binding":{binding},"expressionIndex":{index},"validationActions":{actions}}}"#
+                    ));
                 }
                 if binding.warn && !objection.denies {
                     warnings.push(warning(policy, binding, &objection.message));
@@ -178,7 +179,7 @@ pub fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
     if !audited.is_empty() {
         audited.truncate(MAX_AUDITED_FAILURES);
         let key = "validation.policy.admission.k8s.io/validation_failure";
-        trail.annotate(key, || Value::from(audited).to_string());
+        trail.annotate(key, || escape_html(format!("[{}]", audited.join(","))));
     }
     // Only the first denial is returned.
     denials.into_iter().next().map_or(Ok(()), |denial| Err(denial.into()))

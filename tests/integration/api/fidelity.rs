@@ -453,3 +453,57 @@ async fn reviews_of_a_local_webhook_share_a_connection_in_http2() {
         assert_has(&answer.result().unwrap().warnings(), &["reviewed"]);
     }
 }
+
+#[test]
+fn audited_failure_of_a_policy_has_the_text_of_kube_apiserver() {
+    const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
+    let files = tempfile::tempdir().unwrap();
+    let (rules, log) = (files.path().join("policy.yaml"), files.path().join("audit.log"));
+    std::fs::write(&rules, "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: Metadata}]\n").unwrap();
+    let flags = [format!("--audit-policy-file={}", rules.display()), format!("--audit-log-path={}", log.display())];
+    let (_dir, _running, server) = start(&[flags[0].as_str(), flags[1].as_str()]);
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["secrets"]});
+    let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "1 > 2"}]});
+    server.create(&format!("{ADMISSION}/validatingadmissionpolicies"), "p", json!({"spec": spec}));
+    let spec = json!({"policyName": "p", "validationActions": ["Audit"]});
+    server.create(&format!("{ADMISSION}/validatingadmissionpolicybindings"), "b", json!({"spec": spec}));
+    server.create(&format!("{DEFAULT}/secrets"), "s", json!({}));
+    let recorded = eventually(|| {
+        let text = std::fs::read_to_string(&log).unwrap_or_default();
+        let mut events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let key = "validation.policy.admission.k8s.io/validation_failure";
+        events.find_map(|event| event["annotations"].get(key).cloned()).ok_or("no event has the annotation")
+    });
+    let expected = r#"[{"message":"failed expression: 1 \u003e 2","policy":"p","binding":"b","expressionIndex":0,"validationActions":["Audit"]}]"#;
+    assert_eq!(recorded, expected);
+}
+
+#[test]
+fn exemptions_from_pod_security_are_counted_from_zero() {
+    let (_dir, _running, server) = start(&["--disable-admission-plugins=ServiceAccount"]);
+    server.create(&format!("{DEFAULT}/pods"), "a", json!({"spec": {"containers": [{"name": "c", "image": "i"}]}}));
+    let series = r#"pod_security_exemptions_total{request_operation="create",resource="pod",subresource=""}"#;
+    assert_eq!(server.metric(series), Some(0.0));
+}
+
+#[test]
+fn refused_update_of_a_custom_object_warns_of_unchanged_values_that_fail_a_rule() {
+    const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    const LAMPS: &str = "/apis/example.com/v1/lamps";
+    let (_dir, _running, server) = start(&[]);
+    let definition = |limit: u32| {
+        let size = json!({"type": "integer", "x-kubernetes-validations": [{"rule": format!("self < {limit}")}]});
+        let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"width": size, "height": size}}});
+        json!({"spec": {
+            "group": "example.com", "scope": "Cluster", "names": {"plural": "lamps", "kind": "Lamp"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
+        }})
+    };
+    server.create(DEFINITIONS, "lamps.example.com", definition(9));
+    let lamp = json!({"apiVersion": "example.com/v1", "kind": "Lamp", "metadata": {"name": "a"}, "width": 5});
+    eventually(|| server.post(LAMPS, &lamp).result());
+    server.patch(&format!("{DEFINITIONS}/lamps.example.com"), &definition(3)).ok();
+    let patch = || server.patch(&format!("{LAMPS}/a?dryRun=All"), &json!({"height": 5}));
+    wait_until("the stricter rule", || patch().code == 422);
+    assert_has(&patch().warnings(), &["width: Invalid value: 5: failed rule: self < 3"]);
+}

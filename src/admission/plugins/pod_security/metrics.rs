@@ -19,7 +19,14 @@ kontiki_base::catalog_metrics!(EVALUATIONS);
 static EXEMPTIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Requests that are exempt from PodSecurity.";
     let labels = ["request_operation", "resource", "subresource"];
-    counters("pod_security_exemptions_total", help, &labels)
+    let exemptions = counters("pod_security_exemptions_total", help, &labels);
+    // A series that began with 1 would hide the first exemption from `increase()`.
+    for operation in ["create", "update"] {
+        for resource in ["pod", "controller"] {
+            exemptions.with_label_values(&[operation, resource, ""]).reset();
+        }
+    }
+    exemptions
 });
 kontiki_base::catalog_metrics!(EXEMPTIONS);
 
@@ -43,6 +50,7 @@ pub fn evaluated(admission: &Admission<'_>, mode: &str, policy: Policy, denied: 
     let decision = if denied { "deny" } else { "allow" };
     let labels = [decision, level, version, mode, &*operation, resource, subresource];
     EVALUATIONS.with_label_values(&labels).inc();
+    LazyLock::force(&EXEMPTIONS);
 }
 
 pub fn exempted(admission: &Admission<'_>) {
