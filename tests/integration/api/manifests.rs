@@ -9,7 +9,7 @@ use http::Request;
 use serde_json::{Value, json};
 
 use crate::support::https::Server;
-use crate::support::logged::Replica;
+use crate::support::logged::{Replica, kontiki};
 use crate::support::{Answer, Client, assert_has, wait_until};
 
 const GROUP: &str = "admissionregistration.k8s.io";
@@ -156,8 +156,11 @@ fn rollback_to_a_release_without_the_gate_is_refused() {
     replica.admin(&["upgrade", "1.37"]).unwrap();
     drop(process);
     let _process = replica.start(&[RELEASE, &flag]);
-    let error = replica.admin(&["upgrade", "--rollback", "--force"]).unwrap_err();
-    assert_has(&error, &["n1 can't serve 1.36: staticManifestsDir requires"]);
+    let mut rollback = kontiki();
+    let output =
+        rollback.args(["upgrade", "--rollback", "--force", "--kubeconfig"]).arg(replica.kubeconfig()).output().unwrap();
+    assert!(!output.status.success());
+    assert_has(&String::from_utf8_lossy(&output.stdout), &["n1 can't serve 1.36: staticManifestsDir requires"]);
 }
 
 /// Adds a label at `/mutate`. Otherwise it refuses objects with the name `kept`.
