@@ -31,6 +31,9 @@ def explain_definition(reference: Response, kontiki: Response) -> str | None:
     """The reason why the responses to a definition differ."""
     if kontiki.status < 400 and re.search(r'"Enum":\[\],.* allowed at the root', reference.body.get("message", "")):
         return "Deliberate: an empty enum at the root of a schema is ignored, as it is elsewhere."
+    empty_keys = '"XListMapKeys":[],"XListType":null,"XMapType":null,"XValidations":null}: only ['
+    if kontiki.status < 400 and empty_keys in reference.body.get("message", ""):
+        return "Deliberate: an empty list of map keys at the root of a schema is ignored, as it is elsewhere."
     causes = reference.body.get("details", {}).get("causes", [])
     if (
         causes
@@ -181,6 +184,16 @@ def needless_write(exchange: Exchange, difference: Difference) -> bool:
 
 
 @known
+def needless_default(exchange: Exchange, difference: Difference) -> bool:
+    """Deliberate: an apply that only adds empty annotations changes nothing, so it doesn't add new defaults either."""
+    if exchange.step.verb != "apply" or at(exchange.step.body, ("metadata", "annotations")) != {}:
+        return False
+    default = schema_at(exchange, difference.steps[1:]).get("default", ABSENT)
+    is_default = is_content(difference) and difference.reference == default
+    return is_default and difference.kontiki == ABSENT and exchange.is_unchanged and not exchange.kontiki.wrote
+
+
+@known
 def pruned_fields_return(exchange: Exchange, difference: Difference) -> bool:
     """Deliberate: fields that apply has pruned don't return with another version or definition.
 
@@ -258,6 +271,12 @@ def defaulted_list(exchange: Exchange, difference: Difference) -> bool:
     """Mended: a list that apply removes loses its other owners, even if a default replaces it. In 1.34 it is null."""
     if exchange.step.verb != "apply" or not is_managed(difference) or difference.kontiki != ABSENT:
         return False
+    if difference.steps[-1] == ".":
+        # A map that is still owned, but has no owned fields left, is written without the dot.
+        parent = difference.steps[:-1]
+        lost = [other for other in exchange.differences() if other.steps[:-1] == parent and other != difference]
+        is_owned = at(exchange.kontiki.body, parent[1:]) == {}
+        return is_owned and bool(lost) and all(defaulted_list(exchange, other) for other in lost)
     of = schema_at(exchange, tuple(str(step).removeprefix("f:") for step in difference.steps[4:]))
     return difference.reference == {} and of.get("type") == "array" and "default" in of
 
