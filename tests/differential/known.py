@@ -236,7 +236,7 @@ def status_through_object(exchange: Exchange, difference: Difference) -> bool:
     return is_ignored and exchange.has_custom_versions and is_about(exchange, difference, {"status"})
 
 
-# Faults of 1.34 that later releases have mended. Kontiki has the mended behaviour in every release.
+# Faults of 1.34 that 1.36.2 doesn't have. Kontiki has its behaviour in every release.
 
 
 @known
@@ -253,6 +253,14 @@ def emptied_by_apply(exchange: Exchange, difference: Difference) -> bool:
         if ours == ABSENT and at(exchange.step.body, steps) == {} and isinstance(theirs, dict):
             # The null of its only list keeps the map in 1.34. Without that, the map goes too.
             return is_empty(exchange, steps, theirs)
+        if ours == ABSENT and isinstance(theirs, dict) and len(theirs) == 1:
+            # The same if the apply omits the map or the elements, and the list's default has replaced the null.
+            (name,) = theirs
+            inner = (*steps, name)
+            elements, default = at(exchange.before, inner), schema_at(exchange, inner).get("default", ABSENT)
+            was_emptied = isinstance(elements, list) and at(exchange.step.body, steps) in (ABSENT, {name: []})
+            if was_emptied and elements and theirs[name] == default:
+                return True
         was_null = theirs in (None, ABSENT) or "default" in schema_at(exchange, steps)
         return was_null and (is_empty(exchange, steps, ours) or (theirs, ours) == (None, ABSENT))
 
@@ -279,6 +287,30 @@ def defaulted_list(exchange: Exchange, difference: Difference) -> bool:
         return is_owned and bool(lost) and all(defaulted_list(exchange, other) for other in lost)
     of = schema_at(exchange, tuple(str(step).removeprefix("f:") for step in difference.steps[4:]))
     return difference.reference == {} and of.get("type") == "array" and "default" in of
+
+
+@known
+def emptied_behavior(exchange: Exchange, difference: Difference) -> bool:
+    """Mended: a `behavior` that another manager has applied empty survives an apply through v1. In 1.34 it is null.
+
+    In v1 it is a single annotation, so all of its values stay.
+    """
+    annotations, name = ("metadata", "annotations"), "autoscaling.alpha.kubernetes.io/behavior"
+    kept = at(exchange.kontiki.body, (*annotations, name))
+    if exchange.step.verb != "apply" or kept == ABSENT or kept != at(exchange.before, (*annotations, name)):
+        return False
+    owners = [
+        other
+        for other in exchange.differences()
+        if is_managed(other)
+        and str(other.steps[3]).endswith(" Apply autoscaling/v2")
+        and (other.steps[4:], other.reference, other.kontiki) == (("f:spec", "f:behavior"), ABSENT, {})
+    ]
+    is_annotation = difference in (
+        Difference(("body", *annotations, name), ABSENT, kept),
+        Difference(("body", *annotations), ABSENT, {name: kept}),
+    )
+    return bool(owners) and (is_annotation or difference in owners)
 
 
 @known
