@@ -129,7 +129,7 @@ fn absent_key_management_service_fails_only_its_own_check() {
     let paths = ["/healthz/kms-providers", "/livez/kms-providers", "/healthz", "/readyz"];
     assert_eq!(paths.map(|path| client.get(path).code), [500, 404, 200, 200]);
     let text = client.get(paths[0]).text();
-    assert!(text.contains("kms-provider-0: ") && text.contains("KMS Provider safe"), "{text}");
+    assert!(text.contains("kms-provider-0: ") && text.contains("/absent"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
