@@ -56,7 +56,9 @@ class Server:
 
     def is_ready(self) -> bool:
         try:
-            return all(self.request("GET", path).status == 200 for path in ("/readyz", "/api/v1/namespaces/default"))
+            # kube-apiserver may be ready while the address of its service exists, but not yet the service.
+            paths = ("/readyz", "/api/v1/namespaces/default", "/api/v1/namespaces/default/services/kubernetes")
+            return all(self.request("GET", path).status == 200 for path in paths)
         except OSError:
             self.connection.close()
             return False
