@@ -4,8 +4,6 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use clap::ValueEnum;
 use kontiki_api::discovery::RuntimeConfig;
 use kontiki_api::features::{self, Support};
@@ -13,7 +11,6 @@ use kontiki_api::object::Fields;
 use kontiki_auth::Authenticator;
 use kontiki_auth::authorization_config::{self, Member};
 use kontiki_backup::location::cipher::Key;
-use kontiki_outgoing::credentials::inventory::{KeyId, Kind, hex, key_ids};
 use kontiki_outgoing::credentials::rotation::Rotation;
 use kontiki_outgoing::egress::Egress;
 use tokio::sync::watch;
@@ -22,7 +19,7 @@ use crate::admission::Plugins;
 use crate::resources::release::Chosen;
 use crate::server::Server;
 use crate::server::config::{Authorization, AuthorizationMode, Config, ConfigError};
-use crate::server::settings::{BACKUP, EXTERNAL_SIGNER, TOKEN_KEYS, Values, shown, value_of};
+use crate::server::settings::{BACKUP, EXTERNAL_SIGNER, Values, agree, shown, value_of};
 
 /// The audiences, as long as they follow the issuers.
 const THE_ISSUERS: &str = "the issuers";
@@ -229,15 +226,6 @@ fn token_keys(config: &Config, authenticator: &Authenticator) -> Vec<String> {
     set.list_at(&["keys"]).iter().map(|key| key.text_at(&["kid"]).to_owned()).collect()
 }
 
-/// Whether two values of a setting are the same, apart from the keys of tokens that a rotation knows. Every member follows that, and
-/// its files and its published settings do so at different moments.
-fn agree(setting: &str, values: [&[String]; 2], rotation: &Rotation) -> bool {
-    let slot = rotation.slots.get(&Kind::Tokens).filter(|_| TOKEN_KEYS.contains(&setting));
-    let rotated: BTreeSet<KeyId> = slot.iter().flat_map(|slot| slot.all()).flat_map(key_ids).collect();
-    let counts = |id: &&String| !BASE64_URL_SAFE_NO_PAD.decode(id).is_ok_and(|id| rotated.contains(&hex(&id)));
-    values[0].iter().filter(counts).eq(values[1].iter().filter(counts))
-}
-
 /// What a replica runs with.
 pub struct InForce {
     config: Config,
@@ -340,9 +328,13 @@ mod tests {
 
     use super::*;
     use crate::cli::ServeFlags;
+    use crate::server::settings::TOKEN_KEYS;
 
     #[test]
     fn keys_of_a_rotation_do_not_keep_a_replica_from_joining() {
+        use base64::Engine;
+        use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+        use kontiki_outgoing::credentials::inventory::Kind;
         use kontiki_outgoing::credentials::rotation::Successor;
         use rcgen::{KeyPair, PublicKeyData};
         use sha2::{Digest, Sha256};

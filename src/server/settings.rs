@@ -1,12 +1,17 @@
 //! The record of the settings that must agree on all replicas: the cluster's values, and those of each member.
 //! `replica::settings` lists the settings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kontiki_api::features::{Gate, Gates, Stage};
+use kontiki_auth::holders::records;
 use kontiki_base::metrics::family;
 use kontiki_limits::MemoryLimit;
+use kontiki_outgoing::credentials::inventory::{KeyId, Kind, hex, key_ids};
+use kontiki_outgoing::credentials::rotation::Rotation;
 use kontiki_raft::{MemberInfo, NodeId, Replica};
 use kontiki_storage::{Condition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
@@ -43,6 +48,15 @@ pub fn value_of(values: &Values, setting: &str) -> Option<Vec<String>> {
     })
 }
 
+/// Whether two values of a setting are the same, apart from the keys of tokens that a rotation knows. Every member follows that, and
+/// its files and its published settings do so at different moments.
+pub(crate) fn agree(setting: &str, values: [&[String]; 2], rotation: &Rotation) -> bool {
+    let slot = rotation.slots.get(&Kind::Tokens).filter(|_| TOKEN_KEYS.contains(&setting));
+    let rotated: BTreeSet<KeyId> = slot.iter().flat_map(|slot| slot.all()).flat_map(key_ids).collect();
+    let counts = |id: &&String| !BASE64_URL_SAFE_NO_PAD.decode(id).is_ok_and(|id| rotated.contains(&hex(&id)));
+    values[0].iter().filter(counts).eq(values[1].iter().filter(counts))
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Published {
@@ -73,8 +87,13 @@ impl Published {
 
     /// The record in the local state of a replica, and the differences between the current members.
     pub fn of(replica: &Replica) -> (Published, Vec<Difference>) {
-        let published = Published::read(&replica.store().view());
-        let differences = published.differences(&replica.members());
+        let view = replica.store().view();
+        let (published, rotation) = (Published::read(&view), records::rotation(&view));
+        let mut differences = published.differences(&replica.members());
+        differences.retain_mut(|Difference { setting, cluster, members }| {
+            members.retain(|_, value| !agree(setting, [cluster, value], &rotation));
+            !members.is_empty()
+        });
         (published, differences)
     }
 
