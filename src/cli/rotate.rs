@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
 use kontiki_outgoing::credentials::client::Failed;
-use kontiki_outgoing::credentials::inventory::{DATA_KEYS, Kind, Remedy, SECRETS, first_id};
+use kontiki_outgoing::credentials::inventory::{DATA_KEYS, Kind, first_id};
 use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use kontiki_outgoing::credentials::rotation::Phase;
 use serde_json::json;
@@ -268,9 +268,6 @@ fn emergency(Emergency { keep, yes, common }: &Emergency) -> anyhow::Result<()> 
         format!("the emergency continues while a quorum of {kept} runs. If they are lost, see `kontiki recover`")
     })?;
     shown.steps.insert(0, format!("Use {admin} from now on."));
-    let of_operator =
-        SECRETS.iter().filter_map(|it| if let Remedy::Operator(step) = it.remedy { Some(step) } else { None });
-    shown.steps.extend(of_operator.map(str::to_owned));
     print(common, &shown);
     let behind = Vec::from_iter(shown.members.iter().filter(|it| !it.is_current).map(|it| it.name.as_str())).join(", ");
     ensure!(

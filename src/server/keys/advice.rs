@@ -1,6 +1,6 @@
 //! What only the operator can do in a rotation.
 
-use kontiki_outgoing::credentials::inventory::Kind;
+use kontiki_outgoing::credentials::inventory::{Kind, Remedy, SECRETS};
 use kontiki_outgoing::credentials::rotation::{Phase, Rotation, VERIFIERS};
 
 use crate::server::Server;
@@ -66,6 +66,12 @@ pub(super) fn steps(server: &Server, rotation: &Rotation) -> Vec<String> {
             "Replace the files of --{} yourself: the cluster has not issued them.",
             in_use.outside.join(", --")
         ));
+    }
+    if rotation.slots.values().any(|slot| slot.is_stolen) {
+        steps.extend(SECRETS.iter().filter_map(|secret| match secret.remedy {
+            Remedy::Operator(step) => Some(step.to_owned()),
+            _ => None,
+        }));
     }
     steps
 }
