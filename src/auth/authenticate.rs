@@ -24,13 +24,14 @@ use kontiki_outgoing::egress::Egress;
 use kontiki_outgoing::external::Revocable;
 use kontiki_raft::Replica;
 use kontiki_storage::{Key, View};
+use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::certificates::{self, Authorities, Handshake};
-use super::holders::{self, Event, Holders, Holding};
+use super::holders::{self, Event, Holders, Holding, Use};
 use super::jwt::Token;
 use super::jwt::configuration::Anonymous;
 use super::jwt::issuers::{Configuration, Issuers};
@@ -71,14 +72,14 @@ impl Peer {
         self.identity.load().certificate.is_some() || has_token(headers)
     }
 
-    /// The holder of the connection's certificate, until [`Peer::mark_recorded`].
+    /// The use of the connection's certificate, until [`Peer::mark_recorded`].
     #[doc(hidden)]
-    pub fn unrecorded_holder(&self) -> Option<Arc<String>> {
+    pub fn unrecorded_holder(&self) -> Option<Arc<Use>> {
         self.identity.load().unrecorded_holder.load_full()
     }
 
     #[doc(hidden)]
-    pub fn mark_recorded(&self, holder: Arc<String>) {
+    pub fn mark_recorded(&self, holder: Arc<Use>) {
         self.identity.load().unrecorded_holder.compare_and_swap(&Some(holder), None);
     }
 }
@@ -92,7 +93,7 @@ struct Identity {
     front_proxy: Option<Vec<KeyId>>,
     /// The check must be repeated after this time, because a certificate or a CA has expired, or to note the client again.
     valid_until: Option<UnixTime>,
-    unrecorded_holder: ArcSwapOption<String>,
+    unrecorded_holder: ArcSwapOption<Use>,
     _in_use: Vec<InUse>,
 }
 
@@ -316,15 +317,16 @@ impl Authenticator {
             && let Some([key, .., issuer]) = verified.as_deref().ok().or(front_proxy.as_deref())
             && !name.starts_with(JOINING_REPLICA)
         {
-            let holding =
-                Holding { user: name.clone(), issuer: issuer.clone(), key: Some(key.clone()), expires: *expires };
+            let (user, issuer, key) = (name.clone(), issuer.clone(), Some(key.clone()));
+            let holding = Holding { user, issuer, key, expires: *expires, ..Holding::default() };
             let holder = holders::of_certificate(name, address.ip());
-            unrecorded_holder.store(Some(Arc::new(holder.clone())));
+            unrecorded_holder.store(Some(Arc::new(Use::new(holder.clone(), holding.clone()))));
             in_use.extend(self.holders().note(holder, holding, Event::Connects));
         }
         let certificate = match (verified, named) {
             (Ok(keys), Some(certificates::Named { user: Some(user), expires })) => {
-                let proof = Proof::Certificate { chain: chain.clone(), is_of_proxy: false };
+                let verified = Mutex::new((Arc::downgrade(&trust), expiries[0]));
+                let proof = Proof::Certificate { chain: chain.clone(), is_of_proxy: false, verified };
                 Some(Certificate::Good(Credential::new(Arc::new(user), proof, keys), expires))
             }
             // A certificate without a common name counts as no certificate.
@@ -434,9 +436,16 @@ impl Authenticator {
     pub async fn is_withdrawn(&self, credential: &Credential, replica: &Replica) -> bool {
         match &credential.proof {
             Proof::None => false,
-            Proof::Certificate { chain, is_of_proxy } => {
-                let trust = self.trust();
-                if *is_of_proxy { &trust.front_proxies } else { &trust.clients }.verify(chain, UnixTime::now()).is_err()
+            Proof::Certificate { chain, is_of_proxy, verified } => {
+                let (trust, now, mut verified) = (self.trust(), UnixTime::now(), verified.lock());
+                if verified.0.as_ptr() != Arc::as_ptr(&trust) || verified.1.is_some_and(|end| now > end) {
+                    let authorities = if *is_of_proxy { &trust.front_proxies } else { &trust.clients };
+                    if authorities.verify(chain, now).is_err() {
+                        return true;
+                    }
+                    *verified = (Arc::downgrade(&trust), authorities.next_expiry(chain, now));
+                }
+                false
             }
             Proof::Token(token) if self.verified.get(token, std::time::Instant::now()).is_some() => false,
             Proof::Token(token) => matches!(
@@ -470,7 +479,7 @@ impl Authenticator {
         if let Some(keys) = &identity.front_proxy
             && let Some(user) = front_proxy::user(&self.config.front_proxy, headers)
         {
-            let proof = Proof::Certificate { chain: peer.chain.clone(), is_of_proxy: true };
+            let proof = Proof::Certificate { chain: peer.chain.clone(), is_of_proxy: true, verified: Mutex::default() };
             return Ok(Credential::new(Arc::new(user), proof, keys.clone()));
         }
         if let Some(Certificate::Good(user, until)) = &identity.certificate {

@@ -36,6 +36,8 @@ pub struct Metrics {
     pub tokens_waiting: IntGauge,
     pub denials_waiting: IntGauge,
     pub(crate) holders: IntGauge,
+    pub(crate) unstored_holders: IntGauge,
+    pub(crate) unsaved_holders: IntCounter,
 }
 
 impl Metrics {
@@ -84,6 +86,14 @@ impl Metrics {
             holders: gauge(
                 "kontiki_credential_holders",
                 "Number of holders of certificates and tokens that the replica keeps in memory.",
+            ),
+            unstored_holders: gauge(
+                "kontiki_credential_holders_unstored",
+                "Number of uses of credentials that wait on the replica's disk for a quorum.",
+            ),
+            unsaved_holders: counter(
+                "kontiki_credential_holder_write_failures_total",
+                "Number of times that neither the store nor the replica's disk took the use of a credential in time.",
             ),
             denials_waiting: gauge("kontiki_denials_waiting", "Number of denials that wait for a read barrier."),
             tokens_waiting: gauge(

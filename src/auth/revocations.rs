@@ -2,17 +2,19 @@
 //!
 //! The key of a CA or of tokens is revoked like any other. That is how a rotation drops it, whatever the files of a replica say.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 
 use kontiki_outgoing::credentials::inventory::KeyId;
 use kontiki_outgoing::external::Revocable;
 use kontiki_storage::View;
 use kontiki_store::rules::REVOCATIONS;
-use rustls::pki_types::CertificateDer;
+use parking_lot::Mutex;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 
+use super::authenticate::Trust;
 use super::{NODE_PREFIX, User};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -87,6 +89,8 @@ pub(crate) enum Proof {
     Certificate {
         chain: Arc<[CertificateDer<'static>]>,
         is_of_proxy: bool,
+        /// The CAs against which the chain was last verified, and until when that holds.
+        verified: Mutex<(Weak<Trust>, Option<UnixTime>)>,
     },
     Token(Box<str>),
 }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::authenticate::{Refusal, Verified};
 use super::escalation::quoted;
 use super::external_signer::ExternalSigner;
-use super::holders::{Event, Holders, Holding};
+use super::holders::{Event, Holders, Holding, Use};
 use super::jwt::Token;
 use super::jwt::key_cache::Unverified;
 use super::jwt::keys::{Key, PrivateKey};
@@ -215,15 +215,19 @@ impl ServiceAccounts {
 
     fn note_holder(&self, files: &Files, claims: &Claims) {
         let (Private { namespace, pod, serviceaccount, .. }, issuer) = (&claims.kubernetes, key_id(&files.keys[0]));
-        let (holder, event) = match pod {
-            Some(pod) if files.is_rotating => (format!("pod/{namespace}/{}", pod.name), Event::GetsPodToken),
+        let holding =
+            || Holding { user: claims.sub.clone(), issuer: issuer.clone(), expires: claims.exp, ..Holding::default() };
+        match pod {
+            Some(pod) if files.is_rotating => {
+                self.holders.note(format!("pod/{namespace}/{}", pod.name), holding(), Event::GetsPodToken);
+            }
             // A later token doesn't replace it.
             None if claims.exp - claims.iat > LASTING => {
-                (format!("account/{namespace}/{}@{issuer:.8}", serviceaccount.name), Event::GetsLastingToken)
+                let holder = format!("account/{namespace}/{}@{issuer:.8}", serviceaccount.name);
+                self.holders.recorder.defer(Use::new(holder, holding()));
             }
-            _ => return,
-        };
-        self.holders.note(holder, Holding { user: claims.sub.clone(), issuer, key: None, expires: claims.exp }, event);
+            _ => {}
+        }
     }
 
     pub async fn sign(&self, grant: Grant) -> Result<String, String> {

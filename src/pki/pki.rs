@@ -197,13 +197,16 @@ impl ClusterPki {
             (None, None) => return Err(fail(path, "is missing or damaged: run `kontiki pki init`")),
         };
         let authority = Some(self.authority.certificate.clone());
-        if let Some(Kubeconfig { server: s, certificate_authority, client: Some((certificate, key)), .. }) = &existing
-            && (s, certificate_authority) == (&server, &authority)
-            && self.authority.check(certificate, key, &leaf).is_ok()
-        {
-            return Ok(());
-        }
-        let Pair { certificate, key } = self.authority.certify(|| keys.generate(path), &leaf, LEAF_LIFETIME)?;
+        let is_current =
+            existing.as_ref().is_some_and(|it| (&it.server, &it.certificate_authority) == (&server, &authority));
+        let valid =
+            existing.and_then(|it| it.client).filter(|(chain, key)| self.authority.check(chain, key, &leaf).is_ok());
+        let Pair { certificate, key } = match valid {
+            Some(_) if is_current => return Ok(()),
+            // A rotation waits for a successor of each certificate that was used.
+            Some((certificate, key)) => Pair { certificate, key },
+            None => self.authority.certify(|| keys.generate(path), &leaf, LEAF_LIFETIME)?,
+        };
         let config = Kubeconfig {
             server,
             certificate_authority: authority,

@@ -78,6 +78,7 @@ use crate::server::config::{Config, ConfigError};
 use crate::server::fairness::Fairness;
 use crate::server::health::Health;
 use crate::server::history::Archive;
+use crate::server::keys::holders;
 use crate::server::status::finding::PART_MISSING;
 use crate::server::zpages::Pages;
 use crate::server::{Server, faults, listen, service};
@@ -145,6 +146,7 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     }
     backup::prepare(&server, &config, &pki.cluster, at_rest);
     let reloader = Reloader::new(&server, &config, &pki, tls)?;
+    holders::recorder(&server).open(&config.data_dir, kontiki_api::time::Time::now().seconds).await;
     let keys = keys::Follower::new(reloader.clone(), data_keys, is_new);
     let checks = Checks::start(baseline, &replica, Some(server.clone()));
     *checks.lacks.lock() = lacks;

@@ -111,7 +111,7 @@ impl Follower {
                 is_busy |= leader.step(&server, self.followed).await;
             }
             // Those whose requests could not wait for it.
-            holders::record(&server, "").await;
+            holders::recorder(&server).flush(&*server).await;
             if swept.elapsed() >= HOLDERS_INTERVAL {
                 swept = Instant::now();
                 holders::forget_unused(&server);

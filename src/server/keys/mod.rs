@@ -17,6 +17,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_auth::holders::records::ROTATION;
 use kontiki_auth::revocations::{Credential, Subject};
 use kontiki_auth::service_accounts::KEYS_MAX_AGE;
 use kontiki_outgoing::credentials::inventory::{KeyId, Kind};
@@ -37,7 +38,6 @@ use super::status::finding::{BACKUP_PAUSED, Finding, LACKS_KEYS, ROTATING, STOLE
 
 /// The table of the rotation and of the members' reports.
 pub(crate) const TABLE: &str = "_keys";
-const ROTATION: &str = "_keys/rotation";
 pub(crate) const REPORTS: &str = "_keys/members/";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +48,6 @@ pub(crate) struct Keys {
     /// Those that this replica has made or fetched, until its files have them.
     pub(crate) unsaved: Mutex<PrivateKeys>,
     pub(crate) streams: Streams,
-    storing_holders: tokio::sync::Mutex<()>,
     /// The serial at which the key of tokens has entered its phase, and when this process has seen that. No clock shortens it.
     phase_of_tokens: Mutex<Option<(u64, Instant)>>,
 }

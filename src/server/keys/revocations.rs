@@ -9,6 +9,7 @@ use http::{Method, Response};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
+use kontiki_auth::holders::records;
 use kontiki_auth::revocations::{self, Credential, Revocation, Subject};
 use kontiki_auth::{ANONYMOUS, NODE_PREFIX, split_account};
 use kontiki_base::request::Query;
@@ -127,10 +128,11 @@ impl Order {
         };
         let (mut effect, mut subjects) =
             (Effect::default(), BTreeMap::from([(self.subject.clone(), self.owner.clone())]));
-        for (holder, holding) in holders::stored(view, "").filter(|(_, it)| is_hit(&it.user, it.key.as_ref())) {
-            effect.holders.push(holder.to_owned());
+        for (holder, mut all) in records::stored(view, "") {
+            all.retain(|it| is_hit(&it.user, it.key.as_ref()));
+            effect.holders.extend((!all.is_empty()).then(|| holder.to_owned()));
             // They stay revoked when the name gets a successor.
-            subjects.extend(holding.key.map(|key| (Subject::Key(key), holding.user)));
+            subjects.extend(all.into_iter().filter_map(|it| Some((Subject::Key(it.key?), it.user))));
         }
         let admitted = self.subject.revocation(view).and_then(|earlier| earlier.admitted).unwrap_or_default();
         subjects.extend(admitted.into_iter().map(|key| (Subject::Key(key), self.owner.clone())));

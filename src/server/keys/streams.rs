@@ -78,10 +78,13 @@ impl Streams {
 
 pub(crate) async fn follow_revocations(server: Arc<Server>) {
     let store = server.context.replica.store();
-    let news = store.news(REVOCATIONS);
+    let (news, mut followed) = (store.news(REVOCATIONS), None);
     loop {
-        let next = news.next();
-        server.health.keys.streams.end_revoked(&store.view());
+        let (next, view) = (news.next(), store.view());
+        if followed.replace(view.changed(REVOCATIONS)) != followed {
+            server.health.keys.streams.end_revoked(&view);
+        }
+        drop(view);
         // A snapshot from the leader may come without events.
         let _ = timeout(CHECK_INTERVAL, next).await;
     }
@@ -103,12 +106,16 @@ pub(crate) async fn check_watches(server: Arc<Server>) {
 }
 
 async fn check_watches_of_one(server: &Server, watches: Vec<Arc<Stream>>) {
-    let Context { authenticator, replica, .. } = &*server.context;
+    let Context { authenticator, authorizer, replica, .. } = &*server.context;
     let is_withdrawn = timeout(CHECK_TIMEOUT, authenticator.is_withdrawn(&watches[0].access.credential, replica));
     let is_withdrawn = is_withdrawn.await == Ok(true);
     for watch in watches {
         tokio::task::consume_budget().await;
-        if is_withdrawn || timeout(CHECK_TIMEOUT, is_forbidden(server, &watch)).await == Ok(true) {
+        // Nearly all are allowed by the local state, which needs no timer.
+        let asked = Attributes::of(&watch.access.credential.user, &watch.info);
+        let is_allowed = watch.access.impersonation.is_none()
+            && matches!(authorizer.authorize(&asked, &Calls::default()), Decision::Allow(_));
+        if is_withdrawn || !is_allowed && timeout(CHECK_TIMEOUT, is_forbidden(server, &watch)).await == Ok(true) {
             let (user, path) = (&watch.access.credential.user.name, &watch.info.path);
             tracing::debug!(user, path, "closed a watch whose access has ended");
             watch.end.cancel();

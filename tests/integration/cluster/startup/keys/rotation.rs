@@ -183,6 +183,39 @@ fn holder_is_known_after_the_loss_of_the_only_replica_that_has_answered_it() {
 }
 
 #[test]
+fn holder_that_was_answered_without_a_quorum_is_known_after_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [mut n1, mut n2, mut n3]) = (dir.path(), cluster(dir.path(), false, ""));
+    let [alice, probe] = ["alice", "probe"].map(|name| issue(dir, &n1, &format!("user {name}")));
+    [&mut n2, &mut n3].into_iter().for_each(Machine::kill);
+    assert_eq!([probe.get("/livez").code, alice.get("/version").code], [200; 2]);
+    n1.kill();
+    // Their log lacks whatever n1 has proposed.
+    [&mut n2, &mut n3].into_iter().for_each(|machine| machine.spawn(""));
+    [&mut n2, &mut n3].into_iter().for_each(|machine| machine.wait_for("is ready"));
+    n1.start("");
+    n1.admin("rotate start ca");
+    assert_has(&n1.admin_fails("rotate finish"), &["user/alice@", "user/probe@"]);
+}
+
+#[test]
+fn each_program_with_the_same_name_needs_a_successor() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start("");
+    let connect = |holder: &str| assert_eq!(issue(dir, &n1, holder).get("/api").code, 200);
+    // The unit of the scheduler gets a new key at each start.
+    ["user ci", "user ci", "user system:kube-scheduler", "user system:kube-scheduler"].into_iter().for_each(connect);
+    n1.admin("rotate start ca");
+    ["user ci", "user system:kube-scheduler"].into_iter().for_each(connect);
+    wait_until("the others to move", || waiting(&n1) == ["user/ci@127.0.0.1"]);
+    assert_has(&n1.admin_fails("rotate finish"), &["for up to 2 programs, of which 1 have moved"]);
+    connect("user ci");
+    wait_until("the second program to move", || waiting(&n1).is_empty());
+    n1.admin("rotate finish");
+}
+
+#[test]
 fn holder_that_goes_back_to_its_old_certificate_has_not_moved() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, [mut n1]) = (dir.path(), machines(dir.path()));

@@ -1,7 +1,13 @@
-//! Who holds credentials of which key, as this replica has seen. A rotation drops a key only when its holders have moved.
+//! Who holds credentials of which key. A rotation drops a key only when its holders have moved. This file has what only the replica's
+//! memory knows: who uses a credential now.
 //!
 //! A holder is `node/NAME`, `user/NAME@ADDRESS`, `pod/NAMESPACE/NAME` or `account/NAMESPACE/NAME`. The components of all machines
 //! have the same names, so users are told apart by their address.
+
+mod recorder;
+pub mod records;
+#[cfg(test)]
+mod simulation;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,6 +19,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+pub use self::recorder::{Recorder, Site};
 use crate::metrics::METRICS;
 use crate::recent::InUse;
 use crate::{NODE_PREFIX, User, split_account};
@@ -32,6 +39,27 @@ pub struct Holding {
     pub key: Option<KeyId>,
     /// Unix seconds.
     pub expires: i64,
+    /// The serial of the rotation at its first record.
+    pub since: u64,
+    /// Its last use was stored only after the answer.
+    pub is_late: bool,
+}
+
+/// A holder has connected with a certificate, or has got a token that may lie unused for months.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Use {
+    holder: String,
+    holding: Holding,
+}
+
+impl Use {
+    pub(crate) fn new(holder: String, holding: Holding) -> Use {
+        Use { holder, holding }
+    }
+
+    fn unrecorded(expires: i64) -> Use {
+        Use::new(records::UNRECORDED.into(), Holding { expires, ..Holding::default() })
+    }
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -39,8 +67,6 @@ pub(crate) enum Event {
     Connects,
     UsesToken,
     GetsPodToken,
-    /// It may lie unused for months.
-    GetsLastingToken,
 }
 
 struct Entry {
@@ -61,12 +87,11 @@ impl Entry {
     }
 }
 
-/// Both maps are by the holder and the issuer.
 #[derive(Default)]
 pub struct Holders {
+    /// By the holder and the issuer.
     recent: Mutex<BTreeMap<(String, KeyId), Entry>>,
-    /// Those that the store may lack.
-    unstored: Mutex<BTreeMap<(String, KeyId), Holding>>,
+    pub recorder: Recorder,
 }
 
 pub(crate) fn of_certificate(user: &str, address: IpAddr) -> String {
@@ -87,12 +112,6 @@ pub(crate) fn of_token(user: &User) -> Option<String> {
 impl Holders {
     /// A connection keeps the result for as long as it lasts.
     pub(crate) fn note(&self, holder: String, holding: Holding, event: Event) -> Option<InUse> {
-        if matches!(event, Event::Connects | Event::GetsLastingToken) {
-            let (mut unstored, key) = (self.unstored.lock(), (holder.clone(), holding.issuer.clone()));
-            if unstored.get(&key).map_or(unstored.len() < MAX_HOLDERS, |known| known.expires <= holding.expires) {
-                unstored.insert(key, holding.clone());
-            }
-        }
         let mut all = self.recent.lock();
         if event == Event::UsesToken {
             let own = all.range_mut((holder.clone(), String::new())..).take_while(|((name, _), _)| *name == holder);
@@ -114,42 +133,12 @@ impl Holders {
         Some(connection)
     }
 
-    /// The first `count` that the store lacks and whose names begin with `start`. Those that it has are forgotten.
-    pub fn unstored(
-        &self,
-        start: &str,
-        count: usize,
-        is_lacking: impl Fn(&str, &Holding) -> bool,
-    ) -> Vec<(String, Holding)> {
-        let (mut unstored, mut known) = (self.unstored.lock(), Vec::new());
-        let named =
-            unstored.range((start.to_owned(), String::new())..).take_while(|((name, _), _)| name.starts_with(start));
-        let lacking = named.filter(|(key, holding)| {
-            let lacks = is_lacking(&key.0, holding);
-            known.extend((!lacks).then(|| (*key).clone()));
-            lacks
-        });
-        let lacking = lacking.take(count).map(|((holder, _), holding)| (holder.clone(), holding.clone())).collect();
-        known.iter().for_each(|key| drop(unstored.remove(key)));
-        lacking
-    }
-
-    pub fn mark_stored(&self, stored: &[(String, Holding)]) {
-        let mut unstored = self.unstored.lock();
-        for (holder, holding) in stored {
-            let key = (holder.clone(), holding.issuer.clone());
-            if unstored.get(&key) == Some(holding) {
-                unstored.remove(&key);
-            }
-        }
-    }
-
     pub fn forget_unused(&self, keeps_pods: bool) {
         let mut all = self.recent.lock();
         all.retain(|(holder, _), entry| {
             entry.is_in_use() || entry.recent_connections().is_some() || keeps_pods && holder.starts_with("pod/")
         });
-        METRICS.holders.set(all.len().max(self.unstored.lock().len()) as i64);
+        METRICS.holders.set(all.len() as i64);
     }
 
     /// Each holder that `selects` takes, by its holding and whether that is in use. One that has gone back from the issuer `new` is.

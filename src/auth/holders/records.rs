@@ -1,0 +1,151 @@
+//! What the store knows of a holder: its credentials, in the order in which it has last used their issuers.
+
+use std::collections::BTreeMap;
+
+use kontiki_outgoing::credentials::inventory::{first_id, key_ids};
+use kontiki_outgoing::credentials::rotation::{Rotation, Slot};
+use kontiki_storage::{Condition, Transaction, View, Write};
+
+use super::{Holding, Use};
+use crate::revocations::{is_key_revoked, is_user_revoked};
+
+pub const TABLE: &str = "_holders";
+/// The key of the [`Rotation`].
+pub const ROTATION: &str = "_keys/rotation";
+/// Stands for all holders that found no room, or whose names were lost.
+pub(super) const UNRECORDED: &str = "unrecorded";
+/// Beyond it, only nodes are recorded.
+pub(super) const MAX_RECORDS: usize = 20_000;
+const MAX_CREDENTIALS: usize = 32;
+
+pub fn key(holder: &str) -> String {
+    format!("{TABLE}/{holder}")
+}
+
+fn decode(value: &[u8]) -> Vec<Holding> {
+    serde_json::Deserializer::from_slice(value).into_iter().map_while(Result::ok).collect()
+}
+
+/// The holders whose names begin with `start`.
+pub fn stored<'v>(view: &'v View, start: &str) -> impl Iterator<Item = (&'v str, Vec<Holding>)> + use<'v> {
+    view.prefix(&key(start)).map(|record| (&record.key.as_str()[TABLE.len() + 1..], decode(&record.value)))
+}
+
+pub fn rotation(view: &View) -> Rotation {
+    view.get(ROTATION).and_then(|record| serde_json::from_slice(&record.value).ok()).unwrap_or_default()
+}
+
+impl Holding {
+    pub fn is_revoked(&self, view: &View) -> bool {
+        [&self.issuer].into_iter().chain(&self.key).any(|id| is_key_revoked(view, id))
+            || is_user_revoked(view, &self.user, self.key.as_ref())
+    }
+
+    pub fn is_valid(&self, view: &View, now: i64) -> bool {
+        self.expires >= now && !self.is_revoked(view)
+    }
+
+    /// Kubelets and the other components of Kubernetes run once on a machine, and get new keys by themselves.
+    fn is_same(&self, other: &Holding) -> bool {
+        self.issuer == other.issuer && (self.key == other.key || self.user.starts_with("system:"))
+    }
+}
+
+/// Drops what is no longer valid, unless a credential of another issuer has come after it. That one is its successor, and must not pass
+/// for the successor of a second one.
+fn prune(all: &mut Vec<Holding>, view: &View, now: i64) {
+    all.retain(|it| !is_key_revoked(view, &it.issuer));
+    for index in (0..all.len()).rev() {
+        if !all[index].is_valid(view, now) && all[index..].iter().all(|it| it.issuer == all[index].issuer) {
+            all.remove(index);
+        }
+    }
+}
+
+/// Returns whether the use says more than `all`.
+fn add(all: &mut Vec<Holding>, mut new: Holding, view: &View, now: i64) -> bool {
+    if let Some(index) = all.iter().position(|it| it.is_same(&new)) {
+        let is_renewed = all[index].expires < new.expires || all[index].is_revoked(view);
+        let is_last = all[index..].iter().all(|it| it.issuer == new.issuer);
+        if !is_renewed && is_last && (new.is_late || !all[index].is_late) {
+            return false;
+        }
+        let old = all.remove(index);
+        new = Holding { is_late: new.is_late, since: old.since, ..if is_renewed { new } else { old } };
+    } else {
+        new.since = rotation(view).serial;
+    }
+    prune(all, view, now);
+    all.push(new);
+    true
+}
+
+/// The transaction after which the store knows of these uses. It has no writes if the store does already.
+pub(super) fn plan(view: &View, uses: &[Use], now: i64) -> Transaction {
+    let mut changed: BTreeMap<String, Vec<Holding>> = BTreeMap::new();
+    for Use { holder, holding } in uses.iter().filter(|it| it.holding.is_valid(view, now)) {
+        let after = |holder: &str, holding: Holding| {
+            let stored = || view.get(&key(holder)).map(|record| decode(&record.value));
+            let mut all = changed.get(holder).cloned().or_else(stored).unwrap_or_default();
+            add(&mut all, holding, view, now).then(|| (holder.to_owned(), all))
+        };
+        let has_room = |(holder, all): &(String, Vec<Holding>)| {
+            let is_full = view.size_of(TABLE).0 as usize + changed.len() >= MAX_RECORDS;
+            all.len() <= MAX_CREDENTIALS
+                && (!is_full || holder.starts_with("node/") || view.kept(&key(holder)).is_some())
+        };
+        let record = match after(holder, holding.clone()) {
+            Some(record) if !has_room(&record) => after(UNRECORDED, Use::unrecorded(holding.expires).holding),
+            record => record,
+        };
+        changed.extend(record);
+    }
+    let mut transaction = Transaction::default();
+    for (holder, all) in changed {
+        let key = key(&holder).as_str().into();
+        let value: String = all.iter().filter_map(|it| Some(serde_json::to_string(it).ok()? + "\n")).collect();
+        // A node that comes back after a year is named.
+        let expires_at = all.iter().map(|it| it.expires as u64).max().filter(|_| !holder.starts_with("node/"));
+        transaction.conditions.push(unchanged(view, &holder));
+        transaction.writes.push(Write::Put { key, value: value.into(), revision_at: None, expires_at });
+    }
+    transaction
+}
+
+pub fn unchanged(view: &View, holder: &str) -> Condition {
+    let key = key(holder);
+    view.get(&key)
+        .map_or_else(|| Condition::Absent(key.as_str().into()), |it| Condition::At(it.key.clone(), it.modified))
+}
+
+/// Whether the slot is about to drop this key.
+pub fn is_old(slot: &Slot) -> impl Fn(&String) -> bool + use<> {
+    let (all, new) = (Vec::from_iter(slot.all().flat_map(key_ids)), Vec::from_iter(key_ids(&slot.new)));
+    move |id| all.contains(id) && !new.contains(id)
+}
+
+/// A holder that needs an old key.
+#[derive(Debug, PartialEq)]
+pub struct Unmoved {
+    /// When the last of its old credentials expires, in Unix seconds.
+    pub until: i64,
+    /// The number of programs for which it may stand.
+    pub programs: usize,
+    /// The number of new credentials that it has used since it has last used an old one.
+    pub successors: usize,
+}
+
+/// Programs can share a name and an address, and one may be silent. So each certificate needs a successor of its own.
+pub fn unmoved<'v>(view: &'v View, slot: &Slot, now: i64) -> impl Iterator<Item = (&'v str, Unmoved)> + use<'v> {
+    let (is_old, new, since) = (is_old(slot), first_id(&slot.new).unwrap_or_default(), slot.since);
+    stored(view, "").filter_map(move |(holder, mut all)| {
+        prune(&mut all, view, now);
+        let old = || all.iter().filter(|it| is_old(&it.issuer) || holder == UNRECORDED);
+        let until = old().filter(|it| it.is_valid(view, now)).map(|it| it.expires).max()?;
+        // After an abort, a program that has never left can't be told from one that has returned.
+        let programs = old().count().max(all.iter().filter(|it| it.issuer == new && it.since < since).count());
+        let later = all.iter().rev().take_while(|it| !is_old(&it.issuer));
+        let successors = later.filter(|it| it.issuer == new && !it.is_late && it.is_valid(view, now)).count();
+        (successors < programs).then_some((holder, Unmoved { until, programs, successors }))
+    })
+}
