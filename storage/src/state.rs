@@ -21,6 +21,9 @@ use crate::level;
 use crate::record::Record;
 use crate::rows::Rows;
 
+/// Each deleted type of custom resources leaves one.
+pub(crate) const MAX_EMPTY_TABLES: usize = 512;
+
 /// The maximum history, in addition to explicit compaction. All replicas must use the same values, because they
 /// determine which revisions are retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +69,7 @@ pub(crate) struct State {
     pub(crate) dedup: Dedup,
     /// The encoded membership of the Raft cluster.
     pub(crate) membership: Bytes,
-    /// Events up to this revision were missing when the state was read from disk or from a snapshot.
+    /// Tables that are not in `tables` may have had events up to this revision.
     pub(crate) gap: Revision,
 }
 
@@ -332,7 +335,19 @@ impl State {
         for table in tables {
             Arc::make_mut(&mut self.table_mut(table).history).trim(revision);
         }
+        self.drop_empty_tables();
         changes.trimmed.get_or_insert(before);
+    }
+
+    /// An empty table only says which of its events are gone. Without it, that goes for all unknown tables, whose watches then list again.
+    fn drop_empty_tables(&mut self) {
+        let empty = || self.tables.iter().filter(|(_, table)| table.rows.is_empty() && table.history.events.is_empty());
+        if self.tables.len() > MAX_EMPTY_TABLES && empty().nth(MAX_EMPTY_TABLES).is_some() {
+            for (name, trimmed) in Vec::from_iter(empty().map(|(name, table)| (name.clone(), table.history.trimmed))) {
+                self.tables.remove(&name);
+                self.gap = self.gap.max(trimmed);
+            }
+        }
     }
 
     fn skip(&mut self, revisions: Revision, changes: &mut Changes) {

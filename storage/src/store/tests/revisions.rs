@@ -125,3 +125,25 @@ fn revision_is_never_older_than_an_event_that_was_read() {
     fixture.writes(vec![put("a/new", "")]);
     assert_eq!(read.recv().unwrap(), (3, 3));
 }
+
+#[test]
+fn empty_tables_are_bounded_and_no_watch_misses_their_events() {
+    let mut fixture = Fixture::new();
+    fixture.writes(vec![put("kept/a", "")]);
+    let mut come_and_go = |tables: std::ops::Range<usize>| {
+        let keys = Vec::from_iter(tables.map(|table| format!("t{table}/a")));
+        fixture.writes(keys.iter().map(|key| put(key, "")).collect());
+        fixture.writes(keys.iter().map(|key| delete(key)).collect());
+        fixture.apply(&[compact(Revision::MAX)]);
+        (
+            fixture.store.0.state.load().tables.len(),
+            ["kept", "t0", "never"].map(|it| fixture.store.subscribe(it, 1).is_ok()),
+        )
+    };
+    let most = crate::state::MAX_EMPTY_TABLES;
+    assert_eq!(come_and_go(0..most), (most + 1, [true, false, true]));
+    assert_eq!(come_and_go(most..most + 1), (1, [true, false, false]));
+    let mut cursor = fixture.store.subscribe("t0", 5).unwrap();
+    fixture.writes(vec![put("t0/a", "")]);
+    assert_eq!(drain(&mut cursor), [(6, "t0/a".to_owned())]);
+}
