@@ -1,20 +1,56 @@
 //! Which member has run out of memory by its own measurement. All hold the same objects, so no replica may add to them then.
 //!
 //! Such a member has a record, which it deletes again. That of a member which doesn't answer counts for nothing: it may never return.
+//! A smaller member may also be off or far behind, so the larger ones estimate for it what the budget doesn't count.
 
 use kontiki_api::error::{ApiError, Result};
+use kontiki_base::user::User;
 use kontiki_limits::footprint::{Level, METRICS};
-use kontiki_storage::{Transaction, Write, level};
+use kontiki_storage::{Transaction, View, Write, level};
 use tokio::time::Instant;
 
-use super::Quota;
+use super::ledger::Blame;
+use super::reserve::{ORDINARY, Writer, ceiling};
+use super::{Quota, REASON};
 use crate::Proposer;
 
 /// The table of these records. Each has the words in which its member describes its use.
 #[doc(hidden)]
 pub const EXHAUSTED: &str = "_exhausted";
 
+/// The objects of these groups are indexed or compiled, and then take up to this many times their size.
+const COMPILED_GROUPS: [&str; 3] =
+    [".rbac.authorization.k8s.io", ".admissionregistration.k8s.io", ".flowcontrol.apiserver.k8s.io"];
+const COMPILED_GROWTH: u64 = 12;
+
+fn is_compiled(table: &str) -> bool {
+    COMPILED_GROUPS.iter().any(|group| table.ends_with(group))
+}
+
 impl Quota {
+    /// Refuses more of what a smaller member could not compile. That may take as much again as the objects.
+    pub(super) fn check_compiled(&self, user: &User, view: &View, transaction: &Transaction) -> Result<()> {
+        let grows = |write: &Write| {
+            let old = || view.get(write.key().as_str()).map(|record| &**record);
+            is_compiled(write.key().table())
+                && ceiling(write, old(), false, Writer::of(user), Blame::default()) <= ORDINARY
+        };
+        if !transaction.writes.iter().any(grows) || view.level() < level::KEYS {
+            return Ok(());
+        }
+        let (member, limit) = self.smallest.read().clone();
+        let bytes: u64 = view.tables().filter(|table| is_compiled(table)).map(|table| view.size_of(table).1).sum();
+        if limit.0 >= self.footprint.reading().limit_bytes || COMPILED_GROWTH * bytes < limit.objects() {
+            return Ok(());
+        }
+        let [bytes, limit] = [bytes, limit.0].map(|bytes| bytes as f64 / f64::from(1 << 20));
+        let message = format!(
+            "out of memory for roles and policies: they have {bytes:.1} MiB, and can take {COMPILED_GROWTH} times that on replica \
+             {member} with its memory limit of {limit:.0} MiB. Delete some, or restart {member} with a higher memory limit"
+        );
+        Err(ApiError::new(507, REASON, message))
+    }
+
     fn own_exhaustion(&self) -> Option<String> {
         let reading = self.footprint.reading();
         (reading.level == Level::Exhausted).then(|| format!("{} {reading}", self.replica.name()))

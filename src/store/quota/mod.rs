@@ -244,6 +244,7 @@ impl Quota {
     /// [`Quota::check`] for the write of a user.
     #[doc(hidden)]
     pub fn check_for(&self, user: &User, view: &View, transaction: &Transaction) -> Result<()> {
+        self.check_compiled(user, view, transaction)?;
         let (excess, exhaustion) = (self.excess(view), self.exhaustion());
         let Some(percent) = excess.max(exhaustion.as_ref().map(|_| ORDINARY)) else { return Ok(()) };
         let (ledger, writer, name) = (self.ledger(), Writer::of(user), crate::logged_name(&user.name));

@@ -60,14 +60,11 @@ pub fn delete_all(server: &Client) {
 }
 
 /// The objects stay within their budget. The index of their rules is in none.
-fn fill_with_roles(server: &Client, smallest: &Client) -> String {
+fn fill_with_roles(server: &Client, code: u16) -> String {
     let (roles, mut role) = (Sort::Roles.collection(), Sort::Roles.object(1, 0));
     role["metadata"] = json!({"generateName": "o", "labels": {LABEL: "yes"}});
-    // It must not fall behind.
-    let create =
-        || smallest.get("/api/v1/namespaces/default").result().and_then(|_| server.post(roles, &role).result());
-    let answer = std::iter::repeat_with(create).find_map(Result::err).unwrap();
-    assert_eq!(answer.code, 429, "{answer}");
+    let answer = std::iter::repeat_with(|| server.post(roles, &role).result()).find_map(Result::err).unwrap();
+    assert_eq!(answer.code, code, "{answer}");
     answer.refusal()
 }
 
@@ -77,12 +74,12 @@ fn replica_at_its_limit_refuses_growth_and_lets_the_operator_delete() {
     let replica = Replica::new(dir.path(), "n1");
     let (mut process, server) = (replica.start(&["--memory-limit=96M"]), replica.client());
     let mut lease = server.create(LEASES, "a", json!({}));
-    assert_has(&fill_with_roles(&server, &server), &["out of memory: replica n1 uses", "Delete objects"]);
+    assert_has(&fill_with_roles(&server, 429), &["out of memory: replica n1 uses", "Delete objects"]);
     process.wait_for(&["ERROR", "at the memory limit"]);
     let shown = || replica.admin(&["status", "-o", "json"]).unwrap_or_else(|error| error);
     // A flush of the database may make room.
     wait_until("the finding and the level", || {
-        fill_with_roles(&server, &server);
+        fill_with_roles(&server, 429);
         shown().contains("at_limit") && server.metric("kontiki_memory_level") == Some(2.0)
     });
     let used = server.metric("kontiki_memory_used_bytes").unwrap() as u64;
@@ -107,21 +104,29 @@ fn replica_at_its_limit_refuses_growth_and_lets_the_operator_delete() {
 }
 
 #[test]
-fn no_replica_fills_a_smaller_one_for_as_long_as_that_runs() {
+fn no_replica_fills_a_smaller_one() {
     let dir = directory();
     let [n1, n2, small] = ["n1", "n2", "small"].map(|name| Replica::new(dir.path(), name));
     let (_n1, server) = (n1.start(&["--memory-limit=4Gi"]), n1.client());
     let (_n2, process) = (n2.join(&n1, &["--memory-limit=4Gi"]), small.join(&n1, &["--memory-limit=96M"]));
-    assert_has(&fill_with_roles(&server, &small.client()), &["out of memory: replica small uses"]);
-    drop(process);
-    eventually(|| server.post(Sort::Roles.collection(), &Sort::Roles.object(1, 1 << 20)).result());
-
-    delete_all(&server);
-    let _process = small.start(&["--memory-limit=96M"]);
-    wait_until("it answers", || {
-        status(&n1)["replicas"].as_array().unwrap().iter().all(|it| it["stateHash"].is_string())
+    server.create("/api/v1/namespaces/default/serviceaccounts", "default", json!({}));
+    wait_until("the refusal of the larger one", || {
+        fill_with_roles(&small.client(), 429);
+        let answer =
+            server.post(&format!("{}?dryRun=All", Sort::LargeSecrets.collection()), &Sort::LargeSecrets.object(1, 0));
+        answer.code == 429 && answer.refusal().starts_with("out of memory: replica small uses")
     });
-    eventually(|| server.post(Sort::Roles.collection(), &Sort::Roles.object(1, 0)).result());
+    drop(process);
+    eventually(|| server.post(Sort::LargeSecrets.collection(), &Sort::LargeSecrets.object(1, 0)).result());
+
+    // It can't measure what it misses.
+    delete_all(&server);
+    assert_has(&fill_with_roles(&server, 507), &["out of memory for roles and policies", "on replica small"]);
+    assert_eq!(server.post(Sort::Policies.collection(), &Sort::Policies.object(1, 0)).code, 507);
+    server.post(Sort::Pods.collection(), &Sort::Pods.object(1, 0)).ok();
+    let _process = small.start(&["--memory-limit=96M"]);
+    small.client().get(&format!("{}/o0", Sort::Pods.collection())).ok();
+    wait_until("memory is ample", || small.client().metric("kontiki_memory_level") == Some(0.0));
 }
 
 #[test]

@@ -18,7 +18,8 @@ use crate::support::{Client, eventually};
 const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
 /// Gets every path that `/` and the index of OpenAPI list, and lists every resource of discovery. One path is the snapshot.
-fn call_all_routes(server: &Client) {
+/// If it `is_first` after a start, there may be no room to generate the built-in part of OpenAPI.
+fn call_all_routes(server: &Client, is_first: bool) {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let mut paths: Vec<String> = server.get("/").json()["paths"].as_array().unwrap().iter().map(text).collect();
     let mut lists = Vec::new();
@@ -29,8 +30,11 @@ fn call_all_routes(server: &Client) {
             }
         }
     }
-    let index = server.get("/openapi/v3").json();
-    lists.extend(index["paths"].as_object().unwrap().values().map(|entry| text(&entry["serverRelativeURL"])));
+    let index = server.get("/openapi/v3");
+    if !is_first || index.code != 429 {
+        lists
+            .extend(index.json()["paths"].as_object().unwrap().values().map(|entry| text(&entry["serverRelativeURL"])));
+    }
     paths.retain(|path| path != "/openapi/v2");
     let table = server.with_header("accept", "application/json;as=Table;g=meta.k8s.io;v=v1,application/json");
     let [gzip, protobuf] =
@@ -45,7 +49,8 @@ fn call_all_routes(server: &Client) {
     at_once(|| {
         for (client, path) in std::iter::from_fn(|| calls.lock().unwrap().pop()) {
             let answer = client.get(path);
-            assert!(answer.is_ok() || needs_more(path) && answer.code < 500, "{path}: {answer}");
+            let has_no_room = is_first && path.starts_with("/openapi/") && answer.code == 429;
+            assert!(answer.is_ok() || has_no_room || needs_more(path) && answer.code < 500, "{path}: {answer}");
         }
     });
 }
@@ -80,7 +85,7 @@ fn replica_that_is_full_of_any_content_serves_all_routes_and_frees_it_again() {
     let (process, server) = (replica.start(&[]), replica.client());
     server.create("/api/v1/namespaces/default/serviceaccounts", "default", json!({}));
     // The documents of built-in types and the series of their metrics come with their first use, and stay.
-    call_all_routes(&server);
+    call_all_routes(&server, false);
     compact(&server, seed);
     let began = settled(&process);
 
@@ -89,7 +94,7 @@ fn replica_that_is_full_of_any_content_serves_all_routes_and_frees_it_again() {
     for sort in sorts {
         let count = fill(&server, &[sort], seed);
         let full = kibibytes(&process, "RssAnon");
-        call_all_routes(&server);
+        call_all_routes(&server, false);
         delete_all(&server);
         compact(&server, seed);
         let after = kibibytes(&process, "RssAnon");
@@ -106,10 +111,7 @@ fn replica_that_is_full_of_any_content_serves_all_routes_and_frees_it_again() {
     fill(&server, &sorts, seed);
     drop(process);
     let (_process, server) = (replica.start(&[]), replica.client());
-    at_once(|| sorts.map(|sort| server.get(sort.collection()).ok()));
-    // There may be no room to generate its built-in part.
-    let document = server.get("/openapi/v2");
-    assert!(document.is_ok() || document.code == 429, "{document}");
+    call_all_routes(&server, true);
     delete_all(&server);
     eventually(|| server.get("/openapi/v2").result());
     assert_eq!(cgroup.kills(), 0);
