@@ -10,7 +10,7 @@ use kontiki_storage::{Transaction, View, Write, level};
 use tokio::time::Instant;
 
 use super::ledger::Blame;
-use super::reserve::{ORDINARY, Writer, ceiling};
+use super::reserve::{Writer, ceiling};
 use super::{Quota, REASON};
 use crate::Proposer;
 
@@ -18,10 +18,10 @@ use crate::Proposer;
 #[doc(hidden)]
 pub const EXHAUSTED: &str = "_exhausted";
 
-/// The objects of these groups are indexed or compiled, and then take up to this many times their size.
+/// The objects of these groups are indexed or compiled, and then take up to this many times their size, if they are of the usual sort.
 const COMPILED_GROUPS: [&str; 3] =
     [".rbac.authorization.k8s.io", ".admissionregistration.k8s.io", ".flowcontrol.apiserver.k8s.io"];
-const COMPILED_GROWTH: u64 = 12;
+const COMPILED_GROWTH: u64 = 14;
 
 fn is_compiled(table: &str) -> bool {
     COMPILED_GROUPS.iter().any(|group| table.ends_with(group))
@@ -30,17 +30,18 @@ fn is_compiled(table: &str) -> bool {
 impl Quota {
     /// Refuses more of what a smaller member could not compile. That may take as much again as the objects.
     pub(super) fn check_compiled(&self, user: &User, view: &View, transaction: &Transaction) -> Result<()> {
-        let grows = |write: &Write| {
-            let old = || view.get(write.key().as_str()).map(|record| &**record);
-            is_compiled(write.key().table())
-                && ceiling(write, old(), false, Writer::of(user), Blame::default()) <= ORDINARY
+        let ceiling_of = |write: &Write| {
+            let old = view.get(write.key().as_str()).map(|record| &**record);
+            ceiling(write, old, false, Writer::of(user), Blame::default())
         };
-        if !transaction.writes.iter().any(grows) || view.level() < level::KEYS {
+        let compiled = transaction.writes.iter().filter(|write| is_compiled(write.key().table()));
+        let Some(ceiling) = compiled.map(ceiling_of).min().filter(|_| view.level() >= level::KEYS) else {
             return Ok(());
-        }
+        };
         let (member, limit) = self.smallest.read().clone();
         let bytes: u64 = view.tables().filter(|table| is_compiled(table)).map(|table| view.size_of(table).1).sum();
-        if limit.0 >= self.footprint.reading().limit_bytes || COMPILED_GROWTH * bytes < limit.objects() {
+        if limit.0 >= self.footprint.reading().limit_bytes || 100 * COMPILED_GROWTH * bytes / limit.objects() < ceiling
+        {
             return Ok(());
         }
         let [bytes, limit] = [bytes, limit.0].map(|bytes| bytes as f64 / f64::from(1 << 20));

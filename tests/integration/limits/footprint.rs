@@ -123,6 +123,9 @@ fn no_replica_fills_a_smaller_one() {
     delete_all(&server);
     assert_has(&fill_with_roles(&server, 507), &["out of memory for roles and policies", "on replica small"]);
     assert_eq!(server.post(Sort::Policies.collection(), &Sort::Policies.object(1, 0)).code, 507);
+    let small_role = json!({"metadata": {"generateName": "o"}, "rules": [{"nonResourceURLs": ["/".repeat(7000)], "verbs": ["get"]}]});
+    let mut essential = (0..100).map(|_| server.post(Sort::Roles.collection(), &small_role).code);
+    assert!(essential.position(|code| code == 507).is_some_and(|accepted| accepted > 0));
     server.post(Sort::Pods.collection(), &Sort::Pods.object(1, 0)).ok();
     let _process = small.start(&["--memory-limit=96M"]);
     small.client().get(&format!("{}/o0", Sort::Pods.collection())).ok();
