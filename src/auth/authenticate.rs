@@ -31,7 +31,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::certificates::{self, Authorities, Handshake};
-use super::holders::{self, Event, Holders, Holding, Use};
+use super::holders::{self, Event, Holders, Holding, Unrecorded, Use};
 use super::jwt::Token;
 use super::jwt::configuration::Anonymous;
 use super::jwt::issuers::{Configuration, Issuers};
@@ -74,12 +74,12 @@ impl Peer {
 
     /// The use of the connection's certificate, until [`Peer::mark_recorded`].
     #[doc(hidden)]
-    pub fn unrecorded_holder(&self) -> Option<Arc<Use>> {
+    pub fn unrecorded_holder(&self) -> Option<Arc<Unrecorded>> {
         self.identity.load().unrecorded_holder.load_full()
     }
 
     #[doc(hidden)]
-    pub fn mark_recorded(&self, holder: Arc<Use>) {
+    pub fn mark_recorded(&self, holder: Arc<Unrecorded>) {
         self.identity.load().unrecorded_holder.compare_and_swap(&Some(holder), None);
     }
 }
@@ -93,7 +93,7 @@ struct Identity {
     front_proxy: Option<Vec<KeyId>>,
     /// The check must be repeated after this time, because a certificate or a CA has expired, or to note the client again.
     valid_until: Option<UnixTime>,
-    unrecorded_holder: ArcSwapOption<Use>,
+    unrecorded_holder: ArcSwapOption<Unrecorded>,
     _in_use: Vec<InUse>,
 }
 
@@ -319,8 +319,9 @@ impl Authenticator {
         {
             let (user, issuer, key) = (name.clone(), issuer.clone(), Some(key.clone()));
             let holding = Holding { user, issuer, key, expires: *expires, ..Holding::default() };
-            let holder = holders::of_certificate(name, address.ip());
-            unrecorded_holder.store(Some(Arc::new(Use::new(holder.clone(), holding.clone()))));
+            let holder = self.holders().of_certificate(name, address.ip());
+            let used = Use::new(holder.clone(), holding.clone());
+            unrecorded_holder.store(Some(Arc::new(Unrecorded { used, failures: 0.into() })));
             in_use.extend(self.holders().note(holder, holding, Event::Connects));
         }
         let certificate = match (verified, named) {

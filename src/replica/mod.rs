@@ -146,7 +146,7 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     }
     backup::prepare(&server, &config, &pki.cluster, at_rest);
     let reloader = Reloader::new(&server, &config, &pki, tls)?;
-    holders::recorder(&server).open(&config.data_dir, kontiki_api::time::Time::now().seconds).await;
+    holders::open(&server, &config.data_dir).await;
     let keys = keys::Follower::new(reloader.clone(), data_keys, is_new);
     let checks = Checks::start(baseline, &replica, Some(server.clone()));
     *checks.lacks.lock() = lacks;

@@ -116,6 +116,7 @@ def runbook_rotate(cluster: Cluster) -> None:
         break_connections()
         for machine in book.replicas:
             machine.run(f"systemctl restart {CONTROLLERS}")
+            machine.run("kontiki rotate status")
         book.follow("Add a worker")
         break_connections()
         wait_for("all holders to move", lambda: n1.run("kontiki rotate finish --waive short-tokens"))

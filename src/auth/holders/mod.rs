@@ -2,7 +2,7 @@
 //! memory knows: who uses a credential now.
 //!
 //! A holder is `node/NAME`, `user/NAME@ADDRESS`, `pod/NAMESPACE/NAME` or `account/NAMESPACE/NAME`. The components of all machines
-//! have the same names, so users are told apart by their address.
+//! have the same names, so users are told apart by their address. For loopback, that is the replica's name.
 
 mod recorder;
 pub mod records;
@@ -11,7 +11,7 @@ mod simulation;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use kontiki_outgoing::credentials::inventory::KeyId;
@@ -62,6 +62,13 @@ impl Use {
     }
 }
 
+/// The use of a connection, until the store has it.
+pub struct Unrecorded {
+    pub used: Use,
+    /// How often a commit has failed. The requests of the connection take turns with it.
+    pub failures: tokio::sync::Mutex<u32>,
+}
+
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Event {
     Connects,
@@ -92,13 +99,7 @@ pub struct Holders {
     /// By the holder and the issuer.
     recent: Mutex<BTreeMap<(String, KeyId), Entry>>,
     pub recorder: Recorder,
-}
-
-pub(crate) fn of_certificate(user: &str, address: IpAddr) -> String {
-    match user.strip_prefix(NODE_PREFIX) {
-        Some(node) => format!("node/{node}"),
-        None => format!("user/{user}@{}", address.to_canonical()),
-    }
+    pub replica: OnceLock<String>,
 }
 
 pub(crate) fn of_token(user: &User) -> Option<String> {
@@ -110,6 +111,15 @@ pub(crate) fn of_token(user: &User) -> Option<String> {
 }
 
 impl Holders {
+    pub(crate) fn of_certificate(&self, user: &str, address: IpAddr) -> String {
+        let address = address.to_canonical();
+        match (user.strip_prefix(NODE_PREFIX), self.replica.get().filter(|_| address.is_loopback())) {
+            (Some(node), _) => format!("node/{node}"),
+            (None, Some(replica)) => format!("user/{user}@{replica}"),
+            (None, None) => format!("user/{user}@{address}"),
+        }
+    }
+
     /// A connection keeps the result for as long as it lasts.
     pub(crate) fn note(&self, holder: String, holding: Holding, event: Event) -> Option<InUse> {
         let mut all = self.recent.lock();

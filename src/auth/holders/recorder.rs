@@ -78,17 +78,21 @@ impl Recorder {
             && rotation(&view).pending().next().is_none()
     }
 
-    /// Returns when the use may be answered.
-    pub async fn record(&self, site: &impl Site, used: &Use) {
+    /// Returns when the use may be answered, and whether the store has it.
+    pub async fn record(&self, site: &impl Site, used: &Use) -> bool {
         let decide = |view: &View| plan(view, std::slice::from_ref(used), site.now());
-        if !(site.has_quorum() && site.commit(decide).await) {
+        let is_stored = site.has_quorum() && site.commit(decide).await;
+        if !is_stored {
             self.record_locally(used).await;
         }
+        is_stored
     }
 
     pub async fn record_locally(&self, used: &Use) {
         self.defer(used.clone());
-        self.save().await;
+        if self.unstored.lock().get(&id(used)).is_none_or(|(_, is_saved)| !is_saved) {
+            self.save().await;
+        }
     }
 
     /// Nobody can tell later what the holder has used in the meantime, so this use is no evidence of a move.

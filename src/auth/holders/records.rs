@@ -16,6 +16,7 @@ pub const ROTATION: &str = "_keys/rotation";
 pub(super) const UNRECORDED: &str = "unrecorded";
 /// Beyond it, only nodes are recorded.
 pub(super) const MAX_RECORDS: usize = 20_000;
+/// Of one holder and one issuer.
 const MAX_CREDENTIALS: usize = 32;
 
 pub fn key(holder: &str) -> String {
@@ -91,7 +92,7 @@ pub(super) fn plan(view: &View, uses: &[Use], now: i64) -> Transaction {
         };
         let has_room = |(holder, all): &(String, Vec<Holding>)| {
             let is_full = view.size_of(TABLE).0 as usize + changed.len() >= MAX_RECORDS;
-            all.len() <= MAX_CREDENTIALS
+            all.iter().filter(|it| it.issuer == holding.issuer).count() <= MAX_CREDENTIALS
                 && (!is_full || holder.starts_with("node/") || view.kept(&key(holder)).is_some())
         };
         let record = match after(holder, holding.clone()) {

@@ -53,6 +53,10 @@ pub(super) fn steps(server: &Server, rotation: &Rotation) -> Vec<String> {
         steps.push(
             "Give users and load balancers new kubeconfigs and the new ca.crt, and create new join tokens.".into(),
         );
+        steps.push(
+            "Replicas have renewed their admin.kubeconfig. Renew your copies, and run `kontiki rotate status` on each."
+                .into(),
+        );
         steps.push("Restart the pods that call the API, because most read the CA only at their start.".into());
     }
     if moving.contains(&Kind::Tokens) {

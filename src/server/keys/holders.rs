@@ -2,6 +2,7 @@
 //! pods and token Secrets count until they are known to have moved.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use kontiki_auth::Peer;
 use kontiki_auth::holders::records::{self, ROTATION, Unmoved, is_old, stored};
-use kontiki_auth::holders::{Holding, Recorder, Site, Use};
+use kontiki_auth::holders::{Holding, Recorder, Site, Unrecorded};
 use kontiki_auth::revocations::{is_key_revoked, is_user_revoked};
 use kontiki_base::request::RequestInfo;
 use kontiki_limits::scheduler;
@@ -34,6 +35,8 @@ use crate::server::{Server, health};
 const SHORT_TOKENS: &str = "short-tokens";
 /// For how long a health check waits for a quorum.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
+/// After this many commits that have failed despite a quorum, the requests of a connection no longer wait for one.
+const MAX_FAILURES: u32 = 3;
 const MAX_WRITES: usize = 1000;
 const MAX_FINDINGS: usize = 100;
 
@@ -67,12 +70,20 @@ impl Site for Server {
     }
 
     async fn commit(&self, decide: impl Fn(&View) -> Transaction + Send) -> bool {
-        let replica = &self.context.replica;
-        // The loss of a quorum shows only after some seconds. A read barrier and a commit take a slack each.
-        let time = STALL_TIMEOUT + 2 * replica.slack();
-        let committed = timeout(time, transact(self, None, move |view| Ok((decide(view), ()))));
-        replica.store().level() >= level::KEYS && matches!(committed.await, Ok(Ok(_)))
+        let committed = timeout(commit_timeout(self), transact(self, None, move |view| Ok((decide(view), ()))));
+        self.context.replica.store().level() >= level::KEYS && matches!(committed.await, Ok(Ok(_)))
     }
+}
+
+/// The loss of a quorum shows only after some seconds. A read barrier and a commit take a slack each.
+fn commit_timeout(server: &Server) -> Duration {
+    STALL_TIMEOUT + 2 * server.context.replica.slack()
+}
+
+/// Call it before the first connection.
+pub(crate) async fn open(server: &Server, data_dir: &Path) {
+    server.context.authenticator.holders().replica.get_or_init(|| server.context.replica.name().to_owned());
+    recorder(server).open(data_dir, server.now()).await;
 }
 
 pub(crate) fn recorder(server: &Server) -> &Recorder {
@@ -80,7 +91,7 @@ pub(crate) fn recorder(server: &Server) -> &Recorder {
 }
 
 /// A credential counts as used once its holder has an answer, so that must be durable before: this replica may crash next.
-pub(crate) async fn record_before_answer(server: &Arc<Server>, peer: &Peer, info: &RequestInfo) {
+pub(crate) async fn record_before_answer(server: &Arc<Server>, peer: &Arc<Peer>, info: &RequestInfo) {
     if let Some(used) = peer.unrecorded_holder() {
         Box::pin(record(server, peer, used, health::is_check(&info.path))).await;
     }
@@ -91,21 +102,24 @@ pub(crate) async fn record_before_answer(server: &Arc<Server>, peer: &Peer, info
     }
 }
 
-async fn record(server: &Arc<Server>, peer: &Peer, used: Arc<Use>, is_check: bool) {
-    // Without one, the next request of the connection tries again.
-    let has_quorum = server.has_quorum();
-    if !Recorder::is_settled(&**server, &used) {
-        let ((done, is_done), own, same) = (oneshot::channel(), server.clone(), used.clone());
-        scheduler::spawn(async move {
-            recorder(&own).record(&*own, &same).await;
-            done.send(())
-        });
-        if timeout(if is_check { CHECK_TIMEOUT } else { Duration::MAX }, is_done).await.is_err() {
-            recorder(server).record_locally(&used).await;
-        }
+async fn record(server: &Arc<Server>, peer: &Arc<Peer>, unrecorded: Arc<Unrecorded>, is_check: bool) {
+    if Recorder::is_settled(&**server, &unrecorded.used) {
+        return peer.mark_recorded(unrecorded);
     }
-    if has_quorum {
-        peer.mark_recorded(used);
+    let ((done, is_done), own, peer, same) = (oneshot::channel(), server.clone(), peer.clone(), unrecorded.clone());
+    scheduler::spawn(async move {
+        let mut failures = same.failures.lock().await;
+        if peer.unrecorded_holder().is_some() && *failures < MAX_FAILURES {
+            let is_stored = recorder(&own).record(&*own, &same.used).await;
+            *failures += u32::from(!is_stored && own.has_quorum());
+            if is_stored || *failures >= MAX_FAILURES {
+                peer.mark_recorded(same.clone());
+            }
+        }
+        done.send(())
+    });
+    if timeout(if is_check { CHECK_TIMEOUT } else { commit_timeout(server) }, is_done).await.is_err() {
+        recorder(server).record_locally(&unrecorded.used).await;
     }
 }
 
@@ -157,7 +171,7 @@ pub(super) async fn remaining(server: &Arc<Server>, rotation: &Rotation) -> Resu
     let find = move || {
         let of_slot = |(kind, slot): (Kind, &Slot)| {
             let mut all = of_members(&server, &view, kind, slot, &answers);
-            all.extend(of_records(&view, slot));
+            all.extend(of_records(&view, kind, slot));
             match kind {
                 Kind::Ca => all.extend(unseen_nodes(&view)),
                 Kind::Tokens => all.extend(of_tokens(&server, &view, (&rotation, slot), &answers)),
@@ -192,8 +206,9 @@ fn of_members(server: &Server, view: &View, kind: Kind, slot: &Slot, answers: &A
     all
 }
 
-fn of_records(view: &View, slot: &Slot) -> impl Iterator<Item = (String, String)> {
-    records::unmoved(view, slot, Time::now().seconds).map(|(holder, Unmoved { until, programs, successors })| {
+pub(super) fn of_records(view: &View, kind: Kind, slot: &Slot) -> impl Iterator<Item = (String, String)> {
+    let unmoved = (kind != Kind::PeerCa).then(|| records::unmoved(view, slot, Time::now().seconds));
+    unmoved.into_iter().flatten().map(|(holder, Unmoved { until, programs, successors })| {
         let until = Time::from_unix(until);
         let why = match programs {
             1 => format!("has a credential until {until}"),

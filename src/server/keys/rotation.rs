@@ -251,9 +251,10 @@ async fn finish(server: &Arc<Server>, caller: &Credential, waived: Vec<String>) 
             next.waived.extend(waived.iter().cloned());
         }
         for (kind, _) in remaining.iter().filter(|(_, holders)| holders.is_empty()) {
-            // One may have joined since.
+            // One may have joined or connected since.
             let holds = |it: &Member| it.uses(*kind) && !it.has(&next.slots[kind]) && !next.is_waived(&it.holder());
-            if members.iter().any(holds) {
+            let is_held = holders::of_records(view, *kind, &next.slots[kind]).any(|(it, _)| !next.is_waived(&it));
+            if is_held || members.iter().any(holds) {
                 continue;
             }
             next.drop_old(*kind, members);

@@ -208,7 +208,7 @@ fn each_program_with_the_same_name_needs_a_successor() {
     ["user ci", "user ci", "user system:kube-scheduler", "user system:kube-scheduler"].into_iter().for_each(connect);
     n1.admin("rotate start ca");
     ["user ci", "user system:kube-scheduler"].into_iter().for_each(connect);
-    wait_until("the others to move", || waiting(&n1) == ["user/ci@127.0.0.1"]);
+    wait_until("the others to move", || waiting(&n1) == ["user/ci@n1"]);
     assert_has(&n1.admin_fails("rotate finish"), &["for up to 2 programs, of which 1 have moved"]);
     connect("user ci");
     wait_until("the second program to move", || waiting(&n1).is_empty());
