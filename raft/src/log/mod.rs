@@ -49,6 +49,8 @@ use crate::runtime::{host, watch};
 /// The size of cached entries. Entries that are not durable yet are cached in addition. Small in tests, so that they
 /// read from the disk too.
 const CACHE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 4 << 20 };
+/// The entries that wait for the disk may take this many times the log's memory budget: 13 to 80 MiB by default.
+const BACKLOG_BUDGETS: usize = 5;
 /// The size of one read for replication, beyond its first entry.
 pub(crate) const READ_BYTES: usize = 1 << 20;
 /// The resolution at which the log's size is known.
@@ -65,6 +67,7 @@ struct Shared {
     db: Arc<DB>,
     encryption: Encryption,
     meter: Meter,
+    max_backlog_bytes: usize,
     recent: RwLock<Recent>,
     vote: Mutex<Option<Vote>>,
     sizes: Mutex<Sizes>,
@@ -132,6 +135,7 @@ impl Log {
             db,
             encryption,
             meter,
+            max_backlog_bytes: BACKLOG_BUDGETS * memory_budget,
             recent: RwLock::new(recent),
             vote: Mutex::new(vote),
             sizes: Mutex::new(sizes),
@@ -168,6 +172,12 @@ impl Log {
     pub(crate) fn durable(&self) -> Option<u64> {
         let recent = self.0.recent.read();
         recent.durable.max(self.0.writer.durable()).max(recent.purged.map(|purged| purged.index))
+    }
+
+    /// Whether the entries that wait for the disk take all the memory that they may.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        let recent = self.0.recent.read();
+        recent.bytes > self.0.max_backlog_bytes.max(CACHE_BYTES) && recent.durable < recent.last.map(|last| last.index)
     }
 
     /// The size of the entries up to `committed` that are not durable here.

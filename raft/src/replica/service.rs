@@ -20,7 +20,7 @@ use openraft::storage::Snapshot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::observer::Observer;
 use crate::consensus::barrier::Barrier;
@@ -59,6 +59,7 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_millis(700);
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first message of a connection comes from a peer that may not be a member.
 const MAX_HELLO_BYTES: usize = 16 << 10;
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 const STATE_HASH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -459,6 +460,10 @@ impl Service {
         }
         let service = self.clone();
         let requests = stream::unfold((Frames::new(body), service), move |(mut frames, service)| async move {
+            // openraft only limits the number of appends that wait for the disk, and for each stream.
+            while service.log.is_backlogged() {
+                sleep(BACKLOG_POLL_INTERVAL).await;
+            }
             // After an error, the leader opens another stream.
             let request = match frames.next().await {
                 Ok(bytes) => service.decode_append(leader, &bytes?),
