@@ -18,9 +18,10 @@ pub fn memory_limit() -> Option<u64> {
     Cgroup::own().and_then(|cgroup| cgroup.limit()).into_iter().chain(machine).min()
 }
 
-/// The anonymous memory of this process in bytes, whichever allocator has it. 0 if `/proc` doesn't tell.
+/// The anonymous memory of this process in bytes, whichever allocator has it, also if it is swapped out. 0 if `/proc` doesn't tell.
 pub(crate) fn anonymous_bytes() -> u64 {
-    value_in(&read("/proc/self/status"), "RssAnon:").unwrap_or_default() << 10
+    let status = read("/proc/self/status");
+    ["RssAnon:", "VmSwap:"].iter().filter_map(|name| value_in(&status, name)).sum::<u64>() << 10
 }
 
 impl Cgroup {

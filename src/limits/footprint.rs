@@ -43,7 +43,7 @@ pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     waiting: gauge("kontiki_memory_requests_waiting", "Number of costly requests that wait because memory is short."),
     measures: counters(
         "kontiki_memory_measures_total",
-        "What this process has done near its memory limit: dropped_caches, delayed_request or refused_write.",
+        "What this process has done near its memory limit: dropped_caches, delayed_request, refused_write or refused_request.",
         &["measure"],
     ),
 });
@@ -218,6 +218,18 @@ impl Footprint {
         latest.0.level > Level::Ample || is_high(&latest.0)
     }
 
+    /// Whether this much more fits beside the code. If not, the kernel is about to kill the process.
+    pub fn has_room(&self, bytes: u64) -> bool {
+        let (is_short, reading) = (self.is_short(), self.reading());
+        let supported = Reading { limit_bytes: reading.limit_bytes.max(MIN_LIMIT_BYTES), ..reading };
+        let is_far = !is_short && reading.used_bytes + bytes < reading.part(SHORT_PERCENT);
+        let has_room = is_far || self.measure() + bytes <= supported.part(100);
+        if !has_room {
+            METRICS.count("refused_request");
+        }
+        has_room
+    }
+
     /// Resolves when a request has found memory short, and the governor hasn't.
     pub async fn alarm(&self) {
         self.alarm.notified().await;
@@ -368,5 +380,12 @@ mod tests {
         assert_eq!(began.elapsed(), Duration::ZERO);
         footprint.turn(Owner(2)).await;
         assert_eq!(began.elapsed(), MAX_TURN);
+    }
+
+    #[test]
+    fn room_ends_at_what_the_code_leaves() {
+        let (ample, short) = (Footprint::new(LIMIT, || 10 * PERCENT), Footprint::new(LIMIT, || 99 * PERCENT));
+        assert_eq!([90, 91].map(|more| ample.has_room(more * PERCENT)), [true, false]);
+        assert_eq!([1, 2].map(|more| short.has_room(more * PERCENT)), [true, false]);
     }
 }

@@ -120,6 +120,13 @@ pub fn log_limit(config: &Config) {
         cores = limit.cores(),
         "memory budgets"
     );
+    let available_bytes = MemoryLimit::of_process().0;
+    if limit.0 > available_bytes {
+        tracing::warn!(
+            available_bytes,
+            "--memory-limit exceeds the cgroup's or the machine's: the kernel may kill this replica"
+        );
+    }
     if limit.0 < MIN_LIMIT_BYTES {
         let (limit_bytes, needed_bytes) = (limit.0, MIN_LIMIT_BYTES);
         tracing::warn!(limit_bytes, needed_bytes, "the memory limit is too low: the kernel may kill this replica");

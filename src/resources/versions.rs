@@ -284,6 +284,13 @@ pub(super) async fn convert_answer(request: &Request, answer: Answer<Kept>) -> R
     match answer {
         Answer::List(mut list) if has_converter(resource) => {
             for batch in batches(&list.records, Kept::length).collect::<Vec<_>>() {
+                // The whole list is held until it is sent.
+                let (quota, bytes) = (&request.context.quota, batch.iter().map(Kept::length).sum::<usize>());
+                if !list.converted.is_empty() && !quota.footprint().has_room(2 * bytes as u64) {
+                    return Err(
+                        quota.no_room("so many converted objects. List them in pages, or in their stored version")
+                    );
+                }
                 let sources = batch.iter().map(|record| Source::Record(record.open())).collect();
                 list.converted.extend(prepare(callouts, resource, sources).await?);
             }

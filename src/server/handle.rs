@@ -641,6 +641,10 @@ impl Exchange {
 
     /// Registers a long-running request until the end of its response.
     fn begin_long_running(&self, user: &User) -> Result<Running> {
+        if !user.in_group(MASTERS) && !self.server.context.quota.footprint().has_room(0) {
+            self.terminated(429);
+            return Err(self.server.context.quota.no_room("further watches and tunnels"));
+        }
         let counted = Counted::new(METRICS.long_running.with_label_values(&self.labels().place));
         let Context { watches, backends, .. } = &*self.server.context;
         let requests = if self.info.verb == Verb::Watch { watches } else { &backends.requests };

@@ -5,6 +5,7 @@
 
 use kontiki_api::error::{ApiError, Result};
 use kontiki_base::user::User;
+use kontiki_limits::MemoryLimit;
 use kontiki_limits::footprint::{Level, METRICS};
 use kontiki_storage::{Transaction, View, Write, level};
 use tokio::time::Instant;
@@ -50,6 +51,17 @@ impl Quota {
              {member} with its memory limit of {limit:.0} MiB. Delete some, or restart {member} with a higher memory limit"
         );
         Err(ApiError::new(507, REASON, message))
+    }
+
+    /// The answer to a request that would get this replica killed.
+    #[doc(hidden)]
+    pub fn no_room(&self, what: &str) -> ApiError {
+        ApiError::too_many_requests(format!("out of memory: replica {} has no room for {what}", self.replica.name()))
+    }
+
+    /// Deleted objects stay in the history, where they would keep a member exhausted.
+    pub(super) fn limit_for_history(&self) -> MemoryLimit {
+        MemoryLimit(self.limit().0 / if self.exhaustion().is_some() { 4 } else { 1 })
     }
 
     fn own_exhaustion(&self) -> Option<String> {

@@ -291,13 +291,13 @@ impl Quota {
 
     /// Whether the history exceeds its budget.
     pub fn must_compact(&self, view: &View) -> bool {
-        view.size().history_bytes > self.limit().history()
+        view.size().history_bytes > self.limit_for_history().history()
     }
 
     /// Compacts the history if it exceeds its budget. Writes call this first. One of them compacts, and the others wait for it
     /// only if the history has grown far beyond the budget meanwhile.
     pub async fn compact(&self, deadline: Instant) {
-        let limit = self.limit();
+        let limit = self.limit_for_history();
         let is_urgent = 100 * self.replica.store().view().size().history_bytes / URGENT_PERCENT > limit.history();
         let turn = match is_urgent {
             true => timeout_at(deadline, self.compacting.lock()).await.ok(),

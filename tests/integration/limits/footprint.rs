@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use kontiki_chaos::shim::Shim;
 use serde_json::json;
 
 use super::contents::{BINDINGS, DEFINITIONS, LABEL, POLICIES, Sort, binding, custom_object, definition};
@@ -130,6 +131,56 @@ fn no_replica_fills_a_smaller_one() {
     let _process = small.start(&["--memory-limit=96M"]);
     small.client().get(&format!("{}/o0", Sort::Pods.collection())).ok();
     wait_until("memory is ample", || small.client().metric("kontiki_memory_level") == Some(0.0));
+}
+
+#[test]
+fn follower_with_a_hung_disk_takes_no_more_entries_than_fit() {
+    let dir = directory();
+    let shim = Shim::build(dir.path()).unwrap();
+    let ([n1, n2, mut small], faults) =
+        (["n1", "n2", "small"].map(|name| Replica::new(dir.path(), name)), shim.faults("small").unwrap());
+    small.environment =
+        shim.environment(&faults).into_iter().map(|(name, value)| (&*name.leak(), value.into())).collect();
+    let (_n1, server) = (n1.start(&[]), n1.client());
+    let (_n2, process) = (n2.join(&n1, &[]), small.join(&n1, &["--memory-limit=96M"]));
+    let revision = |replica: &Replica| replica.client().metric("kontiki_store_revision").unwrap();
+    let (path, before) = (Sort::LargeSecrets.collection(), revision(&n1));
+    faults.stall_syncs(true).unwrap();
+    // 60 MB, in fewer appends than one stream may have.
+    for number in 0..50 {
+        let mut secret = Sort::LargeSecrets.object(1, number);
+        secret["metadata"]["name"] = "o".into();
+        secret["data"]["a"] = secret["data"]["a"].as_str().unwrap().repeat(3).into();
+        if number == 0 { server.post(path, &secret) } else { server.put(&format!("{path}/o"), &secret) }.ok();
+    }
+    assert!(revision(&small) < before + 25.0 && kibibytes(&process, "RssAnon") << 10 < LIMIT_BYTES);
+    faults.stall_syncs(false).unwrap();
+    wait_until("it catches up", || revision(&small) >= before + 50.0);
+}
+
+#[test]
+fn watches_end_at_the_limit_except_for_administrators() {
+    let dir = directory();
+    let replica = Replica::new(dir.path(), "n1");
+    let (_process, server) = (replica.start(&["--memory-limit=96M"]), replica.client());
+    fill_with_roles(&server, 429);
+    let path = |more: &str| format!("{LEASES}?watch=1&fieldSelector=metadata.name%3Da{more}");
+    let connect = || server.at(replica.port).with_header("impersonate-user", "system:kube-controller-manager");
+    let mut open = Vec::new();
+    let refusal = loop {
+        let client = connect();
+        match (0..200).map(|_| client.try_watch(&path(""))).collect::<Result<Vec<_>, _>>() {
+            Ok(watches) => open.push((client, watches)),
+            Err(refusal) => break refusal,
+        }
+    };
+    assert_eq!(
+        (refusal, server.metric("kontiki_memory_measures_total{measure=\"refused_request\"}")),
+        (429, Some(1.0))
+    );
+    assert!(server.get(&path("&timeoutSeconds=1")).is_ok());
+    drop(open);
+    eventually(|| connect().get(&path("&timeoutSeconds=1")).result());
 }
 
 #[test]

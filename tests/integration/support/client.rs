@@ -244,9 +244,14 @@ impl Client {
     /// Begins a watch. The path has the whole query.
     #[track_caller]
     pub fn watch(&self, path: &str) -> Watch {
+        self.try_watch(path).unwrap_or_else(|code| panic!("{path}: {code}"))
+    }
+
+    pub fn try_watch(&self, path: &str) -> Result<Watch, u16> {
         let (head, body) = block_on(self.send("GET", path, Body::default)).unwrap().into_parts();
-        assert_eq!(head.status, 200, "{path}");
-        Watch { headers: head.headers, body, unread: Vec::new() }
+        (head.status == 200)
+            .then(|| Watch { headers: head.headers, body, unread: Vec::new() })
+            .ok_or(head.status.as_u16())
     }
 }
 
