@@ -39,13 +39,12 @@ mod fixtures;
 #[cfg(test)]
 mod unread;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use serde_json::Value;
 
 use kontiki_values::features::Gates;
-use kontiki_values::field::Errors;
 pub use kontiki_values::go_regex;
 use kontiki_values::object::Fields;
 pub use kontiki_values::rules::{
@@ -63,18 +62,6 @@ pub fn drop_disabled(rules: &dyn Kind, gates: Gates, object: &mut Value, old: Op
 /// such a release has accepted must stay changeable.
 fn changed<'o>(object: &'o Value, old: Option<&Value>, path: &[&str]) -> Option<&'o Value> {
     object.at(path).filter(|value| old.and_then(|old| old.at(path)) != Some(value))
-}
-
-/// Drops the errors in `fields` that `check_old` finds in the stored object too. Like [`changed`], for rules that read several
-/// fields or are shared.
-fn tolerate_stored(errors: &mut Errors, fields: &[&str], check_old: impl FnOnce(&mut Errors)) {
-    let concerns = |path: &str| fields.iter().any(|field| path.starts_with(field));
-    if errors.kept().iter().any(|error| concerns(&error.field)) {
-        let mut before = errors.nested();
-        check_old(&mut before);
-        let stored: HashSet<String> = before.kept().iter().map(ToString::to_string).collect();
-        errors.retain(|error| !concerns(&error.field) || !stored.contains(&error.to_string()));
-    }
 }
 
 /// Decodes an annotation that was a field once. As in Go, the names of `fields` may have any case. An empty text is null.

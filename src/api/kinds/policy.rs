@@ -5,10 +5,11 @@ use serde_json::{Value, json};
 use crate::apps::{at_most_all, int_or_percent, nonnegative_fields};
 use crate::core::pods::subresources::set_condition;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, meta, tolerate_stored};
+use crate::{Facts, Kind, NameForm, meta};
 use kontiki_values::error::{ApiError, Cause, Details, Result};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&PodDisruptionBudget];
 
@@ -57,8 +58,7 @@ impl Kind for PodDisruptionBudget {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.validate(object, errors);
-        tolerate_stored(errors, &["spec."], |errors| self.validate(old, errors));
+        new_faults(errors, object, Some(old), &["spec."], |object, errors| self.validate(object, errors));
     }
 
     fn validate_status_update(&self, object: &Value, _old: &Value, errors: &mut Errors) {

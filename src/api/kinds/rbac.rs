@@ -5,9 +5,10 @@ use serde_json::Value;
 use super::go_struct;
 use super::meta;
 use super::names;
-use super::{Facts, Kind, NameForm, tolerate_stored};
+use super::{Facts, Kind, NameForm};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 const PREFIX: &str = "metadata.generateName";
@@ -58,8 +59,7 @@ impl Kind for Role {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.validate(object, errors);
-        tolerate_stored(errors, &[PREFIX], |errors| check_prefix(old, errors));
+        new_faults(errors, object, Some(old), &[PREFIX], |object, errors| self.validate(object, errors));
     }
 }
 
@@ -149,8 +149,7 @@ impl Kind for Binding {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.validate(object, errors);
-        tolerate_stored(errors, &[PREFIX], |errors| check_prefix(old, errors));
+        new_faults(errors, object, Some(old), &[PREFIX], |object, errors| self.validate(object, errors));
         if object.at(&["roleRef"]) != old.at(&["roleRef"]) {
             let shown = go_struct::by_value(object.at(&["roleRef"]), "rbac/v1.RoleRef");
             errors.invalid(&Path::new("roleRef"), shown, "cannot change roleRef");

@@ -16,7 +16,7 @@ use kontiki_values::field::{Errors, MAX_ERRORS, Path};
 use kontiki_values::go::url::Url;
 use kontiki_values::object::Fields;
 use kontiki_values::release::Release;
-use kontiki_values::rules::new_faults;
+use kontiki_values::rules::{ANYWHERE, new_faults};
 
 pub const GROUP: &str = "admissionregistration.k8s.io";
 
@@ -82,7 +82,7 @@ impl Kind for WebhookConfiguration {
         let same = |(a, b): (&Value, &Value)| a.get("matchConditions") == b.get("matchConditions");
         let conditions = hooks.len() != before.len() || !hooks.iter().zip(before).all(same);
         let options = ValidationOptions { conditions, ..options };
-        new_faults(errors, object, Some(old), |object, errors| self.check(object, options, errors));
+        new_faults(errors, object, Some(old), ANYWHERE, |object, errors| self.check(object, options, errors));
     }
 
     fn warnings_with(&self, object: &Value, old: Option<&Value>, gates: Gates) -> Vec<String> {

@@ -22,7 +22,7 @@ use kontiki_values::field::{Errors, Path, Raw, go_quote};
 use kontiki_values::go::url::Url;
 use kontiki_values::object::Fields;
 use kontiki_values::release::Release;
-use kontiki_values::rules::new_faults;
+use kontiki_values::rules::{ANYWHERE, new_faults};
 
 pub static KINDS: &[&dyn Kind] = &[&CustomResourceDefinition];
 
@@ -136,7 +136,7 @@ impl Kind for CustomResourceDefinition {
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         // Pruning needs valid schemas, so a definition that turns it on can't keep its faults.
         let kept = Some(old).filter(|old| preserves(object) || !preserves(old));
-        new_faults(errors, object, kept, |object, errors| check_spec(object, kept, errors));
+        new_faults(errors, object, kept, ANYWHERE, |object, errors| check_spec(object, kept, errors));
         let spec = Path::new("spec");
         let names = spec.child("names");
         let established = is_established(old);

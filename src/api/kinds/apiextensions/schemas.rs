@@ -12,7 +12,7 @@ use kontiki_values::field::{Errors, Lazy, Path, Raw};
 use kontiki_values::object::Fields;
 pub use kontiki_values::openapi::{EMBEDDED, INT_OR_STRING, LIST_KEYS, LIST_TYPE, MAP_TYPE, PRESERVE, RULES, is_set};
 use kontiki_values::release::Release;
-use kontiki_values::rules::new_faults;
+use kontiki_values::rules::{ANYWHERE, new_faults};
 use kontiki_values::schema::{Struct, builtin};
 
 const TYPES: &[&str] = &["array", "boolean", "integer", "number", "object", "string"];
@@ -122,9 +122,9 @@ pub(super) fn check_change(
     let mut compile = false;
     if unsupported.is_none() {
         let found = errors.count();
-        new_faults(errors, schema, old, |schema, errors| structural(schema, &at, errors));
+        new_faults(errors, schema, old, ANYWHERE, |schema, errors| structural(schema, &at, errors));
         if errors.count() == found {
-            new_faults(errors, schema, old, |schema, errors| custom::defaults::check(schema, &at, errors));
+            new_faults(errors, schema, old, ANYWHERE, |schema, errors| custom::defaults::check(schema, &at, errors));
             compile = errors.count() == found;
         }
     }
@@ -398,7 +398,7 @@ fn open_api(schema: &Value, context: Context<'_>, path: &Path<'_>, costs: &mut C
     let before = errors.count();
     let values = context.values.map(|values| values.typed(schema, context.root));
     let mut compiled = 0;
-    new_faults(errors, schema, context.old, |schema, errors| features(schema, context, path, errors));
+    new_faults(errors, schema, context.old, ANYWHERE, |schema, errors| features(schema, context, path, errors));
     let mut inner = |child: &Value, context: Context<'_>, path: &Path<'_>, errors: &mut Errors| {
         let start = errors.count();
         if open_api(child, context, path, costs, errors) {
@@ -455,7 +455,7 @@ fn open_api(schema: &Value, context: Context<'_>, path: &Path<'_>, costs: &mut C
             Some(Key::Name(name)) => inner(child, next, &at.key(name), errors),
         }
     }
-    new_faults(errors, schema, context.old, |schema, errors| {
+    new_faults(errors, schema, context.old, ANYWHERE, |schema, errors| {
         extensions(schema, path, errors);
         check_rules(schema, path, errors);
     });

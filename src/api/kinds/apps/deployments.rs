@@ -10,11 +10,12 @@ use super::{
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, selector, tolerate_stored};
+use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, selector};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&Deployment, &ReplicaSet, &ReplicationController, &ControllerRevision];
 
@@ -144,8 +145,9 @@ impl Kind for Deployment {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        Self::check(object, Some(old), errors);
-        tolerate_stored(errors, &["spec.strategy"], |errors| self.validate(old, errors));
+        new_faults(errors, object, Some(old), &["spec.strategy"], |object, errors| {
+            Self::check(object, Some(old), errors)
+        });
         immutable_selector(errors, object, old);
     }
 

@@ -15,11 +15,12 @@ use crate::core::persistent::{check_claim_spec, claim_spec_warnings, default_cla
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, copy_field, meta, names, selector, tolerate_stored};
+use crate::{Facts, Kind, NameForm, copy_field, meta, names, selector};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path, go_quote};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&DaemonSet, &StatefulSet];
 
@@ -169,8 +170,9 @@ impl Kind for DaemonSet {
             );
         }
         immutable_selector(errors, object, old);
-        Self::check(object, Some(old), errors);
-        tolerate_stored(errors, &["spec.selector", "spec.updateStrategy"], |errors| self.validate(old, errors));
+        new_faults(errors, object, Some(old), &["spec.selector", "spec.updateStrategy"], |object, errors| {
+            Self::check(object, Some(old), errors)
+        });
     }
 
     fn unread_by_status(&self) -> Option<Unread> {
@@ -400,8 +402,9 @@ impl Kind for StatefulSet {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        Self::check(object, Some(old), errors);
-        tolerate_stored(errors, &["spec.updateStrategy"], |errors| self.validate(old, errors));
+        new_faults(errors, object, Some(old), &["spec.updateStrategy"], |object, errors| {
+            Self::check(object, Some(old), errors)
+        });
         let fixed = |object: &Value| {
             let mut spec = object["spec"].clone();
             for field in MUTABLE_FIELDS {

@@ -6,10 +6,11 @@ mod v1;
 use serde_json::{Value, json};
 
 use crate::apps::nonnegative_fields;
-use crate::{Facts, Kind, meta, names, quantity, tolerate_stored};
+use crate::{Facts, Kind, meta, names, quantity};
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&HorizontalPodAutoscaler];
 
@@ -376,8 +377,7 @@ impl Kind for HorizontalPodAutoscaler {
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        check_conditions(object, errors);
-        tolerate_stored(errors, &["status.conditions"], |errors| check_conditions(old, errors));
+        new_faults(errors, object, Some(old), &["status.conditions"], check_conditions);
         let numbers = ["currentReplicas", "desiredReplicas"];
         nonnegative_fields(errors, &Path::new("status"), &object["status"], &numbers);
     }

@@ -12,10 +12,11 @@ use crate::apps::{check_labels, name_warning, nonnegative_fields};
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, Selectable, copy_field, meta, names, reset_status, selector, texts_of, tolerate_stored};
+use crate::{Facts, Kind, Selectable, copy_field, meta, names, reset_status, selector, texts_of};
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&Job, &CronJob];
 
@@ -558,9 +559,10 @@ impl Kind for Job {
 
     /// Upstream validates the spec twice, as a job and as an update, and reports its errors twice.
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        Self::check(object, Some(old), errors);
-        Self::check_own_spec(object, Some(old), errors);
-        tolerate_stored(errors, &["spec.selector"], |errors| self.validate(old, errors));
+        new_faults(errors, object, Some(old), &["spec.selector"], |object, errors| {
+            Self::check(object, Some(old), errors);
+            Self::check_own_spec(object, Some(old), errors);
+        });
         let (new, before) = (&object["spec"], &old["spec"]);
         Self::check_completions(new, before, errors);
         let spec = Path::new("spec");

@@ -13,7 +13,7 @@ use crate::quantity;
 use crate::{Facts, Kind, changed, copy_field};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
-use kontiki_values::rules::new_faults;
+use kontiki_values::rules::{ANYWHERE, new_faults};
 use kontiki_values::time;
 
 pub static KINDS: &[&dyn Kind] = &[&PersistentVolume, &PersistentVolumeClaim];
@@ -156,7 +156,7 @@ fn check_volume(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let empty = json!({});
     let spec = object.at(&["spec"]).unwrap_or(&empty);
     check_volume_spec(spec, object.text_at(&["metadata", "name"]), false, &Path::new("spec"), errors);
-    new_faults(errors, object, old, |volume, errors| {
+    new_faults(errors, object, old, ANYWHERE, |volume, errors| {
         let path = volume.text_at(&["spec", "hostPath", "path"]);
         let depth = path.split('/').fold(0_usize, |depth, part| match part {
             "" | "." => depth,

@@ -256,17 +256,28 @@ impl Kind for Plain {
 /// A field that field selectors support, and the function that reads it.
 pub type Selectable = (&'static str, fn(&Value) -> String);
 
-/// Validates a value, and omits the errors that `old` has too. What an earlier release or an imported cluster has accepted
-/// then doesn't prevent other changes.
+/// The `places` of [`new_faults`] that stand for all fields.
 #[doc(hidden)]
-pub fn new_faults(errors: &mut Errors, value: &Value, old: Option<&Value>, check: impl Fn(&Value, &mut Errors)) {
+pub const ANYWHERE: &[&str] = &[""];
+
+/// Validates a value, and omits the errors that `old` has too, if their path contains one of `places`. What an earlier release or an
+/// imported cluster has accepted then doesn't prevent other changes.
+#[doc(hidden)]
+pub fn new_faults(
+    errors: &mut Errors,
+    value: &Value,
+    old: Option<&Value>,
+    places: &[&str],
+    check: impl Fn(&Value, &mut Errors),
+) {
     let Some(old) = old.filter(|_| !errors.is_full()) else { return check(value, errors) };
+    let is_placed = |path: &str| places.iter().any(|place| path.contains(place));
     let (mut found, mut known) = (errors.nested(), errors.nested());
     check(value, &mut found);
-    if !found.is_empty() {
+    if found.kept().iter().any(|error| is_placed(&error.field)) {
         check(old, &mut known);
         let known: HashSet<String> = known.kept().iter().map(ToString::to_string).collect();
-        found.retain(|error| !known.contains(&error.to_string()));
+        found.retain(|error| !is_placed(&error.field) || !known.contains(&error.to_string()));
     }
     errors.append(found);
 }
