@@ -37,6 +37,8 @@ pub mod storagemigration;
 #[path = "../fixtures.rs"]
 mod fixtures;
 #[cfg(test)]
+mod tests;
+#[cfg(test)]
 mod unread;
 
 use std::collections::HashMap;
@@ -44,6 +46,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
+use kontiki_patch::conform::conform;
 use kontiki_values::features::Gates;
 pub use kontiki_values::go_regex;
 use kontiki_values::object::Fields;
@@ -51,6 +54,7 @@ pub use kontiki_values::rules::{
     Facts, Kind, NameForm, PLAIN, PartialUpdate, Plain, Requester, Selectable, copy_field, diff, meta, names,
     reset_status, texts_of,
 };
+use kontiki_values::schema::builtin;
 
 /// Drops the fields of feature gates that are off, unless `old` uses them. Runs before the kind prepares the object.
 pub fn drop_disabled(rules: &dyn Kind, gates: Gates, object: &mut Value, old: Option<&Value>) {
@@ -95,6 +99,17 @@ fn decode_annotated_list(text: &str, fields: &[&str]) -> Result<Vec<Value>, Stri
         Value::Array(items) => Ok(items),
         _ => Err("must be a list in JSON".into()),
     }
+}
+
+/// The same, if the annotation stands for a list in a type of `core/v1`, whose types its values must have.
+fn decode_annotated_field(text: &str, (owner, list): (&str, &str), fields: &[&str]) -> Result<Vec<Value>, String> {
+    let items = decode_annotated_list(text, fields)?;
+    if !items.is_empty()
+        && let Some(node) = builtin().type_named("core/v1", owner).and_then(|owner| owner.field(list))
+    {
+        conform(node, &mut items.clone().into())?;
+    }
+    Ok(items)
 }
 
 /// Adds a finalizer that the server itself handles.

@@ -97,9 +97,9 @@ fn is_whole(name: &str) -> bool {
     INTEGER_RESOURCES.contains(&name) || is_extended(name)
 }
 
-/// Whether a resource is native to Kubernetes: its name has no domain or a `kubernetes.io` domain.
+/// Whether a resource is native to Kubernetes: its name has no domain or one that ends in `kubernetes.io`.
 pub fn is_native(name: &str) -> bool {
-    name.split_once('/').is_none_or(|(domain, _)| domain.contains("kubernetes.io"))
+    !name.contains('/') || name.contains("kubernetes.io/")
 }
 
 /// Whether a resource is an extended resource: third-party, with a domain, and only available in integer quantities.

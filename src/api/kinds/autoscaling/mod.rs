@@ -373,7 +373,9 @@ impl Kind for HorizontalPodAutoscaler {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        check_spec(object, Some(old), errors);
+        new_faults(errors, object, Some(old), &[".containerResource.name"], |object, errors| {
+            check_spec(object, Some(old), errors);
+        });
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {

@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 use crate::go_struct;
 use crate::names;
 use crate::quantity;
-use crate::{Facts, Kind, Selectable, changed, copy_field, decode_annotated_list, decode_annotation};
+use crate::{Facts, Kind, Selectable, changed, copy_field, decode_annotated_field, decode_annotation};
 use kontiki_values::field::{ErrorKind, Errors, Path, go_quote};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::{ANYWHERE, new_faults};
 
 pub static KINDS: &[&dyn Kind] = &[&Node];
 
@@ -143,7 +144,7 @@ pub fn deprecated_label(path: &str, label: &str) -> Option<String> {
 fn check_node(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     check_annotations(object, old, errors);
     check_taints(object.list_at(&["spec", "taints"]), &TAINTS_PATH, errors);
-    check_resources(object, errors);
+    new_faults(errors, object, old, ANYWHERE, check_resources);
     let swap = changed(object, old, &["status", "nodeInfo", "swap", "capacity"]).and_then(Value::as_i64);
     if let Some(capacity @ ..=0) = swap {
         errors.invalid(&Path::new("metadata.nodeSwapStatus.capacity"), capacity, "must be greater than zero");
@@ -168,7 +169,7 @@ fn check_annotations(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let text = |name: &str| {
         changed(object, old, &["metadata", "annotations", name]).and_then(Value::as_str).unwrap_or_default()
     };
-    match decode_annotated_list(text(TAINTS), &["key", "value", "effect"]) {
+    match decode_annotated_field(text(TAINTS), ("NodeSpec", "taints"), &["key", "value", "effect"]) {
         Ok(taints) => check_taints(&taints, &path.child(TAINTS), errors),
         Err(why) => errors.invalid(&path, TAINTS, why),
     }
@@ -224,7 +225,7 @@ fn check_declared_features(object: &Value, old: Option<&Value>, errors: &mut Err
 /// Validates the status of a node and the changes to its spec.
 fn check_change(object: &Value, old: &Value, errors: &mut Errors) {
     check_annotations(object, Some(old), errors);
-    check_resources(object, errors);
+    new_faults(errors, object, Some(old), ANYWHERE, check_resources);
     check_declared_features(object, Some(old), errors);
     let spec = Path::new("spec");
     let status = Path::new("status");

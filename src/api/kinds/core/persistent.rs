@@ -153,9 +153,10 @@ const MOUNTED_WITH_OPTIONS: &[&str] = &[
 ];
 
 fn check_volume(object: &Value, old: Option<&Value>, errors: &mut Errors) {
-    let empty = json!({});
-    let spec = object.at(&["spec"]).unwrap_or(&empty);
-    check_volume_spec(spec, object.text_at(&["metadata", "name"]), false, &Path::new("spec"), errors);
+    let spec = &object["spec"];
+    new_faults(errors, object, old, &[".iscsi.", ".quobyte."], |volume, errors| {
+        check_volume_spec(&volume["spec"], volume.text_at(&["metadata", "name"]), false, &Path::new("spec"), errors);
+    });
     new_faults(errors, object, old, ANYWHERE, |volume, errors| {
         let path = volume.text_at(&["spec", "hostPath", "path"]);
         let depth = path.split('/').fold(0_usize, |depth, part| match part {

@@ -15,6 +15,7 @@ use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Lazy, MAX_ERRORS, Path, Raw};
 use kontiki_values::object::Fields;
 use kontiki_values::release::Release;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&ResourceQuota, &LimitRange];
 
@@ -152,6 +153,12 @@ impl ResourceQuota {
         check_scopes(object, errors);
         check_scope_selector(object, errors);
     }
+
+    fn check_status(object: &Value, errors: &mut Errors) {
+        for list in ["hard", "used"] {
+            check_amounts(object, "status", list, errors);
+        }
+    }
 }
 
 impl Kind for ResourceQuota {
@@ -172,13 +179,11 @@ impl Kind for ResourceQuota {
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
         Self::check_spec(object, errors);
-        for list in ["hard", "used"] {
-            check_amounts(object, "status", list, errors);
-        }
+        Self::check_status(object, errors);
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        Self::check_spec(object, errors);
+        new_faults(errors, object, Some(old), &["spec.hard["], Self::check_spec);
         let scopes = |object: &'_ Value| -> BTreeSet<String> {
             let scopes = object.list_at(&["spec", "scopes"]).iter().filter_map(Value::as_str);
             scopes.map(str::to_owned).collect()
@@ -190,10 +195,8 @@ impl Kind for ResourceQuota {
         }
     }
 
-    fn validate_status_update(&self, object: &Value, _old: &Value, errors: &mut Errors) {
-        for list in ["hard", "used"] {
-            check_amounts(object, "status", list, errors);
-        }
+    fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        new_faults(errors, object, Some(old), &["status."], Self::check_status);
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
@@ -383,6 +386,10 @@ impl Kind for LimitRange {
             }
             check_limit(limit, &path, errors);
         }
+    }
+
+    fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
+        new_faults(errors, object, Some(old), &["kubernetes.io"], |object, errors| self.validate(object, errors));
     }
 }
 

@@ -231,12 +231,17 @@ fn check_quobyte(source: &Value, path: &Path<'_>, errors: &mut Errors) {
     if source.text_at(&["tenant"]).len() >= 65 {
         return errors.required(&path.child("tenant"), "must be a UUID and may not exceed a length of 64 characters");
     }
-    for pair in registry.split(',') {
-        let host = pair.rsplit_once(':').map(|(host, _)| host);
-        if host.is_none_or(|host| host.contains(':') && !(host.starts_with('[') && host.ends_with(']'))) {
-            errors.invalid(&at, registry, "must be a host:port pair or multiple pairs separated by commas");
-        }
+    for _ in registry.split(',').filter(|pair| !is_host_and_port(pair)) {
+        errors.invalid(&at, registry, "must be a host:port pair or multiple pairs separated by commas");
     }
+}
+
+/// Whether Go's `net.SplitHostPort` accepts a text.
+fn is_host_and_port(text: &str) -> bool {
+    let Some((host, port)) = text.rsplit_once(':') else { return false };
+    let enclosed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let has_brackets = [enclosed.unwrap_or(host), port].iter().any(|part| part.contains(['[', ']']));
+    !has_brackets && (enclosed.is_some() || !host.contains(':'))
 }
 
 pub(super) const PORTAL_TOO_LONG: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
@@ -245,7 +250,7 @@ pub(super) const PORTAL_TOO_LONG: &str = "Total length of <volume name>:<iscsi.t
 /// The three formats of iSCSI names (RFC 3720). Upstream searches for the first one anywhere in a name that starts with `iqn`.
 static ISCSI_NAME: LazyLock<Regex> = LazyLock::new(|| {
     let formats = concat!(
-        r"^(?s:iqn.*)?iqn\.\d{4}-\d{2}\.[[:alnum:]\-.]+:[^,;*&$| \t\n\f\r]+$",
+        r"^(?s:iqn.*)?iqn\.[0-9]{4}-[0-9]{2}\.[[:alnum:]\-.]+:[^,;*&$| \t\n\f\r]+$",
         r"|^eui.[[:alnum:]]{16}$|^naa.[[:alnum:]]{32}$",
     );
     Regex::new(formats).expect("a valid expression")

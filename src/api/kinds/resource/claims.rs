@@ -190,7 +190,7 @@ fn check_devices(request: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-fn check_selectors(selectors: &[Value], path: &Path<'_>, errors: &mut Errors) {
+pub(super) fn check_selectors(selectors: &[Value], path: &Path<'_>, errors: &mut Errors) {
     let scope = Scope::device_with(errors.gates());
     bounded(selectors, MAX_SELECTORS, path, errors, |selector, path, errors| {
         let path = path.child("cel");

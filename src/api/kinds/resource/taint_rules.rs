@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use super::claims::{GROUP, check_pool_name, check_taint};
+use super::claims::{GROUP, check_pool_name, check_selectors, check_taint};
 use crate::core::volume_sources::csi_driver_name;
 use crate::{Facts, Kind, copy_field, keep_all_but_status, meta, names};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
-use kontiki_values::rules::reset;
+use kontiki_values::rules::{new_faults, reset};
 use kontiki_values::time;
 
 pub static KINDS: &[&dyn Kind] = &[&DeviceTaintRule];
@@ -49,6 +49,10 @@ impl Kind for DeviceTaintRule {
     fn validate(&self, object: &Value, errors: &mut Errors) {
         let path = Path::new("spec.deviceSelector");
         let selected = |field: &str| object.at(&["spec", "deviceSelector", field]).and_then(Value::as_str);
+        // Only 1.34 has the class and the selectors.
+        if let Some(class) = selected("deviceClassName") {
+            names::invalid_each(errors, &path.child("deviceClassName"), class, names::dns_subdomain(class));
+        }
         if let Some(driver) = selected("driver") {
             csi_driver_name(driver, &path.child("driver"), errors);
         }
@@ -58,12 +62,15 @@ impl Kind for DeviceTaintRule {
         if let Some(device) = selected("device") {
             names::invalid_each(errors, &path.child("device"), device, names::dns_label(device));
         }
+        check_selectors(object.list_at(&["spec", "deviceSelector", "selectors"]), &path.child("selectors"), errors);
         check_taint(&object["spec"]["taint"], &Path::new("spec.taint"), errors);
     }
 
     /// An unknown effect can stay, since it may come from a later release.
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        self.validate(object, errors);
+        new_faults(errors, object, Some(old), &[".deviceClassName", ".selectors"], |object, errors| {
+            self.validate(object, errors)
+        });
         if object.at(&EFFECT) == old.at(&EFFECT) {
             errors.retain(|error| error.field != "spec.taint.effect");
         }

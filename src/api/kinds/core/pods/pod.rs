@@ -143,7 +143,7 @@ impl Kind for Pod {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        check_pod(object, &ValidationOptions::of(None, true, errors.gates()), errors);
+        check_pod(object, None, &ValidationOptions::of(None, true, errors.gates()), errors);
         let spec_path = Path::new("spec");
         let spec = object.at(&["spec"]).unwrap_or(&Value::Null);
         check_label_key_count(spec, &spec_path, errors);

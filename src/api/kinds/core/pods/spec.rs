@@ -18,6 +18,18 @@ use kontiki_values::features::Gate;
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
 
+/// Where earlier releases accepted more: in some volumes, whose faults also make their mounts invalid, and in amounts of resources
+/// that they took for native ones.
+pub const ONCE_LAXER: &[&str] = &[
+    ".iscsi.",
+    ".quobyte.",
+    ".volumeMounts[",
+    ".volumeDevices[",
+    ".resources.limits",
+    ".resources.requests",
+    ".overhead.",
+];
+
 /// Validates a pod spec. `pod` is the name of the pod, or `None` for a template.
 pub fn check_spec(spec: &Value, pod: Option<&str>, path: &Path<'_>, options: &ValidationOptions, errors: &mut Errors) {
     let text = |field: &str| spec.text_at(&[field]);

@@ -49,7 +49,7 @@ pub fn validate_ephemeral_update(pod: &Value, old: &Value, errors: &mut Errors) 
         return errors.forbidden(&ROOT, "static pods do not support ephemeral containers");
     }
     let options = ValidationOptions::of(Some(old), true, errors.gates());
-    check_pod(pod, &options, errors);
+    check_pod(pod, Some(old), &options, errors);
     check_annotation_change(pod, old, &options, errors);
     let path = SPEC.child("ephemeralContainers");
     let containers = pod.list_at(&["spec", "ephemeralContainers"]).iter().enumerate();
@@ -115,7 +115,7 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
         return errors.forbidden(&ROOT, why);
     }
     let start = errors.count();
-    check_pod(pod, &ValidationOptions::of(Some(old), true, errors.gates()), errors);
+    check_pod(pod, Some(old), &ValidationOptions::of(Some(old), true, errors.gates()), errors);
     let (spec, before) = (&pod["spec"], &old["spec"]);
     if qos_class_with(before, errors.gates()) != qos_class_with(spec, errors.gates()) {
         let class = pod.text_at(&["status", "qosClass"]);

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::ValidationOptions;
 use super::security::check_profile_annotations;
-use super::spec::check_spec;
+use super::spec::{ONCE_LAXER, check_spec};
 use super::update::check_pod_annotations;
 use super::warnings::warnings;
 pub use crate::default_gates::drop_disabled_fields;
@@ -13,6 +13,7 @@ use crate::{Facts, Kind, meta, quantity};
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 /// Validates a template `{metadata, spec}`. On update, `old` is the existing template; some invalid values that it
 /// already has are still accepted.
@@ -23,7 +24,9 @@ pub fn validate_template(template: &Value, old: Option<&Value>, path: &Path<'_>,
     let annotations = template.at(&["metadata", "annotations"]).unwrap_or(&empty);
     let spec = template.at(&["spec"]).unwrap_or(&empty);
     let spec_path = path.child("spec");
-    check_spec(spec, None, &spec_path, &options, errors);
+    new_faults(errors, spec, old.map(|old| &old["spec"]), ONCE_LAXER, |spec, errors| {
+        check_spec(spec, None, &spec_path, &options, errors);
+    });
     check_profile_annotations(annotations, spec, &spec_path, errors);
     if !spec.list_at(&["ephemeralContainers"]).is_empty() {
         errors.forbidden(&spec_path.child("ephemeralContainers"), "ephemeral containers not allowed in pod template");

@@ -7,13 +7,14 @@ use serde_json::Value;
 use super::containers::check_image_padding;
 use super::scheduling::REQUIRED;
 use super::security::{APP_ARMOR, check_security_annotations};
-use super::spec::check_spec;
+use super::spec::{ONCE_LAXER, check_spec};
 use super::{ValidationOptions, fails};
 use crate::core::pod_parts;
 use crate::{copy_field, go_struct, quantity, texts_of};
 use kontiki_values::features::Gate;
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
@@ -51,7 +52,7 @@ pub fn check_pod_annotations(pod: &Value, path: &Path<'_>, options: &ValidationO
 
 fn check_annotated_tolerations(pod: &Value, path: &Path<'_>, errors: &mut Errors) {
     let fields = ["key", "operator", "value", "effect", "tolerationSeconds"];
-    match crate::decode_annotated_list(annotations(pod).text_at(&[TOLERATIONS]), &fields) {
+    match crate::decode_annotated_field(annotations(pod).text_at(&[TOLERATIONS]), ("PodSpec", "tolerations"), &fields) {
         Ok(list) => pod_parts::tolerations(errors, &path.child(TOLERATIONS), &list),
         Err(why) => errors.invalid(path, TOLERATIONS, why),
     }
@@ -62,10 +63,12 @@ pub fn has_odd_annotated_tolerations(pod: &Value) -> bool {
 }
 
 /// Validates a pod, except for the metadata that all kinds have in common.
-pub fn check_pod(pod: &Value, options: &ValidationOptions, errors: &mut Errors) {
+pub fn check_pod(pod: &Value, old: Option<&Value>, options: &ValidationOptions, errors: &mut Errors) {
     let spec = pod.at(&["spec"]).unwrap_or(&Value::Null);
     check_pod_annotations(pod, &METADATA.child("annotations"), options, errors);
-    check_spec(spec, Some(pod.text_at(&["metadata", "name"])), &SPEC, options, errors);
+    new_faults(errors, spec, old.map(|old| &old["spec"]), ONCE_LAXER, |spec, errors| {
+        check_spec(spec, Some(pod.text_at(&["metadata", "name"])), &SPEC, options, errors);
+    });
     if spec.text_at(&["serviceAccountName"]).is_empty() {
         let volumes = SPEC.child("volumes");
         for (i, volume) in spec.list_at(&["volumes"]).iter().enumerate() {
@@ -121,7 +124,7 @@ const MAY_CHANGE: &str = "`spec.containers[*].image`,`spec.initContainers[*].ima
 
 pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
     let options = ValidationOptions::of(Some(old), true, errors.gates());
-    check_pod(pod, &options, errors);
+    check_pod(pod, Some(old), &options, errors);
     check_annotation_change(pod, old, &options, errors);
     let (spec, before) = (&pod["spec"], &old["spec"]);
     for list in ["containers", "initContainers"] {

@@ -1,0 +1,92 @@
+//! Tests of rules that several kinds share.
+
+use serde_json::{Value, json};
+
+use crate::fixtures::{reported, validated};
+use crate::{Kind, find};
+use kontiki_values::object::Fields;
+
+fn object(group: &str, kind: &str, mut object: Value) -> (&'static dyn Kind, Value) {
+    let rules = find(group, kind).unwrap();
+    object.set(&["apiVersion"], format!("{group}/v1").trim_start_matches('/'));
+    object.set(&["metadata", "name"], "a");
+    rules.default(&mut object);
+    (rules, object)
+}
+
+/// Expects that an object is refused, unless its fault is stored already.
+#[track_caller]
+fn only_stored(group: &str, kind: &str, faulty: Value, expected: &str) {
+    let (rules, faulty) = object(group, kind, faulty);
+    let found = validated(rules, &faulty).join("; ");
+    assert!(found.contains(expected), "{kind}: {found}");
+    let kept = reported(|errors| {
+        rules.validate_update(&faulty, &faulty, errors);
+        rules.validate_status_update(&faulty, &faulty, errors);
+    });
+    assert_eq!(kept, [""; 0], "{kind}");
+}
+
+fn with_volume(source: &str, fields: &Value) -> Value {
+    let container = json!({"name": "c", "image": "i", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    json!({"spec": {"containers": [container], "volumes": [{"name": "v", source: fields}]}})
+}
+
+#[test]
+fn sources_of_volumes_are_read_as_in_go() {
+    let registry = |text: &str| ("quobyte", json!({"registry": text, "volume": "v"}), "must be a host:port pair");
+    let digits = ("iscsi", json!({"targetPortal": "p", "iqn": "iqn.२०२०-05.test.a:disk"}), "must be valid format");
+    for (source, fields, expected) in
+        ["a]:1", "[a:1", "a:[1]", "[a]b:1", "[[a]:1"].map(registry).into_iter().chain([digits])
+    {
+        let pod = with_volume(source, &fields);
+        only_stored("", "PodTemplate", json!({"template": pod}), expected);
+        only_stored("", "Pod", pod, expected);
+        let spec = json!({"capacity": {"storage": "1"}, "accessModes": ["ReadWriteOnce"], source: fields});
+        only_stored("", "PersistentVolume", json!({"spec": spec}), expected);
+    }
+    let template = |text| object("", "PodTemplate", json!({"template": with_volume("quobyte", &registry(text).1)}));
+    let ((rules, valid), (_, stored), (_, other)) = (template("[::1]:1,[a]:2,b:3"), template("a]:1"), template("b]:1"));
+    assert_eq!(validated(rules, &valid), [""; 0]);
+    assert_eq!(reported(|errors| rules.validate_update(&other, &stored, errors)).len(), 1);
+}
+
+#[test]
+fn domain_that_only_contains_that_of_kubernetes_has_extended_resources() {
+    let amounts = |amount: &str| json!({"kubernetes.io.a.test/fan": amount});
+    let (half, integer) = (amounts("500m"), "must be an integer");
+    let pod = |resources| json!({"spec": {"containers": [{"name": "c", "image": "i", "resources": resources}]}});
+    only_stored("", "Pod", pod(json!({"limits": half})), integer);
+    only_stored("", "Pod", pod(json!({"requests": amounts("1")})), "Limit must be set");
+    only_stored("", "Pod", json!({"spec": {"containers": [{"name": "c", "image": "i"}], "overhead": half}}), integer);
+    only_stored("", "Node", json!({"status": {"capacity": half}}), integer);
+    only_stored("", "ResourceQuota", json!({"spec": {"hard": half}, "status": {"used": half}}), integer);
+    let limit = json!({"type": "Container", "default": amounts("2"), "defaultRequest": amounts("1")});
+    only_stored("", "LimitRange", json!({"spec": {"limits": [limit]}}), "must equal to defaultRequest");
+    let (rules, native) = object("", "Pod", pod(json!({"limits": {"a.kubernetes.io/fan": "500m"}})));
+    assert_eq!(validated(rules, &native), [""; 0]);
+}
+
+#[test]
+fn taint_rules_select_valid_classes_and_expressions() {
+    for (selector, expected) in [
+        (json!({"deviceClassName": "A_"}), "spec.deviceSelector.deviceClassName: Invalid value"),
+        (json!({"selectors": [{}]}), "spec.deviceSelector.selectors[0].cel: Required value"),
+        (json!({"selectors": [{"cel": {"expression": "1"}}]}), "must evaluate to bool"),
+    ] {
+        let spec = json!({"deviceSelector": selector, "taint": {"key": "k", "effect": "NoSchedule"}});
+        only_stored("resource.k8s.io", "DeviceTaintRule", json!({"spec": spec}), expected);
+    }
+}
+
+#[test]
+fn annotations_have_the_types_of_their_fields() {
+    for (kind, name, text) in [
+        ("Node", "taints", r#"[{"key": "a", "value": 1, "effect": "NoExecute"}]"#),
+        ("Pod", "tolerations", r#"[{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 1.5}]"#),
+    ] {
+        let annotations = json!({format!("scheduler.alpha.kubernetes.io/{name}"): text});
+        let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+        only_stored("", kind, json!({"metadata": {"annotations": annotations}, "spec": spec}), "Invalid value");
+    }
+}
