@@ -77,7 +77,7 @@ impl Strategy {
     pub fn prepare_with(self, rules: &dyn Kind, object: &mut Value, old: &Value, gates: Gates) {
         match self {
             Strategy::Main | Strategy::Scale => rules.prepare_update_with(object, old, gates),
-            Strategy::Status => rules.prepare_status_update(object, old),
+            Strategy::Status => rules.prepare_status_update_with(object, old, gates),
             Strategy::Part(part) => rules.prepare_partial_update_with(part, object, old, gates),
         }
     }

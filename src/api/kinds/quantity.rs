@@ -7,7 +7,8 @@ use serde_json::Value;
 use super::names;
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::quantity::{Format, Quantity};
-use kontiki_values::schema::{Node, Type, builtin};
+use kontiki_values::rules::values_differ;
+use kontiki_values::schema::builtin;
 
 /// Number of nanos in one unit of a [`Quantity`].
 const NANOS_PER_UNIT: i128 = 1_000_000_000;
@@ -26,21 +27,9 @@ pub fn compare(a: &Value, b: &Value) -> Ordering {
     of(a).cmp(&of(b))
 }
 
-/// Whether two values of the type `name` in `core/v1` differ in more than the format of quantities, such as `1Ki` and `1024`.
+/// Whether two values of a type such as `core/v1.PodSpec` differ in more than the format of quantities.
 pub(crate) fn differ(name: &str, a: &Value, b: &Value) -> bool {
-    a != b && !are_equal(builtin().type_named("core/v1", name), a, b)
-}
-
-fn are_equal(node: Option<Node<'_>>, a: &Value, b: &Value) -> bool {
-    match (node, a, b) {
-        (Some(node), Value::Object(a), Value::Object(b)) => {
-            a.len() == b.len() && a.iter().all(|(key, a)| b.get(key).is_some_and(|b| are_equal(node.field(key), a, b)))
-        }
-        (Some(node), Value::Array(a), Value::Array(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| are_equal(node.item(), a, b))
-        }
-        _ => a == b || node.is_some_and(|node| matches!(node.ty(), Type::Quantity)) && compare(a, b).is_eq(),
-    }
+    a != b && values_differ(name.split_once('.').and_then(|(package, name)| builtin().type_named(package, name)), a, b)
 }
 
 pub fn nonnegative(errors: &mut Errors, path: &Path<'_>, value: &Value) {

@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 
 use crate::fixtures::{reported, validated};
 use crate::{Kind, find};
+use kontiki_values::features::Gates;
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
 
 fn object(group: &str, kind: &str, mut object: Value) -> (&'static dyn Kind, Value) {
     let rules = find(group, kind).unwrap();
@@ -89,4 +91,64 @@ fn annotations_have_the_types_of_their_fields() {
         let spec = json!({"containers": [{"name": "c", "image": "i"}]});
         only_stored("", kind, json!({"metadata": {"annotations": annotations}, "spec": spec}), "Invalid value");
     }
+}
+
+fn workload(group: &str, kind: &str, memory: &str) -> (&'static dyn Kind, Value) {
+    let (labels, resources) = (json!({"a": "b"}), json!({"requests": {"memory": memory}}));
+    let policy = if kind == "Job" { "Never" } else { "Always" };
+    let pod = json!({"restartPolicy": policy, "containers": [{"name": "c", "image": "i", "resources": resources}]});
+    let template = json!({"metadata": {"labels": labels}, "spec": pod});
+    let spec = json!({"manualSelector": true, "selector": {"matchLabels": labels}, "template": template});
+    object(group, kind, json!({"spec": spec}))
+}
+
+#[test]
+fn format_of_a_quantity_is_no_change_of_a_workload() {
+    for (group, kind) in [
+        ("apps", "Deployment"),
+        ("apps", "ReplicaSet"),
+        ("apps", "DaemonSet"),
+        ("apps", "StatefulSet"),
+        ("batch", "Job"),
+    ] {
+        let [(rules, old), (_, mut same), (_, other)] =
+            ["1Ki", "1024", "1025"].map(|memory| workload(group, kind, memory));
+        rules.prepare_update(&mut same, &old);
+        assert_eq!(same["metadata"], old["metadata"], "{kind}");
+        assert!(!rules.generation_moves(&same, &old) && rules.generation_moves(&other, &old), "{kind}");
+        assert_eq!(reported(|errors| rules.validate_update(&same, &old, errors)), [""; 0], "{kind}");
+    }
+}
+
+#[test]
+fn amounts_of_nodes_and_claim_templates_are_rounded() {
+    let (_, node) = object("", "Node", json!({"status": {"capacity": {"cpu": "100u"}}}));
+    assert_eq!(node["status"], json!({"capacity": {"cpu": "1m"}, "allocatable": {"cpu": "1m"}}));
+
+    let (rules, mut set) = workload("apps", "StatefulSet", "1");
+    set["spec"]["volumeClaimTemplates"] = json!([{"spec": {"resources": {"requests": {"storage": "100u"}}}}]);
+    rules.default(&mut set);
+    let storage = "/spec/volumeClaimTemplates/0/spec/resources/requests/storage";
+    assert_eq!(set.pointer(storage).unwrap(), "1m");
+    for (stored, errors) in [("100u", 0), ("1e-3", 0), ("2m", 1)] {
+        let mut old = set.clone();
+        *old.pointer_mut(storage).unwrap() = stored.into();
+        assert_eq!(reported(|errors| rules.validate_update(&set, &old, errors)).len(), errors, "{stored}");
+    }
+}
+
+#[test]
+fn status_of_a_pod_keeps_omitted_claims_from_1_37_on() {
+    let status =
+        json!({"resourceClaimStatuses": [{"name": "a"}], "extendedResourceClaimStatus": {"resourceClaimName": "b"}});
+    let (rules, old) = object("", "Pod", json!({"status": status}));
+    let updated = |release, status: Value| {
+        let mut pod = json!({"status": status});
+        rules.prepare_status_update_with(&mut pod, &old, Gates::of(release));
+        pod["status"].take()
+    };
+    assert_eq!(updated(Release::V1_36, json!({})), json!({}));
+    assert_eq!(updated(Release::V1_37, json!({})), status);
+    let other = json!([{"name": "c"}]);
+    assert_eq!(updated(Release::V1_37, json!({"resourceClaimStatuses": other}))["resourceClaimStatuses"], other);
 }

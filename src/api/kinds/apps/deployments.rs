@@ -10,7 +10,7 @@ use super::{
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, selector};
+use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, quantity, selector};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path};
@@ -99,8 +99,9 @@ impl Kind for Deployment {
 
     /// Changes of annotations increase the generation too, since the controller copies annotations to replica sets.
     fn generation_moves(&self, object: &Value, old: &Value) -> bool {
-        let differs = |path: &[&str]| object.at(path) != old.at(path);
-        differs(&["spec"]) || differs(&["metadata", "annotations"])
+        let annotations = ["metadata", "annotations"];
+        quantity::differ("apps/v1.DeploymentSpec", &object["spec"], &old["spec"])
+            || object.at(&annotations) != old.at(&annotations)
     }
 
     fn default(&self, object: &mut Value) {

@@ -11,11 +11,11 @@ use super::{
     default_template, int_or_percent, keep_annotation, nonnegative, nonnegative_fields, prepare_workload_create,
     prepare_workload_update, template_warnings,
 };
-use crate::core::persistent::{check_claim_spec, claim_spec_warnings, default_claim_spec};
+use crate::core::persistent::{check_claim_spec, claim_spec_warnings, default_claim_spec, round_claim};
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, copy_field, meta, names, selector};
+use crate::{Facts, Kind, NameForm, copy_field, meta, names, quantity, selector};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path, go_quote};
@@ -146,8 +146,7 @@ impl Kind for DaemonSet {
 
     fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
         prepare_workload_update(object, old);
-        let template = ["spec", "template"];
-        let moved = object.at(&template) != old.at(&template);
+        let moved = quantity::differ("core/v1.PodTemplateSpec", &object["spec"]["template"], &old["spec"]["template"]);
         set_template_generation(object, template_generation(old).wrapping_add(moved.into()));
     }
 
@@ -366,6 +365,7 @@ impl Kind for StatefulSet {
                 claim.set(&["apiVersion"], "v1");
                 claim.set(&["kind"], "PersistentVolumeClaim");
                 claim.make_map(&["spec"]);
+                round_claim(claim);
                 if let Some(spec) = claim.at_mut(&["spec"]) {
                     default_claim_spec(spec);
                 }
@@ -410,9 +410,11 @@ impl Kind for StatefulSet {
             for field in MUTABLE_FIELDS {
                 spec.take_at(&[field]);
             }
+            // Earlier releases stored them unrounded.
+            spec.items_mut(&["volumeClaimTemplates"]).for_each(round_claim);
             spec
         };
-        if fixed(object) != fixed(old) {
+        if quantity::differ("apps/v1.StatefulSetSpec", &fixed(object), &fixed(old)) {
             let (last, first) = (MUTABLE_FIELDS[MUTABLE_FIELDS.len() - 1], &MUTABLE_FIELDS[..MUTABLE_FIELDS.len() - 1]);
             let detail = format!(
                 "updates to statefulset spec for fields other than '{}' and '{last}' are forbidden",

@@ -362,7 +362,7 @@ impl Kind for HorizontalPodAutoscaler {
     fn prepare_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
         self.prepare_update(object, old);
         complete_behavior(object);
-        if gates.is_on(Gate::HPAGeneration) && object.at(&["spec"]) != old.at(&["spec"]) {
+        if gates.is_on(Gate::HPAGeneration) && self.generation_moves(object, old) {
             let generation = old.int_at(&["metadata", "generation"]).unwrap_or_default();
             object.set(&["metadata", "generation"], generation.wrapping_add(1));
         }

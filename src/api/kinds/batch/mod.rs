@@ -12,7 +12,7 @@ use crate::apps::{check_labels, name_warning, nonnegative_fields};
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, Selectable, copy_field, meta, names, reset_status, selector, texts_of};
+use crate::{Facts, Kind, Selectable, copy_field, meta, names, quantity, reset_status, selector, texts_of};
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
@@ -450,7 +450,7 @@ impl Job {
             Self::take_scheduling_directives(expected.to_mut(), new);
         }
         if !idle || !errors.gates().is_on(Gate::MutablePodResourcesForSuspendedJobs) {
-            if *new != *expected {
+            if quantity::differ("core/v1.PodTemplateSpec", new, &expected) {
                 errors.invalid(
                     &spec.child("template"),
                     go_struct::by_value(Some(new), "core/v1.PodTemplateSpec"),
@@ -471,7 +471,7 @@ impl Job {
                 }
             }
         }
-        if *new != expected {
+        if quantity::differ("core/v1.PodSpec", new, &expected) {
             errors.invalid(
                 &spec.child("template.spec"),
                 go_struct::by_value(Some(new), "core/v1.PodSpec"),

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use serde_json::{Value, json};
 
+use super::pods::resources::default_amounts;
 use crate::go_struct;
 use crate::names;
 use crate::quantity;
@@ -39,6 +40,10 @@ impl Kind for Node {
             object.set(&["spec", "podCIDRs"], json!([single]));
         } else if single.is_empty() && !first.is_empty() {
             object.set(&["spec", "podCIDR"], first);
+        }
+        if let Some(status) = object.at_mut(&["status"]) {
+            default_amounts(status, "capacity");
+            default_amounts(status, "allocatable");
         }
         if object.at(&["status", "allocatable"]).is_none()
             && let Some(capacity) = object.at(&["status", "capacity"]).cloned()

@@ -346,6 +346,17 @@ pub fn default_claim_spec(spec: &mut Value) {
     spec.set_default("volumeMode", "Filesystem");
 }
 
+/// Rounds the amounts of a claim up to thousandths.
+pub(crate) fn round_claim(claim: &mut Value) {
+    if let Some(spec) = claim.at_mut(&["spec"]) {
+        default_resources(spec);
+    }
+    if let Some(status) = claim.at_mut(&["status"]) {
+        default_amounts(status, "capacity");
+        default_amounts(status, "allocatedResources");
+    }
+}
+
 /// Validates the spec of a claim. Also used for templates.
 pub fn check_claim_spec(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     if spec.list_at(&["accessModes"]).is_empty() {
@@ -457,12 +468,8 @@ impl Kind for PersistentVolumeClaim {
         object.make_map(&["spec"]);
         if let Some(spec) = object.at_mut(&["spec"]) {
             default_claim_spec(spec);
-            default_resources(spec);
         }
-        if let Some(status) = object.at_mut(&["status"]) {
-            default_amounts(status, "capacity");
-            default_amounts(status, "allocatedResources");
-        }
+        round_claim(object);
         if object.text_at(&["status", "phase"]).is_empty() {
             object.set(&["status", "phase"], "Pending");
         }

@@ -406,11 +406,10 @@ impl Kind for ResourceClaim {
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {
         copy_field(object, old, "spec");
         crate::keep_metadata(object, old);
-        let bare = |entry: &Value| device_id(entry).split('/').take(3).collect::<Vec<_>>().join("/");
-        let kept: HashSet<String> = allocated(object).iter().map(bare).collect();
-        let gone: HashSet<String> = allocated(old).iter().map(bare).filter(|id| !kept.contains(id)).collect();
+        let kept: HashSet<String> = allocated(object).iter().map(device_id).collect();
+        let gone: HashSet<String> = allocated(old).iter().map(device_id).filter(|id| !kept.contains(id)).collect();
         if let Some(Value::Array(devices)) = object.at_mut(&["status", "devices"]) {
-            devices.retain(|device| !gone.contains(&bare(device)));
+            devices.retain(|device| !gone.contains(&device_id(device)));
         }
     }
 

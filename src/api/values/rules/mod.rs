@@ -16,6 +16,8 @@ use crate::codec::excerpt::Unread;
 use crate::features::Gates;
 use crate::field::Errors;
 use crate::object::Fields;
+use crate::quantity::Quantity;
+use crate::schema::{Node, Type, builtin};
 
 /// The required format of `metadata.name`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -164,6 +166,12 @@ pub trait Kind: Send + Sync {
         copy_field(object, old, "spec");
     }
 
+    /// The same, if it depends on the release or its gates.
+    #[doc(hidden)]
+    fn prepare_status_update_with(&self, object: &mut Value, old: &Value, _gates: Gates) {
+        self.prepare_status_update(object, old);
+    }
+
     /// What an update of the status need not decode, because neither these rules nor a built-in admission plugin read it. Only for
     /// kinds whose status subresource restores the spec, and has it in [`Facts::reset_by_status`].
     #[doc(hidden)]
@@ -207,9 +215,13 @@ pub trait Kind: Send + Sync {
 
     /// Whether an update increments the generation. By default, any change outside metadata and status does.
     fn generation_moves(&self, object: &Value, old: &Value) -> bool {
+        let Facts { group, kind, .. } = self.facts();
+        let version = object.text_at(&["apiVersion"]).rsplit('/').next().unwrap_or_default();
+        let node = builtin().kind(group, version, kind);
         let differs = |a: &Value, b: &Value| {
-            a.as_object().into_iter().flatten().any(|(key, value)| {
-                !matches!(key.as_str(), "metadata" | "status" | "apiVersion" | "kind") && b.get(key) != Some(value)
+            a.as_object().into_iter().flatten().any(|(key, a)| {
+                !matches!(key.as_str(), "metadata" | "status" | "apiVersion" | "kind")
+                    && b.get(key).is_none_or(|b| values_differ(node.and_then(|node| node.field(key)), a, b))
             })
         };
         differs(object, old) || differs(old, object)
@@ -280,6 +292,27 @@ pub fn new_faults(
         found.retain(|error| !is_placed(&error.field) || !known.contains(&error.to_string()));
     }
     errors.append(found);
+}
+
+/// Whether two values of a type differ in more than the format of quantities, such as `1Ki` and `1024`.
+#[doc(hidden)]
+pub fn values_differ(node: Option<Node<'_>>, a: &Value, b: &Value) -> bool {
+    let Some(node) = node else { return a != b };
+    let amount = |text: &str| Quantity::parse(text).ok();
+    match (a, b) {
+        _ if a == b => false,
+        (Value::Object(a), Value::Object(b)) => {
+            a.len() != b.len()
+                || a.iter().any(|(key, a)| b.get(key).is_none_or(|b| values_differ(node.field(key), a, b)))
+        }
+        (Value::Array(a), Value::Array(b)) => {
+            a.len() != b.len() || a.iter().zip(b).any(|(a, b)| values_differ(node.item(), a, b))
+        }
+        (Value::String(a), Value::String(b)) if node.ty() == Type::Quantity => {
+            amount(a).zip(amount(b)).is_none_or(|(a, b)| a.cmp(&b).is_ne())
+        }
+        _ => true,
+    }
 }
 
 /// Returns the values of a text field in a list of objects.

@@ -17,6 +17,7 @@ use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
 use kontiki_values::rules::reset;
 use kontiki_values::time;
 
@@ -113,6 +114,13 @@ impl Kind for Pod {
         status::prepare(object, old);
     }
 
+    fn prepare_status_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
+        status::prepare(object, old);
+        if gates.release() >= Release::V1_37 {
+            status::keep_claims(object, old);
+        }
+    }
+
     fn unread_by_status(&self) -> Option<Unread> {
         Some(Unread::Fields(&[
             "affinity",
@@ -190,7 +198,7 @@ impl Kind for Pod {
     }
 
     fn generation_moves(&self, object: &Value, old: &Value) -> bool {
-        quantity::differ("PodSpec", &object["spec"], &old["spec"])
+        quantity::differ("core/v1.PodSpec", &object["spec"], &old["spec"])
     }
 
     fn grace(&self, object: &Value, asked: Option<i64>) -> Option<i64> {

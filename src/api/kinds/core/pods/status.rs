@@ -33,6 +33,16 @@ pub fn prepare(pod: &mut Value, old: &Value) {
     drop_stop_signals(pod, Some(old));
 }
 
+/// Keeps the statuses of claims that an update omits, as kubelets do that don't know them.
+pub fn keep_claims(pod: &mut Value, old: &Value) {
+    for field in ["resourceClaimStatuses", "extendedResourceClaimStatus", "nodeAllocatableResourceClaimStatuses"] {
+        let path = ["status", field];
+        if pod.at(&path).is_none() {
+            pod.put(&path, old.at(&path).cloned());
+        }
+    }
+}
+
 /// Keeps the old `observedGeneration` if the new one is unset. Clients that don't know the field must not clear it.
 fn keep_observed_generations(status: &mut Value, before: &Value) {
     let field = "observedGeneration";

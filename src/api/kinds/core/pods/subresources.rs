@@ -60,7 +60,7 @@ pub fn validate_ephemeral_update(pod: &Value, old: &Value, errors: &mut Errors) 
         let what = format!("existing ephemeral containers {}", go_quote(name));
         match containers.get(name).copied() {
             None => errors.forbidden(&path, format!("{what} may not be removed\n")),
-            Some((i, now)) if differ("EphemeralContainer", now, before) => {
+            Some((i, now)) if differ("core/v1.EphemeralContainer", now, before) => {
                 let change = go_struct::change(Some(before), Some(now), "core/v1.EphemeralContainer");
                 errors.forbidden_change(&path, &path.index(i), &format!("{what} may not be changed"), change);
             }
@@ -138,7 +138,7 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
     } else {
         check_kept_resources(spec, before, "pod-level resource", &whole, errors);
         keep_usual_resources(&mut rest, before);
-        if differ("ResourceRequirements", &rest["resources"], &before["resources"]) {
+        if differ("core/v1.ResourceRequirements", &rest["resources"], &before["resources"]) {
             errors.forbidden(&SPEC, format!("{ONLY_USUAL} at pod-level"));
         }
     }
@@ -156,21 +156,21 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
     }
     for (container, before) in rest.items_mut(&["containers"]).zip(before.list_at(&["containers"])) {
         keep_usual_resources(container, before);
-        if differ("Container", container, before) {
+        if differ("core/v1.Container", container, before) {
             errors.forbidden(&SPEC, ONLY_USUAL);
         }
     }
     let path = SPEC.child("initContainers");
     let starting = rest.items_mut(&["initContainers"]).zip(before.list_at(&["initContainers"]));
     for (i, (container, before)) in
-        starting.enumerate().filter(|(_, (container, before))| differ("Container", container, before))
+        starting.enumerate().filter(|(_, (container, before))| differ("core/v1.Container", container, before))
     {
         if is_fixed(container) {
             errors.forbidden(&SPEC, "resources for non-sidecar init containers are immutable");
             continue;
         }
         keep_usual_resources(container, before);
-        if differ("Container", container, before) {
+        if differ("core/v1.Container", container, before) {
             let detail = "only cpu and memory resources for init or sidecar containers are mutable";
             errors.forbidden(&path.index(i), detail);
         }
@@ -181,7 +181,7 @@ pub fn validate_resize(pod: &Value, old: &Value, errors: &mut Errors) {
             }
         }
     }
-    if errors.count() == start && differ("PodSpec", &rest, before) {
+    if errors.count() == start && differ("core/v1.PodSpec", &rest, before) {
         errors.forbidden(&SPEC, ONLY_USUAL);
     }
 }

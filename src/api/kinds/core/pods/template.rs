@@ -110,7 +110,7 @@ impl Kind for PodTemplate {
     }
 
     fn generation_moves(&self, object: &Value, old: &Value) -> bool {
-        quantity::differ("PodTemplateSpec", &object["template"], &old["template"])
+        quantity::differ("core/v1.PodTemplateSpec", &object["template"], &old["template"])
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {

@@ -157,7 +157,7 @@ pub fn check_update(pod: &Value, old: &Value, errors: &mut Errors) {
     if !before.list_at(&["schedulingGates"]).is_empty() {
         check_gated(&mut rest, before, errors);
     }
-    if quantity::differ("PodSpec", &rest, before) {
+    if quantity::differ("core/v1.PodSpec", &rest, before) {
         let reason = format!("pod updates may not change fields other than {MAY_CHANGE}");
         let change = go_struct::change(Some(before), Some(&rest), "core/v1.PodSpec");
         errors.forbidden_change(&SPEC, &SPEC, &reason, change);
