@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use kontiki_api::codec::json::float_large_integers;
 use kontiki_api::discovery::Resource;
 use kontiki_outgoing::conversion::Converter;
 use kontiki_outgoing::external::Decided;
@@ -42,5 +43,6 @@ pub fn from_stored(request: &Request, mut object: Value) -> Decided<Value> {
     stored::restore_type(resource, &mut object);
     // Decode as for reads: apply defaults of fields that were added after the object was stored.
     definition.refresh(&mut object);
+    float_large_integers(&mut object);
     converter(request).to_custom(resource, version, object)
 }

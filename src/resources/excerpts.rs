@@ -3,6 +3,7 @@
 
 use kontiki_api::codec::canonicalize;
 use kontiki_api::codec::excerpt::{Excerpt, spares_spec};
+use kontiki_api::codec::json::float_large_integers;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_base::request::Verb;
 use kontiki_outgoing::external::{Decided, Undecided};
@@ -57,10 +58,10 @@ fn find<'v>(request: &Request, view: &'v View) -> Option<Excerpt<'v>> {
 pub(super) fn decode(request: &Request, excerpt: &Excerpt<'_>) -> Result<Value> {
     let mut object: Value =
         serde_json::from_str(&excerpt.text).map_err(|error| ApiError::internal(error.to_string()))?;
-    // The next version is canonical, so it has the required fields that were cut. They must not look like a change.
-    if request.resource.custom().is_none()
-        && let Some((node, spec)) = request.resource.node().field("spec").zip(object.get_mut("spec"))
-    {
+    if request.resource.custom().is_some() {
+        float_large_integers(&mut object);
+    } else if let Some((node, spec)) = request.resource.node().field("spec").zip(object.get_mut("spec")) {
+        // The next version is canonical, so it has the required fields that were cut. They must not look like a change.
         canonicalize(node, spec);
     }
     Ok(object)

@@ -44,7 +44,9 @@ impl Kind for Version {
     }
 
     fn prepare_status_update(&self, object: &mut Value, old: &Value) {
-        let status = object.take_at(&["status"]);
+        // An applied null is valid here, but pruned by each read. Repeating it would be a change.
+        let prunes_null = || self.compiled.shape().field("status").is_some_and(|status| !status.nullable);
+        let status = object.take_at(&["status"]).filter(|status| !(status.is_null() && prunes_null()));
         let managers = object.take_at(&["metadata", "managedFields"]);
         *object = old.clone();
         object.put(&["status"], status);

@@ -6,6 +6,7 @@ use super::embedded::Malformed;
 use super::{Version, coerce, embedded};
 use kontiki_patch::{self as patch, PatchKind, Patched};
 use kontiki_values::codec::bounds::{Objects, Report};
+use kontiki_values::codec::json::float_large_integers;
 use kontiki_values::codec::request::summary;
 use kontiki_values::codec::{Media, Meta, Validation, decode_untyped_strict, from_yaml, protobuf};
 use kontiki_values::error::ApiError;
@@ -114,6 +115,7 @@ impl Version {
         coerce::prune(shape, object, &mut Report::of_at_most(0));
         embedded::canonicalize_metadata(object);
         embedded::coerce_quietly(shape, object, Malformed::Keep);
+        float_large_integers(object);
     }
 
     /// Applies a JSON patch or a merge patch to an object of this version. Defaults aren't applied to the result yet.

@@ -38,7 +38,7 @@ pub fn apply(
 ) -> Result<(Value, Vec<String>), ApiError> {
     let bad = |why: &str| ApiError::bad_request(format!("error decoding YAML: {why}"));
     let yaml = from_yaml(body).map_err(|why| bad(&format!("error converting YAML to JSON: {why}")))?;
-    let configuration = match yaml.value {
+    let mut configuration = match yaml.value {
         Value::Null => Value::Object(serde_json::Map::new()),
         Value::Object(map) => Value::Object(map),
         other => {
@@ -49,6 +49,9 @@ pub fn apply(
             )));
         }
     };
+    if write.versions.node(write.api_version, target.kind).is_some_and(|node| node.def().embedded_resource) {
+        json::float_large_integers(&mut configuration);
+    }
     let object = Applier { write, target, live, configuration: &configuration }.run(force)?;
     match validation {
         Validation::Strict if !yaml.repeated.is_empty() => {

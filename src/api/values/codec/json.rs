@@ -543,6 +543,18 @@ pub(super) fn number_of(text: &str) -> Option<Number> {
     if float.fract() == 0.0 && float.abs() < 1e15 { Some((float as i64).into()) } else { Number::from_f64(float) }
 }
 
+/// Makes floats of the integers from 2^63 on, as this decoder and Go's do. Those of YAML and of stored objects keep them as integers,
+/// which would look like a change.
+#[doc(hidden)]
+pub fn float_large_integers(value: &mut Value) {
+    match value {
+        Value::Number(number) if number.is_u64() && !number.is_i64() => *value = number.as_f64().into(),
+        Value::Array(list) => list.iter_mut().for_each(float_large_integers),
+        Value::Object(map) => map.values_mut().for_each(float_large_integers),
+        _ => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
