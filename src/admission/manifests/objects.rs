@@ -2,9 +2,10 @@
 //! that the API could change.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use kontiki_api::codec::yaml::{Scalars, from_yaml_file};
 use kontiki_api::codec::{Media, Target, Validation, decode_body_in};
@@ -17,6 +18,8 @@ use serde_json::Value;
 use super::{GROUP, SUFFIX, name_of};
 
 const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
+/// The maximum size of the files of one directory. They are read every second, and kept in memory.
+const MAX_BYTES: usize = 8 << 20;
 
 /// The files of a directory that are not empty, ordered by name.
 #[derive(Clone, Default, PartialEq)]
@@ -44,10 +47,17 @@ impl Files {
         paths.sort();
         let mut files = Files::default();
         for path in paths {
-            let (start, content) = (files.bytes.len(), fs::read(&path).map_err(|error| failed(&path, error))?);
-            if !content.is_empty() {
-                files.parts.push((path, start..start + content.len()));
-                files.bytes.extend(content.into_iter().chain([0]));
+            let start = files.bytes.len();
+            let room = MAX_BYTES - (start - files.parts.len());
+            let read = File::open(&path).and_then(|file| file.take(room as u64 + 1).read_to_end(&mut files.bytes));
+            let length = read.map_err(|error| failed(&path, error))?;
+            if length > room {
+                let (path, limit) = (path.display(), MAX_BYTES >> 20);
+                return Err(format!("{path}: with this file, the manifests of the directory exceed {limit} MiB"));
+            }
+            if length > 0 {
+                files.parts.push((path, start..start + length));
+                files.bytes.push(0);
             }
         }
         Ok(files)
@@ -242,5 +252,18 @@ mod tests {
             let error = load(&[("a.json", manifest(POLICY, "a").to_string()), ("b.yaml", text)]).unwrap_err();
             assert!(error.contains("b.yaml: ") && error.contains(told), "{told}: {error}");
         }
+    }
+
+    #[test]
+    fn size_of_a_directory_is_limited() {
+        let directory = tempfile::tempdir().unwrap();
+        let read_with = |name: &str, length: usize| {
+            fs::write(directory.path().join(name), vec![b'#'; length]).unwrap();
+            Files::read(directory.path()).map(|files| files.parts.len())
+        };
+        assert_eq!(read_with("a.yaml", MAX_BYTES - 1), Ok(1));
+        assert_eq!(read_with("b.yaml", 1), Ok(2));
+        let error = read_with("c.yaml", 1).unwrap_err();
+        assert!(error.ends_with("c.yaml: with this file, the manifests of the directory exceed 8 MiB"), "{error}");
     }
 }
