@@ -19,6 +19,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{Answer, Object, Request, stored};
+use crate::resources::kinds::signers;
 use crate::resources::versions::Source;
 
 #[doc(hidden)]
@@ -134,7 +135,10 @@ pub async fn commit(
         request.trail.took("etcd", begun.elapsed());
         match outcome? {
             Outcome::Committed { .. } if plan.shows_old => return answer(request, plan.reply, plan.unchanged),
-            Outcome::Committed { revision } => return answer(request, plan.reply, Some(revision)),
+            Outcome::Committed { revision } => {
+                signers::count_issued(request, &view, &plan.reply);
+                return answer(request, plan.reply, Some(revision));
+            }
             Outcome::Conflict { .. } => {
                 if Instant::now() >= request.deadline {
                     return Err(ApiError::timeout(TIMED_OUT));

@@ -1,4 +1,4 @@
-//! Metrics of lists, watches, updates, deprecated APIs and allocations.
+//! Metrics of lists, watches, updates, deprecated APIs, allocations and certificates.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -31,6 +31,8 @@ pub struct Metrics {
     terminated_watches: IntCounterVec,
     addresses: IntCounterVec,
     ports: IntCounterVec,
+    requested_durations: IntCounterVec,
+    honored_durations: IntCounterVec,
 }
 
 impl Metrics {
@@ -104,6 +106,16 @@ impl Metrics {
                 "Number of allocated node ports by scope: static if the client chose the port.",
                 &["scope"],
             ),
+            requested_durations: counters(
+                "apiserver_certificates_registry_csr_requested_duration_total",
+                "Number of issued certificates whose request has a duration.",
+                &["signerName"],
+            ),
+            honored_durations: counters(
+                "apiserver_certificates_registry_csr_honored_duration_total",
+                "Number of issued certificates that have the duration of their request.",
+                &["signerName"],
+            ),
         }
     }
 
@@ -157,6 +169,18 @@ impl Metrics {
     pub fn address_allocated(&self, address: IpAddr, ranges: &[IpNet], chosen: bool) {
         if let Some(range) = ranges.iter().find(|range| range.contains(&address)) {
             self.addresses.with_label_values(&[&*range.to_string(), chooser(chosen)]).inc();
+        }
+    }
+
+    /// Counts a certificate whose request has a duration. Clients choose the signer, so only those of Kubernetes have a label.
+    pub(super) fn certificate_issued(&self, signer: &str, is_honored: bool) {
+        const OWN: [&str; 4] =
+            ["kube-apiserver-client", "kube-apiserver-client-kubelet", "kubelet-serving", "legacy-unknown"];
+        let is_own = signer.strip_prefix("kubernetes.io/").is_some_and(|name| OWN.contains(&name));
+        let labels = [if is_own { signer } else { "other" }];
+        self.requested_durations.with_label_values(&labels).inc();
+        if is_honored {
+            self.honored_durations.with_label_values(&labels).inc();
         }
     }
 

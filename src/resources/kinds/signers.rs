@@ -1,10 +1,14 @@
-//! The permission to sign the certificate requests of pods.
+//! What signers do: their permission for the certificate requests of pods, and the count of what they issue.
 
 use kontiki_api::field::{Errors, Path, go_quote};
-use kontiki_api::kinds::certificates::pod_status;
+use kontiki_api::kinds::certificates::{is_duration_honored, pod_status};
 use kontiki_api::object::Fields;
+use kontiki_storage::View;
+use kontiki_store::decode_stored;
 use serde_json::Value;
 
+use crate::resources::commit::Reply;
+use crate::resources::metrics::METRICS;
 use crate::resources::{Request, admission};
 
 /// Checks that only its signer changes the status of a pod's certificate request. This is no admission plugin, so it
@@ -19,5 +23,20 @@ pub fn check_status(request: &Request, object: &Value, old: &Value, errors: &mut
         let (user, signer) = (go_quote(&request.user.name), go_quote(signer));
         let detail = format!("User {user} is not permitted to \"sign\" for signer {signer}");
         errors.forbidden(&Path::new("spec.signerName"), detail);
+    }
+}
+
+/// Counts a committed write if it has added the certificate to a request. `before` is the state in which it was decided.
+pub fn count_issued(request: &Request, before: &View, reply: &Reply) {
+    if &*request.resource.table != "certificatesigningrequests.certificates.k8s.io" {
+        return;
+    }
+    let Reply::Stored { value, .. } = reply else { return };
+    let old = request.key().ok().and_then(|key| decode_stored(before.get(key.as_str())?).ok());
+    if old.is_some_and(|old| old.text_at(&["status", "certificate"]).is_empty())
+        && let Ok(new) = serde_json::from_slice::<Value>(value)
+        && let Some(is_honored) = is_duration_honored(&new)
+    {
+        METRICS.certificate_issued(new.text_at(&["spec", "signerName"]), is_honored);
     }
 }

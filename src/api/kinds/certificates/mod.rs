@@ -372,6 +372,18 @@ fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
     next_certificate(der).and_then(|(rest, certificate)| rest.is_empty().then_some(certificate))
 }
 
+/// Whether the issued certificate of a request is valid for its `expirationSeconds`. Signers may deviate by 5 %, and backdate by 5 minutes.
+/// `None` without a certificate or a requested duration.
+#[doc(hidden)]
+pub fn is_duration_honored(request: &Value) -> Option<bool> {
+    let asked = request.int_at(&["spec", "expirationSeconds"])?;
+    let text = decoded(request.text_at(&["status", "certificate"]));
+    let der = next_pem(&text)?.0.bytes;
+    let (_, certificate) = next_certificate(&der)?;
+    let seconds = certificate.validity().not_after.timestamp() - certificate.validity().not_before.timestamp();
+    Some((seconds - asked).abs() < 300 + asked / 20)
+}
+
 fn decoded(base64: &str) -> String {
     String::from_utf8_lossy(&STANDARD.decode(base64).unwrap_or_default()).into_owned()
 }
@@ -568,5 +580,22 @@ mod tests {
         };
         assert_eq!(of("kubernetes.io/kube-apiserver-client"), 0);
         assert_eq!((of("a/b"), of("a.b/c/d"), of("A.b/_")), (1, 1, 2));
+    }
+
+    #[test]
+    fn duration_is_honored_with_some_tolerance() {
+        let mut parameters = rcgen::CertificateParams::default();
+        (parameters.not_before, parameters.not_after) =
+            (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2020, 1, 2));
+        let issued = STANDARD.encode(parameters.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem());
+        let honored = |seconds: Option<i64>, certificate: &str| {
+            is_duration_honored(
+                &json!({"spec": {"expirationSeconds": seconds}, "status": {"certificate": certificate}}),
+            )
+        };
+        for (seconds, expected) in [(82_000, false), (82_020, true), (91_240, true), (91_280, false)] {
+            assert_eq!(honored(Some(seconds), &issued), Some(expected), "{seconds}");
+        }
+        assert_eq!((honored(None, &issued), honored(Some(600), "")), (None, None));
     }
 }
