@@ -507,3 +507,63 @@ fn refused_update_of_a_custom_object_warns_of_unchanged_values_that_fail_a_rule(
     wait_until("the stricter rule", || patch().code == 422);
     assert_has(&patch().warnings(), &["width: Invalid value: 5: failed rule: self < 3"]);
 }
+
+#[test]
+fn repeated_writes_to_a_custom_object_write_nothing() {
+    const LAMPS: &str = "/apis/example.com/v1/lamps";
+    let (_dir, _running, server) = start(&[]);
+    let any = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": any, "status": any}}});
+    let version =
+        json!({"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": schema});
+    let names = json!({"plural": "lamps", "kind": "Lamp"});
+    let spec = json!({"group": "example.com", "scope": "Cluster", "names": names, "versions": [version]});
+    server.create(
+        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+        "lamps.example.com",
+        json!({"spec": spec}),
+    );
+    let lamp = |field: &str, value: Value| json!({"apiVersion": "example.com/v1", "kind": "Lamp", "metadata": {"name": "a"}, field: value});
+    let (path, large) = (format!("{LAMPS}/a"), lamp("spec", json!({"hours": [1_u64 << 63, u64::MAX - 5000]})));
+    eventually(|| server.post(LAMPS, &large).result());
+    let applier = server.with_header("content-type", "application/apply-patch+yaml");
+    let apply = |part: &str, body: &Value| applier.ask("PATCH", &format!("{path}{part}?fieldManager=m"), body).json();
+
+    let first = apply("", &large);
+    assert_eq!(first["metadata"]["generation"], 1);
+    assert_eq!(apply("", &large), first);
+    assert_eq!(server.put(&path, &first).json(), first);
+
+    // Entries with an earlier time stand for a second that has passed.
+    let null = lamp("status", Value::Null);
+    let mut aged = apply("/status", &null);
+    for entry in aged["metadata"]["managedFields"].as_array_mut().unwrap() {
+        entry["time"] = "2020-01-01T00:00:00Z".into();
+    }
+    aged["metadata"]["labels"] = json!({"aged": "yes"});
+    let aged = server.put(&path, &aged).json();
+    assert_eq!(apply("/status", &null), aged);
+}
+
+#[test]
+fn issued_certificates_are_counted_once_by_their_duration() {
+    const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+    let (_dir, _running, server) = start(&[]);
+    let (mut parameters, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+    let request = base64::encode(parameters.serialize_request(&key).unwrap().pem().unwrap().as_bytes());
+    (parameters.not_before, parameters.not_after) =
+        (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2020, 1, 2));
+    let issued =
+        json!({"status": {"certificate": base64::encode(parameters.self_signed(&key).unwrap().pem().as_bytes())}});
+    for (name, seconds) in [("day", Some(86_400)), ("hour", Some(3600)), ("any", None)] {
+        let spec = json!({"request": request, "signerName": "a.test/b", "usages": ["client auth"], "expirationSeconds": seconds});
+        server.create(REQUESTS, name, json!({"spec": spec}));
+        server.patch(&format!("{REQUESTS}/{name}/status?dryRun=All"), &issued).ok();
+        server.patch(&format!("{REQUESTS}/{name}/status"), &issued).ok();
+        server.patch(&format!("{REQUESTS}/{name}"), &json!({"metadata": {"labels": {"a": "b"}}})).ok();
+    }
+    let count = |what| {
+        server.metric(&format!("apiserver_certificates_registry_csr_{what}_duration_total{{signerName=\"other\"}}"))
+    };
+    assert_eq!(["requested", "honored"].map(count), [Some(2.0), Some(1.0)]);
+}
