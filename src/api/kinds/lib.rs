@@ -37,21 +37,24 @@ pub mod storagemigration;
 #[path = "../fixtures.rs"]
 mod fixtures;
 #[cfg(test)]
+mod tests;
+#[cfg(test)]
 mod unread;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use serde_json::Value;
 
+use kontiki_patch::conform::conform;
 use kontiki_values::features::Gates;
-use kontiki_values::field::Errors;
 pub use kontiki_values::go_regex;
 use kontiki_values::object::Fields;
 pub use kontiki_values::rules::{
     Facts, Kind, NameForm, PLAIN, PartialUpdate, Plain, Requester, Selectable, copy_field, diff, meta, names,
     reset_status, texts_of,
 };
+use kontiki_values::schema::builtin;
 
 /// Drops the fields of feature gates that are off, unless `old` uses them. Runs before the kind prepares the object.
 pub fn drop_disabled(rules: &dyn Kind, gates: Gates, object: &mut Value, old: Option<&Value>) {
@@ -63,18 +66,6 @@ pub fn drop_disabled(rules: &dyn Kind, gates: Gates, object: &mut Value, old: Op
 /// such a release has accepted must stay changeable.
 fn changed<'o>(object: &'o Value, old: Option<&Value>, path: &[&str]) -> Option<&'o Value> {
     object.at(path).filter(|value| old.and_then(|old| old.at(path)) != Some(value))
-}
-
-/// Drops the errors in `fields` that `check_old` finds in the stored object too. Like [`changed`], for rules that read several
-/// fields or are shared.
-fn tolerate_stored(errors: &mut Errors, fields: &[&str], check_old: impl FnOnce(&mut Errors)) {
-    let concerns = |path: &str| fields.iter().any(|field| path.starts_with(field));
-    if errors.kept().iter().any(|error| concerns(&error.field)) {
-        let mut before = errors.nested();
-        check_old(&mut before);
-        let stored: HashSet<String> = before.kept().iter().map(ToString::to_string).collect();
-        errors.retain(|error| !concerns(&error.field) || !stored.contains(&error.to_string()));
-    }
 }
 
 /// Decodes an annotation that was a field once. As in Go, the names of `fields` may have any case. An empty text is null.
@@ -108,6 +99,17 @@ fn decode_annotated_list(text: &str, fields: &[&str]) -> Result<Vec<Value>, Stri
         Value::Array(items) => Ok(items),
         _ => Err("must be a list in JSON".into()),
     }
+}
+
+/// The same, if the annotation stands for a list in a type of `core/v1`, whose types its values must have.
+fn decode_annotated_field(text: &str, (owner, list): (&str, &str), fields: &[&str]) -> Result<Vec<Value>, String> {
+    let items = decode_annotated_list(text, fields)?;
+    if !items.is_empty()
+        && let Some(node) = builtin().type_named("core/v1", owner).and_then(|owner| owner.field(list))
+    {
+        conform(node, &mut items.clone().into())?;
+    }
+    Ok(items)
 }
 
 /// Adds a finalizer that the server itself handles.

@@ -10,11 +10,12 @@ use super::{
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, selector, tolerate_stored};
+use crate::{Facts, Kind, NameForm, Selectable, changed, copy_field, meta, quantity, selector};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&Deployment, &ReplicaSet, &ReplicationController, &ControllerRevision];
 
@@ -98,8 +99,9 @@ impl Kind for Deployment {
 
     /// Changes of annotations increase the generation too, since the controller copies annotations to replica sets.
     fn generation_moves(&self, object: &Value, old: &Value) -> bool {
-        let differs = |path: &[&str]| object.at(path) != old.at(path);
-        differs(&["spec"]) || differs(&["metadata", "annotations"])
+        let annotations = ["metadata", "annotations"];
+        quantity::differ("apps/v1.DeploymentSpec", &object["spec"], &old["spec"])
+            || object.at(&annotations) != old.at(&annotations)
     }
 
     fn default(&self, object: &mut Value) {
@@ -144,8 +146,9 @@ impl Kind for Deployment {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        Self::check(object, Some(old), errors);
-        tolerate_stored(errors, &["spec.strategy"], |errors| self.validate(old, errors));
+        new_faults(errors, object, Some(old), &["spec.strategy"], |object, errors| {
+            Self::check(object, Some(old), errors)
+        });
         immutable_selector(errors, object, old);
     }
 

@@ -11,15 +11,16 @@ use super::{
     default_template, int_or_percent, keep_annotation, nonnegative, nonnegative_fields, prepare_workload_create,
     prepare_workload_update, template_warnings,
 };
-use crate::core::persistent::{check_claim_spec, claim_spec_warnings, default_claim_spec};
+use crate::core::persistent::{check_claim_spec, claim_spec_warnings, default_claim_spec, round_claim};
 use crate::core::pods;
 use crate::default_gates::prepare_with_default_gates;
 use crate::go_struct;
-use crate::{Facts, Kind, NameForm, copy_field, meta, names, selector, tolerate_stored};
+use crate::{Facts, Kind, NameForm, copy_field, meta, names, quantity, selector};
 use kontiki_values::codec::excerpt::Unread;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path, go_quote};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&DaemonSet, &StatefulSet];
 
@@ -145,8 +146,7 @@ impl Kind for DaemonSet {
 
     fn prepare_update_with(&self, object: &mut Value, old: &Value, _: Gates) {
         prepare_workload_update(object, old);
-        let template = ["spec", "template"];
-        let moved = object.at(&template) != old.at(&template);
+        let moved = quantity::differ("core/v1.PodTemplateSpec", &object["spec"]["template"], &old["spec"]["template"]);
         set_template_generation(object, template_generation(old).wrapping_add(moved.into()));
     }
 
@@ -169,8 +169,9 @@ impl Kind for DaemonSet {
             );
         }
         immutable_selector(errors, object, old);
-        Self::check(object, Some(old), errors);
-        tolerate_stored(errors, &["spec.selector", "spec.updateStrategy"], |errors| self.validate(old, errors));
+        new_faults(errors, object, Some(old), &["spec.selector", "spec.updateStrategy"], |object, errors| {
+            Self::check(object, Some(old), errors)
+        });
     }
 
     fn unread_by_status(&self) -> Option<Unread> {
@@ -364,6 +365,7 @@ impl Kind for StatefulSet {
                 claim.set(&["apiVersion"], "v1");
                 claim.set(&["kind"], "PersistentVolumeClaim");
                 claim.make_map(&["spec"]);
+                round_claim(claim);
                 if let Some(spec) = claim.at_mut(&["spec"]) {
                     default_claim_spec(spec);
                 }
@@ -400,16 +402,19 @@ impl Kind for StatefulSet {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        Self::check(object, Some(old), errors);
-        tolerate_stored(errors, &["spec.updateStrategy"], |errors| self.validate(old, errors));
+        new_faults(errors, object, Some(old), &["spec.updateStrategy"], |object, errors| {
+            Self::check(object, Some(old), errors)
+        });
         let fixed = |object: &Value| {
             let mut spec = object["spec"].clone();
             for field in MUTABLE_FIELDS {
                 spec.take_at(&[field]);
             }
+            // Earlier releases stored them unrounded.
+            spec.items_mut(&["volumeClaimTemplates"]).for_each(round_claim);
             spec
         };
-        if fixed(object) != fixed(old) {
+        if quantity::differ("apps/v1.StatefulSetSpec", &fixed(object), &fixed(old)) {
             let (last, first) = (MUTABLE_FIELDS[MUTABLE_FIELDS.len() - 1], &MUTABLE_FIELDS[..MUTABLE_FIELDS.len() - 1]);
             let detail = format!(
                 "updates to statefulset spec for fields other than '{}' and '{last}' are forbidden",

@@ -6,10 +6,11 @@ mod v1;
 use serde_json::{Value, json};
 
 use crate::apps::nonnegative_fields;
-use crate::{Facts, Kind, meta, names, quantity, tolerate_stored};
+use crate::{Facts, Kind, meta, names, quantity};
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&HorizontalPodAutoscaler];
 
@@ -361,7 +362,7 @@ impl Kind for HorizontalPodAutoscaler {
     fn prepare_update_with(&self, object: &mut Value, old: &Value, gates: Gates) {
         self.prepare_update(object, old);
         complete_behavior(object);
-        if gates.is_on(Gate::HPAGeneration) && object.at(&["spec"]) != old.at(&["spec"]) {
+        if gates.is_on(Gate::HPAGeneration) && self.generation_moves(object, old) {
             let generation = old.int_at(&["metadata", "generation"]).unwrap_or_default();
             object.set(&["metadata", "generation"], generation.wrapping_add(1));
         }
@@ -372,12 +373,13 @@ impl Kind for HorizontalPodAutoscaler {
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        check_spec(object, Some(old), errors);
+        new_faults(errors, object, Some(old), &[".containerResource.name"], |object, errors| {
+            check_spec(object, Some(old), errors);
+        });
     }
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        check_conditions(object, errors);
-        tolerate_stored(errors, &["status.conditions"], |errors| check_conditions(old, errors));
+        new_faults(errors, object, Some(old), &["status.conditions"], check_conditions);
         let numbers = ["currentReplicas", "desiredReplicas"];
         nonnegative_fields(errors, &Path::new("status"), &object["status"], &numbers);
     }

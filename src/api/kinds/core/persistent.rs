@@ -13,7 +13,7 @@ use crate::quantity;
 use crate::{Facts, Kind, changed, copy_field};
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
-use kontiki_values::rules::new_faults;
+use kontiki_values::rules::{ANYWHERE, new_faults};
 use kontiki_values::time;
 
 pub static KINDS: &[&dyn Kind] = &[&PersistentVolume, &PersistentVolumeClaim];
@@ -153,10 +153,11 @@ const MOUNTED_WITH_OPTIONS: &[&str] = &[
 ];
 
 fn check_volume(object: &Value, old: Option<&Value>, errors: &mut Errors) {
-    let empty = json!({});
-    let spec = object.at(&["spec"]).unwrap_or(&empty);
-    check_volume_spec(spec, object.text_at(&["metadata", "name"]), false, &Path::new("spec"), errors);
-    new_faults(errors, object, old, |volume, errors| {
+    let spec = &object["spec"];
+    new_faults(errors, object, old, &[".iscsi.", ".quobyte."], |volume, errors| {
+        check_volume_spec(&volume["spec"], volume.text_at(&["metadata", "name"]), false, &Path::new("spec"), errors);
+    });
+    new_faults(errors, object, old, ANYWHERE, |volume, errors| {
         let path = volume.text_at(&["spec", "hostPath", "path"]);
         let depth = path.split('/').fold(0_usize, |depth, part| match part {
             "" | "." => depth,
@@ -345,6 +346,17 @@ pub fn default_claim_spec(spec: &mut Value) {
     spec.set_default("volumeMode", "Filesystem");
 }
 
+/// Rounds the amounts of a claim up to thousandths.
+pub(crate) fn round_claim(claim: &mut Value) {
+    if let Some(spec) = claim.at_mut(&["spec"]) {
+        default_resources(spec);
+    }
+    if let Some(status) = claim.at_mut(&["status"]) {
+        default_amounts(status, "capacity");
+        default_amounts(status, "allocatedResources");
+    }
+}
+
 /// Validates the spec of a claim. Also used for templates.
 pub fn check_claim_spec(spec: &Value, path: &Path<'_>, errors: &mut Errors) {
     if spec.list_at(&["accessModes"]).is_empty() {
@@ -456,12 +468,8 @@ impl Kind for PersistentVolumeClaim {
         object.make_map(&["spec"]);
         if let Some(spec) = object.at_mut(&["spec"]) {
             default_claim_spec(spec);
-            default_resources(spec);
         }
-        if let Some(status) = object.at_mut(&["status"]) {
-            default_amounts(status, "capacity");
-            default_amounts(status, "allocatedResources");
-        }
+        round_claim(object);
         if object.text_at(&["status", "phase"]).is_empty() {
             object.set(&["status", "phase"], "Pending");
         }
