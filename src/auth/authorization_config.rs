@@ -114,6 +114,15 @@ pub fn file(path: &Path) -> File {
 /// Reads the chain from the content of the file, or from the flags if there is no file. Must be called within the runtime
 /// that does the server's I/O.
 pub fn read_with(egress: &Egress, config: &Authorization, content: &[u8]) -> Result<Vec<Member>, ConfigError> {
+    Ok(read_named(egress, config, content)?.into_iter().map(|(_, member)| member).collect())
+}
+
+/// The same, with the name of each member. Without a file, that is its type in lower case.
+pub(super) fn read_named(
+    egress: &Egress,
+    config: &Authorization,
+    content: &[u8],
+) -> Result<Vec<(String, Member)>, ConfigError> {
     if let Some(path) = &config.file {
         let file = file(path);
         let configuration: Configuration = file.decode(content, (ALL_VERSIONS, "AuthorizationConfiguration"))?;
@@ -123,7 +132,11 @@ pub fn read_with(egress: &Egress, config: &Authorization, content: &[u8]) -> Res
         (AuthorizationMode::Webhook, Some(webhook)) => of_flags(egress, webhook).map(Box::new).map(Member::Webhook),
         (mode, _) => Ok(Member::Builtin(*mode)),
     };
-    config.modes.iter().map(member).collect()
+    config.modes.iter().map(|mode| Ok((type_name(*mode).to_lowercase(), member(mode)?))).collect()
+}
+
+pub(super) fn type_name(mode: AuthorizationMode) -> &'static str {
+    TYPES.iter().find(|(_, other)| *other == mode).map_or("", |(name, _)| name)
 }
 
 fn of_flags(egress: &Egress, webhook: &AuthorizationWebhook) -> Result<Authority, ConfigError> {
@@ -152,7 +165,7 @@ fn of_flags(egress: &Egress, webhook: &AuthorizationWebhook) -> Result<Authority
     })
 }
 
-fn members(egress: &Egress, configuration: Configuration) -> Result<Vec<Member>, Errors> {
+fn members(egress: &Egress, configuration: Configuration) -> Result<Vec<(String, Member)>, Errors> {
     let (mut errors, mut members) = (Errors::default(), Vec::new());
     let (mut types, mut names_seen) = (HashSet::new(), HashSet::new());
     let list = Field::new("authorizers");
@@ -185,12 +198,11 @@ fn members(egress: &Egress, configuration: Configuration) -> Result<Vec<Member>,
         match (*mode, entry.webhook) {
             (AuthorizationMode::Webhook, None) => errors.required(&at, "required when type=Webhook"),
             (AuthorizationMode::Webhook, Some(webhook)) => {
-                members.extend(
-                    authority(egress, entry.name, webhook, &path, &mut errors).map(Box::new).map(Member::Webhook),
-                );
+                let authority = authority(egress, entry.name.clone(), webhook, &path, &mut errors);
+                members.extend(authority.map(|authority| (entry.name, Member::Webhook(authority.into()))));
             }
             (_, Some(_)) => errors.invalid(&at, "non-null", "may only be specified when type=Webhook"),
-            (mode, None) => members.push(Member::Builtin(mode)),
+            (mode, None) => members.push((entry.name, Member::Builtin(mode))),
         }
     }
     if errors.is_empty() { Ok(members) } else { Err(errors) }

@@ -15,12 +15,13 @@ use kontiki_limits::{Budget, Owner};
 use kontiki_outgoing::egress::Egress;
 use kontiki_outgoing::external::Calls;
 use kontiki_raft::Replica;
+use prometheus::IntCounter;
 use tokio::time::{Instant, timeout_at};
 
 use super::authorization_config::{self, Member};
 use super::nodes::{NodeAuthorizer, node_of};
 use super::rbac::{self, Rbac, Rule};
-use super::webhook::{Authority, Opinion};
+use super::webhook::{Authority, ConditionMetrics, Evaluation, Opinion};
 use super::{ANONYMOUS, MASTERS, User, administration};
 use crate::config::{Authorization, AuthorizationMode};
 use crate::metrics::METRICS;
@@ -170,7 +171,7 @@ impl Decision {
 type StartNodes = Box<dyn Fn() -> Arc<NodeAuthorizer> + Send + Sync>;
 
 pub struct Authorizer {
-    chain: ArcSwap<Vec<Link>>,
+    chain: ArcSwap<Vec<(Link, LinkMetrics)>>,
     egress: Egress,
     rbac: Arc<Rbac>,
     /// Started when the chain contains it for the first time.
@@ -185,6 +186,54 @@ enum Link {
     Node(Arc<NodeAuthorizer>),
     Rbac(Arc<Rbac>),
     Webhook(Arc<Authority>),
+}
+
+/// The series of a link. They are looked up when the chain is built, because every request counts.
+struct LinkMetrics {
+    allowed: IntCounter,
+    denied: IntCounter,
+    conditions: Option<ConditionMetrics>,
+}
+
+impl LinkMetrics {
+    fn new(name: &str, member: &Member) -> LinkMetrics {
+        let (mode, conditions) = match member {
+            Member::Builtin(mode) => (*mode, None),
+            Member::Webhook(authority) => (AuthorizationMode::Webhook, ConditionMetrics::of(authority)),
+        };
+        let decisions = |decision: &str| {
+            METRICS.decisions.with_label_values(&[authorization_config::type_name(mode), name, decision])
+        };
+        LinkMetrics { allowed: decisions("allowed"), denied: decisions("denied"), conditions }
+    }
+}
+
+/// What one pass through the chain adds to the metrics if it is the last one.
+#[derive(Default)]
+struct Pass<'c> {
+    /// The link that was asked last. It has made the decision, if any link has.
+    last: Option<&'c LinkMetrics>,
+    evaluations: Vec<(&'c ConditionMetrics, Evaluation)>,
+}
+
+impl Pass<'_> {
+    fn count(&self, decision: &Decision) {
+        self.evaluations.iter().for_each(|(metrics, evaluation)| metrics.count(evaluation));
+        match (self.last, decision) {
+            (Some(link), Decision::Allow(_)) => link.allowed.inc(),
+            (Some(link), Decision::Deny(Denial { is_explicit: true, .. })) => link.denied.inc(),
+            _ => {}
+        }
+    }
+}
+
+/// The decisions that count in metrics.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Counts {
+    Nothing,
+    /// A denial may be decided again on a newer state.
+    Allowed,
+    All,
 }
 
 impl Authorizer {
@@ -219,26 +268,47 @@ impl Authorizer {
             Member::Builtin(AuthorizationMode::AlwaysDeny | AuthorizationMode::Webhook) => Link::AlwaysDeny,
             Member::Webhook(authority) => Link::Webhook(authority.into()),
         };
-        let members = authorization_config::read_with(&self.egress, config, content)?;
-        self.chain.store(Arc::new(members.into_iter().map(link).collect()));
+        let members = authorization_config::read_named(&self.egress, config, content)?;
+        let with_metrics = |(name, member): (String, Member)| {
+            let metrics = LinkMetrics::new(&name, &member);
+            (link(member), metrics)
+        };
+        self.chain.store(Arc::new(members.into_iter().map(with_metrics).collect()));
         Ok(())
     }
 
     /// Decides on the local state of this replica. The decision is provisional if the opinions of webhooks are missing.
     pub fn authorize(&self, attributes: &Attributes<'_>, calls: &Calls) -> Decision {
-        let decision = self.ask(attributes, calls);
-        if matches!(decision, Decision::Allow(_)) || calls.are_missing() {
-            return decision;
-        }
-        // The indexes of authorizers follow the state with a short delay. Before a denial they have to catch up.
-        for link in &**self.chain.load() {
-            match link {
-                Link::Node(nodes) => nodes.catch_up(),
-                Link::Rbac(rbac) => rbac.catch_up(),
-                Link::AlwaysAllow | Link::AlwaysDeny | Link::Webhook(_) => {}
+        self.decide(attributes, calls, Counts::Allowed)
+    }
+
+    /// Like [`Authorizer::authorize`], for access that was granted before. It doesn't count in metrics.
+    #[doc(hidden)]
+    pub fn recheck(&self, attributes: &Attributes<'_>, calls: &Calls) -> Decision {
+        self.decide(attributes, calls, Counts::Nothing)
+    }
+
+    fn decide(&self, attributes: &Attributes<'_>, calls: &Calls, counts: Counts) -> Decision {
+        let chain = self.chain.load();
+        let mut pass = Pass::default();
+        let mut decision = Self::ask(&chain, attributes, calls, &mut pass);
+        if matches!(decision, Decision::Deny(_)) && !calls.are_missing() {
+            // The indexes of authorizers follow the state with a short delay. Before a denial they have to catch up.
+            for (link, _) in &**chain {
+                match link {
+                    Link::Node(nodes) => nodes.catch_up(),
+                    Link::Rbac(rbac) => rbac.catch_up(),
+                    Link::AlwaysAllow | Link::AlwaysDeny | Link::Webhook(_) => {}
+                }
             }
+            pass = Pass::default();
+            decision = Self::ask(&chain, attributes, calls, &mut pass);
         }
-        self.ask(attributes, calls)
+        let needed = if matches!(decision, Decision::Allow(_)) { Counts::Allowed } else { Counts::All };
+        if counts >= needed && pass.last.is_some() && !calls.are_missing() {
+            pass.count(&decision);
+        }
+        decision
     }
 
     /// Decides on a state that contains every write acknowledged before the call. A denial needs a read barrier,
@@ -249,13 +319,36 @@ impl Authorizer {
         replica: &Replica,
         calls: &Calls,
     ) -> Result<Decision, ApiError> {
-        let decision = calls.decide(|| self.authorize(attributes, calls)).await?;
+        self.decide_current(attributes, replica, calls, Counts::All).await
+    }
+
+    /// Like [`Authorizer::authorize_current`], for access that was granted before. It doesn't count in metrics.
+    #[doc(hidden)]
+    pub async fn recheck_current(
+        &self,
+        attributes: &Attributes<'_>,
+        replica: &Replica,
+        calls: &Calls,
+    ) -> Result<Decision, ApiError> {
+        self.decide_current(attributes, replica, calls, Counts::Nothing).await
+    }
+
+    async fn decide_current(
+        &self,
+        attributes: &Attributes<'_>,
+        replica: &Replica,
+        calls: &Calls,
+        counts: Counts,
+    ) -> Result<Decision, ApiError> {
         // Anonymous requests are cheap to send and rarely gain permissions, so their denials aren't confirmed.
-        if matches!(decision, Decision::Allow(_)) || attributes.user.name == ANONYMOUS {
-            return Ok(decision);
+        if attributes.user.name != ANONYMOUS {
+            let decision = calls.decide(|| self.decide(attributes, calls, counts.min(Counts::Allowed))).await?;
+            if matches!(decision, Decision::Allow(_)) {
+                return Ok(decision);
+            }
+            self.prepare_denial(replica).await?;
         }
-        self.prepare_denial(replica).await?;
-        calls.decide(|| self.authorize(attributes, calls)).await
+        calls.decide(|| self.decide(attributes, calls, counts)).await
     }
 
     /// Waits until the local state contains every write acknowledged before the call, so that a denial is not outdated.
@@ -272,11 +365,17 @@ impl Authorizer {
         Ok(())
     }
 
-    fn ask(&self, attributes: &Attributes<'_>, calls: &Calls) -> Decision {
+    fn ask<'c>(
+        chain: &'c [(Link, LinkMetrics)],
+        attributes: &Attributes<'_>,
+        calls: &Calls,
+        pass: &mut Pass<'c>,
+    ) -> Decision {
         let is_administration = matches!(attributes.what, Target::Resource { group: administration::GROUP, .. });
         if is_administration
             && let Some(requestor) = &attributes.user.impersonated_by
-            && let Decision::Deny(_) = self.ask(&Attributes { user: requestor, ..*attributes }, calls)
+            && let Decision::Deny(_) =
+                Self::ask(chain, &Attributes { user: requestor, ..*attributes }, calls, &mut Pass::default())
         {
             let reason = format!("User {} is not allowed to do this either", go_quote(&requestor.name));
             return Decision::Deny(Denial { reason, ..Denial::default() });
@@ -285,7 +384,8 @@ impl Authorizer {
             return Decision::Allow(None);
         }
         let (mut reasons, mut errors) = (Vec::new(), Vec::new());
-        for link in &**self.chain.load() {
+        for (link, metrics) in chain {
+            pass.last = Some(metrics);
             match link {
                 Link::AlwaysAllow => return Decision::Allow(None),
                 Link::AlwaysDeny => reasons.push("Everything is forbidden.".to_owned()),
@@ -298,8 +398,10 @@ impl Authorizer {
                     Err(reason) => reasons.push(reason),
                 },
                 Link::Webhook(authority) => {
+                    let evaluated =
+                        |evaluation| pass.evaluations.extend(metrics.conditions.as_ref().zip(Some(evaluation)));
                     // The caller asks the webhook and decides again.
-                    let Some(opinion) = authority.opinion(attributes, calls) else {
+                    let Some(opinion) = authority.opinion(attributes, calls, evaluated) else {
                         return Decision::Deny(Denial::default());
                     };
                     match &*opinion {
@@ -326,7 +428,7 @@ impl Authorizer {
     /// Returns the rules that apply to a user in a namespace, and the errors of authorizers that can't list rules.
     pub fn rules(&self, user: &User, namespace: &str) -> (Vec<Rule>, Vec<String>) {
         let (mut all, mut errors) = (Vec::new(), Vec::new());
-        for link in &**self.chain.load() {
+        for (link, _) in &**self.chain.load() {
             match link {
                 Link::AlwaysAllow => all.extend(Rule::everything()),
                 Link::AlwaysDeny => {}
@@ -346,9 +448,10 @@ impl Authorizer {
         (all, errors)
     }
 
-    /// Returns an error if the user is denied on the local state of this replica.
+    /// Returns an error if the user is denied on the local state of this replica. It doesn't count in metrics, because open
+    /// watches repeat the checks of impersonation.
     pub fn check(&self, attributes: &Attributes<'_>, calls: &Calls) -> Result<(), ApiError> {
-        self.authorize(attributes, calls).or_forbidden(attributes)
+        self.recheck(attributes, calls).or_forbidden(attributes)
     }
 }
 

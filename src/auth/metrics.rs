@@ -35,6 +35,7 @@ pub struct Metrics {
     pub certificates: Histogram,
     pub tokens_waiting: IntGauge,
     pub denials_waiting: IntGauge,
+    pub(crate) decisions: IntCounterVec,
     pub(crate) holders: IntGauge,
     pub(crate) unstored_holders: IntGauge,
     pub(crate) unsaved_holders: IntCounter,
@@ -83,6 +84,11 @@ impl Metrics {
                     360.0 * DAY,
                 ]),
             )),
+            decisions: counters(
+                "apiserver_authorization_decisions_total",
+                "Number of decisions by the authorizer that made them: allowed or denied.",
+                &["type", "name", "decision"],
+            ),
             holders: gauge(
                 "kontiki_credential_holders",
                 "Number of holders of certificates and tokens that the replica keeps in memory.",

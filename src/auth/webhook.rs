@@ -15,7 +15,7 @@ use kontiki_base::metrics::add;
 use kontiki_base::traces::Trace;
 use kontiki_outgoing::callouts::{ATTEMPTS, CallError, Webhook};
 use kontiki_outgoing::external::{Calls, Question};
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
+use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
@@ -67,14 +67,58 @@ pub struct Authority {
     pub answers: Answers<Arc<Opinion>>,
 }
 
+/// One evaluation of a webhook's match conditions.
+pub(super) struct Evaluation {
+    /// `None` if a condition has failed.
+    applies: Option<bool>,
+    took: Duration,
+}
+
+/// The series of a webhook's match conditions.
+pub(super) struct ConditionMetrics {
+    exclusions: IntCounter,
+    errors: IntCounter,
+    durations: Histogram,
+}
+
+impl ConditionMetrics {
+    pub(super) fn of(authority: &Authority) -> Option<ConditionMetrics> {
+        let labels = ["Webhook", &authority.name];
+        (!authority.conditions.is_empty()).then(|| ConditionMetrics {
+            exclusions: WEBHOOKS.condition_exclusions.with_label_values(&labels),
+            errors: WEBHOOKS.condition_errors.with_label_values(&labels),
+            durations: WEBHOOKS.condition_durations.with_label_values(&labels),
+        })
+    }
+
+    pub(super) fn count(&self, evaluation: &Evaluation) {
+        self.durations.observe(evaluation.took.as_secs_f64());
+        match evaluation.applies {
+            Some(true) => {}
+            Some(false) => self.exclusions.inc(),
+            None => self.errors.inc(),
+        }
+    }
+}
+
 impl Authority {
     /// Returns the webhook's opinion, or `None` if the webhook has to be asked. The call is then deferred.
-    pub(super) fn opinion(self: &Arc<Self>, attributes: &Attributes<'_>, calls: &Calls) -> Option<Arc<Opinion>> {
+    pub(super) fn opinion(
+        self: &Arc<Self>,
+        attributes: &Attributes<'_>,
+        calls: &Calls,
+        evaluated: impl FnOnce(Evaluation),
+    ) -> Option<Arc<Opinion>> {
         let spec = spec(attributes);
-        match self.applies(&spec) {
-            Ok(true) => {}
-            Ok(false) => return Some(Arc::new(Opinion::None(String::new()))),
-            Err(error) => return Some(Arc::new(self.failed(error))),
+        if !self.conditions.is_empty() {
+            let began = Instant::now();
+            let applies = self.applies(&spec);
+            evaluated(Evaluation { applies: applies.as_ref().ok().copied(), took: began.elapsed() });
+            match applies {
+                Ok(true) => {}
+                Ok(false) => return Some(Arc::new(Opinion::None(String::new()))),
+                Err(error) => return Some(Arc::new(self.failed(error))),
+            }
         }
         let text = spec.to_string();
         let key: Key = Sha256::new_with_prefix(&self.name).chain_update([0]).chain_update(&text).finalize().into();
@@ -108,21 +152,13 @@ impl Authority {
 
     /// Evaluates the match conditions. If one is false, errors of the others are ignored.
     fn applies(&self, spec: &Value) -> Result<bool, String> {
-        if self.conditions.is_empty() {
-            return Ok(true);
-        }
-        let began = Instant::now();
         let complete = complete(spec.clone());
         let variables = vec![("request", cel::Value::json(&complete))];
         let (mut budget, mut errors) = (MATCH_CONDITIONS_BUDGET, Vec::new());
-        let mut applies = true;
         for condition in &self.conditions {
             match condition.run(&variables, &mut budget) {
                 Ok(value) if value.as_bool() == Some(true) => {}
-                Ok(_) => {
-                    applies = false;
-                    break;
-                }
+                Ok(_) => return Ok(false),
                 Err(error) => {
                     errors.push(error.to_string());
                     if matches!(error, RunError::OutOfBudget) {
@@ -131,19 +167,7 @@ impl Authority {
                 }
             }
         }
-        let labels = ["Webhook", &self.name];
-        WEBHOOKS.condition_durations.with_label_values(&labels).observe(began.elapsed().as_secs_f64());
-        match errors.as_slice() {
-            _ if !applies => {
-                WEBHOOKS.condition_exclusions.with_label_values(&labels).inc();
-                Ok(false)
-            }
-            [] => Ok(true),
-            errors => {
-                WEBHOOKS.condition_errors.with_label_values(&labels).inc();
-                Err(kontiki_api::field::aggregate(errors))
-            }
-        }
+        if errors.is_empty() { Ok(true) } else { Err(kontiki_api::field::aggregate(&errors)) }
     }
 
     fn failed(&self, error: String) -> Opinion {
@@ -390,7 +414,7 @@ mod tests {
     async fn ask(authority: &Arc<Authority>, path: String) -> (String, Option<Arc<Opinion>>) {
         let (calls, user) = (Calls::default(), User::default());
         let asked = Attributes::new(&user, "get", authorize::Target::Path(&path));
-        let opinion = calls.decide(|| authority.opinion(&asked, &calls)).await.unwrap();
+        let opinion = calls.decide(|| authority.opinion(&asked, &calls, drop)).await.unwrap();
         (path, opinion)
     }
 

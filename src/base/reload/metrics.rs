@@ -1,16 +1,17 @@
 //! Metrics of configuration files that are reloaded while the server runs.
 
 use std::sync::LazyLock;
+use std::time::UNIX_EPOCH;
 
-use kontiki_api::time::Time;
-use prometheus::{IntCounterVec, IntGaugeVec};
+use prometheus::{GaugeVec, IntCounterVec, IntGaugeVec, Opts};
 
-use crate::metrics::{counters, digest, gauges, identity, series};
+use crate::metrics::{add, counters, digest, gauges, identity, series};
 
 struct Reloads {
     kind: &'static str,
     total: IntCounterVec,
-    last: IntGaugeVec,
+    /// With fractions of a second, so that it shows whether a success or a failure came last.
+    last: GaugeVec,
     /// Has the hash of the file as a label.
     info: IntGaugeVec,
 }
@@ -62,7 +63,10 @@ static RELOADS: LazyLock<[Reloads; NAMES.len()]> = LazyLock::new(|| {
         Reloads {
             kind,
             total: counters(total, &format!("Reloads of the {kind} configuration, by status."), &by_status),
-            last: gauges(last, &format!("Time of the last reload of the {kind} configuration, by status."), &by_status),
+            last: add(GaugeVec::new(
+                Opts::new(last, format!("Time of the last reload of the {kind} configuration, by status.")),
+                &by_status,
+            )),
             info: gauges(
                 info,
                 &format!("1 for the hash of the {kind} configuration in force."),
@@ -89,7 +93,7 @@ pub fn reloaded(kind: &str, status: &str) {
     if let Some((reloads, plugin)) = find(kind) {
         let labels = labels(plugin, [status, identity()]);
         reloads.total.with_label_values(&labels).inc();
-        reloads.last.with_label_values(&labels).set(Time::now().seconds);
+        reloads.last.with_label_values(&labels).set(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64());
     }
 }
 

@@ -49,6 +49,10 @@ pub async fn follow_with<C, A>(
     A: Future<Output = Result<(), Failure>>,
 {
     metrics::in_force(kind, content.as_ref());
+    // kube-apiserver counts the first load of this file, but not of those for authentication and encryption.
+    if kind == "authorization" {
+        metrics::reloaded(kind, "success");
+    }
     let (mut seen, mut retry) = (Ok(content), None);
     loop {
         sleep(CHECK_INTERVAL).await;

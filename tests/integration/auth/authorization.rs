@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::support::https::Server;
+use crate::support::single::serve;
 use crate::support::{Cluster, eventually, program, wait_until};
 
 /// Allows ann to do everything, and denies everybody the deletion of config maps.
@@ -18,6 +19,15 @@ fn answer(review: &Value) -> Value {
         _ => json!({"allowed": false}),
     };
     json!({"kind": "SubjectAccessReview", "apiVersion": "authorization.k8s.io/v1", "status": status})
+}
+
+fn kubeconfig_of(webhook: &Server) -> String {
+    let authority = STANDARD.encode(&webhook.authority);
+    format!(
+        "{{current-context: a, contexts: [{{name: a, context: {{cluster: a, user: a}}}}], users: [], clusters: [{{name: \
+         a, cluster: {{server: \"{}\", certificate-authority-data: {authority}}}}}]}}",
+        webhook.url()
+    )
 }
 
 fn configuration(kubeconfig: &str, failure_policy: &str) -> String {
@@ -55,13 +65,7 @@ async fn webhook_decides_before_rbac_and_the_chain_is_reloaded() {
             std::fs::write(&path, text).unwrap();
             path.to_str().unwrap().to_owned()
         };
-        let authority = STANDARD.encode(&webhook.authority);
-        let kubeconfig = format!(
-            "{{current-context: a, contexts: [{{name: a, context: {{cluster: a, user: a}}}}], users: [], clusters: [{{name: \
-             a, cluster: {{server: \"{}\", certificate-authority-data: {authority}}}}}]}}",
-            webhook.url()
-        );
-        let kubeconfig = file("webhook.kubeconfig", &kubeconfig);
+        let kubeconfig = file("webhook.kubeconfig", &kubeconfig_of(&webhook));
         let configured = file("authorization.json", &configuration(&kubeconfig, "Deny"));
         let cluster = Cluster::start(3, &[&format!("--authorization-config={configured}")]);
 
@@ -152,4 +156,70 @@ fn parts_of_a_resource_claim_have_their_own_permissions() {
     let devices = json!({"devices": [{"driver": "d.example.com", "pool": "p", "device": "one"}]});
     let error = patch(&devices).unwrap_err();
     assert!(error.contains("verb=\"[arbitrary-node:patch]\" permission"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_count_each_decision_once_and_show_the_last_reload() {
+    let webhook = Server::start(|review| Some(answer(review.body()).to_string())).await;
+    let work = move || {
+        let dir = tempfile::tempdir().unwrap();
+        let [kubeconfig, configured, next] = ["kubeconfig", "chain", "next"].map(|name| dir.path().join(name));
+        let replace = |text: &str| {
+            std::fs::write(&next, text).unwrap();
+            std::fs::rename(&next, &configured).unwrap();
+        };
+        std::fs::write(&kubeconfig, kubeconfig_of(&webhook)).unwrap();
+        // The condition fails for paths, and excludes secrets.
+        let chain = configuration(kubeconfig.to_str().unwrap(), "NoOpinion")
+            .replace("has(request.resourceAttributes)", "request.resourceAttributes.resource != 'secrets'");
+        replace(&chain);
+        let (_replica, server) =
+            serve(&dir.path().join("data"), &[&format!("--authorization-config={}", configured.display())]);
+
+        let series = [
+            r#"decisions_total{decision="allowed",name="company",type="Webhook"}"#,
+            r#"decisions_total{decision="denied",name="company",type="Webhook"}"#,
+            r#"decisions_total{decision="allowed",name="rbac",type="RBAC"}"#,
+            r#"match_condition_exclusions_total{name="company",type="Webhook"}"#,
+            r#"match_condition_evaluation_errors_total{name="company",type="Webhook"}"#,
+            r#"match_condition_evaluation_seconds_count{name="company",type="Webhook"}"#,
+        ];
+        let counts =
+            || series.map(|series| server.metric(&format!("apiserver_authorization_{series}")).unwrap() as i64);
+        let added_by = |act: &dyn Fn()| {
+            let before = counts();
+            act();
+            counts().into_iter().zip(before).map(|(after, before)| after - before).collect::<Vec<_>>()
+        };
+        let on = |verb: &str, resource: &str| json!({"user": "ann", "resourceAttributes": {"verb": verb, "resource": resource}});
+        let version =
+            json!({"groups": ["system:authenticated"], "nonResourceAttributes": {"verb": "get", "path": "/version"}});
+        for (spec, expected) in [
+            (on("get", "pods"), [1, 0, 0, 0, 0, 1]),
+            (on("delete", "pods"), [0, 1, 0, 0, 0, 1]),
+            (on("get", "secrets"), [0, 0, 0, 1, 0, 1]),
+            (version, [0, 0, 1, 0, 1, 1]),
+        ] {
+            let review = json!({"spec": spec});
+            let ask = || drop(server.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).ok());
+            assert_eq!(added_by(&ask), expected, "{review}");
+        }
+        let ann = server.with_header("impersonate-user", "ann");
+        assert_eq!(added_by(&|| drop(ann.get("/api/v1/pods").ok())), [1, 0, 0, 0, 0, 1]);
+        assert_eq!(added_by(&|| assert!(!ann.get("/api/v1/secrets").is_ok())), [0, 0, 0, 1, 0, 1]);
+
+        let reloaded = |status: &str| {
+            let (scrape, end) = (server.get("/metrics").ok(), format!("status=\"{status}\"}} "));
+            let name = "apiserver_authorization_config_controller_automatic_reload_last_timestamp_seconds";
+            let mut lines = scrape.lines().filter(|line| line.starts_with(name));
+            lines.find_map(|line| line.split_once(&end)?.1.parse::<f64>().ok())
+        };
+        wait_until("the first load counts", || reloaded("success").is_some());
+        assert_eq!(reloaded("failure"), None);
+        replace("authorizers: 1");
+        wait_until("the failure is the newer one", || reloaded("failure") > reloaded("success"));
+        replace(&chain);
+        wait_until("the success is the newer one", || reloaded("success") > reloaded("failure"));
+    };
+    tokio::task::spawn_blocking(work).await.unwrap();
 }
