@@ -677,6 +677,24 @@ mod tests {
     }
 
     #[test]
+    fn device_status_goes_with_its_share() {
+        let share = |digit: u8| {
+            let id = format!("0000000{digit}-0000-4000-8000-000000000000");
+            json!({"request": "a", "driver": "d.example.com", "pool": "p", "device": "one", "shareID": id})
+        };
+        let with = |results: Value, devices: Value| {
+            let mut object = claim();
+            object["status"] = json!({"allocation": {"devices": {"results": results}}, "devices": devices});
+            object
+        };
+        let old = with(json!([share(1), share(2)]), json!([share(1), share(2)]));
+        let mut new = with(json!([share(2)]), json!([share(1), share(2), share(3)]));
+        ResourceClaim.prepare_status_update(&mut new, &old);
+        // A share that was never allocated stays, so that validation reports it.
+        assert_eq!(new["status"]["devices"], json!([share(2), share(3)]));
+    }
+
+    #[test]
     fn device_status_requires_an_allocated_device() {
         let mut old = claim();
         ResourceClaim.default(&mut old);
