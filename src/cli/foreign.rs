@@ -20,8 +20,6 @@ enum Syntax {
 
 /// Ignored with any value, because no API behaviour and no permission depends on them. The last column is the reason.
 const IGNORED: &[(&str, Syntax, &str)] = &[
-    ("allow-metric-labels", Value, "labels of metrics are not filtered"),
-    ("allow-metric-labels-manifest", Value, "labels of metrics are not filtered"),
     ("alsologtostderr", Switch, "logs go to stderr"),
     ("apiserver-count", Value, "endpoints always follow the replicas' leases"),
     ("cert-dir", Value, "certificates are in --data-dir and --pki-dir"),
@@ -125,7 +123,6 @@ const UNSUPPORTED: &[(&str, &str)] = &[
 /// Flags whose values are added to earlier ones.
 const LISTS: &[&str] = &[
     "admission-control",
-    "allow-metric-labels",
     "disabled-metrics",
     "etcd-servers",
     "etcd-servers-overrides",

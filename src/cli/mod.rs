@@ -23,6 +23,7 @@ mod live;
 mod logging;
 mod manual;
 mod member;
+mod metric_flags;
 mod own_keys;
 mod pflag;
 mod pki;

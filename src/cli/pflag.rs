@@ -219,7 +219,7 @@ fn integer(text: &str) -> Option<String> {
 }
 
 /// Splits a record of CSV. An item in quotes may contain commas, and doubled quotes.
-fn csv(text: &str) -> Option<Vec<String>> {
+pub fn csv(text: &str) -> Option<Vec<String>> {
     let (mut items, mut rest) = (Vec::new(), text.trim_matches(['\r', '\n']));
     loop {
         let mut item = String::new();

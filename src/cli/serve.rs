@@ -21,6 +21,7 @@ use super::authentication_flags::AuthenticationFlags;
 use super::config_file::ConfigFile;
 use super::configure;
 use super::logging::Logging;
+use super::metric_flags::MetricFlags;
 use super::pflag::Notes;
 use crate::console::duration;
 use crate::replica;
@@ -379,6 +380,9 @@ pub struct ServeFlags {
     pub tracing_config_file: Option<PathBuf>,
 
     #[command(flatten)]
+    metrics: MetricFlags,
+
+    #[command(flatten)]
     pub logging: Logging,
 }
 
@@ -508,6 +512,7 @@ pub fn first_line(error: clap::Error) -> anyhow::Error {
 pub fn prepare(flags: ServeFlags, matches: &ArgMatches, notes: Notes) -> anyhow::Result<Config> {
     flags.logging.start()?;
     flags.file.log();
+    flags.metrics.enforce();
     validate(flags, matches, notes)
 }
 

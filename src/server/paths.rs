@@ -260,7 +260,7 @@ fn metrics(server: &Server) -> String {
     let _ = report::write_metrics(&server.context, &mut text);
     let _ = status::write_metrics(server, &mut text);
     let _ = settings::write_gates(server.context.gates(), &mut text);
-    text
+    kontiki_base::metrics::allowed::restrict(text)
 }
 
 /// All objects at one revision, in the format of a snapshot file. By default the snapshot contains every acknowledged

@@ -3,6 +3,8 @@
 //!
 //! A static with metrics is followed by `catalog_metrics!`, which puts them into docs/metrics.md.
 
+#[doc(hidden)]
+pub mod allowed;
 mod by_labels;
 pub mod catalog;
 #[doc(hidden)]

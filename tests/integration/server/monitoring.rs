@@ -11,8 +11,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::support::logged::run;
-use crate::support::single::serve;
-use crate::support::{Cluster, Running, free_port, repository, wait_until};
+use crate::support::single::{serve, spawn};
+use crate::support::{Client, Cluster, KONTIKI, Running, free_port, repository, wait_until};
 
 /// Metrics of proxies exist only if there is one.
 const EGRESS: &str = "{apiVersion: apiserver.k8s.io/v1beta1, kind: EgressSelectorConfiguration, egressSelections: [{name: cluster, \
@@ -228,4 +228,41 @@ print(gzip.decompress(response.read()).decode())";
     assert!(counts("apiserver_request_total", "/metrics") && counts("apiserver_request_sli_", "/livez"));
     assert_eq!(unnamed.map(|path| counts("apiserver_", path)), [false; 4]);
     assert!(!counts("apiserver_request_sli_", "/metrics"));
+}
+
+#[test]
+fn labels_have_only_the_allowed_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let manifest = dir.path().join("labels.yaml");
+    let entries =
+        "apiserver_request_total,code: 201\napiserver_request_duration_seconds,verb: POST,PUT\nlost,a: b\nbare: c\n";
+    std::fs::write(&manifest, entries).unwrap();
+    let list =
+        r#""apiserver_request_total,code=201","apiserver_request_duration_seconds,verb=POST,PUT","lost,a=b",bare=c"#;
+    let flags =
+        [format!("--allow-metric-labels={list}"), format!("--allow-metric-labels-manifest={}", manifest.display())];
+    for (index, flag) in flags.iter().enumerate() {
+        let (data, log) = (dir.path().join(index.to_string()), dir.path().join("log"));
+        let mut command = Command::new(KONTIKI);
+        let mut replica = spawn(command.stderr(std::fs::File::create(&log).unwrap()), &data, free_port(), &[flag]);
+        replica.ready();
+        let server = Client::of(&data.join("admin.kubeconfig"));
+        let maps = "/api/v1/namespaces/default/configmaps";
+        server.create(maps, "a", serde_json::json!({}));
+        assert_eq!(["a", "b"].map(|name| server.get(&format!("{maps}/{name}")).is_ok()), [true, false]);
+        let values = |metric: &str, label: &str| -> BTreeSet<String> {
+            let (scrape, label) = (server.get("/metrics").ok(), format!("{label}=\""));
+            let lines = scrape.lines().filter(|line| line.starts_with(metric));
+            lines.filter_map(|line| Some(line.split_once(&label)?.1.split_once('"')?.0.to_owned())).collect()
+        };
+        assert_eq!(Vec::from_iter(values("apiserver_request_total", "code")), ["201", "unexpected"], "{flag}");
+        let mut verbs = values("apiserver_request_duration_seconds", "verb");
+        verbs.remove("PUT");
+        assert_eq!(Vec::from_iter(verbs), ["POST", "unexpected"], "{flag}");
+        assert!(server.metric("cardinality_enforcement_unexpected_categorizations_total") > Some(0.0));
+        wait_until("the entries without an effect are named", || {
+            let log = std::fs::read_to_string(&log).unwrap();
+            log.contains("lost,a have no effect") && log.contains("\"bare=c\" has no effect")
+        });
+    }
 }
