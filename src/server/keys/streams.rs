@@ -114,7 +114,7 @@ async fn check_watches_of_one(server: &Server, watches: Vec<Arc<Stream>>) {
         // Nearly all are allowed by the local state, which needs no timer.
         let asked = Attributes::of(&watch.access.credential.user, &watch.info);
         let is_allowed = watch.access.impersonation.is_none()
-            && matches!(authorizer.authorize(&asked, &Calls::default()), Decision::Allow(_));
+            && matches!(authorizer.recheck(&asked, &Calls::default()), Decision::Allow(_));
         if is_withdrawn || !is_allowed && timeout(CHECK_TIMEOUT, is_forbidden(server, &watch)).await == Ok(true) {
             let (user, path) = (&watch.access.credential.user.name, &watch.info.path);
             tracing::debug!(user, path, "closed a watch whose access has ended");
@@ -134,6 +134,6 @@ async fn is_forbidden(server: &Server, Stream { access, info, .. }: &Stream) -> 
         }
         asked = Attributes::of(user, info);
     }
-    let decision = authorizer.authorize_current(&asked, replica, &calls).await;
+    let decision = authorizer.recheck_current(&asked, replica, &calls).await;
     matches!(decision, Ok(Decision::Deny(denial)) if denial.error.is_none())
 }
