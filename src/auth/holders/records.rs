@@ -13,11 +13,13 @@ pub const TABLE: &str = "_holders";
 /// The key of the [`Rotation`].
 pub const ROTATION: &str = "_keys/rotation";
 /// Stands for all holders that found no room, or whose names were lost.
-pub(super) const UNRECORDED: &str = "unrecorded";
+pub const UNRECORDED: &str = "unrecorded";
 /// Beyond it, only nodes are recorded.
 pub(super) const MAX_RECORDS: usize = 20_000;
 /// Of one holder and one issuer.
 const MAX_CREDENTIALS: usize = 32;
+/// For how long an expired certificate still stands for a program.
+const MEMORY_SECONDS: i64 = 30 * 24 * 3600;
 
 pub fn key(holder: &str) -> String {
     format!("{TABLE}/{holder}")
@@ -52,12 +54,12 @@ impl Holding {
     }
 }
 
-/// Drops what is no longer valid, unless a credential of another issuer has come after it. That one is its successor, and must not pass
-/// for the successor of a second one.
+/// The program of a revoked or expired certificate may get a new one, which must not pass for the successor of another. So it is only
+/// dropped long after its expiry, and not if it may have a successor already.
 fn prune(all: &mut Vec<Holding>, view: &View, now: i64) {
     all.retain(|it| !is_key_revoked(view, &it.issuer));
     for index in (0..all.len()).rev() {
-        if !all[index].is_valid(view, now) && all[index..].iter().all(|it| it.issuer == all[index].issuer) {
+        if all[index].expires < now - MEMORY_SECONDS && all[index..].iter().all(|it| it.issuer == all[index].issuer) {
             all.remove(index);
         }
     }
@@ -75,6 +77,9 @@ fn add(all: &mut Vec<Holding>, mut new: Holding, view: &View, now: i64) -> bool 
         new = Holding { is_late: new.is_late, since: old.since, ..if is_renewed { new } else { old } };
     } else {
         new.since = rotation(view).serial;
+        if let Some(renewed) = all.iter().position(|it| it.issuer == new.issuer && !it.is_valid(view, now)) {
+            all.remove(renewed);
+        }
     }
     prune(all, view, now);
     all.push(new);

@@ -107,6 +107,8 @@ struct Program {
     certificates: [Option<Use>; 2],
     uses: usize,
     answered: Option<usize>,
+    /// Its certificate of the first CA.
+    is_revoked: bool,
 }
 
 struct World {
@@ -121,7 +123,13 @@ impl World {
     async fn new(users: &[&'static str]) -> World {
         let (cluster, authorities) = (Cluster::new(), [(); 2].map(|()| KeyPair::generate().unwrap().public_key_pem()));
         let replicas = vec![Replica::start(&cluster, "n1").await, Replica::start(&cluster, "n2").await];
-        let programs = users.iter().map(|user| Program { user, certificates: [None, None], uses: 0, answered: None });
+        let programs = users.iter().map(|user| Program {
+            user,
+            certificates: [None, None],
+            uses: 0,
+            answered: None,
+            is_revoked: false,
+        });
         World { cluster, replicas, programs: programs.collect(), authorities, rotation: Rotation::default() }
     }
 
@@ -147,6 +155,9 @@ impl World {
 
     async fn connect(&mut self, index: usize, replica: usize) {
         let program = &mut self.programs[index];
+        if program.is_revoked && program.uses == 0 {
+            return;
+        }
         let issue = || certificate(program.user, &self.authorities[program.uses], format!("{index}-{}", program.uses));
         self.replicas[replica].answer(program.certificates[program.uses].get_or_insert_with(issue)).await;
         program.answered = Some(program.uses);
@@ -164,7 +175,7 @@ impl World {
     /// Returns whether it has got as far as to look.
     async fn check(&self, seed: u64) -> bool {
         let Some(remaining) = self.remaining().await else { return false };
-        for program in self.programs.iter().filter(|it| it.answered.is_some_and(|used| used != self.target())) {
+        for program in self.programs.iter().filter(|it| !it.is_revoked && it.answered == Some(1 - self.target())) {
             let holder = &program.certificates[1 - self.target()].as_ref().unwrap().holder;
             assert!(remaining.iter().any(|(name, _)| name == holder), "seed {seed}: {holder} would be cut off");
         }
@@ -197,6 +208,13 @@ async fn run(seed: u64) -> usize {
                 replica.link = links[rng.random_range(0..links.len())];
             }
             8 => world.replicas[replica] = Replica::start(&world.cluster, &world.replicas[replica].name).await,
+            // Once the store knows of it.
+            10 if has_begun && seed.is_multiple_of(4) && program.answered.is_some() && rng.random_bool(0.3) => {
+                if world.remaining().await.is_some() {
+                    world.programs[index].is_revoked = true;
+                    world.cluster.put(&Subject::Key(format!("{index}-0")).key(), b"{}".into());
+                }
+            }
             9 => drop(world.replicas[replica].recorder.flush(&world.replicas[replica]).await),
             _ => checks += usize::from(world.check(seed).await),
         }
@@ -227,17 +245,23 @@ async fn no_program_that_was_answered_is_cut_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn revoked_certificate_keeps_its_successor() {
-    let mut world = World::new(&["alice", "alice"]).await;
-    world.connect(0, 0).await;
-    world.connect(1, 0).await;
+async fn expired_certificate_stands_for_a_program_until_it_is_renewed_or_forgotten() {
+    let mut world = World::new(&[]).await;
+    let connect = |world: &World, authority: usize, key: &str, day: i64, last_day: i64| {
+        let mut used = certificate("ci", &world.authorities[authority], key.into());
+        used.holding.expires = last_day * 86_400;
+        world.cluster.apply(records::plan(&world.cluster.store.view(), &[used], day * 86_400));
+    };
+    let programs = |world: &World, day: i64| {
+        let view = world.cluster.store.view();
+        records::unmoved(&view, &world.rotation.slots[&Kind::Ca], day * 86_400).next().map(|(_, it)| it.programs)
+    };
+    connect(&world, 0, "silent", 0, 365);
+    (0..50).for_each(|day| connect(&world, 0, &format!("daily{day}"), 2 * day, 2 * day + 1));
     world.turn();
-    world.programs[0].uses = 1;
-    world.connect(0, 0).await;
-    world.cluster.put(&Subject::Key("0-0".into()).key(), b"{}".into());
-    assert_eq!(world.remaining().await.unwrap()[0].1, Unmoved { until: NOW + 1, programs: 2, successors: 1 });
-    world.cluster.put(&Subject::Key("1-0".into()).key(), b"{}".into());
-    assert_eq!(world.remaining().await.unwrap(), []);
+    assert_eq!([100, 129, 130, 366].map(|day| programs(&world, day)), [Some(2), Some(2), Some(1), None]);
+    connect(&world, 1, "successor", 100, 365);
+    assert_eq!([100, 200].map(|day| programs(&world, day)), [Some(2); 2]);
 }
 
 #[tokio::test(start_paused = true)]

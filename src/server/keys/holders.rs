@@ -12,7 +12,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use kontiki_auth::Peer;
-use kontiki_auth::holders::records::{self, ROTATION, Unmoved, is_old, stored};
+use kontiki_auth::holders::records::{self, ROTATION, UNRECORDED, Unmoved, is_old, stored};
 use kontiki_auth::holders::{Holding, Recorder, Site, Unrecorded};
 use kontiki_auth::revocations::{is_key_revoked, is_user_revoked};
 use kontiki_base::request::RequestInfo;
@@ -211,6 +211,9 @@ pub(super) fn of_records(view: &View, kind: Kind, slot: &Slot) -> impl Iterator<
     unmoved.into_iter().flatten().map(|(holder, Unmoved { until, programs, successors })| {
         let until = Time::from_unix(until);
         let why = match programs {
+            _ if holder == UNRECORDED => {
+                format!("stands until {until} for holders that found no room, or that a replica has lost")
+            }
             1 => format!("has a credential until {until}"),
             _ => {
                 format!("has credentials until {until} for up to {programs} programs, of which {successors} have moved")
