@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_limits::Owner;
@@ -53,13 +54,13 @@ pub enum Notice {
     Error(ApiError),
 }
 
-/// An active watch.
+/// An active watch. A large cluster has 100,000, so what only few of them need is boxed.
 pub struct Watch {
     resource: Arc<Resource>,
     selection: Selection,
     initial: VecDeque<Kept>,
     /// The bookmark after the initial objects, until it is sent.
-    initial_end: Option<InitialEnd>,
+    initial_end: Option<Box<InitialEnd>>,
     source: Source,
     /// The next event, if a webhook has to convert its objects before the selection can compare their fields.
     unconverted: Option<Arc<KeptEvent>>,
@@ -73,7 +74,7 @@ pub struct Watch {
     /// Cancelled when the replica stops serving, or sends its clients away.
     dismissed: CancellationToken,
     /// Cancelled when the definition of a custom type changes or is deleted.
-    retired: CancellationToken,
+    retired: Option<CancellationToken>,
     /// Stays armed between events. `None` before the first wait and after it has fired.
     alarm: Option<WhenWoken<'static, Alarm>>,
     context: Arc<Context>,
@@ -96,7 +97,7 @@ struct InitialEnd {
 enum Source {
     Feed(Follower),
     /// The watch ends with this error.
-    Failed(ApiError),
+    Failed(Box<ApiError>),
     Over,
 }
 
@@ -121,7 +122,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
     let subscribe = |after| match context.feeds.follow_for(Owner::user(&request.user), &request.resource, scope, after)
     {
         Ok(follower) => Source::Feed(follower),
-        Err(compacted) => Source::Failed(too_old(compacted)),
+        Err(compacted) => Source::Failed(too_old(compacted).into()),
     };
     let mut selection = options.selection;
     let (initial, after, source) = if shows_state || revision == 0 {
@@ -144,7 +145,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
                 (records, after, subscribe(after))
             }
             // If the revision isn't available yet, the watch itself returns the error.
-            Err(error) if revision > 0 => (Vec::new(), revision, Source::Failed(error)),
+            Err(error) if revision > 0 => (Vec::new(), revision, Source::Failed(error.into())),
             Err(error) => return Err(error),
         }
     } else {
@@ -161,10 +162,8 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         resource: request.resource.clone(),
         selection,
         initial: initial.into(),
-        initial_end: told.then(|| InitialEnd {
-            revision: after,
-            began,
-            scope: kontiki_base::metrics::scope(&request.info),
+        initial_end: told.then(|| {
+            Box::new(InitialEnd { revision: after, began, scope: kontiki_base::metrics::scope(&request.info) })
         }),
         source,
         unconverted: None,
@@ -174,7 +173,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         next_bookmark: next_bookmark(now, now + lasts),
         ends: now + lasts,
         dismissed: context.dismissal.of_watch(),
-        retired: context.types.retired(&request.resource),
+        retired: request.resource.custom().map(|_| context.types.retired(&request.resource)),
         alarm: None,
         context: context.clone(),
     }))
@@ -188,11 +187,17 @@ fn next_bookmark(now: Instant, ends: Instant) -> Instant {
     }
 }
 
-async fn alarm(context: Arc<Context>, dismissed: CancellationToken, retired: CancellationToken, due: Instant) -> Alarm {
+async fn alarm(
+    context: Arc<Context>,
+    dismissed: CancellationToken,
+    retired: Option<CancellationToken>,
+    due: Instant,
+) -> Alarm {
+    let retired = OptionFuture::from(retired.map(|retired| Box::pin(retired.cancelled_owned())));
     tokio::select! {
         biased;
         () = dismissed.cancelled() => {}
-        () = retired.cancelled() => return Alarm::Retired,
+        Some(()) = retired => return Alarm::Retired,
         () = tokio::time::sleep_until(due) => return Alarm::Due,
     }
     let reprieve = context.dismissal.next_reprieve();
@@ -224,7 +229,7 @@ impl Watch {
     /// Ends the watch, because events that the client has not read yet are gone.
     fn terminate(&mut self, compacted: Compacted) {
         METRICS.watch_terminated(&self.resource);
-        self.source = Source::Failed(too_old(compacted));
+        self.source = Source::Failed(too_old(compacted).into());
     }
 
     fn select(&mut self, event: Arc<KeptEvent>) -> Option<Notice> {
@@ -241,7 +246,7 @@ impl Watch {
         match self.selection.prepare(&self.context.callouts, &self.resource, &records).await {
             Ok(_fields) => self.select(event),
             Err(error) => {
-                self.source = Source::Failed(error);
+                self.source = Source::Failed(error.into());
                 None
             }
         }
@@ -255,7 +260,7 @@ impl Watch {
             }
             return Some(Notice::Initial(record.open()));
         }
-        if let Some(InitialEnd { revision, began, scope }) = self.initial_end.take() {
+        if let Some(InitialEnd { revision, began, scope }) = self.initial_end.take().map(|end| *end) {
             METRICS.watch_listed(&self.resource, scope, began.elapsed());
             return Some(Notice::Bookmark { revision, initial_end: true });
         }
@@ -284,7 +289,7 @@ impl Watch {
                 },
                 Source::Failed(_) => {
                     if let Source::Failed(error) = std::mem::replace(&mut self.source, Source::Over) {
-                        return Some(Notice::Error(error));
+                        return Some(Notice::Error(*error));
                     }
                 }
                 Source::Over => return None,

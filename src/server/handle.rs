@@ -8,13 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http::header::{
-    ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, EXPECT, HeaderName, HeaderValue, RETRY_AFTER,
-    USER_AGENT,
+    ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, DATE, EXPECT, HeaderName, HeaderValue,
+    RETRY_AFTER, USER_AGENT,
 };
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimePrinter;
 use kontiki_api::discovery::{Registry, Resource};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
@@ -85,7 +87,13 @@ pub async fn handle(
     let started = Instant::now();
     let (head, body) = request.into_parts();
     let query = Query::of(&head);
-    let info = Arc::new(RequestInfo::read(&head.method, head.uri.path(), &query));
+    let mut info = RequestInfo::read(&head.method, head.uri.path(), &query);
+    // A watch keeps them for the checks of its access.
+    if info.verb == Verb::Watch {
+        info.selectors.fields.0.shrink_to_fit();
+        info.selectors.labels.0.shrink_to_fit();
+    }
+    let info = Arc::new(info);
     let audit_id = audit_id(&head.headers);
     let verb = metrics::verb(&info, &head.headers);
     let origin = server.browser_headers.allowed_origin(&head.headers);
@@ -137,7 +145,7 @@ pub async fn handle(
     trail.respond(response.status().as_u16()).await;
     let headers = response.headers_mut();
     headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
-    headers.insert(AUDIT_ID, audit_id);
+    stamp(headers, audit_id, Timestamp::now());
     exchange.server.browser_headers.add(origin, headers);
     health::name_cluster(&exchange.info.path, exchange.server.context.replica.cluster(), headers);
     if let Some(schema) = &exchange.schema {
@@ -156,6 +164,17 @@ pub async fn handle(
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     (response, sending)
+}
+
+/// Adds the headers that differ from one response to the next. HTTP/2 doesn't index sensitive values. These two would fill the
+/// table of each connection, which then takes 11 KB, and displace the values that do repeat.
+fn stamp(headers: &mut HeaderMap, mut audit_id: HeaderValue, now: Timestamp) {
+    audit_id.set_sensitive(true);
+    headers.insert(AUDIT_ID, audit_id);
+    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&now).ok();
+    if let Some(date) = date.and_then(|date| HeaderValue::from_str(&date).ok()) {
+        headers.entry(DATE).or_insert(date).set_sensitive(true);
+    }
 }
 
 /// Takes the request body to read it.
@@ -749,4 +768,20 @@ pub(super) fn plain(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> 
 
 fn not_found() -> Response<Body> {
     plain(StatusCode::NOT_FOUND, "404 page not found\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_that_change_are_not_indexed_and_a_backend_keeps_its_date() {
+        let of_backend = "Mon, 01 Jan 2001 00:00:00 GMT";
+        for (given, date) in [(None, "Fri, 02 Jan 1970 00:00:05 GMT"), (Some(of_backend), of_backend)] {
+            let mut headers = HeaderMap::from_iter(given.map(|given| (DATE, HeaderValue::from_static(given))));
+            stamp(&mut headers, HeaderValue::from_static("id"), Timestamp::from_second(86_405).unwrap());
+            assert_eq!([&headers[AUDIT_ID], &headers[DATE]], ["id", date]);
+            assert!(headers.values().all(HeaderValue::is_sensitive));
+        }
+    }
 }

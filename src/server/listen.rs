@@ -247,6 +247,8 @@ struct Requests(Arc<Connection>);
 impl<F: Future<Output: Send> + Send + 'static> Executor<F> for Requests {
     #[allow(clippy::redundant_async_block, reason = "drops the request where panics are caught")]
     fn execute(&self, request: F) {
+        // Boxed, because the block would have room for two copies, for as long as a watch lasts.
+        let request = Box::pin(request);
         self.0.spawn(async move { request.await });
     }
 }
