@@ -93,10 +93,16 @@ pub fn print_cluster(contenders: &[Contender], reports: &[Report]) {
         println!("| {name} | {} |{others}", text(first));
     };
     cost("cores, all servers", &|report| report.total(|server| server.cores));
+    cost("cores, busiest process", &|report| report.servers.iter().map(|server| server.cores).fold(0.0, f64::max));
     cost("resident MB, all servers", &|report| report.total(|server| server.resident_bytes as f64 / 1e6));
     cost("resident MB, largest process", &|report| {
         report.servers.iter().map(|server| server.resident_bytes as f64 / 1e6).fold(0.0, f64::max)
     });
+    if first.memory_bytes_per_node.is_some() {
+        cost("KB for a node's connection and watches", &|report| {
+            report.memory_bytes_per_node.unwrap_or(f64::NAN) / 1e3
+        });
+    }
     cost("MB/s written, all servers", &|report| report.total(|server| server.disk_bytes_per_second / 1e6));
     for name in reports.iter().flat_map(Report::latencies).map(|latency| &latency.name).collect::<BTreeSet<_>>() {
         cost(&format!("p99 ms, {name}"), &|report| {

@@ -26,7 +26,7 @@ const BATCH_PODS: u32 = 8;
 /// A small run waits less for the allocator, because its figures are noise anyway.
 const SETTLE_DURATION_PER_POD: Duration = Duration::from_millis(5);
 /// Until unused protobuf has left a replica's cache. If it left later, that would be subtracted from the custom objects.
-const CACHE_DURATION: Duration = Duration::from_secs(20);
+pub(super) const CACHE_DURATION: Duration = Duration::from_secs(20);
 const LISTS_PER_SERVER: usize = 5;
 
 /// Memory is the growth of the anonymous resident memory, for one replica. It and CPU time need known processes.

@@ -18,6 +18,7 @@ const TINY_CLUSTER: &str = "--nodes 9 --pods-per-node 4 --churn 5 --slice-change
 fn documented(name: &str, flags: &str, dir: &Path) -> Command {
     let (_, rest) = DOCUMENT.split_once(&format!("```sh {name}\n")).unwrap();
     let line = rest.split_once("\n```").unwrap().0.replace("--etcd etcd --kube-apiserver kube-apiserver", "");
+    let line = line.replace("--nodes 1000 --pods-per-node 4", "--nodes 500");
     let line = line.replace("--nodes 500", TINY_CLUSTER).replace("old/kontiki", KONTIKI);
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", &format!("exec {line} {flags}")]).current_dir(dir).env("TMPDIR", dir);
@@ -96,6 +97,15 @@ fn nodes_of_a_killed_leader_watch_again_without_listing() {
     let expected =
         ["9 nodes, 36 pods and 236 watches", "writes that reached no watch | 0 |", "of those that moved | 0 of 3 |"];
     assert_has(&compare("cluster", ""), &expected);
+}
+
+#[test]
+fn memory_of_a_node_is_measured_on_a_given_server() {
+    let cluster = Cluster::start(1, &[]);
+    let mut load = documented("node-memory", "--output json", &cluster.dir.path().join("cluster"));
+    load.env("KUBECONFIG", &cluster.kubeconfig).env("URL", &cluster.urls()[0]).env("PID", cluster.pids[0].to_string());
+    let report: Value = serde_json::from_str(&output_of(&mut load)).unwrap();
+    assert!(report["errors"] == 0 && report["watches"] == 236 && report["memoryBytesPerNode"].is_f64(), "{report}");
 }
 
 #[test]

@@ -104,6 +104,11 @@ impl Client {
         *self.state.lock()
     }
 
+    /// Closes the connection once it has no requests. The next request opens another.
+    pub async fn disconnect(&self) {
+        self.link.lock().await.sender = None;
+    }
+
     /// The connection, and the URL of its server.
     async fn connection(&self) -> anyhow::Result<(SendRequest<Bytes>, &str)> {
         let mut link = self.link.lock().await;

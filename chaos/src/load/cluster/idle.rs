@@ -32,7 +32,7 @@ impl IdleNodes {
             let client = client(authority.user(&target.endpoints[0], &name, Some("system:nodes"))?, number);
             let node = Arc::new(Node { number, client, objects: objects.clone() });
             node.register(&admin).await?;
-            tasks.push(node.start().await?);
+            tasks.extend([node.watch().await?, node.beat().await?]);
         }
         // The first watches may have come before their permissions.
         recorder.take();

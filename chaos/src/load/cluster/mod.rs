@@ -28,10 +28,11 @@ use self::objects::{Objects, SERVICES};
 pub use self::report::Report;
 use self::report::{Reconnection, Server};
 use self::samples::Recorder;
+use super::memory::CACHE_DURATION;
 use super::{Scenario, Target};
 use crate::authority::Authority;
 use crate::client::Access;
-use crate::process::{self, usage};
+use crate::process::{self, MEMORY_SETTLE_DURATION, usage};
 
 /// The number of concurrent steps during the set-up.
 const CONCURRENCY: usize = 96;
@@ -48,6 +49,8 @@ const RECONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// A server can accept a watch and then end it with 410, so watches count as restored after they have lasted this long.
 const RESTORED_AFTER: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A small run waits less for the allocator, because its figure is noise anyway.
+const SETTLE_DURATION_PER_NODE: Duration = Duration::from_millis(100);
 /// Open files besides the connections of the nodes.
 const SPARE_FILES: u64 = 200;
 
@@ -72,6 +75,9 @@ pub struct Shape {
     #[arg(long, value_name = "SECONDS", default_value_t = 60, requires = "nodes")]
     #[arg(value_parser = value_parser!(u64).range(1..=3_600))]
     duration: u64,
+    /// Before the traffic begins, measure the memory of a node's connection and watches. That takes up to a minute
+    #[arg(long, requires = "nodes")]
+    node_memory: bool,
 }
 
 impl Shape {
@@ -113,6 +119,7 @@ impl Simulation {
     /// Issues the certificates. The names of nodes and namespaces begin with `prefix`.
     pub fn new(target: &Target, authority: &Authority, shape: Shape, prefix: &str) -> anyhow::Result<Simulation> {
         let count = shape.nodes.context("the scenario cluster needs --nodes")?;
+        ensure!(!shape.node_memory || !target.pids.is_empty(), "--node-memory needs --pid");
         process::allow_open_files(u64::from(count) + SPARE_FILES)?;
         let (objects, recorder) =
             (Arc::new(Objects::new(prefix, count, shape.pods_per_node)), Arc::<Recorder>::default());
@@ -151,9 +158,10 @@ impl Simulation {
         self.create().await.context("creating the objects")?;
         eprintln!("created {} nodes with their pods in {:.0?}", self.nodes.len(), began.elapsed());
         // Dropping them stops the traffic.
-        let _tasks = self.start().await.context("starting the watches")?;
+        let (_watches, memory_bytes_per_node) = self.watch().await.context("starting the watches")?;
+        let _tasks = self.start().await.context("starting the traffic")?;
         eprintln!("all nodes watch after {:.0?}", began.elapsed());
-        let mut report = self.measure().await?;
+        let mut report = Report { memory_bytes_per_node, ..self.measure().await? };
         let victims = victims.await?;
         if !victims.is_empty() {
             report.reconnection = Some(self.kill(&victims).await?);
@@ -176,8 +184,27 @@ impl Simulation {
         all(self.nodes.iter().map(|node| node.register(self.admin(node.number)))).await.map(drop)
     }
 
+    /// Starts the watches of the nodes. With --node-memory, also returns the bytes that a node adds to the servers.
+    async fn watch(&self) -> anyhow::Result<(Vec<JoinSet<()>>, Option<f64>)> {
+        let watch = || all(self.nodes.iter().map(Node::watch));
+        if !self.shape.node_memory {
+            return Ok((watch().await?, None));
+        }
+        let settled = async |duration: Duration| {
+            sleep(duration.min(SETTLE_DURATION_PER_NODE * self.nodes.len() as u32)).await;
+            anyhow::Ok(usage(&self.pids)?.anonymous_bytes as f64)
+        };
+        for node in self.nodes.iter() {
+            node.client.disconnect().await;
+        }
+        let before = settled(MEMORY_SETTLE_DURATION).await?;
+        let watches = watch().await?;
+        let after = settled(CACHE_DURATION + MEMORY_SETTLE_DURATION).await?;
+        Ok((watches, Some((after - before) / self.nodes.len() as f64)))
+    }
+
     async fn start(&self) -> anyhow::Result<Vec<JoinSet<()>>> {
-        let mut tasks = all(self.nodes.iter().map(Node::start)).await?;
+        let mut tasks = all(self.nodes.iter().map(Node::beat)).await?;
         tasks.push(self.manager.watch(informers::of_controller_manager()).await?);
         tasks.push(self.controllers.scheduler.watch(informers::of_scheduler()).await?);
         let mut changes = JoinSet::new();
@@ -237,6 +264,7 @@ impl Simulation {
             events_per_second: events as f64 / seconds,
             servers: servers.collect(),
             generator_cores: (own_after.cpu - own_before.cpu).as_secs_f64() / seconds,
+            memory_bytes_per_node: None,
             watch_lag: samples.watch_lag(),
             undelivered_writes: samples.undelivered(),
             requests: samples.latencies(),

@@ -53,13 +53,17 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the watches and the heartbeats, which last while the returned tasks exist.
-    pub async fn start(self: &Arc<Self>) -> anyhow::Result<JoinSet<()>> {
+    /// Starts the watches, which last while the returned tasks exist.
+    pub async fn watch(self: &Arc<Self>) -> anyhow::Result<JoinSet<()>> {
         let mix = &self.objects.mix;
         let workloads = mix.pods_on(self.number).take(WATCHED_PODS).map(|pod| mix.workload_of(pod));
         let paths = informers::of_node(&self.name(), workloads);
-        let mut tasks = self.client.watch(paths).await?;
-        let lease = self.get_lease().await?;
+        self.client.watch(paths).await
+    }
+
+    /// Starts the heartbeats, which last while the returned tasks exist.
+    pub async fn beat(self: &Arc<Self>) -> anyhow::Result<JoinSet<()>> {
+        let (lease, mut tasks) = (self.get_lease().await?, JoinSet::new());
         tasks.spawn(self.clone().renew_lease(lease));
         tasks.spawn(self.clone().report_status());
         Ok(tasks)

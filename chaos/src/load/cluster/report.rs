@@ -20,6 +20,9 @@ pub struct Report {
     pub events_per_second: f64,
     pub servers: Vec<Server>,
     pub generator_cores: f64,
+    /// The growth of the servers' anonymous memory by a node's connection and watches.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes_per_node: Option<f64>,
     pub requests: Vec<Latency>,
     pub watch_lag: Latency,
     pub undelivered_writes: usize,
@@ -99,6 +102,9 @@ impl fmt::Display for Report {
         for Server { pid, cores, resident_bytes, disk_bytes_per_second } in &self.servers {
             let (resident, written) = (*resident_bytes as f64 / 1e6, disk_bytes_per_second / 1e6);
             writeln!(out, "process {pid}: {cores:.3} cores, {resident:.0} MB resident, {written:.2} MB/s written")?;
+        }
+        if let Some(bytes) = self.memory_bytes_per_node {
+            writeln!(out, "a node's connection and watches: {:.0} KB", bytes / 1e3)?;
         }
         writeln!(out, "{:<30} {:>9} {:>9} {:>9} {:>9}", "request", "count", "p50 ms", "p99 ms", "SLO ms")?;
         for row in self.latencies() {
