@@ -176,8 +176,8 @@ impl Log {
 
     /// Whether the entries that wait for the disk take all the memory that they may.
     pub(crate) fn is_backlogged(&self) -> bool {
-        let recent = self.0.recent.read();
-        recent.bytes > self.0.max_backlog_bytes.max(CACHE_BYTES) && recent.durable < recent.last.map(|last| last.index)
+        let bytes = self.0.recent.read().bytes;
+        bytes > self.0.max_backlog_bytes.max(CACHE_BYTES) && !self.is_durable()
     }
 
     /// The size of the entries up to `committed` that are not durable here.
@@ -185,7 +185,6 @@ impl Log {
         self.since(self.durable()).0.saturating_sub(self.since(committed).0)
     }
 
-    #[cfg(test)]
     pub(crate) fn is_durable(&self) -> bool {
         self.durable() >= self.last().map(|last| last.index)
     }

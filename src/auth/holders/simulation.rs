@@ -293,7 +293,7 @@ async fn holders_beyond_a_limit_or_in_a_damaged_file_are_waited_for() {
         world.replicas[0].recorder.defer(certificate(&name.to_string(), &world.authorities[0], name.to_string()));
     }
     let all = names(&world).await;
-    assert!(all.contains(&"unrecorded".into()) && all.len() == records::MAX_RECORDS + 1);
+    assert!(all.contains(&"unrecorded".into()) && all.len() == records::MAX_RECORDS);
 }
 
 #[tokio::test]

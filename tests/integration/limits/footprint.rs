@@ -163,13 +163,23 @@ fn watches_end_at_the_limit_except_for_administrators() {
     let dir = directory();
     let replica = Replica::new(dir.path(), "n1");
     let (_process, server) = (replica.start(&["--memory-limit=96M"]), replica.client());
+    let (everybody, role) = (
+        json!({"kind": "Group", "name": "system:authenticated"}),
+        json!({"kind": "ClusterRole", "name": "cluster-admin"}),
+    );
+    server.create(
+        "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings",
+        "all",
+        json!({"subjects": [everybody], "roleRef": role}),
+    );
     fill_with_roles(&server, 429);
     let path = |more: &str| format!("{LEASES}?watch=1&fieldSelector=metadata.name%3Da{more}");
-    let connect = || server.at(replica.port).with_header("impersonate-user", "system:kube-controller-manager");
+    // Each stays within the limits of one user.
+    let connect = |user: usize| server.at(replica.port).with_header("impersonate-user", &format!("u{user}"));
     let mut open = Vec::new();
     let refusal = loop {
-        let client = connect();
-        match (0..200).map(|_| client.try_watch(&path(""))).collect::<Result<Vec<_>, _>>() {
+        let client = connect(open.len());
+        match (0..100).map(|_| client.try_watch(&path(""))).collect::<Result<Vec<_>, _>>() {
             Ok(watches) => open.push((client, watches)),
             Err(refusal) => break refusal,
         }
@@ -180,7 +190,7 @@ fn watches_end_at_the_limit_except_for_administrators() {
     );
     assert!(server.get(&path("&timeoutSeconds=1")).is_ok());
     drop(open);
-    eventually(|| connect().get(&path("&timeoutSeconds=1")).result());
+    eventually(|| connect(0).get(&path("&timeoutSeconds=1")).result());
 }
 
 #[test]
