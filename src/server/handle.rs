@@ -1,6 +1,7 @@
 //! The life of a request: `handle` authenticates, authorizes and schedules it, passes it to an endpoint or a resource,
 //! and records the response.
 
+use std::cell::RefCell;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -171,10 +172,16 @@ pub async fn handle(
 fn stamp(headers: &mut HeaderMap, mut audit_id: HeaderValue, now: Timestamp) {
     audit_id.set_sensitive(true);
     headers.insert(AUDIT_ID, audit_id);
-    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&now).ok();
-    if let Some(date) = date.and_then(|date| HeaderValue::from_str(&date).ok()) {
-        headers.entry(DATE).or_insert(date).set_sensitive(true);
-    }
+    thread_local!(static LAST: RefCell<Option<(i64, HeaderValue)>> = const { RefCell::new(None) });
+    LAST.with_borrow_mut(|last| {
+        if last.as_ref().is_none_or(|(second, _)| *second != now.as_second()) {
+            let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&now).ok();
+            *last = date.and_then(|date| Some((now.as_second(), HeaderValue::from_str(&date).ok()?)));
+        }
+        if let Some((_, date)) = last {
+            headers.entry(DATE).or_insert_with(|| date.clone()).set_sensitive(true);
+        }
+    });
 }
 
 /// Takes the request body to read it.

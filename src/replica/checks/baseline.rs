@@ -115,7 +115,7 @@ pub(super) fn files_of_flags(config: &Config) -> impl Iterator<Item = (&str, Pat
 }
 
 fn is_of_file(flag: &str) -> bool {
-    ["file", "key", "certificate", "authority", "config"].iter().any(|end| flag.ends_with(end))
+    ["file", "key", "certificate", "authority", "config", "manifest"].iter().any(|end| flag.ends_with(end))
 }
 
 fn check_program(path: &Path) -> anyhow::Result<()> {
