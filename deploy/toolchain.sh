@@ -43,6 +43,13 @@ dist_build() {
   cargo-zigbuild zigbuild --release --locked --target "$dist_target.$GLIBC" "$@"
 }
 
+# profdata: prints the path of llvm-profdata, or ends the script. LLVM_PROFDATA names it if rustup has none.
+profdata() {
+  local path=${LLVM_PROFDATA:-$(rustc --print target-libdir)/../bin/llvm-profdata}
+  [ -x "$path" ] || fail "$path is missing, run: rustup component add llvm-tools"
+  echo "$path"
+}
+
 # check_portable FILE: ends the script if this binary needs more than glibc $GLIBC.
 check_portable() {
   local elf newest others

@@ -37,6 +37,14 @@ fn release(dir: &Path) -> PathBuf {
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && reason.contains("is not built from commit another"), "{refused:?}");
 
+    // Without a binary, it takes the optimized one. The real build takes an hour.
+    std::fs::write(dir.join("deploy/optimize"), format!("#!/bin/sh\necho '{}'\n", program("kontiki").display()))
+        .unwrap();
+    let mut command = Command::new(dir.join("deploy/release"));
+    command.args(["--arch", if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" }]);
+    let optimized = command.env("KONTIKI_COMMIT", "another").env("LLVM_PROFDATA", "/bin/true").output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&optimized.stderr), reason);
+
     let version = Command::new(program("kontiki")).arg("version").output().unwrap().stdout;
     let built = run(String::from_utf8(version).unwrap().split_whitespace().last().unwrap());
     assert!(built.status.success(), "{built:?}");
