@@ -97,7 +97,9 @@ impl Volume {
     }
 
     pub fn free(&self) -> anyhow::Result<()> {
-        Ok(std::fs::remove_file(self.filler())?)
+        std::fs::remove_file(self.filler())?;
+        // Otherwise a power cut in the next round would fill the disk again.
+        Ok(std::fs::File::open(&self.path)?.sync_all()?)
     }
 
     /// Lets every write to the disk wait, as a device does that has stopped answering.
