@@ -51,6 +51,9 @@ use crate::runtime::{host, watch};
 const CACHE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 4 << 20 };
 /// The entries that wait for the disk may take this many times the log's memory budget: 13 to 80 MiB by default.
 const BACKLOG_BUDGETS: usize = 5;
+/// Smaller appends cause no pause, nor any on a member with such a backlog.
+const MIN_PACED_BYTES: usize = 64 << 10;
+const UNPACED_BACKLOG_BYTES: usize = 32 << 20;
 /// The size of one read for replication, beyond its first entry.
 pub(crate) const READ_BYTES: usize = 1 << 20;
 /// The resolution at which the log's size is known.
@@ -178,6 +181,13 @@ impl Log {
     pub(crate) fn is_backlogged(&self) -> bool {
         let bytes = self.0.recent.read().bytes;
         bytes > self.0.max_backlog_bytes.max(CACHE_BYTES) && !self.is_durable()
+    }
+
+    /// For how long a follower takes no more entries after so many bytes. The state, its database and the archive each hold them for a
+    /// while, so a member with little memory must not catch up at the speed of its network.
+    pub(crate) fn pause_after(&self, bytes: usize) -> Option<Duration> {
+        let pause = Duration::from_secs(2).mul_f64(bytes as f64 / self.0.max_backlog_bytes.max(CACHE_BYTES) as f64);
+        (bytes >= MIN_PACED_BYTES && self.0.max_backlog_bytes < UNPACED_BACKLOG_BYTES).then_some(pause)
     }
 
     /// The size of the entries up to `committed` that are not durable here.

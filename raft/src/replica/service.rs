@@ -459,26 +459,36 @@ impl Service {
             self.tasks.spawn(async move { drop(host::blocking(move || drop(staged)).await) });
         }
         let service = self.clone();
-        let requests = stream::unfold((Frames::new(body), service), move |(mut frames, service)| async move {
-            // openraft only limits the number of appends that wait for the disk, and for each stream.
-            while service.log.is_backlogged() {
-                sleep(BACKLOG_POLL_INTERVAL).await;
-            }
-            // After an error, the leader opens another stream.
-            let request = match frames.next().await {
-                Ok(bytes) => service.decode_append(leader, &bytes?),
-                Err(error @ (FrameError::Broken(_) | FrameError::Short)) => {
-                    tracing::debug!(%error, "a stream of appends was interrupted");
-                    return None;
+        let requests =
+            stream::unfold((Frames::new(body), service, None), move |(mut frames, service, mut pause)| async move {
+                if let Some(pause) = pause {
+                    sleep(pause).await;
                 }
-                Err(error) => Err(error.to_string()),
-            };
-            let request =
-                request.inspect_err(|error| tracing::warn!(error, "can't decode log entries from the leader")).ok()?;
-            let taken = request.entries.is_empty() || service.space.accepts_entries();
-            let is_sound = !service.local().former.contains(leader) && service.check_append(&request, process).is_ok();
-            (taken && is_sound).then_some((request, (frames, service)))
-        });
+                // openraft only limits the number of appends that wait for the disk, and for each stream.
+                while service.log.is_backlogged() {
+                    sleep(BACKLOG_POLL_INTERVAL).await;
+                }
+                // After an error, the leader opens another stream.
+                let request = match frames.next().await {
+                    Ok(bytes) => {
+                        let bytes = bytes?;
+                        pause = service.log.pause_after(bytes.len());
+                        service.decode_append(leader, &bytes)
+                    }
+                    Err(error @ (FrameError::Broken(_) | FrameError::Short)) => {
+                        tracing::debug!(%error, "a stream of appends was interrupted");
+                        return None;
+                    }
+                    Err(error) => Err(error.to_string()),
+                };
+                let request = request
+                    .inspect_err(|error| tracing::warn!(error, "can't decode log entries from the leader"))
+                    .ok()?;
+                let taken = request.entries.is_empty() || service.space.accepts_entries();
+                let is_sound =
+                    !service.local().former.contains(leader) && service.check_append(&request, process).is_ok();
+                (taken && is_sound).then_some((request, (frames, service, pause)))
+            });
         let answers = self.tasks.enter(|| self.raft.stream_append(requests)).map(|result| {
             let answer = result.map(StreamAnswer::from).map_err(io::Error::other)?;
             let message = codec::encode(&answer).map_err(io::Error::other)?;

@@ -155,7 +155,10 @@ fn follower_with_a_hung_disk_takes_no_more_entries_than_fit() {
     }
     assert!(revision(&small) < before + 25.0 && kibibytes(&process, "RssAnon") << 10 < LIMIT_BYTES);
     faults.stall_syncs(false).unwrap();
-    wait_until("it catches up", || revision(&small) >= before + 50.0);
+    wait_until("it catches up", || {
+        assert!(kibibytes(&process, "RssAnon") << 10 < LIMIT_BYTES);
+        revision(&small) >= before + 50.0
+    });
 }
 
 #[test]
