@@ -143,6 +143,14 @@ impl Holders {
         Some(connection)
     }
 
+    /// The components that are connected with a certificate of this CA now. They may not connect again for an hour.
+    pub fn connected(&self, issuer: &KeyId) -> Vec<Use> {
+        let all = self.recent.lock();
+        let open = all.iter().filter(|((_, of), it)| of == issuer && it.connections.strong_count() > 0);
+        let open = open.filter(|(_, entry)| entry.holding.is_of_component());
+        open.map(|((holder, _), entry)| Use::new(holder.clone(), entry.holding.clone())).collect()
+    }
+
     pub fn forget_unused(&self, keeps_pods: bool) {
         let mut all = self.recent.lock();
         all.retain(|(holder, _), entry| {

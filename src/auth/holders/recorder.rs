@@ -88,6 +88,15 @@ impl Recorder {
         is_stored
     }
 
+    /// Stores uses that last until now, so that they follow those that were stored late. A failure only makes a rotation wait.
+    pub async fn confirm(site: &impl Site, uses: &[Use]) {
+        for some in uses.chunks(MAX_WRITES) {
+            if !site.commit(|view| plan(view, some, site.now())).await {
+                return;
+            }
+        }
+    }
+
     pub async fn record_locally(&self, used: &Use) {
         self.defer(used.clone());
         if self.unstored.lock().get(&id(used)).is_none_or(|(_, is_saved)| !is_saved) {

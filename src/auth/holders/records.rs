@@ -49,8 +49,12 @@ impl Holding {
     }
 
     /// Kubelets and the other components of Kubernetes run once on a machine, and get new keys by themselves.
+    pub(super) fn is_of_component(&self) -> bool {
+        self.user.starts_with("system:")
+    }
+
     fn is_same(&self, other: &Holding) -> bool {
-        self.issuer == other.issuer && (self.key == other.key || self.user.starts_with("system:"))
+        self.issuer == other.issuer && (self.key == other.key || self.is_of_component())
     }
 }
 

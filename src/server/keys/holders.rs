@@ -149,10 +149,11 @@ pub(crate) async fn seen(server: &Server) -> Result<Seen> {
         return Err(ApiError::unavailable("it has failed to store the holders that it has seen"));
     }
     let (holders, view) = (server.context.authenticator.holders(), server.context.replica.store().view());
-    let mut seen = Seen::default();
-    for (kind, slot) in moving(&records::rotation(&view)) {
+    let (mut seen, rotation) = (Seen::default(), records::rotation(&view));
+    for (kind, slot) in Vec::from_iter(moving(&rotation)) {
         let (is_old, new) = (is_old(slot), first_id(&slot.new).unwrap_or_default());
         let uses = |_: &str, it: &Holding, is_in_use| is_in_use && is_old(&it.issuer) && !it.is_revoked(&view);
+        Recorder::confirm(server, &holders.connected(&new)).await;
         seen.in_use.insert(kind, holders.select(&new, uses));
         seen.moved.extend(holders.select(&new, |holder, it, _| holder.starts_with("pod/") && it.issuer == new));
     }

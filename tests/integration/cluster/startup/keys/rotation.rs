@@ -199,6 +199,25 @@ fn holder_that_was_answered_without_a_quorum_is_known_after_a_crash() {
 }
 
 #[test]
+fn node_that_stays_connected_has_moved_although_an_old_use_is_stored_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, [n1, mut n2, mut n3]) = (dir.path(), cluster(dir.path(), false, ""));
+    let old = issue(dir, &n1, "node w1");
+    n1.admin("leader transfer n1");
+    n1.admin("rotate start ca");
+    n2.kill();
+    n1.signal("-STOP");
+    assert_eq!(old.at(n3.port).get("/livez").code, 200);
+    n3.kill();
+    n1.signal("-CONT");
+    n2.start("");
+    let new = issue(dir, &n1, "node w1");
+    assert_eq!(new.get("/api").code, 200);
+    n3.start("");
+    wait_until("the node to move", || !waiting(&n1).iter().any(|it| it == "node/w1" || it.starts_with("member/")));
+}
+
+#[test]
 fn each_program_with_the_same_name_needs_a_successor() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
