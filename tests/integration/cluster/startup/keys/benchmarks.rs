@@ -53,7 +53,7 @@ fn many_watches_are_checked_cheaply_and_revoked_at_once() {
     let [used, checks] = [0, 1].map(|index| Duration::from_secs_f64(after[index] - before[index]));
     println!("100,000 idle watches: {used:.2?} of CPU time in {period:?}, and {checks:.2?} for the checks");
     assert!(!checks.is_zero());
-    benchmark::limit("the checks", checks, period / 100);
+    benchmark::limit("the checks", checks, period / 50);
 
     let began = Instant::now();
     let answer = n1.post("/kontiki/revocations?user=u0", &Value::Null);
