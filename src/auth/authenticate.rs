@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use http::HeaderMap;
@@ -31,7 +31,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::certificates::{self, Authorities, Handshake};
-use super::holders::{self, Event, Holders, Holding, Unrecorded, Use};
+use super::holders::{self, Connection, Event, Holders, Holding, Use};
 use super::jwt::Token;
 use super::jwt::configuration::Anonymous;
 use super::jwt::issuers::{Configuration, Issuers};
@@ -72,15 +72,10 @@ impl Peer {
         self.identity.load().certificate.is_some() || has_token(headers)
     }
 
-    /// The use of the connection's certificate, until [`Peer::mark_recorded`].
+    /// Looks at the use of the connection's certificate.
     #[doc(hidden)]
-    pub fn unrecorded_holder(&self) -> Option<Arc<Unrecorded>> {
-        self.identity.load().unrecorded_holder.load_full()
-    }
-
-    #[doc(hidden)]
-    pub fn mark_recorded(&self, holder: Arc<Unrecorded>) {
-        self.identity.load().unrecorded_holder.compare_and_swap(&Some(holder), None);
+    pub fn holder_if(&self, selects: impl FnOnce(&Connection) -> bool) -> Option<Arc<Connection>> {
+        self.identity.load().holder.as_ref().filter(|it| selects(it)).cloned()
     }
 }
 
@@ -93,7 +88,7 @@ struct Identity {
     front_proxy: Option<Vec<KeyId>>,
     /// The check must be repeated after this time, because a certificate or a CA has expired, or to note the client again.
     valid_until: Option<UnixTime>,
-    unrecorded_holder: ArcSwapOption<Unrecorded>,
+    holder: Option<Arc<Connection>>,
     _in_use: Vec<InUse>,
 }
 
@@ -279,7 +274,7 @@ impl Authenticator {
             certificate,
             front_proxy: None,
             valid_until: None,
-            unrecorded_holder: ArcSwapOption::empty(),
+            holder: None,
             _in_use: Vec::new(),
         };
         let Some(own) = chain.first() else { return nobody(trust, None) };
@@ -300,7 +295,7 @@ impl Authenticator {
         let seconds = now.as_secs() as i64;
         let valid_until = expiries.into_iter().flatten().chain([unix(seconds + NOTE_INTERVAL.as_secs() as i64)]).min();
         let verified = trust.clients.keys_of_chain(chain, now).inspect_err(refused);
-        let (mut in_use, unrecorded_holder) = (Vec::new(), ArcSwapOption::empty());
+        let (mut in_use, mut connection) = (Vec::new(), None);
         if let Some(certificates::Named { user: Some(user), .. }) = &named {
             // Anybody can show a certificate with any name and dates, so only one that was once valid counts.
             let expired = || chain.iter().filter_map(certificates::expiry).min().filter(|end| *end < seconds);
@@ -320,8 +315,7 @@ impl Authenticator {
             let (user, issuer, key) = (name.clone(), issuer.clone(), Some(key.clone()));
             let holding = Holding { user, issuer, key, expires: *expires, ..Holding::default() };
             let holder = self.holders().of_certificate(name, address.ip());
-            let used = Use::new(holder.clone(), holding.clone());
-            unrecorded_holder.store(Some(Arc::new(Unrecorded { used, failures: 0.into() })));
+            connection = Some(Arc::new(Connection::new(Use::new(holder.clone(), holding.clone()))));
             in_use.extend(self.holders().note(holder, holding, Event::Connects));
         }
         let certificate = match (verified, named) {
@@ -334,7 +328,7 @@ impl Authenticator {
             (Ok(_), Some(_)) => None,
             _ => Some(Certificate::Bad),
         };
-        Identity { trust, certificate, front_proxy, valid_until, unrecorded_holder, _in_use: in_use }
+        Identity { trust, certificate, front_proxy, valid_until, holder: connection, _in_use: in_use }
     }
 
     /// The verifier for client certificates in TLS handshakes.

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-pub use self::recorder::{Recorder, Site};
+pub use self::recorder::{Connection, Recorder, Site};
 use crate::metrics::METRICS;
 use crate::recent::InUse;
 use crate::{NODE_PREFIX, User, split_account};
@@ -39,7 +39,7 @@ pub struct Holding {
     pub key: Option<KeyId>,
     /// Unix seconds.
     pub expires: i64,
-    /// The serial of the rotation at its first record.
+    /// The serial of the rotation at its first use. After a late use, nobody knows, and it is 0.
     pub since: u64,
     /// Its last use was stored only after the answer.
     pub is_late: bool,
@@ -60,13 +60,6 @@ impl Use {
     fn unrecorded(expires: i64) -> Use {
         Use::new(records::UNRECORDED.into(), Holding { expires, ..Holding::default() })
     }
-}
-
-/// The use of a connection, until the store has it.
-pub struct Unrecorded {
-    pub used: Use,
-    /// How often a commit has failed. The requests of the connection take turns with it.
-    pub failures: tokio::sync::Mutex<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -141,14 +134,6 @@ impl Holders {
         entry.connections = Arc::downgrade(&connection);
         entry.connected = Some((entry.connected.map_or_else(Instant::now, |(first, _)| first), Instant::now()));
         Some(connection)
-    }
-
-    /// The components that are connected with a certificate of this CA now. They may not connect again for an hour.
-    pub fn connected(&self, issuer: &KeyId) -> Vec<Use> {
-        let all = self.recent.lock();
-        let open = all.iter().filter(|((_, of), it)| of == issuer && it.connections.strong_count() > 0);
-        let open = open.filter(|(_, entry)| entry.holding.is_of_component());
-        open.map(|((holder, _), entry)| Use::new(holder.clone(), entry.holding.clone())).collect()
     }
 
     pub fn forget_unused(&self, keeps_pods: bool) {

@@ -7,6 +7,8 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kontiki_outgoing::credentials::dates::DAY;
@@ -21,6 +23,8 @@ use crate::metrics::METRICS;
 
 const FILE: &str = "holders.jsonl";
 const MAX_WRITES: usize = 1000;
+/// After this many commits that have failed despite a quorum, the requests of a connection no longer wait for one.
+const MAX_FAILURES: u32 = 3;
 /// A health check may wait for it, and probes give up after a second.
 const DISK_TIMEOUT: Duration = Duration::from_millis(600);
 /// For how long rotations wait for the holder in a damaged line.
@@ -43,8 +47,25 @@ fn id(Use { holder, holding }: &Use) -> Id {
     (holder.clone(), holding.issuer.clone(), holding.key.clone())
 }
 
+/// The certificate of a connection.
+pub struct Connection {
+    used: Use,
+    /// The number of the recorder's rounds for which it is recorded.
+    rounds: AtomicU64,
+    /// How often a commit has failed. The requests of the connection take turns with it.
+    failures: tokio::sync::Mutex<u32>,
+}
+
+impl Connection {
+    pub(crate) fn new(used: Use) -> Connection {
+        Connection { used, rounds: 0.into(), failures: 0.into() }
+    }
+}
+
 #[derive(Default)]
 pub struct Recorder {
+    /// In each round, the first request of a connection counts as a use.
+    round: AtomicU64,
     /// What the store may lack, and whether the file has it.
     unstored: Mutex<BTreeMap<Id, (Use, bool)>>,
     file: Arc<tokio::sync::Mutex<Option<PathBuf>>>,
@@ -70,34 +91,47 @@ impl Recorder {
         *self.file.lock().await = Some(path);
     }
 
-    /// Whether a use needs no more than this look. During a rotation, a replica that lags could miss that a holder has gone back.
-    pub fn is_settled(site: &impl Site, used: &Use) -> bool {
+    /// Whether a request must wait for [`Recorder::record`].
+    pub fn is_due(&self, site: &impl Site, connection: &Connection) -> bool {
+        let (round, rounds) = (self.round.load(Relaxed), connection.rounds.load(Relaxed));
+        if rounds > round {
+            return false;
+        }
         let view = site.view();
-        site.has_quorum()
-            && plan(&view, std::slice::from_ref(used), site.now()).writes.is_empty()
-            && rotation(&view).pending().next().is_none()
+        // During a rotation, a replica that lags could miss that a new connection has gone back.
+        let may_lag = rounds > 0 || site.has_quorum() && rotation(&view).pending().next().is_none();
+        let is_known = may_lag && plan(&view, std::slice::from_ref(&connection.used), site.now()).writes.is_empty();
+        if is_known {
+            connection.rounds.fetch_max(round + 1, Relaxed);
+        }
+        !is_known
     }
 
-    /// Returns when the use may be answered, and whether the store has it.
-    pub async fn record(&self, site: &impl Site, used: &Use) -> bool {
-        let decide = |view: &View| plan(view, std::slice::from_ref(used), site.now());
+    /// Returns when the request may be answered.
+    pub async fn record(&self, site: &impl Site, connection: &Connection) {
+        let (mut failures, round) = (connection.failures.lock().await, self.round.load(Relaxed));
+        if connection.rounds.load(Relaxed) > round {
+            return;
+        }
+        let decide = |view: &View| plan(view, std::slice::from_ref(&connection.used), site.now());
         let is_stored = site.has_quorum() && site.commit(decide).await;
         if !is_stored {
-            self.record_locally(used).await;
+            self.record_locally(connection).await;
+            *failures += u32::from(site.has_quorum());
         }
-        is_stored
-    }
-
-    /// Stores uses that last until now, so that they follow those that were stored late. A failure only makes a rotation wait.
-    pub async fn confirm(site: &impl Site, uses: &[Use]) {
-        for some in uses.chunks(MAX_WRITES) {
-            if !site.commit(|view| plan(view, some, site.now())).await {
-                return;
-            }
+        if is_stored || *failures >= MAX_FAILURES {
+            connection.rounds.store(round + 1, Relaxed);
         }
     }
 
-    pub async fn record_locally(&self, used: &Use) {
+    /// Like [`Recorder::flush`], before somebody asks who has moved. A use that is stored late makes its holder seem to have gone
+    /// back, and a kubelet may not connect again for days. So the next request of each connection counts again.
+    pub async fn report(&self, site: &impl Site) -> bool {
+        self.round.fetch_add(1, Relaxed);
+        self.flush(site).await
+    }
+
+    pub async fn record_locally(&self, Connection { used, .. }: &Connection) {
         self.defer(used.clone());
         if self.unstored.lock().get(&id(used)).is_none_or(|(_, is_saved)| !is_saved) {
             self.save().await;

@@ -12,6 +12,8 @@ use crate::revocations::{is_key_revoked, is_user_revoked};
 pub const TABLE: &str = "_holders";
 /// The key of the [`Rotation`].
 pub const ROTATION: &str = "_keys/rotation";
+/// Changes with every use that is stored. A transaction can't have a condition on the holders that don't exist yet.
+const MARK: &str = "_rules/holders";
 /// Stands for all holders that found no room, or whose names were lost.
 pub const UNRECORDED: &str = "unrecorded";
 /// Beyond it, only nodes are recorded.
@@ -49,7 +51,7 @@ impl Holding {
     }
 
     /// Kubelets and the other components of Kubernetes run once on a machine, and get new keys by themselves.
-    pub(super) fn is_of_component(&self) -> bool {
+    fn is_of_component(&self) -> bool {
         self.user.starts_with("system:")
     }
 
@@ -74,13 +76,14 @@ fn add(all: &mut Vec<Holding>, mut new: Holding, view: &View, now: i64) -> bool 
     if let Some(index) = all.iter().position(|it| it.is_same(&new)) {
         let is_renewed = all[index].expires < new.expires || all[index].is_revoked(view);
         let is_last = all[index..].iter().all(|it| it.issuer == new.issuer);
+        let since = if new.is_late { 0 } else { all[index].since };
         if !is_renewed && is_last && (new.is_late || !all[index].is_late) {
-            return false;
+            return std::mem::replace(&mut all[index].since, since) != since;
         }
         let old = all.remove(index);
-        new = Holding { is_late: new.is_late, since: old.since, ..if is_renewed { new } else { old } };
+        new = Holding { is_late: new.is_late, since, ..if is_renewed { new } else { old } };
     } else {
-        new.since = rotation(view).serial;
+        new.since = if new.is_late { 0 } else { rotation(view).serial };
         if let Some(renewed) = all.iter().position(|it| it.issuer == new.issuer && !it.is_valid(view, now)) {
             all.remove(renewed);
         }
@@ -119,13 +122,24 @@ pub(super) fn plan(view: &View, uses: &[Use], now: i64) -> Transaction {
         transaction.conditions.push(unchanged(view, &holder));
         transaction.writes.push(Write::Put { key, value: value.into(), revision_at: None, expires_at });
     }
+    if !transaction.writes.is_empty() {
+        let mark = Write::Put { key: MARK.into(), value: "{}".into(), revision_at: None, expires_at: None };
+        transaction.writes.push(mark);
+    }
     transaction
 }
 
 pub fn unchanged(view: &View, holder: &str) -> Condition {
-    let key = key(holder);
-    view.get(&key)
-        .map_or_else(|| Condition::Absent(key.as_str().into()), |it| Condition::At(it.key.clone(), it.modified))
+    as_it_is(view, &key(holder))
+}
+
+fn as_it_is(view: &View, key: &str) -> Condition {
+    view.get(key).map_or_else(|| Condition::Absent(key.into()), |it| Condition::At(it.key.clone(), it.modified))
+}
+
+/// The condition on which the slot may drop its old key. `None` if a holder needs it that is not waived.
+pub fn release(view: &View, slot: &Slot, now: i64, is_waived: impl Fn(&str) -> bool) -> Option<Condition> {
+    unmoved(view, slot, now).all(|(holder, _)| is_waived(holder)).then(|| as_it_is(view, MARK))
 }
 
 /// Whether the slot is about to drop this key.
@@ -147,13 +161,14 @@ pub struct Unmoved {
 
 /// Programs can share a name and an address, and one may be silent. So each certificate needs a successor of its own.
 pub fn unmoved<'v>(view: &'v View, slot: &Slot, now: i64) -> impl Iterator<Item = (&'v str, Unmoved)> + use<'v> {
-    let (is_old, new, since) = (is_old(slot), first_id(&slot.new).unwrap_or_default(), slot.since);
+    let (is_old, new) = (is_old(slot), first_id(&slot.new).unwrap_or_default());
+    let aborted = if slot.is_aborted { slot.since } else { 0 };
     stored(view, "").filter_map(move |(holder, mut all)| {
         prune(&mut all, view, now);
         let old = || all.iter().filter(|it| is_old(&it.issuer) || holder == UNRECORDED);
         let until = old().filter(|it| it.is_valid(view, now)).map(|it| it.expires).max()?;
         // After an abort, a program that has never left can't be told from one that has returned.
-        let programs = old().count().max(all.iter().filter(|it| it.issuer == new && it.since < since).count());
+        let programs = old().count().max(all.iter().filter(|it| it.issuer == new && it.since < aborted).count());
         let later = all.iter().rev().take_while(|it| !is_old(&it.issuer));
         let successors = later.filter(|it| it.issuer == new && !it.is_late && it.is_valid(view, now)).count();
         (successors < programs).then_some((holder, Unmoved { until, programs, successors }))

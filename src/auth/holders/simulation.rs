@@ -1,19 +1,20 @@
 //! Seeded rotations in which programs share names and addresses, move, go back and fall silent, while replicas lag, lose their quorum
-//! and crash. The oracle knows only with which certificate each program has last got an answer.
+//! and crash, also while the old key is being dropped. The oracle knows only with which certificate each program has last got an answer.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kontiki_outgoing::credentials::inventory::{Kind, first_id};
 use kontiki_outgoing::credentials::rotation::{Phase, Rotation, Successor};
-use kontiki_storage::{Command, LogPosition, Options, Proposal, Store, Transaction, View, Write};
+use kontiki_storage::{Command, Condition, LogPosition, Options, Proposal, Store, Transaction, View, Write};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rcgen::KeyPair;
 
 use super::records::{self, ROTATION, Unmoved};
-use super::{Holding, Recorder, Site, Use};
+use super::{Connection, Holders, Holding, Recorder, Site, Use};
 use crate::revocations::Subject;
 
 const NOW: i64 = 1000;
@@ -38,8 +39,12 @@ impl Cluster {
     }
 
     fn put(&self, key: &str, value: Vec<u8>) {
+        self.put_if(Vec::new(), key, value);
+    }
+
+    fn put_if(&self, conditions: Vec<Condition>, key: &str, value: Vec<u8>) {
         let put = Write::Put { key: key.into(), value: value.into(), revision_at: None, expires_at: None };
-        self.apply(Transaction { conditions: Vec::new(), writes: vec![put] });
+        self.apply(Transaction { conditions, writes: vec![put] });
     }
 }
 
@@ -55,7 +60,7 @@ enum Link {
 struct Replica {
     cluster: Arc<Cluster>,
     name: String,
-    recorder: Recorder,
+    holders: Holders,
     view: View,
     link: Link,
 }
@@ -83,15 +88,20 @@ impl Site for Replica {
 
 impl Replica {
     async fn start(cluster: &Arc<Cluster>, name: &str) -> Replica {
-        let (dir, recorder) = (cluster.dir.path().join(name), Recorder::default());
+        let (dir, holders) = (cluster.dir.path().join(name), Holders::default());
         std::fs::create_dir_all(&dir).unwrap();
-        recorder.open(&dir, NOW).await;
-        Replica { cluster: cluster.clone(), name: name.into(), recorder, view: cluster.store.view(), link: Link::Sound }
+        holders.replica.set(name.into()).unwrap();
+        holders.recorder.open(&dir, NOW).await;
+        Replica { cluster: cluster.clone(), name: name.into(), holders, view: cluster.store.view(), link: Link::Sound }
     }
 
-    async fn answer(&self, used: &Use) {
-        if !Recorder::is_settled(self, used) {
-            self.recorder.record(self, used).await;
+    fn recorder(&self) -> &Recorder {
+        &self.holders.recorder
+    }
+
+    async fn answer(&self, connection: &Connection) {
+        if self.recorder().is_due(self, connection) {
+            self.recorder().record(self, connection).await;
         }
     }
 }
@@ -101,11 +111,18 @@ fn certificate(user: &str, issuer: &str, key: String) -> Use {
     Use::new(holder, Holding { user: user.into(), issuer, key: Some(key), expires: NOW + 1, ..Holding::default() })
 }
 
+#[derive(Default)]
 struct Program {
     user: &'static str,
-    /// Of the first CA, and of the second.
-    certificates: [Option<Use>; 2],
+    /// The replica on whose machine it runs, and which it asks on loopback.
+    home: Option<usize>,
+    /// Its name in the status.
+    holder: String,
+    /// Whether it has a certificate of the first CA, and of the second.
+    has: [bool; 2],
     uses: usize,
+    /// The replica, and the CA.
+    connection: Option<(usize, usize, Connection)>,
     answered: Option<usize>,
     /// Its certificate of the first CA.
     is_revoked: bool,
@@ -123,13 +140,7 @@ impl World {
     async fn new(users: &[&'static str]) -> World {
         let (cluster, authorities) = (Cluster::new(), [(); 2].map(|()| KeyPair::generate().unwrap().public_key_pem()));
         let replicas = vec![Replica::start(&cluster, "n1").await, Replica::start(&cluster, "n2").await];
-        let programs = users.iter().map(|user| Program {
-            user,
-            certificates: [None, None],
-            uses: 0,
-            answered: None,
-            is_revoked: false,
-        });
+        let programs = users.iter().map(|user| Program { user, ..Program::default() });
         World { cluster, replicas, programs: programs.collect(), authorities, rotation: Rotation::default() }
     }
 
@@ -153,52 +164,102 @@ impl World {
         self.replicas.iter_mut().filter(|it| it.has_quorum()).for_each(|it| it.view = self.cluster.store.view());
     }
 
-    async fn connect(&mut self, index: usize, replica: usize) {
+    /// Sends a request on the program's connection, or on a new one to this replica.
+    async fn ask(&mut self, index: usize, replica: usize) {
         let program = &mut self.programs[index];
         if program.is_revoked && program.uses == 0 {
             return;
         }
-        let issue = || certificate(program.user, &self.authorities[program.uses], format!("{index}-{}", program.uses));
-        self.replicas[replica].answer(program.certificates[program.uses].get_or_insert_with(issue)).await;
-        program.answered = Some(program.uses);
+        program.connection.take_if(|(_, authority, _)| *authority != program.uses);
+        let (replica, _, connection) = program.connection.get_or_insert_with(|| {
+            let address = IpAddr::from(if program.home.is_some() { [127, 0, 0, 1] } else { [192, 0, 2, 1] });
+            let replica = program.home.unwrap_or(replica);
+            program.holder = self.replicas[replica].holders.of_certificate(program.user, address);
+            let used = certificate(program.user, &self.authorities[program.uses], format!("{index}-{}", program.uses));
+            (replica, program.uses, Connection::new(Use::new(program.holder.clone(), used.holding)))
+        });
+        self.replicas[*replica].answer(connection).await;
+        (program.has[program.uses], program.answered) = (true, Some(program.uses));
+    }
+
+    async fn restart(&mut self, replica: usize) {
+        self.replicas[replica] = Replica::start(&self.cluster, &self.replicas[replica].name).await;
+        self.programs.iter_mut().for_each(|it| drop(it.connection.take_if(|(at, ..)| *at == replica)));
+    }
+
+    fn mend(&mut self) {
+        for replica in &mut self.replicas {
+            (replica.link, replica.view) = (Link::Sound, self.cluster.store.view());
+        }
     }
 
     /// What `finish` waits for. `None` if a replica can't tell.
     async fn remaining(&self) -> Option<Vec<(String, Unmoved)>> {
         for replica in &self.replicas {
-            replica.recorder.flush(replica).await.then_some(())?;
+            replica.recorder().report(replica).await.then_some(())?;
         }
         let (view, slot) = (self.cluster.store.view(), self.rotation.slots.get(&Kind::Ca)?);
         Some(records::unmoved(&view, slot, NOW).map(|(holder, why)| (holder.to_owned(), why)).collect())
     }
 
-    /// Returns whether it has got as far as to look.
-    async fn check(&self, seed: u64) -> bool {
+    /// Now and then, a program connects with an old certificate. Nobody can know of that if its replica can't commit.
+    async fn interfere(&mut self, rng: &mut StdRng) {
+        let (index, old) = (rng.random_range(0..self.programs.len()), 1 - self.target());
+        let (program, replica) = (&mut self.programs[index], rng.random_range(0..2));
+        let is_known = program.has[old] || program.user == LATECOMER && old == 0;
+        if is_known && self.replicas[program.home.unwrap_or(replica)].link == Link::Sound && rng.random_bool(0.3) {
+            (program.uses, program.connection) = (old, None);
+            self.ask(index, replica).await;
+        }
+    }
+
+    /// The steps of `finish`, for an operator who waives all whom the status names. Returns whether the key would have been dropped.
+    async fn try_to_finish(&mut self, seed: u64, rng: &mut StdRng) -> bool {
         let Some(remaining) = self.remaining().await else { return false };
+        let is_waived = |holder: &str| remaining.iter().any(|(name, _)| name == holder);
+        self.interfere(rng).await;
+        let (view, slot) = (self.cluster.store.view(), &self.rotation.slots[&Kind::Ca]);
+        let Some(condition) = records::release(&view, slot, NOW, is_waived) else { return false };
+        self.interfere(rng).await;
+        let before = self.cluster.store.view().revision();
+        self.cluster.put_if(vec![condition], "_keys/dropped", Vec::new());
+        if self.cluster.store.view().revision() == before {
+            return false;
+        }
         for program in self.programs.iter().filter(|it| !it.is_revoked && it.answered == Some(1 - self.target())) {
-            let holder = &program.certificates[1 - self.target()].as_ref().unwrap().holder;
-            assert!(remaining.iter().any(|(name, _)| name == holder), "seed {seed}: {holder} would be cut off");
+            assert!(is_waived(&program.holder), "seed {seed}: {} would be cut off", program.holder);
         }
         true
     }
 }
 
+/// It connects for the first time while somebody finishes.
+const LATECOMER: &str = "carol";
+const SCHEDULER: &str = "system:kube-scheduler";
+
 /// Returns how often it has checked the invariant.
 async fn run(seed: u64) -> usize {
-    let mut world = World::new(&["alice", "alice", "alice", "bob", "system:kube-scheduler"]).await;
+    let mut world = World::new(&[SCHEDULER, SCHEDULER, SCHEDULER, "alice", "alice", "alice", "bob", LATECOMER]).await;
+    (world.programs[0].home, world.programs[1].home) = (Some(0), Some(1));
     let (mut rng, mut checks) = (StdRng::seed_from_u64(seed), 0);
+    // With few programs, long stories about one holder are likely.
+    let cast = [0..7, 0..3, 3..6, 3..5][seed as usize / 4 % 4].clone();
     for step in 0..150 {
-        let (index, replica) = (rng.random_range(0..world.programs.len()), rng.random_range(0..2));
+        let (index, replica) = (rng.random_range(cast.clone()), rng.random_range(0..2));
         let (target, has_begun) = (world.target(), !world.rotation.slots.is_empty());
+        let expects_successors = has_begun && target == 0 || world.programs.iter().any(|it| it.is_revoked);
         let program = &mut world.programs[index];
-        match rng.random_range(0..12) {
-            _ if step == 20 || step == 90 && seed % 2 == 1 => world.turn(),
-            0..=3 => world.connect(index, replica).await,
-            // One that nobody knows would be a newcomer, which no server can tell from a successor.
-            4 | 5 if program.answered.is_some() => program.uses = target,
-            6 if has_begun && program.certificates[1 - target].is_some() && rng.random_bool(0.4) => {
-                program.uses = 1 - target
+        match rng.random_range(0..13) {
+            _ if step == 20 || step == 40 + seed % 50 && seed % 2 == 1 => world.turn(),
+            // No server can tell a newcomer from a successor. So a program begins with the old CA, and while none is expected of that.
+            0..=3 if program.answered.is_none() && expects_successors => {}
+            0 | 1 => world.ask(index, replica).await,
+            2 | 3 => {
+                program.connection = None;
+                world.ask(index, replica).await;
             }
+            4 | 5 if program.answered.is_some() => program.uses = target,
+            6 if has_begun && program.has[1 - target] && rng.random_bool(0.4) => program.uses = 1 - target,
             7 => {
                 let links = [Link::Sound, Link::Sound, Link::Sound, Link::Cut, Link::LosesRequests, Link::LosesAnswers];
                 let replica = &mut world.replicas[replica];
@@ -207,7 +268,8 @@ async fn run(seed: u64) -> usize {
                 }
                 replica.link = links[rng.random_range(0..links.len())];
             }
-            8 => world.replicas[replica] = Replica::start(&world.cluster, &world.replicas[replica].name).await,
+            8 => world.restart(replica).await,
+            9 => drop(world.replicas[replica].recorder().flush(&world.replicas[replica]).await),
             // Once the store knows of it.
             10 if has_begun && seed.is_multiple_of(4) && program.answered.is_some() && rng.random_bool(0.3) => {
                 if world.remaining().await.is_some() {
@@ -215,18 +277,20 @@ async fn run(seed: u64) -> usize {
                     world.cluster.put(&Subject::Key(format!("{index}-0")).key(), b"{}".into());
                 }
             }
-            9 => drop(world.replicas[replica].recorder.flush(&world.replicas[replica]).await),
-            _ => checks += usize::from(world.check(seed).await),
+            // Replicas store what they have deferred whenever somebody looks.
+            _ if seed.is_multiple_of(3) && step < 60 => {}
+            _ => checks += usize::from(world.try_to_finish(seed, &mut rng).await),
         }
     }
-    // Whoever follows the instructions needs no waiver.
-    for replica in &mut world.replicas {
-        (replica.link, replica.view) = (Link::Sound, world.cluster.store.view());
-    }
-    world.remaining().await.unwrap();
-    for index in 0..world.programs.len() {
-        world.programs[index].uses = world.target();
-        world.connect(index, index % 2).await;
+    // Whoever follows the instructions needs no waiver, and no new connection after the replicas have stored what they had deferred.
+    world.mend();
+    for _ in 0..2 {
+        for index in 0..world.programs.len() {
+            world.programs[index].uses = world.target();
+            world.ask(index, index % 2).await;
+        }
+        world.remaining().await.unwrap();
+        world.mend();
     }
     assert_eq!(world.remaining().await.unwrap(), [], "seed {seed}");
     checks
@@ -235,7 +299,7 @@ async fn run(seed: u64) -> usize {
 /// `KEY_SEEDS=a..b` chooses others.
 #[tokio::test(start_paused = true)]
 async fn no_program_that_was_answered_is_cut_off() {
-    let seeds = std::env::var("KEY_SEEDS").unwrap_or_else(|_| "0..60".into());
+    let seeds = std::env::var("KEY_SEEDS").unwrap_or_else(|_| "0..300".into());
     let [first, end] = <[&str; 2]>::from(seeds.split_once("..").unwrap()).map(|seed| seed.parse::<u64>().unwrap());
     let mut checks = 0;
     for seed in first..end {
@@ -271,26 +335,26 @@ async fn holders_beyond_a_limit_or_in_a_damaged_file_are_waited_for() {
     world.turn();
     for index in 0..33 {
         assert!(!names(&world).await.contains(&"unrecorded".into()));
-        world.connect(index, 0).await;
+        world.ask(index, 0).await;
     }
     assert_eq!(names(&world).await, ["unrecorded", "user/alice@192.0.2.1"]);
 
     let mut world = World::new(&["alice", "bob"]).await;
     world.turn();
     world.replicas[0].link = Link::Cut;
-    world.connect(0, 0).await;
-    world.connect(1, 0).await;
+    world.ask(0, 0).await;
+    world.ask(1, 0).await;
     let file = world.cluster.dir.path().join("n1/holders.jsonl");
     let text = std::fs::read(&file).unwrap();
     std::fs::write(&file, &text[..text.len() - 1]).unwrap();
-    world.replicas[0] = Replica::start(&world.cluster, "n1").await;
+    world.restart(0).await;
     assert_eq!(names(&world).await, ["unrecorded", "user/alice@192.0.2.1"]);
     assert!(!file.exists());
 
     let mut world = World::new(&[]).await;
     world.turn();
     for name in 0..=records::MAX_RECORDS {
-        world.replicas[0].recorder.defer(certificate(&name.to_string(), &world.authorities[0], name.to_string()));
+        world.replicas[0].recorder().defer(certificate(&name.to_string(), &world.authorities[0], name.to_string()));
     }
     let all = names(&world).await;
     assert!(all.contains(&"unrecorded".into()) && all.len() == records::MAX_RECORDS);
@@ -302,7 +366,7 @@ async fn format_of_the_file_stays() {
     let line = r#"{"holder":"node/w1","holding":{"user":"system:node:w1","issuer":"a","key":"b","expires":2000}}"#;
     std::fs::write(cluster.dir.path().join("holders.jsonl"), format!("\n{line}")).unwrap();
     let replica = Replica::start(&cluster, "").await;
-    assert!(replica.recorder.flush(&replica).await);
+    assert!(replica.recorder().flush(&replica).await);
     let stored = r#"{"user":"system:node:w1","issuer":"a","key":"b","expires":2000,"since":0,"isLate":true}"#;
     assert_eq!(cluster.store.view().get("_holders/node/w1").unwrap().value.trim_ascii(), stored.as_bytes());
 }

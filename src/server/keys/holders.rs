@@ -13,7 +13,7 @@ use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use kontiki_auth::Peer;
 use kontiki_auth::holders::records::{self, ROTATION, UNRECORDED, Unmoved, is_old, stored};
-use kontiki_auth::holders::{Holding, Recorder, Site, Unrecorded};
+use kontiki_auth::holders::{Connection, Holding, Recorder, Site};
 use kontiki_auth::revocations::{is_key_revoked, is_user_revoked};
 use kontiki_base::request::RequestInfo;
 use kontiki_limits::scheduler;
@@ -35,8 +35,6 @@ use crate::server::{Server, health};
 const SHORT_TOKENS: &str = "short-tokens";
 /// For how long a health check waits for a quorum.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
-/// After this many commits that have failed despite a quorum, the requests of a connection no longer wait for one.
-const MAX_FAILURES: u32 = 3;
 const MAX_WRITES: usize = 1000;
 const MAX_FINDINGS: usize = 100;
 
@@ -91,9 +89,9 @@ pub(crate) fn recorder(server: &Server) -> &Recorder {
 }
 
 /// A credential counts as used once its holder has an answer, so that must be durable before: this replica may crash next.
-pub(crate) async fn record_before_answer(server: &Arc<Server>, peer: &Arc<Peer>, info: &RequestInfo) {
-    if let Some(used) = peer.unrecorded_holder() {
-        Box::pin(record(server, peer, used, health::is_check(&info.path))).await;
+pub(crate) async fn record_before_answer(server: &Arc<Server>, peer: &Peer, info: &RequestInfo) {
+    if let Some(connection) = peer.holder_if(|it| recorder(server).is_due(&**server, it)) {
+        Box::pin(record(server, connection, health::is_check(&info.path))).await;
     }
     if info.subresource == "token"
         && recorder(server).would_forget(&format!("account/{}/{}@", info.namespace, info.name))
@@ -102,24 +100,14 @@ pub(crate) async fn record_before_answer(server: &Arc<Server>, peer: &Arc<Peer>,
     }
 }
 
-async fn record(server: &Arc<Server>, peer: &Arc<Peer>, unrecorded: Arc<Unrecorded>, is_check: bool) {
-    if Recorder::is_settled(&**server, &unrecorded.used) {
-        return peer.mark_recorded(unrecorded);
-    }
-    let ((done, is_done), own, peer, same) = (oneshot::channel(), server.clone(), peer.clone(), unrecorded.clone());
+async fn record(server: &Arc<Server>, connection: Arc<Connection>, is_check: bool) {
+    let ((done, is_done), own, same) = (oneshot::channel(), server.clone(), connection.clone());
     scheduler::spawn(async move {
-        let mut failures = same.failures.lock().await;
-        if peer.unrecorded_holder().is_some() && *failures < MAX_FAILURES {
-            let is_stored = recorder(&own).record(&*own, &same.used).await;
-            *failures += u32::from(!is_stored && own.has_quorum());
-            if is_stored || *failures >= MAX_FAILURES {
-                peer.mark_recorded(same.clone());
-            }
-        }
+        recorder(&own).record(&*own, &same).await;
         done.send(())
     });
     if timeout(if is_check { CHECK_TIMEOUT } else { commit_timeout(server) }, is_done).await.is_err() {
-        recorder(server).record_locally(&unrecorded.used).await;
+        recorder(server).record_locally(&connection).await;
     }
 }
 
@@ -145,7 +133,7 @@ fn node<'h>(view: &View, holder: &'h str) -> Option<&'h str> {
 
 /// The answer to [`Call::Holders`].
 pub(crate) async fn seen(server: &Server) -> Result<Seen> {
-    if !recorder(server).flush(server).await {
+    if !recorder(server).report(server).await {
         return Err(ApiError::unavailable("it has failed to store the holders that it has seen"));
     }
     let (holders, view) = (server.context.authenticator.holders(), server.context.replica.store().view());
@@ -153,7 +141,6 @@ pub(crate) async fn seen(server: &Server) -> Result<Seen> {
     for (kind, slot) in Vec::from_iter(moving(&rotation)) {
         let (is_old, new) = (is_old(slot), first_id(&slot.new).unwrap_or_default());
         let uses = |_: &str, it: &Holding, is_in_use| is_in_use && is_old(&it.issuer) && !it.is_revoked(&view);
-        Recorder::confirm(server, &holders.connected(&new)).await;
         seen.in_use.insert(kind, holders.select(&new, uses));
         seen.moved.extend(holders.select(&new, |holder, it, _| holder.starts_with("pod/") && it.issuer == new));
     }
@@ -207,7 +194,7 @@ fn of_members(server: &Server, view: &View, kind: Kind, slot: &Slot, answers: &A
     all
 }
 
-pub(super) fn of_records(view: &View, kind: Kind, slot: &Slot) -> impl Iterator<Item = (String, String)> {
+fn of_records(view: &View, kind: Kind, slot: &Slot) -> impl Iterator<Item = (String, String)> {
     let unmoved = (kind != Kind::PeerCa).then(|| records::unmoved(view, slot, Time::now().seconds));
     unmoved.into_iter().flatten().map(|(holder, Unmoved { until, programs, successors })| {
         let until = Time::from_unix(until);

@@ -9,6 +9,7 @@ use http::{Method, Response};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
+use kontiki_auth::holders::records;
 use kontiki_auth::revocations::{Credential, Revocation, Subject, is_key_revoked};
 use kontiki_base::request::Query;
 use kontiki_outgoing::credentials::inventory::{DATA_KEYS, KEYRING, Kind, first_id, key_ids};
@@ -253,9 +254,13 @@ async fn finish(server: &Arc<Server>, caller: &Credential, waived: Vec<String>) 
         for (kind, _) in remaining.iter().filter(|(_, holders)| holders.is_empty()) {
             // One may have joined or connected since.
             let holds = |it: &Member| it.uses(*kind) && !it.has(&next.slots[kind]) && !next.is_waived(&it.holder());
-            let is_held = holders::of_records(view, *kind, &next.slots[kind]).any(|(it, _)| !next.is_waived(&it));
-            if is_held || members.iter().any(holds) {
+            if members.iter().any(holds) {
                 continue;
+            }
+            if *kind != Kind::PeerCa {
+                let released = records::release(view, &next.slots[kind], Time::now().seconds, |it| next.is_waived(it));
+                let Some(unchanged) = released else { continue };
+                transaction.conditions.push(unchanged);
             }
             next.drop_old(*kind, members);
             if *kind == Kind::Ca {

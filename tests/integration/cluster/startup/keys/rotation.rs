@@ -214,7 +214,10 @@ fn node_that_stays_connected_has_moved_although_an_old_use_is_stored_later() {
     let new = issue(dir, &n1, "node w1");
     assert_eq!(new.get("/api").code, 200);
     n3.start("");
-    wait_until("the node to move", || !waiting(&n1).iter().any(|it| it == "node/w1" || it.starts_with("member/")));
+    wait_until("the node to move", || {
+        assert_eq!(new.get("/api").code, 200);
+        !waiting(&n1).iter().any(|it| it == "node/w1" || it.starts_with("member/"))
+    });
 }
 
 #[test]
