@@ -20,8 +20,11 @@ pub fn memory_limit() -> Option<u64> {
 
 /// The anonymous memory of this process in bytes, whichever allocator has it, also if it is swapped out. 0 if `/proc` doesn't tell.
 pub(crate) fn anonymous_bytes() -> u64 {
-    let status = read("/proc/self/status");
-    ["RssAnon:", "VmSwap:"].iter().filter_map(|name| value_in(&status, name)).sum::<u64>() << 10
+    anonymous_in(&read("/proc/self/status"))
+}
+
+fn anonymous_in(status: &str) -> u64 {
+    ["RssAnon:", "VmSwap:"].iter().filter_map(|name| value_in(status, name)).sum::<u64>() << 10
 }
 
 impl Cgroup {
@@ -93,6 +96,12 @@ mod tests {
             let found = Cgroup::find(cgroups, &mounts).map(|cgroup| (cgroup.dir, cgroup.is_v2));
             assert_eq!(found, expected.map(|(dir, is_v2)| (PathBuf::from(dir), is_v2)), "{cgroups}");
         }
+    }
+
+    #[test]
+    fn swapped_pages_count_and_files_do_not() {
+        let status = "VmRSS:\t     700 kB\nRssAnon:\t     100 kB\nRssFile:\t     600 kB\nVmSwap:\t      20 kB\n";
+        assert_eq!(anonymous_in(status), 120 << 10);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use super::keys::{revocations, rotation};
 use super::members::{self, LEADER, MEMBERS, TOKENS};
 use super::release::{self, RELEASE, WAY_BACK, report};
 use super::{discovery, openapi, settings, status};
-use crate::resources::respond::{Body, accepts_gzip, compressed};
+use crate::resources::respond::{Body, accepts_gzip, streamed};
 use crate::resources::settings::Settings;
 use crate::server::Server;
 use crate::server::members::{AUTHORITY, JOIN};
@@ -89,12 +89,8 @@ pub async fn answer(
         "/" => index,
         "/metrics" => {
             only_get(head)?;
-            let (text, gzip) = (metrics(server), accepts_gzip(&head.headers));
-            // As in kube-apiserver, the size doesn't matter.
-            return Ok(Some(match gzip {
-                true => compute::run(move || compressed(METRICS_TYPE, text.as_bytes())).await,
-                false => with_type(METRICS_TYPE, text.into()),
-            }));
+            // As in kube-apiserver, the size doesn't matter for compression.
+            return Ok(Some(streamed(METRICS_TYPE, metrics(server), accepts_gzip(&head.headers))));
         }
         _ if pages(server).is_disabled(path) => return Ok(None),
         STATUSZ => return pages(server).statusz(query, &head.headers).map(Some),
@@ -242,14 +238,14 @@ fn public(content_type: &'static str, document: &Value, max_age: u64) -> Respons
     response
 }
 
-fn metrics(server: &Server) -> String {
+fn metrics(server: &Server) -> impl Iterator<Item = String> + Send + use<> {
     let store = server.context.replica.store();
     let (mut stats, log, view) = (store.stats(), server.context.replica.log_stats(), store.view());
     // The store remembers the empty tables of deleted definitions.
     let registry = server.context.registry();
     let served: HashSet<&str> = registry.resources().map(|resource| &*resource.table).collect();
     stats.tables.retain(|table| table.keys > 0 || served.contains(table.name.as_str()));
-    let mut text = kontiki_base::metrics::render();
+    let (registered, mut text) = (kontiki_base::metrics::pieces(), String::new());
     let settings = Settings { gates: server.context.gates(), ..server.context.settings.clone() };
     let state = State { store: &stats, log: &log, view: &view, settings: &settings };
     // Writing to a string can't fail.
@@ -260,7 +256,7 @@ fn metrics(server: &Server) -> String {
     let _ = report::write_metrics(&server.context, &mut text);
     let _ = status::write_metrics(server, &mut text);
     let _ = settings::write_gates(server.context.gates(), &mut text);
-    kontiki_base::metrics::allowed::restrict(text)
+    kontiki_base::metrics::allowed::restrict(registered.chain([text]))
 }
 
 /// All objects at one revision, in the format of a snapshot file. By default the snapshot contains every acknowledged

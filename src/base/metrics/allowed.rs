@@ -43,7 +43,7 @@ impl AllowedLabels {
     }
 
     /// Replaces the other values, and adds up the series that become equal.
-    fn rewrite<'a>(&'a self, scrape: &'a str, findings: &mut Findings<'a>) -> String {
+    fn rewrite<'a>(&'a self, scrape: &str, findings: &mut Findings<'a>) -> String {
         let (mut lines, mut sums) = (Vec::new(), HashMap::<String, f64>::new());
         for line in scrape.lines() {
             match self.sample(line, findings) {
@@ -65,7 +65,7 @@ impl AllowedLabels {
     }
 
     /// The new series and the value, if the line is a sample of a restricted metric.
-    fn sample<'a>(&'a self, line: &'a str, findings: &mut Findings<'a>) -> Option<(String, f64)> {
+    fn sample<'a>(&'a self, line: &str, findings: &mut Findings<'a>) -> Option<(String, f64)> {
         let (name, mut rest) = line.split_once('{')?;
         let (metric, labels) = ["", "_bucket", "_sum", "_count"]
             .into_iter()
@@ -75,8 +75,8 @@ impl AllowedLabels {
             let mut value;
             (value, rest) = split_at_quote(quoted)?;
             // The bound of a bucket is no label of the metric.
-            if let Some(allowed) = labels.get(label).filter(|_| label != "le") {
-                findings.seen.insert((metric.as_str(), label));
+            if let Some((label, allowed)) = labels.get_key_value(label).filter(|_| label != "le") {
+                findings.seen.insert((metric, label));
                 if !allowed.iter().any(|one| one == value) {
                     findings.replaced += 1;
                     value = "unexpected";
@@ -99,13 +99,24 @@ fn split_at_quote(text: &str) -> Option<(&str, &str)> {
     Some((&text[..end], &text[end + 1..]))
 }
 
-/// Restricts the labels of a scrape. The first one warns of the restrictions without an effect: which metrics exist is not known
-/// before.
-pub fn restrict(scrape: String) -> String {
+pub(super) fn restricts(metric: &str) -> bool {
+    IN_FORCE.get().is_some_and(|allowed| allowed.0.contains_key(metric))
+}
+
+/// Restricts the labels in the pieces of a scrape.
+pub fn restrict(mut pieces: impl Iterator<Item = String> + Send) -> impl Iterator<Item = String> + Send {
+    let mut findings = Some(Findings::default());
+    std::iter::from_fn(move || match (pieces.next(), IN_FORCE.get()) {
+        (piece, None) => piece,
+        (Some(piece), Some(allowed)) => Some(allowed.rewrite(&piece, findings.as_mut()?)),
+        (None, Some(allowed)) => Some(last_piece(allowed, &findings.take()?)),
+    })
+}
+
+/// The first scrape warns of the restrictions without an effect: which metrics exist is not known before.
+fn last_piece(allowed: &AllowedLabels, findings: &Findings) -> String {
     static FIRST: Once = Once::new();
-    let Some(allowed) = IN_FORCE.get() else { return scrape };
-    let mut findings = Findings::default();
-    let mut text = allowed.rewrite(&scrape, &mut findings);
+    let mut text = String::new();
     FIRST.call_once(|| {
         for (metric, labels) in &allowed.0 {
             for label in labels.keys().filter(|label| !findings.seen.contains(&(metric.as_str(), label.as_str()))) {

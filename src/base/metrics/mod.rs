@@ -16,13 +16,15 @@ use std::sync::{LazyLock, OnceLock};
 
 use prometheus::core::Collector;
 use prometheus::{
-    Encoder, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
+    HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
 use sha2::{Digest, Sha256};
 
 use crate::request::{RequestInfo, Verb};
 
 pub use by_labels::{ByLabels, Entry};
+
+const SERIES_OF_A_PIECE: usize = 32;
 
 pub static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
 static IDENTITY: OnceLock<String> = OnceLock::new();
@@ -80,10 +82,25 @@ pub fn identity() -> &'static str {
 
 /// All registered metrics in the text format.
 pub fn render() -> String {
-    let mut out = Vec::new();
-    // Writing to memory can't fail, and every family has a name.
-    let _ = TextEncoder::new().encode(&REGISTRY.gather(), &mut out);
-    String::from_utf8(out).unwrap_or_default().split_inclusive('\n').map(with_bound_as_in_go).collect()
+    pieces().collect()
+}
+
+/// The same in parts. The text is much larger than the values, because each bucket repeats the labels.
+#[doc(hidden)]
+pub fn pieces() -> impl Iterator<Item = String> + Send {
+    REGISTRY.gather().into_iter().flat_map(|mut family| {
+        // Restricted series are added up, so they must be in one piece.
+        let count = if allowed::restricts(family.name()) { usize::MAX } else { SERIES_OF_A_PIECE };
+        let (mut series, mut is_first) = (family.take_metric().into_iter(), true);
+        std::iter::from_fn(move || {
+            family.set_metric(series.by_ref().take(count).collect());
+            // The encoder refuses only a family without series.
+            let text = TextEncoder::new().encode_to_string(std::slice::from_ref(&family)).ok()?;
+            let has_header = std::mem::take(&mut is_first);
+            let lines = text.split_inclusive('\n').filter(|line| has_header || !line.starts_with('#'));
+            Some(lines.map(with_bound_as_in_go).collect())
+        })
+    })
 }
 
 /// Gives a large or small bound of a bucket an exponent. Prometheus 2 keeps the text, and rules select `le="1e+06"`.
@@ -137,6 +154,17 @@ pub fn family(text: &mut String, name: &str, kind: &str, help: &str) -> fmt::Res
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pieces_of_a_family_have_one_header_and_all_series() {
+        let many = counters("test_pieces_total", "Help.", &["number"]);
+        (100..200).for_each(|number| many.with_label_values(&[&number.to_string()]).inc());
+        let pieces = Vec::from_iter(pieces().filter(|piece| piece.contains("test_pieces_total")));
+        let series =
+            String::from_iter((100..200).map(|number| format!("test_pieces_total{{number=\"{number}\"}} 1\n")));
+        let header = "# HELP test_pieces_total Help.\n# TYPE test_pieces_total counter\n";
+        assert_eq!((pieces.len(), pieces.concat()), (4, header.to_owned() + &series));
+    }
 
     #[test]
     fn bounds_of_buckets_are_written_as_in_go() {

@@ -226,9 +226,19 @@ pub fn whole(code: u16, content_type: &'static str, bytes: Bytes, gzip: bool) ->
     with_type(code, content_type, Body::full(bytes))
 }
 
-/// Builds a successful response for a client that accepts gzip.
-pub(crate) fn compressed(content_type: &'static str, bytes: &[u8]) -> Response<Body> {
-    in_gzip(with_type(200, content_type, Body::full(body::gzip(bytes))))
+/// Builds a successful response with a text that is made as the client reads it.
+pub(crate) fn streamed(
+    content_type: &'static str,
+    mut pieces: impl Iterator<Item = String> + Send + 'static,
+    gzip: bool,
+) -> Response<Body> {
+    let next =
+        move |out: &mut Vec<u8>| pieces.next().inspect(|piece| out.extend_from_slice(piece.as_bytes())).is_some();
+    let text = body::List::new(Vec::new(), next, b"");
+    match gzip {
+        true => in_gzip(with_type(200, content_type, text.compressed())),
+        false => with_type(200, content_type, text.into_body()),
+    }
 }
 
 /// Builds a response from bytes that are already in memory and may be shared with other responses.

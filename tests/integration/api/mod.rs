@@ -13,4 +13,4 @@ mod revisions;
 mod status;
 mod streams;
 mod webhook_leases;
-mod webhooks;
+pub mod webhooks;

@@ -11,7 +11,7 @@ use crate::support::https::Server;
 use crate::support::{Cluster, assert_has};
 
 /// Refuses config maps with the key `forbidden`, and adds the key `seen` to all others. Also converts widgets.
-fn respond(request: &Request<Value>) -> Option<String> {
+pub fn respond(request: &Request<Value>) -> Option<String> {
     let review = request.body();
     let answer = if review["kind"] == "ConversionReview" { converted(review) } else { answer(review) };
     Some(answer.to_string())
@@ -49,7 +49,7 @@ fn converted(review: &Value) -> Value {
     json!({ "kind": "ConversionReview", "apiVersion": "apiextensions.k8s.io/v1", "response": response })
 }
 
-fn definition(webhook: &Server) -> Value {
+pub fn definition(webhook: &Server) -> Value {
     let version = |name: &str, color: &str, count: &str| {
         let spec = json!({"type": "object", "properties": {color: {"type": "string"}, count: {"type": "integer"}}});
         let paths = json!({"specReplicasPath": format!(".spec.{count}"), "statusReplicasPath": ".status.replicas"});

@@ -9,10 +9,11 @@ use serde_json::json;
 
 use super::contents::{BINDINGS, DEFINITIONS, LABEL, POLICIES, Sort, binding, custom_object, definition};
 use super::memory::{LEASES, LIMIT_BYTES, directory, status};
+use crate::api::webhooks as conversion;
 use crate::support::logged::{Logged, Replica};
-use crate::support::{Answer, Client, assert_has, eventually, wait_until};
+use crate::support::{Answer, Client, assert_has, eventually, https, wait_until};
 
-const CLIENTS: usize = 6;
+pub const CLIENTS: usize = 6;
 
 pub fn at_once<T: Send>(work: impl Fn() -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| [(); CLIENTS].map(|()| scope.spawn(&work)).map(|it| it.join().unwrap()).into())
@@ -102,6 +103,55 @@ fn replica_at_its_limit_refuses_growth_and_lets_the_operator_delete() {
     wait_until("memory is ample", || server.metric("kontiki_memory_level") == Some(0.0));
     server.post(roles, &Sort::Roles.object(1, 0)).ok();
     server.get("/openapi/v3").ok();
+}
+
+#[test]
+fn replica_at_its_limit_keeps_a_quarter_of_the_history() {
+    let dir = directory();
+    let replica = Replica::new(dir.path(), "n1");
+    let (_process, server) = (replica.start(&["--memory-limit=96M"]), replica.client());
+    let (path, mut version) = (Sort::LargeSecrets.collection(), 0);
+    server.post(path, &Sort::LargeSecrets.object(0, 0)).ok();
+    // The largest size of the history once it has had time to fill, as a part of its budget.
+    let mut history = || {
+        let after_update = |_| {
+            version += 1;
+            server.put(&format!("{path}/o0"), &Sort::LargeSecrets.object(version, 0)).ok();
+            server.metric("kontiki_store_history_bytes").unwrap() / (LIMIT_BYTES / 16) as f64
+        };
+        (0..20).map(after_update).skip(12).fold(0.0, f64::max)
+    };
+    assert!(history() > 0.75);
+    wait_until("a shorter history", || {
+        fill_with_roles(&server, 429);
+        history() < 0.4
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_list_that_a_webhook_converts_is_refused_at_the_limit_but_not_its_pages() {
+    let webhook = https::Server::start(conversion::respond).await;
+    let test = move || {
+        let dir = directory();
+        let replica = Replica::new(dir.path(), "n1");
+        let (_process, server) = (replica.start(&["--memory-limit=96M"]), replica.client());
+        server.post(DEFINITIONS, &conversion::definition(&webhook)).ok();
+        let [stored, converted] = ["v1", "v2"].map(|it| format!("/apis/example.com/{it}/namespaces/default/widgets"));
+        for number in 0..40 {
+            let (name, spec) =
+                (json!({"name": format!("w{number}")}), json!({"paint": format!("{number:03}").repeat(90_000)}));
+            let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": name, "spec": spec});
+            eventually(|| server.post(&stored, &widget).result());
+        }
+        wait_until("the refusal", || {
+            fill_with_roles(&server, 429);
+            let answer = server.get(&converted);
+            answer.code == 429 && answer.refusal().contains("no room for so many converted objects")
+        });
+        server.get(&format!("{converted}?limit=5")).ok();
+        server.get(&stored).ok();
+    };
+    tokio::task::spawn_blocking(test).await.unwrap();
 }
 
 #[test]

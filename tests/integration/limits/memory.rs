@@ -10,9 +10,11 @@ use kontiki_api::schema::builtin;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::contents::Sort;
+use super::footprint;
 use crate::support::cgroup::Cgroup;
 use crate::support::logged::{Replica, run};
-use crate::support::{Answer, Client, KONTIKI, assert_has, eventually, kubectl_program, program, wait_until};
+use crate::support::{Answer, Client, KONTIKI, assert_has, eventually, kubectl_program, program, signal, wait_until};
 
 pub const LIMIT_BYTES: u64 = 96_000_000;
 const LARGE_BYTES: usize = 500_000;
@@ -168,6 +170,41 @@ fn state_beyond_the_limit_of_the_smallest_replica_is_refused_by_all() {
         (first == second && first.is_string()).then_some(()).ok_or(status.to_string())
     });
     assert_eq!(cgroup.kills(), 0);
+}
+
+#[test]
+#[ignore = "tests/system: needs root"]
+fn small_replica_catches_up_with_more_large_objects_than_fit() {
+    let Some(cgroup) = Cgroup::new("behind", LIMIT_BYTES) else { return };
+    let dir = directory();
+    let ([n1, n2], small) =
+        (["n1", "n2"].map(|it| Replica::new(dir.path(), it)), confined(dir.path(), "small", &cgroup));
+    let (_n1, server) = (n1.start(&[]), n1.client());
+    let (_n2, process) = (n2.join(&n1, &[]), small.join(&n1, &[]));
+    // A full budget, replaced until the log has more than the limit. Random bytes don't compress.
+    let (path, sort) = (Sort::LargeSecrets.collection(), Sort::LargeSecrets);
+    let count = footprint::fill(&server, &[sort], 0).saturating_sub(footprint::CLIENTS as u64 + 2);
+    let churn = || {
+        let mut sent = 0;
+        while sent <= LIMIT_BYTES {
+            footprint::delete_all(&server);
+            for object in Vec::from_iter((0..count).map(|number| sort.object(sent, number))) {
+                sent += server.post(path, &object).ok().len() as u64;
+            }
+        }
+        n1.metric("kontiki_store_revision")
+    };
+    let catch_up = |revision| wait_until("it catches up", || small.metric("kontiki_store_revision") >= revision);
+
+    signal(process.id(), "-STOP");
+    let revision = churn();
+    signal(process.id(), "-CONT");
+    catch_up(revision);
+    drop(process);
+    let revision = churn();
+    let _process = small.start(&[]);
+    catch_up(revision);
+    assert_eq!((read(&small, "secrets") as u64, cgroup.kills()), (count, 0));
 }
 
 #[test]
