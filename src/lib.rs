@@ -20,4 +20,4 @@ pub mod server;
 mod undo;
 
 #[doc(hidden)]
-pub use released::*;
+pub use {released::*, replica::released as metrics, server::config};

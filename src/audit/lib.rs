@@ -11,7 +11,6 @@ mod event;
 pub mod file;
 mod metrics;
 pub mod policy;
-#[path = "../released/audit.rs"]
 mod released;
 mod trail;
 mod webhook;

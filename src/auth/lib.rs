@@ -27,7 +27,6 @@ pub mod rbac;
 #[doc(hidden)]
 pub mod recent;
 pub mod relayed;
-#[path = "../released/auth.rs"]
 mod released;
 #[doc(hidden)]
 pub mod revocations;

@@ -18,7 +18,6 @@ mod piece;
 mod purge;
 mod reader;
 mod recorder;
-#[path = "../released/history.rs"]
 mod released;
 mod segments;
 #[cfg(test)]

@@ -14,7 +14,6 @@ pub mod egress;
 pub mod external;
 pub mod grpc;
 #[doc(hidden)]
-#[path = "../released/outgoing.rs"]
 pub mod released;
 pub mod services;
 mod session;

@@ -15,7 +15,6 @@ mod links;
 mod logs;
 mod metrics;
 mod nodes;
-#[path = "../released/proxy.rs"]
 mod released;
 mod services;
 mod spdy;

@@ -19,6 +19,8 @@ pub mod metrics;
 pub mod pki;
 mod records;
 pub(crate) mod release;
+#[doc(hidden)]
+pub mod released;
 mod settings;
 mod start;
 mod target;

@@ -26,7 +26,6 @@ pub mod options;
 pub mod patch;
 pub mod registry;
 pub(crate) mod release;
-#[path = "../released/resources.rs"]
 mod released;
 pub mod respond;
 pub(crate) mod restore;
@@ -43,16 +42,13 @@ pub mod watch;
 #[doc(hidden)]
 pub use {
     self::Checkpoint as Remarks,
-    self::released::run,
+    self::released::{outside, run},
     crate::proxy as backends,
     kinds::{components, devices, pods, reviews, services, tokens},
     kontiki_base::request::seed::{Purpose, Seed as Draw},
     kontiki_limits::long_running,
     kontiki_store::internal,
 };
-#[doc(hidden)]
-#[path = "../released/outside.rs"]
-pub mod outside;
 
 use std::sync::Arc;
 

@@ -34,7 +34,6 @@ mod key;
 pub mod level;
 mod meter;
 mod record;
-#[path = "../../src/released/storage.rs"]
 mod released;
 mod reseal;
 mod rows;

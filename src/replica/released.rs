@@ -1,4 +1,4 @@
-//! The metrics of several rooms behind one name.
+//! `kontiki::metrics` of the first release: the metrics of several modules behind one name.
 
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -21,7 +21,7 @@ pub use crate::resources::metrics::Watched;
 pub use crate::server::metrics::{Attempts, Labels, Sending, verb};
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
-    crate::replica::metrics::register();
+    super::metrics::register();
     let (auth, limits) = (&*kontiki_auth::metrics::METRICS, &*kontiki_limits::metrics::METRICS);
     Metrics {
         registry: REGISTRY.clone(),

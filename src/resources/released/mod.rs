@@ -1,6 +1,8 @@
 //! The released functions that work on whole records. The server's own lists have [`Kept`] ones, and put each value together
 //! only while it is sent.
 
+pub mod outside;
+
 use std::sync::Arc;
 
 use http::Response;
