@@ -1,9 +1,5 @@
 //! Time and memory that custom resources take: `cargo run --release --example custom_bench`.
 
-#[path = "../chaos/src/load/objects.rs"]
-#[allow(dead_code, reason = "the objects of the load test that are no custom resources")]
-mod objects;
-
 use std::hint::black_box;
 use std::time::Instant;
 
@@ -11,7 +7,7 @@ use kontiki_api::codec::{Media, Validation, encode_for_store};
 use kontiki_api::custom::Definition;
 use kontiki_api::field::Errors;
 use kontiki_api::kinds::Kind;
-use objects::{definition, widget};
+use kontiki_chaos::objects::{definition, widget};
 use serde_json::Value;
 
 #[global_allocator]

@@ -12,8 +12,6 @@ mod etcd;
 mod history;
 mod journal;
 mod load;
-#[path = "../../src/cli/manual.rs"]
-mod manual;
 mod measure;
 mod output;
 mod process;
@@ -23,7 +21,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use kontiki_chaos::ports;
+use kontiki_chaos::{objects, ports};
 
 /// Start test clusters, measure API servers under load, and run failure drills.
 #[derive(Parser)]
@@ -55,9 +53,9 @@ enum Command {
         output: output::OutputFlag,
     },
     /// Print the script with which a shell completes commands and flags
-    Completion(manual::CompletionFlags),
+    Completion(kontiki_manual::CompletionFlags),
     /// Write a man page for each command
-    Manual(manual::ManualFlags),
+    Manual(kontiki_manual::ManualFlags),
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -72,9 +70,12 @@ fn main() -> anyhow::Result<ExitCode> {
             Command::Drill(args) => drill::run(*args).await,
             Command::Check { file, output } => drill::check(&file, &output),
             Command::Completion(flags) => {
-                manual::completion("kontiki-chaos", &Cli::command(), &flags).map(|()| ExitCode::SUCCESS)
+                kontiki_manual::completion("kontiki-chaos", &Cli::command(), &flags).map(|script| {
+                    print!("{script}");
+                    ExitCode::SUCCESS
+                })
             }
-            Command::Manual(flags) => manual::manual(Cli::command(), &flags).map(|()| ExitCode::SUCCESS),
+            Command::Manual(flags) => kontiki_manual::manual(Cli::command(), &flags).map(|()| ExitCode::SUCCESS),
         }
     })
 }

@@ -258,10 +258,10 @@ fn decode_builtin(resource: &Resource, bytes: &[u8]) -> Result<Value, Unreadable
 
 #[cfg(test)]
 mod tests {
+    use kontiki_test_support::files::release;
     use serde_json::json;
 
     use super::*;
-    use crate::fixtures::release;
 
     fn layout() -> Layout {
         let mut layout = Layout::builtin();

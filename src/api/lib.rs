@@ -7,11 +7,6 @@
 
 pub mod discovery;
 pub mod etcd;
-#[cfg(test)]
-#[allow(dead_code, reason = "shared with other crates")]
-mod fixtures;
-#[cfg(test)]
-mod growth;
 pub mod openapi;
 pub mod table;
 #[cfg(test)]

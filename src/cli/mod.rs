@@ -21,7 +21,6 @@ mod issue;
 mod kube_apiserver;
 mod live;
 mod logging;
-mod manual;
 mod member;
 mod metric_flags;
 mod own_keys;
@@ -139,9 +138,9 @@ enum Command {
     Auth(auth::AuthCommand),
     /// Print the script with which a shell completes commands and flags
     #[command(after_help = "Examples:\n  source <(kontiki completion bash)")]
-    Completion(manual::CompletionFlags),
+    Completion(kontiki_manual::CompletionFlags),
     /// Write a man page for each command
-    Manual(manual::ManualFlags),
+    Manual(kontiki_manual::ManualFlags),
     /// Print the version
     Version(version::VersionFlags),
     /// Stop the replica that starts this command, and continue it later
@@ -191,8 +190,10 @@ pub fn run() -> ExitCode {
         Command::Recover(flags) => recover::run(flags),
         Command::Envtest(flags) => envtest::run(flags),
         Command::Auth(command) => auth::run(command),
-        Command::Completion(flags) => manual::completion("kontiki", &Cli::command(), &flags),
-        Command::Manual(flags) => manual::manual(Cli::command(), &flags),
+        Command::Completion(flags) => {
+            kontiki_manual::completion("kontiki", &Cli::command(), &flags).map(|script| print!("{script}"))
+        }
+        Command::Manual(flags) => kontiki_manual::manual(Cli::command(), &flags),
         Command::Version(flags) => version::run(flags),
         Command::PauseParent { pid, milliseconds } => pause::parent(pid, Duration::from_millis(milliseconds)),
     };

@@ -3,6 +3,9 @@
 //! This crate is internal and promises nothing.
 
 pub mod benchmark;
+pub mod files;
+pub mod growth;
 pub mod mount;
 pub mod skip;
+pub mod supervisor;
 pub mod wait;

@@ -1,5 +1,4 @@
-//! The only way to leave out a test, or a part of it, that this machine can't run. `tests/operators` includes this file, so
-//! it uses nothing but `std`.
+//! The only way to leave out a test, or a part of it, that this machine can't run.
 
 use std::io::Write;
 

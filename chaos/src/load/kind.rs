@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::mix::custom::bundle;
 use super::mix::dice::Dice;
-use super::objects::{config_map, pod, widget};
+use crate::objects::{config_map, pod, widget};
 
 pub const BUNDLES_GROUP: &str = "load.example.com";
 

@@ -5,7 +5,6 @@ pub mod cluster;
 mod kind;
 pub(crate) mod memory;
 mod mix;
-mod objects;
 mod operations;
 mod report;
 mod scenario;
@@ -24,10 +23,10 @@ use tokio::time::sleep;
 
 use crate::authority::Authority;
 use crate::client::{Access, Answer, Client};
+use crate::objects::{DEFINITIONS, definition, definition_path};
 use crate::output::OutputFlag;
 use crate::process::{Usage, usage};
 use kind::Kind;
-use objects::{DEFINITIONS, definition, definition_path};
 pub use report::{Report, quantile};
 pub use scenario::{Operation, Scenario};
 

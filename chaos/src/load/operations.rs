@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::kind::Kind;
-use super::objects::{definition, definition_path, lease};
 use super::wire::{Format, MERGE_PATCH, STRATEGIC_MERGE_PATCH};
 use super::{Length, Operation, Report, Size, Target, resource_version};
 use crate::client::{Answer, Client};
+use crate::objects::{definition, definition_path, lease};
 
 const MAX_DEFINITIONS: usize = 1_000;
 /// The number of objects that are read in turn, and of those with the same label `shard`.

@@ -36,11 +36,6 @@ mod value;
 #[cfg(test)]
 mod work_tests;
 
-#[cfg(test)]
-#[allow(dead_code, reason = "shared with other crates")]
-#[path = "../growth.rs"]
-mod growth;
-
 use std::sync::Arc;
 use std::thread;
 

@@ -404,7 +404,7 @@ fn exponentially_large_types_are_rejected() {
     let nested = |begin: &str, next: &str, depth: usize| {
         format!("cel.bind(a, {begin}, {}true{}", format!("cel.bind(a, {next}, ").repeat(depth), ")".repeat(depth + 1))
     };
-    let begun = crate::growth::cpu_time();
+    let begun = kontiki_test_support::growth::cpu_time();
     for expression in [
         nested("{1: 1}", "{type(a): a}", 60),
         nested("[]", "[a, a].map(b, {string(b): b})", 20),
@@ -415,5 +415,5 @@ fn exponentially_large_types_are_rejected() {
     let doubling = nested("{1: 1}", "{type(a): a}", 60);
     let error = compile(&doubling, &Scope::device(), Output::Any).err().map(|error| error.to_string());
     assert!(error.is_some_and(|error| error.contains("the type of the expression is too large")));
-    assert!(crate::growth::cpu_time() - begun < std::time::Duration::from_secs(5));
+    assert!(kontiki_test_support::growth::cpu_time() - begun < std::time::Duration::from_secs(5));
 }

@@ -1,9 +1,9 @@
 //! Tests that the work of compiling and running an expression is bounded, also where cel-go charges nothing for it.
 
+use kontiki_test_support::growth::excess;
 use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::growth::excess;
 
 const ITEMS: usize = 2000;
 

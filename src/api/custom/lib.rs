@@ -30,11 +30,6 @@ mod shape;
 mod unique;
 mod validate;
 
-#[cfg(test)]
-#[allow(dead_code, reason = "shared with other crates")]
-#[path = "../growth.rs"]
-mod growth;
-
 use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::io::{Read, Write};

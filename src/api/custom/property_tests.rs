@@ -2,11 +2,11 @@
 
 use std::sync::{Arc, LazyLock};
 
+use kontiki_test_support::growth::excess;
 use proptest::prelude::*;
 use serde_json::{Map, json};
 
 use super::*;
-use crate::growth::excess;
 use kontiki_values::codec::{Media, Validation, encode_for_store};
 use kontiki_values::field::Errors;
 use kontiki_values::openapi::Form;

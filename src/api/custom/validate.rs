@@ -474,11 +474,11 @@ mod tests {
         let choices: Vec<String> = (0..5000).map(|i| format!("a{i}")).collect();
         let items = json!({"type": "array", "items": {"type": "string", "enum": choices}});
         let shape = Shape::of(&json!({"type": "object", "properties": {"x": items}}));
-        let begun = crate::growth::cpu_time();
+        let begun = kontiki_test_support::growth::cpu_time();
         let errors = validate(&shape, &json!({"x": vec!["b"; 50_000]}), None, "");
         assert_eq!(errors.count(), 50_000);
         // Formatting the list for each item takes minutes.
-        assert!((crate::growth::cpu_time() - begun).as_secs() < 20);
+        assert!((kontiki_test_support::growth::cpu_time() - begun).as_secs() < 20);
     }
 
     #[test]

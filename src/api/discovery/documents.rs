@@ -195,8 +195,9 @@ fn is_foreign(resource: &Resource, kind: &GroupVersionKind) -> bool {
 mod tests {
     use std::sync::Arc;
 
+    use kontiki_test_support::files::release;
+
     use super::*;
-    use crate::fixtures::release;
 
     /// Returns a recorded response of kube-apiserver.
     fn recorded(file: &str) -> Value {

@@ -33,8 +33,6 @@ pub mod storage;
 pub mod storagemigration;
 
 #[cfg(test)]
-#[allow(dead_code, reason = "shared with other crates")]
-#[path = "../fixtures.rs"]
 mod fixtures;
 #[cfg(test)]
 mod tests;

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kontiki_test_support::files::release;
+
 use super::*;
 use crate::discovery::BUILTIN;
-use crate::fixtures::release;
 
 fn recorded(file: &str) -> Value {
     serde_json::from_str(&std::fs::read_to_string(release(file)).expect("readable")).expect("JSON")

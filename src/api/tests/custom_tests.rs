@@ -3,13 +3,13 @@
 
 use std::collections::HashMap;
 
+use kontiki_test_support::files::golden;
 use serde_json::{Value, json};
 
 use crate::codec::{Media, Target, Validation};
 use crate::custom::Definition;
 use crate::error::ApiError;
 use crate::field::Errors;
-use crate::fixtures::golden;
 use crate::kinds::apiextensions::definitions::CustomResourceDefinition;
 use crate::kinds::{Kind, meta};
 use crate::object::Fields;

@@ -6,6 +6,7 @@
 
 use std::collections::HashSet;
 
+use kontiki_test_support::growth::{LARGE, SMALL, excess};
 use serde_json::{Map, Value, json};
 
 use crate::codec::{Media, Target, Validation, canonicalize, decode_body};
@@ -13,7 +14,6 @@ use crate::discovery::BUILTIN;
 use crate::discovery::Resource;
 use crate::error::ApiError;
 use crate::field::{Errors, aggregate};
-use crate::growth::{LARGE, SMALL, excess};
 use crate::kinds::{Kind, find, meta};
 use crate::managed::{self, Write, reset};
 use crate::object::Fields;

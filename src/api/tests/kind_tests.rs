@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
+use kontiki_test_support::files::golden;
 use serde_json::{Map, Value, json};
 
 use crate::codec::{Media, Target, Validation, canonicalize, decode_body};
@@ -18,7 +19,6 @@ use crate::discovery::Registry;
 use crate::error::ApiError;
 use crate::features::Gates;
 use crate::field::Errors;
-use crate::fixtures::golden;
 use crate::kinds::core::pods::{admission, subresources};
 use crate::kinds::{Kind, Requester, find, meta};
 use crate::object::Fields;

@@ -4,13 +4,13 @@
 use std::collections::HashSet;
 use std::fmt::Write as _;
 
+use kontiki_test_support::growth::excess;
 use serde_json::{Map, Value, json};
 
 use super::kind_growth_tests::{flat, lists};
 use crate::codec::{Media, Target, Validation, decode, decode_body, protobuf, to_yaml};
 use crate::discovery::Registry;
 use crate::discovery::{BUILTIN, split};
-use crate::growth::excess;
 use crate::kinds;
 use crate::managed::scale::Scaled;
 use crate::managed::{Write, reset, update};

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
+use kontiki_test_support::files::golden;
 use serde_json::{Value, json};
 
 use super::patch_tests::{concrete, target_of};
 use crate::codec::{Target, Validation, canonicalize, decode};
 use crate::discovery::{BUILTIN, split};
-use crate::fixtures::golden;
 use crate::kinds;
 use crate::managed::{Write, apply, entries, merged, reset, update};
 use crate::object::Fields;

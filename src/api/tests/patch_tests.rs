@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
+use kontiki_test_support::files::golden;
 use serde_json::{Value, json};
 
 use crate::codec::{Target, Validation, canonicalize, decode};
 use crate::error::ApiError;
-use crate::fixtures::golden;
 use crate::kinds;
 use crate::object::Fields;
 use crate::patch::{PatchKind, apply};

@@ -20,16 +20,3 @@ pub mod selector;
 pub mod table;
 pub mod time;
 pub mod version;
-
-#[cfg(test)]
-#[allow(dead_code, reason = "shared with other crates")]
-#[path = "../fixtures.rs"]
-mod fixtures;
-#[cfg(test)]
-#[allow(dead_code, reason = "shared with other crates")]
-#[path = "../growth.rs"]
-mod growth;
-
-// For `fixtures`, which the crates above share.
-#[cfg(test)]
-extern crate self as kontiki_values;

@@ -319,10 +319,9 @@ fn rules(request: &Request, namespace: &str) -> Value {
 }
 
 #[cfg(test)]
-#[path = "../../api/growth.rs"]
-mod growth;
-#[cfg(test)]
 mod tests {
+    use kontiki_test_support::growth;
+
     use super::*;
 
     fn errors(kind: &str, object: Value) -> Vec<String> {

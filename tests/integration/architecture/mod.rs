@@ -4,6 +4,7 @@
 mod released;
 
 use std::collections::BTreeSet;
+use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
 /// The modules of the root crate, from top to bottom.
@@ -13,7 +14,7 @@ const LAYERS: &[&str] =
 fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
-        if path.is_dir() {
+        if path.is_dir() && !path.ends_with("target") {
             sources(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             found.push(path);
@@ -46,12 +47,29 @@ fn modules_import_only_from_layers_below() {
         let mut files = Vec::new();
         sources(&src.join(layer), &mut files);
         for file in files.iter().filter(|file| !file.ends_with("tests.rs")) {
-            let text = std::fs::read_to_string(file).expect("readable");
+            let text = read_to_string(file).expect("readable");
             let above = named(&text).filter(|name| !name.is_empty() && rank(name) < rank(layer));
             wrong.extend(above.map(|name| format!("{} imports from {name}", file.display())));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// All Rust files below these paths of the repository, with their texts.
+fn texts(folders: &[&str]) -> Vec<(PathBuf, String)> {
+    let (root, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")), Vec::new());
+    folders.iter().for_each(|folder| sources(&root.join(folder), &mut files));
+    let read =
+        |file: PathBuf| (file.strip_prefix(root).expect("below").to_owned(), read_to_string(&file).expect("text"));
+    files.into_iter().map(read).collect()
+}
+
+#[test]
+fn each_file_is_compiled_where_it_lies() {
+    let mut wrong = texts(&["src", "raft", "storage", "chaos", "examples", "tests"]);
+    wrong.retain(|(_, text)| text.lines().any(|line| line.trim_start().starts_with("#[path")));
+    let wrong: Vec<_> = wrong.iter().map(|(file, _)| file).collect();
+    assert!(wrong.is_empty(), "{wrong:?} have #[path]: share code through a crate, such as tests/support");
 }
 
 /// The modules outside `src/api/kinds` that name built-in kinds, and why. Whoever adds a kind checks this list. Everything else
@@ -82,7 +100,7 @@ const KIND_SPECIFIC: &[(&str, &str)] = &[
 #[test]
 fn only_listed_modules_name_kinds() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let table = std::fs::read_to_string(root.join("src/api/values/resources/resources.txt")).expect("readable");
+    let table = read_to_string(root.join("src/api/values/resources/resources.txt")).expect("readable");
     let resources = table.lines().filter(|line| !line.starts_with(' '));
     let kinds: BTreeSet<String> = resources
         .filter_map(|line| line.split(' ').nth(2).filter(|kind| kind.starts_with(char::is_uppercase)))
@@ -97,7 +115,7 @@ fn only_listed_modules_name_kinds() {
         if path.starts_with("src/api/kinds") || KIND_SPECIFIC.iter().any(|(listed, _)| path.starts_with(listed)) {
             continue;
         }
-        let text = std::fs::read_to_string(file).expect("readable");
+        let text = read_to_string(file).expect("readable");
         let named = kinds.iter().filter(|kind| code(&text).any(|line| line.contains(kind.as_str())));
         wrong.extend(named.map(|kind| {
             format!("{} names {kind}: move the rule to src/api/kinds, or list the module", path.display())

@@ -5,9 +5,10 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use kontiki_test_support::supervisor::Supervisor;
+
 use super::logged::{Logged, Replica, kontiki, metric, run};
 use super::network::Network;
-use super::supervisor::Supervisor;
 use super::{Client, eventually, free_port, kubectl_program, signal, wait_until};
 
 pub struct Cluster {

@@ -10,7 +10,6 @@ mod network;
 pub mod s3;
 pub mod single;
 pub mod steps;
-mod supervisor;
 pub mod tls;
 
 use std::io::{BufRead, BufReader};
@@ -20,9 +19,9 @@ use std::process::{Child, Command};
 pub use client::{Answer, Client};
 pub use cluster::Cluster;
 pub use kontiki_outgoing::grpc::server as grpc;
+pub use kontiki_test_support::supervisor::program;
 pub use kontiki_test_support::wait::{eventually, eventually_async, wait_until};
 pub use kontiki_test_support::{benchmark, mount, skip};
-pub use supervisor::program;
 
 pub const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
 

@@ -3,11 +3,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that can't go on fails")]
 
-#[path = "../../support/skip.rs"]
-mod skip;
-#[path = "../../integration/support/supervisor.rs"]
-mod supervisor;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::sync::Arc;
@@ -19,6 +14,8 @@ use k8s_openapi::api::autoscaling::v1::ScaleSpec;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kontiki_test_support::skip;
+use kontiki_test_support::supervisor::{Supervisor, program};
 use kube::api::{
     ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams, PostParams,
     WatchEvent, WatchParams,
@@ -31,7 +28,6 @@ use kube::runtime::watcher::{self, watcher};
 use kube::runtime::{WatchStreamExt, reflector};
 use kube::{Api, Client, Discovery, Error, Resource, ResourceExt};
 use serde_json::json;
-use supervisor::{Supervisor, program};
 
 const SPACE: &str = "operators";
 const SOON: Duration = Duration::from_secs(30);

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::Mix;
 use super::dice::Dice;
 use crate::client::{Access, Client};
-use crate::load::objects::DEFINITIONS;
 use crate::load::wait_until_served;
 use crate::load::wire::MERGE_PATCH;
+use crate::objects::DEFINITIONS;
 
 const SPEC_BYTES: RangeInclusive<u32> = 50_000..=198_000;
 const STATUS_UPDATES: u32 = 3;

@@ -278,7 +278,10 @@ mod tests {
             })
         };
         let node = crate::schema::builtin().kind("apps", "v1", "ControllerRevision").expect("a kind");
-        assert_eq!(crate::growth::excess(nested, |message| assert!(protobuf::decode(node, message).is_ok())), None);
+        assert_eq!(
+            kontiki_test_support::growth::excess(nested, |message| assert!(protobuf::decode(node, message).is_ok())),
+            None
+        );
     }
 
     #[test]

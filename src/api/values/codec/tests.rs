@@ -1,11 +1,11 @@
 //! Tests the codecs against recorded responses of kube-apiserver, if available, and the rules derived from them.
 
+use kontiki_test_support::files::{files, golden, release};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::decode::{Error, decode};
 use super::{canonicalize, decode_untyped, protobuf};
-use crate::fixtures::{files, golden, release};
 use crate::schema::{Node, builtin};
 
 fn node_of(object: &Value) -> Option<Node<'static>> {

@@ -267,9 +267,9 @@ mod tests {
         let lines =
             |order: &mut dyn Iterator<Item = usize>| order.map(|i| i.to_string()).collect::<Vec<_>>().join("\n");
         let (up, down) = (lines(&mut (0..100_000)), lines(&mut (0..100_000).rev()));
-        let begun = crate::growth::cpu_time();
+        let begun = kontiki_test_support::growth::cpu_time();
         assert!(unified(&up, &down).len() > up.len());
-        let took = crate::growth::cpu_time() - begun;
+        let took = kontiki_test_support::growth::cpu_time() - begun;
         assert!(took < std::time::Duration::from_secs(20), "{took:?}");
     }
 

@@ -1,4 +1,4 @@
-//! A process of `kontiki-chaos cluster`. `tests/operators` includes this file, so it uses only the standard library.
+//! A process of `kontiki-chaos cluster`.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};

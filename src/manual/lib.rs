@@ -1,6 +1,6 @@
 //! The commands `completion` and `manual`, which describe a program from the definitions of its flags.
 //!
-//! `kontiki-chaos` includes this file too, so it uses nothing else of this crate.
+//! This crate is internal. `kontiki` and `kontiki-chaos` share it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,8 @@ pub struct ManualFlags {
     dir: PathBuf,
 }
 
-pub fn completion(name: &'static str, program: &Command, flags: &CompletionFlags) -> anyhow::Result<()> {
+/// Returns the script for a shell.
+pub fn completion(name: &'static str, program: &Command, flags: &CompletionFlags) -> anyhow::Result<String> {
     // The generators would offer hidden commands.
     let visible = program.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
     let mut offered = Command::new(name).version(env!("CARGO_PKG_VERSION")).subcommands(visible);
@@ -33,8 +34,7 @@ pub fn completion(name: &'static str, program: &Command, flags: &CompletionFlags
         // clap_complete spells a dash in the program's name in two ways, so that no subcommand would match.
         script = script.replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__"));
     }
-    print!("{script}");
-    Ok(())
+    Ok(script)
 }
 
 pub fn manual(program: Command, flags: &ManualFlags) -> anyhow::Result<()> {

@@ -1,24 +1,8 @@
-//! Functions for tests: the errors of checks, the recorded transcripts of `tests/golden`, and files of the Kubernetes
-//! release.
+//! The recorded transcripts of `tests/golden`, and files of the Kubernetes release.
 
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-
-use kontiki_values::field::Errors;
-use kontiki_values::rules::Kind;
-
-/// Returns the errors that a check reports.
-pub fn reported(check: impl FnOnce(&mut Errors)) -> Vec<String> {
-    let mut errors = Errors::default();
-    check(&mut errors);
-    errors.kept().iter().map(ToString::to_string).collect()
-}
-
-/// Returns the errors of an object.
-pub fn validated(kind: &dyn Kind, object: &Value) -> Vec<String> {
-    reported(|errors| kind.validate(object, errors))
-}
 
 /// The root directory of the repository.
 fn root() -> &'static Path {

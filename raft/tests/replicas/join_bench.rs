@@ -7,7 +7,6 @@
 #![allow(clippy::unwrap_used, reason = "a failure ends the measurement")]
 
 #[allow(dead_code, reason = "tests use the rest of it")]
-#[path = "../tests/replicas/common/mod.rs"]
 mod common;
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Test helper that detects work that grows faster than linearly with its input.
+//! Detects work that grows faster than linearly with its input.
 //!
 //! CPU time finds suspects, because it is cheap to measure. It can't convict: linear work also slows down when its data
 //! outgrows the CPU's caches. So the test runs again under Valgrind, and the number of instructions decides.

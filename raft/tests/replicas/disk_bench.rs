@@ -4,7 +4,6 @@
 #![allow(clippy::unwrap_used, reason = "a measurement that can't go on ends")]
 
 #[allow(dead_code, reason = "tests use the rest of it")]
-#[path = "../tests/replicas/common/mod.rs"]
 mod common;
 
 use std::time::Duration;

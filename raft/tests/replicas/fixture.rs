@@ -4,7 +4,6 @@
 #![allow(clippy::unwrap_used, reason = "what can't go on fails")]
 
 #[allow(dead_code, reason = "tests use the rest of it")]
-#[path = "../tests/replicas/common/mod.rs"]
 mod common;
 
 use std::path::Path;
