@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_base::config::ConfigError;
 use kontiki_outgoing::callouts::{CallError, Webhook};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use kontiki_outgoing::egress::Egress;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use rand::Rng;
 use tokio::time::sleep;
 

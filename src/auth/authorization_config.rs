@@ -13,8 +13,8 @@ use kontiki_api::time::{parse_duration, print_duration};
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::{ALL_VERSIONS, File};
 use kontiki_outgoing::callouts::Webhook;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use kontiki_outgoing::egress::Egress;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde::Deserialize;
 
 use super::webhook::{Authority, ReviewVersion};

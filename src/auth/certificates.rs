@@ -3,11 +3,11 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use kontiki_api::features::{Gate, Gates};
-use kontiki_outgoing::credentials::inventory::KeyId;
-use kontiki_outgoing::credentials::issuers::{Issuers, unix};
-use kontiki_outgoing::credentials::pem;
-use kontiki_outgoing::credentials::tls::{schemes, verify_handshake};
-use kontiki_outgoing::credentials::x509::{Certificate, Purpose};
+use kontiki_pki::inventory::KeyId;
+use kontiki_pki::issuers::{Issuers, unix};
+use kontiki_pki::pem;
+use kontiki_pki::tls::{schemes, verify_handshake};
+use kontiki_pki::x509::{Certificate, Purpose};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};

@@ -6,10 +6,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kontiki_api::time::Time;
-use kontiki_outgoing::credentials::dates::{DAY, RENEW_BEFORE};
-use kontiki_outgoing::credentials::inventory::KeyId;
-use kontiki_outgoing::credentials::issuers::unix;
-use kontiki_outgoing::credentials::x509::Certificate;
+use kontiki_pki::dates::{DAY, RENEW_BEFORE};
+use kontiki_pki::inventory::KeyId;
+use kontiki_pki::issuers::unix;
+use kontiki_pki::x509::Certificate;
 use kontiki_storage::View;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;

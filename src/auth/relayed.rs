@@ -9,8 +9,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use kontiki_outgoing::credentials::pem;
-use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_pki::Pair;
+use kontiki_pki::pem;
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 

@@ -6,8 +6,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
-use kontiki_outgoing::credentials::inventory::KeyId;
 use kontiki_outgoing::external::Revocable;
+use kontiki_pki::inventory::KeyId;
 use kontiki_storage::View;
 use kontiki_store::rules::REVOCATIONS;
 use parking_lot::Mutex;

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kontiki_base::config::ConfigError;
-use kontiki_outgoing::credentials::text;
+use kontiki_pki::text;
 
 use super::User;
 

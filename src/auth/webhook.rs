@@ -370,7 +370,7 @@ mod tests {
     use kontiki_base::request::info::Selectors;
     use kontiki_limits::descriptors::raise_limit;
     use kontiki_outgoing::callouts::MAX_REVIEWS;
-    use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+    use kontiki_pki::kubeconfig::Kubeconfig;
 
     #[test]
     fn reviews_have_the_fields_of_the_request() {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use kontiki_base::metrics::digest;
-use kontiki_outgoing::credentials::inventory::required_files;
-use kontiki_outgoing::credentials::pem;
+use kontiki_pki::inventory::required_files;
+use kontiki_pki::pem;
 use kontiki_storage::{Encryption, Keyring, Revision, Unwrap};
 use serde::{Deserialize, Serialize};
 

@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::SendRequest;
 use kontiki_api::object::Fields;
 use kontiki_outgoing::client::speak_http1;
-use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME};
+use kontiki_outgoing::cluster::{self, API_SERVER_DNS_NAME};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use socket2::SockRef;
@@ -228,13 +228,13 @@ impl Drop for Session {
 impl Session {
     async fn start(access: &Access, replica: &Replica, stream: TcpStream) -> anyhow::Result<Session> {
         let kubeconfig = access.read()?;
-        let tls = client::tls(&kubeconfig)?;
+        let tls = cluster::tls(&kubeconfig)?;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_user_timeout(Some(replica.allow(ACKNOWLEDGEMENT_TIMEOUT)))?;
         // All replicas have this name in their certificates, whatever their addresses are.
         let name = ServerName::try_from(kubeconfig.options.server_name.clone().unwrap_or(API_SERVER_DNS_NAME.into()))?;
-        let stream = client::connect_to_api_server(tls, name, Box::new(stream)).await;
-        let stream = stream.map_err(|error| client::explain(&kubeconfig, error))?;
+        let stream = cluster::connect_to_api_server(tls, name, Box::new(stream)).await;
+        let stream = stream.map_err(|error| cluster::explain(&kubeconfig, error))?;
         let (sender, connection) = speak_http1(stream).await?;
         let (address, response_timeout) = (replica.address.clone(), replica.allow(RESPONSE_TIMEOUT));
         Ok(Session { sender, connection, address, token: kubeconfig.token, response_timeout })

@@ -19,8 +19,7 @@ use std::time::Duration;
 use anyhow::Context;
 use kontiki_base::config::ConfigError;
 use kontiki_limits::descriptors::raise_limit;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pki;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
@@ -65,7 +64,7 @@ impl Access {
         match self {
             Access::Kubeconfig(path) => Kubeconfig::read(path).context("--kubeconfig"),
             Access::Authority(path) => Ok(Kubeconfig {
-                certificate_authority: Some(pki::read(path).context("--certificate-authority")?),
+                certificate_authority: Some(kontiki_pki::read(path).context("--certificate-authority")?),
                 ..Kubeconfig::default()
             }),
         }

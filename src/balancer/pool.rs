@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_outgoing::credentials::pki;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::Notify;
@@ -203,7 +202,7 @@ impl Pool {
         self.update(&mut state);
         drop(state);
         if let Some(file) = &self.config.cache_file
-            && let Err(error) = pki::write(file, &text, 0o644)
+            && let Err(error) = kontiki_pki::write(file, &text, 0o644)
         {
             tracing::warn!(%error, "failed to store the list of replicas");
         }

@@ -11,7 +11,7 @@ use kontiki_api::object::Fields;
 use kontiki_auth::authorize::Target;
 use kontiki_auth::explain::{Granted, Objects};
 use kontiki_auth::{AUTHENTICATED, Attributes, User, split_account};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 use crate::console::kubeconfig::{KubeconfigFlag, ask};

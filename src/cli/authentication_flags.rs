@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use kontiki_auth::jwt::keys;
-use kontiki_outgoing::credentials::pki;
 
 use super::configure::error;
 use crate::console::duration;
@@ -246,7 +245,7 @@ fn front_proxy(flags: &AuthenticationFlags) -> Result<FrontProxy, ConfigError> {
         }
         let one = |name: &str| vec![name.to_owned()];
         return Ok(FrontProxy {
-            allowed_names: one(pki::FRONT_PROXY_CLIENT),
+            allowed_names: one(kontiki_pki::FRONT_PROXY_CLIENT),
             username_headers: one(REMOTE_USER),
             group_headers: one(REMOTE_GROUP),
             extra_header_prefixes: one(REMOTE_EXTRA_PREFIX),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use kontiki_outgoing::credentials::client;
+use kontiki_outgoing::cluster;
 
 use crate::balancer::{self, Access, Config};
 use crate::cli::config_file::ConfigFile;
@@ -76,7 +76,7 @@ pub fn run(flags: BalancerFlags, warnings: &[String]) -> anyhow::Result<()> {
     let read = access.read()?;
     read.log_warnings();
     // Reports an unusable CA or key now.
-    client::tls(&read)?;
+    cluster::tls(&read)?;
     let servers = match flags.server {
         given if given.is_empty() => {
             vec![server(&read.server).map_err(anyhow::Error::msg).context("the server of the kubeconfig")?]

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
-use kontiki_outgoing::credentials::client::Failed;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster::Failed;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use rand::distr::{Alphanumeric, SampleString};
 use serde_json::{Value, json};
 

@@ -9,9 +9,9 @@ use clap::{Args, Subcommand};
 use kontiki_api::codec::from_yaml;
 use kontiki_api::kinds::names::dns_subdomain;
 use kontiki_base::config::ConfigError;
-use kontiki_outgoing::credentials::dates::DAY;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pki::{self, Authority};
+use kontiki_pki::Authority;
+use kontiki_pki::dates::DAY;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::Value;
 
 use super::{Output, bootstrap_token};
@@ -144,7 +144,7 @@ fn deliver(user: &str, kubeconfig: &Kubeconfig, output: Option<Output>, file: Op
                 ConfigError { flag: "--file", problem, fix: "omit the flag to print the kubeconfig".into() }.into()
             );
         }
-        Some(file) => pki::write(file, &text, 0o600).context("--file")?,
+        Some(file) => kontiki_pki::write(file, &text, 0o600).context("--file")?,
         None => print!("{text}"),
     }
     Ok(())

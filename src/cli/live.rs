@@ -11,8 +11,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::Method;
 use kontiki_api::object::Fields;
-use kontiki_outgoing::credentials::client;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
@@ -125,8 +125,8 @@ async fn take(kubeconfig: &Kubeconfig, servers: &mut Vec<String>) -> anyhow::Res
 
 async fn read_metrics(replica: &Kubeconfig) -> anyhow::Result<Metrics> {
     let read = async {
-        let response = client::send(replica, Method::GET, "/metrics", Bytes::new()).await?;
-        client::body(response).await
+        let response = cluster::send(replica, Method::GET, "/metrics", Bytes::new()).await?;
+        cluster::body(response).await
     };
     Ok(Metrics::read(&String::from_utf8_lossy(&timeout(REQUEST_TIMEOUT, read).await??)))
 }

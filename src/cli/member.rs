@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
 use kontiki_api::object::Fields;
-use kontiki_outgoing::credentials::client::Failed;
+use kontiki_outgoing::cluster::Failed;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use kontiki_api::object::Fields;
 use kontiki_auth::jwt::keys::Key;
 use kontiki_backup::state::{AUTHENTICATION, State};
-use kontiki_outgoing::credentials::{pem, pki};
+use kontiki_pki::pem;
 use kontiki_store::decode_stored;
 
 use crate::server::settings::{self, EXTERNAL_SIGNER, Published, TOKEN_KEYS};
@@ -20,14 +20,14 @@ pub(super) fn check(dir: &Path, state: &State) -> anyhow::Result<()> {
         return Ok(());
     }
     ensure!(
-        trusts(state, &pki::read(&authority)?) != Some(false),
+        trusts(state, &kontiki_pki::read(&authority)?) != Some(false),
         "{} is not the CA of the cluster {:016x} at the time of this state. If it is another cluster's, no kubeconfig or kubelet \
          would work: use the right directory. If you have replaced the CA since, or want other keys, move the directory aside until \
          the restore is done",
         authority.display(),
         state.cluster
     );
-    if verifies(state, pki::read(&signer).ok().as_deref()) == Some(false) {
+    if verifies(state, kontiki_pki::read(&signer).ok().as_deref()) == Some(false) {
         eprintln!(
             "warning: {} is missing, or is not a key of this cluster's tokens. Copy the right one, or name it in the flags of \
              kontiki serve. Otherwise the tokens of all pods are refused",

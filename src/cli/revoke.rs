@@ -10,11 +10,11 @@ use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
 use kontiki_auth::NODE_PREFIX;
 use kontiki_auth::revocations::{Revocation, Subject};
-use kontiki_outgoing::credentials::client::Failed;
-use kontiki_outgoing::credentials::inventory::{hex, key_id};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::x509::Certificate;
-use kontiki_outgoing::credentials::{pem, pki};
+use kontiki_outgoing::cluster::Failed;
+use kontiki_pki::inventory::{hex, key_id};
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::pem;
+use kontiki_pki::x509::Certificate;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -146,7 +146,9 @@ pub(super) fn request<T: DeserializeOwned>(
 pub fn run(command: RevokeCommand) -> anyhow::Result<()> {
     match command.command {
         Command::Kubeconfig(File { file, caution }) => revoke_key(&of_kubeconfig(&file)?, &caution),
-        Command::Certificate(File { file, caution }) => revoke_key(&parse(&pki::read(&file)?, &file)?, &caution),
+        Command::Certificate(File { file, caution }) => {
+            revoke_key(&parse(&kontiki_pki::read(&file)?, &file)?, &caution)
+        }
         Command::User(Name { name, caution }) => revoke_user(name, &caution),
         Command::Node(Name { name, caution }) => revoke_user(format!("{NODE_PREFIX}{name}"), &caution),
         Command::List(common) => list(&common),
@@ -186,7 +188,7 @@ fn of_kubeconfig(file: &Path) -> anyhow::Result<Certificate> {
     if token.is_some() {
         eprintln!("warning: {} also has a token. {TOKEN}", file.display());
     }
-    if pki::read(file)?.matches("client-certificate").count() > 1 {
+    if kontiki_pki::read(file)?.matches("client-certificate").count() > 1 {
         eprintln!("warning: {} has several certificates. Only that of its current context counts", file.display());
     }
     parse(&certificate, file)

@@ -7,10 +7,10 @@ use anyhow::{Context, bail, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use http::{Method, StatusCode};
-use kontiki_outgoing::credentials::client::Failed;
-use kontiki_outgoing::credentials::inventory::{DATA_KEYS, Kind, first_id};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::rotation::Phase;
+use kontiki_outgoing::cluster::Failed;
+use kontiki_pki::inventory::{DATA_KEYS, Kind, first_id};
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::rotation::Phase;
 use serde_json::json;
 
 use super::revoke::{Common, Parameters, request};

@@ -14,7 +14,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
 use ipnet::IpNet;
 use kontiki_api::quantity::Quantity;
 use kontiki_limits::sizing::{MIN_LIMIT_BYTES, MemoryLimit};
-use kontiki_outgoing::credentials::join_token::Token;
+use kontiki_pki::join_token::Token;
 
 use super::audit_flags::AuditFlags;
 use super::authentication_flags::AuthenticationFlags;

@@ -16,8 +16,8 @@ use kontiki_api::time::{Time, unix_micros};
 use kontiki_backup::location::cipher::Key;
 use kontiki_backup::location::{Location, create_file};
 use kontiki_backup::state::{Keep, State};
-use kontiki_outgoing::credentials::client;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use kontiki_raft::{Created, FirstReplica, create_from, reserve};
 use kontiki_storage::{ArchiveError, Encryption, SnapshotHeader, check_archive};
 use serde_json::{Value, json};
@@ -281,7 +281,7 @@ async fn fetch(kubeconfig: &Kubeconfig, file: &mut File, flags: &Save) -> anyhow
         Some(at) => Archive::new(kubeconfig).snapshot(at).await?,
         None => {
             let path = if flags.stale { format!("{SNAPSHOT}?resourceVersion=0") } else { SNAPSHOT.to_owned() };
-            let asked = client::send(kubeconfig, Method::GET, &path, Bytes::new());
+            let asked = cluster::send(kubeconfig, Method::GET, &path, Bytes::new());
             let response = tokio::time::timeout(SILENCE, asked).await.with_context(silent)?;
             response.with_context(|| format!("request to {}", kubeconfig.server))?
         }

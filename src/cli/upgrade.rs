@@ -7,8 +7,8 @@ use bytes::Bytes;
 use clap::{ArgGroup, Args};
 use http::{Method, StatusCode};
 use kontiki_api::release::minor_of;
-use kontiki_outgoing::credentials::client::Failed;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster::Failed;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 

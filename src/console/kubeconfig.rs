@@ -8,8 +8,8 @@ use bytes::Bytes;
 use clap::Args;
 use http::Method;
 use kontiki_base::config::ConfigError;
-use kontiki_outgoing::credentials::client::{self, Failed};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster::{self, Failed};
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -72,7 +72,7 @@ pub async fn ask(
 ) -> anyhow::Result<Value> {
     // The time for the request begins when a person has logged in with an exec plugin.
     kubeconfig.credentials().await.map_err(anyhow::Error::msg)?;
-    let answer = timeout(within, client::json(kubeconfig, method, path, body)).await;
+    let answer = timeout(within, cluster::json(kubeconfig, method, path, body)).await;
     let answer = answer.unwrap_or_else(|_| bail!("no answer in {} seconds", within.as_secs()));
     // An error from the cluster needs no context.
     answer.or_else(|error| match error.is::<Failed>() {

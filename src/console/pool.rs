@@ -7,8 +7,8 @@ use anyhow::Context;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, Method, StatusCode};
-use kontiki_outgoing::credentials::client::{self, Connection, Failed};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster::{self, Connection, Failed};
+use kontiki_pki::kubeconfig::Kubeconfig;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -50,7 +50,7 @@ impl<'k> Pool<'k> {
         let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
         let exchange = async {
             let mut connection = self.connection().await?;
-            let answer = async { client::body(connection.send(method, path, all, body).await?).await }.await;
+            let answer = async { cluster::body(connection.send(method, path, all, body).await?).await }.await;
             // A new connection has new credentials.
             if answer.as_ref().err().and_then(code) != Some(StatusCode::UNAUTHORIZED) {
                 self.idle.borrow_mut().push(connection);

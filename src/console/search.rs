@@ -12,9 +12,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::Method;
 use kontiki_api::object::Fields;
-use kontiki_outgoing::credentials::client::Failed;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pki;
+use kontiki_outgoing::cluster::Failed;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -188,6 +187,6 @@ impl Known {
 
     fn write(&self, file: &std::path::Path) -> anyhow::Result<()> {
         file.parent().map(std::fs::create_dir_all).transpose()?;
-        Ok(pki::write(file, &serde_json::to_string(self)?, 0o600)?)
+        Ok(kontiki_pki::write(file, &serde_json::to_string(self)?, 0o600)?)
     }
 }

@@ -8,7 +8,7 @@ use futures_util::future::select_ok;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper_util::rt::TokioExecutor;
-use kontiki_outgoing::credentials::tls::{Trust, client_config};
+use kontiki_pki::tls::{Trust, client_config};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 

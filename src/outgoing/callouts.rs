@@ -22,6 +22,11 @@ use kontiki_api::object::Fields;
 use kontiki_base::metrics::{Counted, counter, counters, gauge};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::compute;
+use kontiki_pki::Pair;
+use kontiki_pki::kubeconfig::{Kubeconfig, Users};
+use kontiki_pki::proxy::Origin;
+use kontiki_pki::tls::{Trust, UNREADABLE_BUNDLE, client_config};
+use kontiki_pki::{pem, text};
 use kontiki_storage::Store;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGauge};
@@ -35,11 +40,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::client::{Outgoing, PooledClient, Route, SendError};
 use super::egress::{Egress, Network};
 use super::session::Session;
-use crate::credentials::kubeconfig::{Kubeconfig, Users};
-use crate::credentials::pki::Pair;
-use crate::credentials::proxy::Origin;
-use crate::credentials::tls::{Trust, UNREADABLE_BUNDLE, client_config};
-use crate::credentials::{pem, text};
 
 /// Maximum number of concurrent reviews by one webhook, including those that wait for a retry. Each may have a connection.
 /// Further reviews fail at once.

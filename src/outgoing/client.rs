@@ -21,6 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kontiki_api::time::Time;
 use kontiki_limits::scheduler;
 pub use kontiki_pki::proxy::speak_http1;
+use kontiki_pki::proxy::{Origin, Proxy};
 use kontiki_storage::Store;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{AlertDescription, CertificateError, ClientConfig};
@@ -30,7 +31,6 @@ use tokio_rustls::TlsConnector;
 pub use super::egress::ConnectError;
 use super::egress::{Egress, Network, Stream, io_words};
 use super::services::resolve;
-use crate::credentials::proxy::{Origin, Proxy};
 #[doc(hidden)]
 pub use crate::released::pooled;
 

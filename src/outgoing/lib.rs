@@ -1,15 +1,16 @@
 //! Connections to other servers: webhooks, kubelets, other API servers, etcd, and the cluster that a command talks to.
 //!
 //! `egress` opens sockets, directly or through the proxies of a replica's configuration. `client` is the HTTP client on top of
-//! it, and `credentials::tls` its TLS setup. `services` finds the endpoints of services in the store. `callouts` sends reviews to
+//! it, and `cluster` that of commands. `services` finds the endpoints of services in the store. `callouts` sends reviews to
 //! webhooks, `session` keeps their credentials current, and `grpc` calls plugins on this machine.
 //!
 //! `external` repeats a decision until it has the answers of webhooks, and `conversion` converts objects between versions.
 
 pub mod callouts;
 pub mod client;
+#[doc(hidden)]
+pub mod cluster;
 pub mod conversion;
-pub mod credentials;
 pub mod egress;
 pub mod external;
 pub mod grpc;
@@ -17,3 +18,11 @@ pub mod grpc;
 pub mod released;
 pub mod services;
 mod session;
+
+/// The paths of earlier releases.
+#[doc(hidden)]
+pub mod credentials {
+    pub use kontiki_pki::{self as pki, dates, issuers, join_token, kubeconfig, pem, proxy, text, tls, x509};
+
+    pub use crate::cluster as client;
+}

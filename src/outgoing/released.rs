@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hyper::rt::Executor;
 use kontiki_base::config::ConfigError;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use kontiki_storage::Store;
 use rustls::ClientConfig;
 use tokio::io::DuplexStream;
@@ -14,7 +15,6 @@ use tokio::sync::mpsc::Receiver;
 
 use crate::callouts::{CallError, Callouts, Webhook};
 use crate::client::{PooledClient, Route};
-use crate::credentials::kubeconfig::Kubeconfig;
 use crate::egress::{Egress, Network, Stream};
 
 pub static EGRESS: LazyLock<Egress> = LazyLock::new(Egress::default);

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use http::HeaderMap;
+use kontiki_pki::Pair;
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::tls::Trust;
 use parking_lot::Mutex;
 
 use super::callouts::Client;
 use super::client::Route;
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::credentials::pki::Pair;
-use crate::credentials::tls::Trust;
 
 /// A call reads the files again if they were last read so long ago.
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);

@@ -189,7 +189,7 @@ fn key_hash(certificate: &CertificateDer<'_>) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::ClusterPki;
+    use crate::authority::ClusterPki;
 
     #[test]
     fn token_round_trips_and_identifies_one_ca() {

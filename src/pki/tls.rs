@@ -10,9 +10,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, PeerMisbehaved, SignatureScheme};
 
+use super::authority::Pair;
 use super::issuers::{Issuers, parse, refuse};
 use super::pem;
-use super::pki::Pair;
 use super::x509::names::Name;
 use super::x509::signature::{PublicKey, SCHEMES};
 use super::x509::{Certificate, Purpose};

@@ -3,8 +3,8 @@
 use kontiki_api::error::Result;
 use kontiki_base::config::ConfigError;
 use kontiki_limits::long_running::Running;
-use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::released::EGRESS;
+use kontiki_pki::Pair;
 use tokio_util::sync::CancellationToken;
 
 use super::client::{Backends, Permit as Place};

@@ -18,9 +18,9 @@ use kontiki_backup::repository::Repository;
 use kontiki_backup::sender::{Backup, Job, PIECE_INTERVAL, Settings, Site, TICK, declare_misconfigured};
 use kontiki_base::tasks;
 use kontiki_history::History;
-use kontiki_outgoing::credentials::inventory::{Kind, key_ids};
-use kontiki_outgoing::credentials::pki::{self, ClusterPki};
-use kontiki_outgoing::credentials::rotation::keyring::Keyring;
+use kontiki_pki::ClusterPki;
+use kontiki_pki::inventory::{Kind, key_ids};
+use kontiki_pki::rotation::keyring::Keyring;
 use kontiki_raft::Replica;
 use kontiki_storage::{Archive, Encryption, Outcome, Revision, Store, Transaction, View};
 use tokio::runtime::Handle;
@@ -127,7 +127,7 @@ impl Site for Machine {
     }
 
     fn credentials(&self) -> Option<Credentials> {
-        let text = |content: &watch::Receiver<Vec<u8>>| kontiki_outgoing::credentials::text::decode(&content.borrow());
+        let text = |content: &watch::Receiver<Vec<u8>>| kontiki_pki::text::decode(&content.borrow());
         Some(Credentials { encryption: self.configuration.as_ref().map(text), ..self.credentials.borrow().clone()? })
     }
 
@@ -287,16 +287,17 @@ fn read_credentials(
     in_use: &ClusterPki,
     before: Option<Credentials>,
 ) -> anyhow::Result<Credentials> {
-    let (dir, mut files) = (&in_use.dir, pki::pack(&in_use.dir)?);
+    let (dir, mut files) = (&in_use.dir, kontiki_pki::pack(&in_use.dir)?);
     let used = |pki: &ClusterPki| {
         [&pki.authority.certificate, &pki.peer_authority.certificate, &pki.service_account_key].map(String::clone)
     };
     ensure!(
-        used(&ClusterPki::open(dir)?) == used(in_use) && pki::pack(dir)? == files,
+        used(&ClusterPki::open(dir)?) == used(in_use) && kontiki_pki::pack(dir)? == files,
         "{} is being changed",
         dir.display()
     );
-    let read = |paths: &[&PathBuf]| paths.iter().map(|path| pki::read(Path::new(path))).collect::<Result<Vec<_>, _>>();
+    let read =
+        |paths: &[&PathBuf]| paths.iter().map(|path| kontiki_pki::read(Path::new(path))).collect::<Result<Vec<_>, _>>();
     let (accounts, keyring) = (&config.authentication.service_accounts, Keyring::read(dir)?);
     let is_rotated = |kind, content: &str| keyring.slot_of(kind, content).is_some() && key_ids(content).count() == 1;
     let mut flags = match before {

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kontiki_base::tasks;
-use kontiki_outgoing::credentials::inventory::{Kind, first_id, key_id};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pem;
-use kontiki_outgoing::credentials::pki::{self, Authority, Pair};
-use kontiki_outgoing::credentials::rotation::keyring::Keyring;
-use kontiki_outgoing::credentials::x509::Certificate;
+use kontiki_pki::inventory::{Kind, first_id, key_id};
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::pem;
+use kontiki_pki::rotation::keyring::Keyring;
+use kontiki_pki::x509::Certificate;
+use kontiki_pki::{Authority, Pair};
 use rustls::ServerConfig;
 use tokio::signal::unix::Signal;
 use tokio::task::spawn_blocking;
@@ -180,7 +180,7 @@ impl Reloader {
         let mut of_flag = before.of_flag.clone();
         if has_read_token_keys {
             let is_rotated = |key: &str| keyring.slot_of(Kind::Tokens, key).is_some();
-            of_flag = accounts.signing_key_file.as_deref().and_then(|path| pki::read(path).ok());
+            of_flag = accounts.signing_key_file.as_deref().and_then(|path| kontiki_pki::read(path).ok());
             let given = of_flag.as_ref().filter(|key| !(is_rotated(key) && is_rotated(&cluster.service_account_key)));
             let key = pem::private_key(given.unwrap_or(&cluster.service_account_key)).ok();
             signers.extend(
@@ -191,7 +191,8 @@ impl Reloader {
         }
         let trust = self.server.context.authenticator.trust();
         let trusted = [&trust.clients, &trust.front_proxies].into_iter().flat_map(|all| all.certificates());
-        let own = [("apiserver", Some(&replica.serving)), (pki::FRONT_PROXY_CLIENT, Some(&replica.front_proxy))];
+        let own =
+            [("apiserver", Some(&replica.serving)), (kontiki_pki::FRONT_PROXY_CLIENT, Some(&replica.front_proxy))];
         let own = own.into_iter().chain([("apiserver-kubelet-client", replica.kubelet_client.as_ref())]);
         let own = own.filter_map(|(name, pair)| {
             Some((config.own_pki().join(format!("{name}.crt")), first_id(&pair?.certificate)?))
@@ -252,7 +253,7 @@ fn outside_flags(config: &Config, pki: &Pki) -> Vec<&'static str> {
     ];
     let outside = files
         .into_iter()
-        .filter(|(_, path, own)| path.is_some_and(|path| !pki::read(path).is_ok_and(|it| own.governs(&it))));
+        .filter(|(_, path, own)| path.is_some_and(|path| !kontiki_pki::read(path).is_ok_and(|it| own.governs(&it))));
     let others =
         [("tls-sni-cert-key", !config.sni_certificates.is_empty()), ("token-auth-file", given.token_file.is_some())];
     outside

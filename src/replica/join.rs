@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use http::{Method, StatusCode};
-use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
-use kontiki_outgoing::credentials::pki::witness as credentials;
-use kontiki_outgoing::credentials::tls::trusting;
+use kontiki_outgoing::cluster::{self, API_SERVER_DNS_NAME, Failed};
+use kontiki_pki::tls::trusting;
+use kontiki_pki::witness as credentials;
 use kontiki_raft::{Invitation, ManageError, Operation, Replica, Resident};
 use kontiki_store::encryption;
 use rustls::pki_types::ServerName;
@@ -421,23 +421,23 @@ async fn ask_once<T: DeserializeOwned>(join: &Join, method: Method, body: Vec<u8
     let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
     // Any server may answer this request. The hash in the token verifies the CA.
     let open = trusting(None)?.with_no_client_auth();
-    let response = client::exchange(&join.url, open, name.clone(), Method::GET, AUTHORITY, None, Vec::new()).await?;
-    let shown = client::body(response).await?;
+    let response = cluster::exchange(&join.url, open, name.clone(), Method::GET, AUTHORITY, None, Vec::new()).await?;
+    let shown = cluster::body(response).await?;
     let Some(authority) = join.token.authority(&shown).map_err(Untrusted)? else {
         let text = "the server belongs to another cluster than the token: its CA has another key";
         return Err(Untrusted(text.into()).into());
     };
     let pinned = trusting(Some(vec![authority]))?.with_no_client_auth();
-    let asked = client::exchange(&join.url, pinned, name, method, JOIN, Some(&join.token.to_string()), body).await;
+    let asked = cluster::exchange(&join.url, pinned, name, method, JOIN, Some(&join.token.to_string()), body).await;
     let response = match asked {
-        Err(error) if client::tls_error(&error).is_some() => {
+        Err(error) if cluster::tls_error(&error).is_some() => {
             let text = "the server's certificate is not signed by the cluster's CA: join through a replica without \
                         --tls-cert-file";
             return Err(Untrusted(format!("{text} ({})", error.root_cause())).into());
         }
         asked => asked?,
     };
-    let body = client::body(response).await?;
+    let body = cluster::body(response).await?;
     serde_json::from_slice(&body).context("invalid response; is this a Kontiki server?")
 }
 

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use http::{Method, StatusCode};
-use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME, Failed};
-use kontiki_outgoing::credentials::inventory::Kind;
-use kontiki_outgoing::credentials::pki::{self, Pair};
-use kontiki_outgoing::credentials::rotation::keyring::Keyring;
-use kontiki_outgoing::credentials::tls::{Trust, client_config};
+use kontiki_outgoing::cluster::{self, API_SERVER_DNS_NAME, Failed};
+use kontiki_pki::Pair;
+use kontiki_pki::inventory::Kind;
+use kontiki_pki::rotation::keyring::Keyring;
+use kontiki_pki::tls::{Trust, client_config};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
@@ -132,16 +132,17 @@ async fn find_cluster(config: &Config, kubeadm: &Kubeadm) -> anyhow::Result<Opti
 }
 
 fn administrator(config: &Config, kubeadm: &Kubeadm) -> anyhow::Result<Pair> {
-    let issued = pki::temporary_admin(&kubeadm.pki_dir, &format!("kontiki:replica:{}", config.name));
+    let issued = kontiki_pki::temporary_admin(&kubeadm.pki_dir, &format!("kontiki:replica:{}", config.name));
     issued.context("--control-plane-endpoint needs the key of kubeadm's CA")
 }
 
 async fn ask(kubeadm: &Kubeadm, endpoint: &str, identity: &Pair) -> anyhow::Result<Join> {
-    let trust = Trust::Bundle(pki::read(&kubeadm.pki_dir.join("ca.crt"))?);
+    let trust = Trust::Bundle(kontiki_pki::read(&kubeadm.pki_dir.join("ca.crt"))?);
     let tls = client_config(&trust, Some(identity)).map_err(anyhow::Error::msg)?;
     let (url, path) = (format!("https://{endpoint}"), format!("{TOKENS}?ttl={TOKEN_LIFETIME}"));
     let name = ServerName::try_from(API_SERVER_DNS_NAME)?;
-    let asking = async { client::body(client::exchange(&url, tls, name, Method::POST, &path, None, "").await?).await };
+    let asking =
+        async { cluster::body(cluster::exchange(&url, tls, name, Method::POST, &path, None, "").await?).await };
     let body = timeout(REQUEST_TIMEOUT, asking).await.map_err(|_| anyhow!("timed out"))??;
     let Created { token, server } = serde_json::from_slice(&body).context("invalid response")?;
     Ok(Join { url: server, token: token.parse().map_err(anyhow::Error::msg)?, learner: false })
@@ -151,7 +152,7 @@ async fn ask(kubeadm: &Kubeadm, endpoint: &str, identity: &Pair) -> anyhow::Resu
 /// serves. The copies follow a rotation, in which the old and the new `ca.crt` have a certificate in common.
 fn adopt_authorities(config: &Config, kubeadm: &Kubeadm) -> anyhow::Result<()> {
     let files = files_to_adopt(config, kubeadm)?;
-    Ok(if files.is_empty() { Ok(()) } else { pki::unpack(&config.own_pki(), &files) }?)
+    Ok(if files.is_empty() { Ok(()) } else { kontiki_pki::unpack(&config.own_pki(), &files) }?)
 }
 
 /// The checks of [`adopt_authorities`].
@@ -161,7 +162,7 @@ pub(super) fn files_to_adopt(config: &Config, kubeadm: &Kubeadm) -> anyhow::Resu
         return Ok(BTreeMap::new());
     }
     let dir = config.own_pki();
-    let (mut theirs, own) = (pki::pack(&kubeadm.pki_dir)?, pki::pack(&dir)?);
+    let (mut theirs, own) = (kontiki_pki::pack(&kubeadm.pki_dir)?, kontiki_pki::pack(&dir)?);
     // The replica's copies are ahead of kubeadm's files until the operator has brought those along.
     let keyring = Keyring::read(&dir)?;
     for kind in Kind::ALL {

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use kontiki_auth::authenticate::OwnAuthorities;
-use kontiki_outgoing::credentials::inventory::{KEYRING, required_files};
-use kontiki_outgoing::credentials::pki::{self, ClusterPki, Pair, ReplicaPki, Writes};
-use kontiki_outgoing::credentials::rotation::keyring::Keyring;
-use kontiki_outgoing::credentials::x509::Certificate;
-use kontiki_outgoing::credentials::x509::names::Name;
+use kontiki_pki::inventory::{KEYRING, required_files};
+use kontiki_pki::rotation::keyring::Keyring;
+use kontiki_pki::x509::Certificate;
+use kontiki_pki::x509::names::Name;
+use kontiki_pki::{ClusterPki, Pair, ReplicaPki, Writes};
 use kontiki_raft::PeerTls;
 use rustls::pki_types::CertificateDer;
 
@@ -26,7 +26,7 @@ pub struct Pki {
     pub cluster: ClusterPki,
     pub replica: ReplicaPki,
     /// The kubeconfig for people, or why there is none. The replica doesn't need it.
-    pub admin: Result<PathBuf, pki::Error>,
+    pub admin: Result<PathBuf, kontiki_pki::Error>,
 }
 
 impl Pki {
@@ -71,7 +71,8 @@ impl Pki {
         let (own, authority) = (&self.replica.serving, &self.cluster.authority.certificate);
         let Some(dir) = &config.cert_dir else { return Ok(own.clone()) };
         let (chain_file, key_file) = (dir.join("apiserver.crt"), dir.join("apiserver.key"));
-        let [chain, key] = [&chain_file, &key_file].map(|path| path.exists().then(|| pki::read(path)).transpose());
+        let [chain, key] =
+            [&chain_file, &key_file].map(|path| path.exists().then(|| kontiki_pki::read(path)).transpose());
         let (chain, key) = (chain?, key?);
         let is_own = match &chain {
             Some(chain) => chain.starts_with(MARK),
@@ -140,7 +141,7 @@ impl Pki {
 
 /// The replica's own certificate takes the place of `--tls-cert-file` when the CA of that is rotated, so it has the same names.
 fn serving_hosts(config: &Config, cluster: &ClusterPki) -> Vec<String> {
-    let given = config.serving_files.as_ref().and_then(|(path, _)| pki::read(path).ok());
+    let given = config.serving_files.as_ref().and_then(|(path, _)| kontiki_pki::read(path).ok());
     let given = given.filter(|given| cluster.dir.join(KEYRING).exists() && cluster.authority.governs(given));
     let given = given.and_then(|given| Certificate::parse(certificates(given.as_bytes()).first()?).ok());
     let mut hosts = config.serving_hosts();
@@ -165,12 +166,12 @@ fn open_shared(config: &Config) -> anyhow::Result<ClusterPki> {
 
 /// A single replica that is given a serving certificate, a signing key and a CA for clients, as in test rigs, only keeps
 /// its own in reserve. Its start doesn't wait for RSA keys.
-fn key_type(config: &Config) -> pki::KeyType {
+fn key_type(config: &Config) -> kontiki_pki::KeyType {
     let is_single = config.pki_dir.is_none() && config.cluster.peer_address.is_none() && config.kubeadm.is_none();
     let is_given = (config.serving_files.is_some() || config.cert_dir.is_some())
         && config.authentication.client_ca_file.is_some()
         && config.authentication.service_accounts.signing_key_file.is_some();
-    if is_single && is_given { pki::KeyType::Ecdsa } else { pki::KeyType::Rsa }
+    if is_single && is_given { kontiki_pki::KeyType::Ecdsa } else { kontiki_pki::KeyType::Rsa }
 }
 
 /// Creates the missing shared files in `dir`. Once a cluster has used it, a CA can get a new certificate, but no new key.
@@ -205,7 +206,7 @@ pub fn adopt(config: &Config, files: &BTreeMap<String, String>) -> anyhow::Resul
         return check_same_authorities(dir, files);
     }
     let dir = config.own_pki();
-    let there = pki::pack(&dir)?;
+    let there = kontiki_pki::pack(&dir)?;
     let differs = |name: &str| files.get(name).is_some_and(|theirs| there.get(name).is_some_and(|own| own != theirs));
     // The cluster may keep the key of a CA elsewhere.
     let is_replaced = |name: &str| differs(name) || differs(&name.replace(".key", ".crt"));
@@ -219,7 +220,7 @@ pub fn adopt(config: &Config, files: &BTreeMap<String, String>) -> anyhow::Resul
     }
     let mut missing = files.clone();
     missing.retain(|name, _| !dir.join(name).exists());
-    Ok(pki::unpack(&dir, &missing)?)
+    Ok(kontiki_pki::unpack(&dir, &missing)?)
 }
 
 fn check_same_authorities(dir: &Path, files: &BTreeMap<String, String>) -> anyhow::Result<()> {
@@ -236,7 +237,7 @@ fn check_same_authorities(dir: &Path, files: &BTreeMap<String, String>) -> anyho
 }
 
 pub fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
-    kontiki_outgoing::credentials::pem::chain(&kontiki_outgoing::credentials::text::decode(pem))
+    kontiki_pki::pem::chain(&kontiki_pki::text::decode(pem))
 }
 
 /// During a rotation, the files of a CA contain several certificates.
@@ -247,7 +248,7 @@ pub fn share_a_certificate(one: &[u8], other: &[u8]) -> bool {
 
 /// Records when a certificate expires. The names are those of the files in `pki`.
 pub fn record_expiration(name: &str, certificate: &str) {
-    if let Some(seconds) = pki::expires(certificate) {
+    if let Some(seconds) = kontiki_pki::expires(certificate) {
         METRICS.certificate_expires(name, seconds);
     }
 }

@@ -8,7 +8,6 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use kontiki_outgoing::credentials::pki;
 use kontiki_raft::StartError;
 use kontiki_storage::create_private_dir;
 use serde::de::DeserializeOwned;
@@ -165,7 +164,7 @@ pub fn write(path: &Path, content: &impl Serialize) -> anyhow::Result<()> {
         create_private_dir(dir).with_context(|| dir.display().to_string())?;
     }
     // Replicas that share a directory may have different users.
-    Ok(pki::write(path, &text, 0o644)?)
+    Ok(kontiki_pki::write(path, &text, 0o644)?)
 }
 
 /// Moves files or directories into a new subdirectory of `dir`, and returns it.

@@ -11,8 +11,8 @@ use kontiki_api::object::Fields;
 use kontiki_auth::Authenticator;
 use kontiki_auth::authorization_config::{self, Member};
 use kontiki_backup::location::cipher::Key;
-use kontiki_outgoing::credentials::rotation::Rotation;
 use kontiki_outgoing::egress::Egress;
+use kontiki_pki::rotation::Rotation;
 use tokio::sync::watch;
 
 use crate::admission::Plugins;
@@ -334,8 +334,8 @@ mod tests {
     fn keys_of_a_rotation_do_not_keep_a_replica_from_joining() {
         use base64::Engine;
         use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-        use kontiki_outgoing::credentials::inventory::Kind;
-        use kontiki_outgoing::credentials::rotation::Successor;
+        use kontiki_pki::inventory::Kind;
+        use kontiki_pki::rotation::Successor;
         use rcgen::{KeyPair, PublicKeyData};
         use sha2::{Digest, Sha256};
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use http::Method;
-use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME};
-use kontiki_outgoing::credentials::tls::trusting;
+use kontiki_outgoing::cluster::{self, API_SERVER_DNS_NAME};
+use kontiki_pki::tls::trusting;
 use kontiki_raft::Replica;
 use rustls::pki_types::ServerName;
 use tokio::sync::watch;
@@ -155,15 +155,15 @@ fn judge(answer: anyhow::Result<Answer>, own: &str, url: &str, dir: &str) -> Fin
 async fn ask(join: &Join, authority: &str) -> anyhow::Result<Answer> {
     let get = async |trusted| {
         let (tls, name) = (trusting(trusted)?.with_no_client_auth(), ServerName::try_from(API_SERVER_DNS_NAME)?);
-        client::exchange(&join.url, tls, name, Method::GET, AUTHORITY, None, Vec::new()).await
+        cluster::exchange(&join.url, tls, name, Method::GET, AUTHORITY, None, Vec::new()).await
     };
     // Only a server of this replica's CA or of the token's is believed.
-    let shown = client::body(get(None).await?).await?;
+    let shown = cluster::body(get(None).await?).await?;
     let mut trusted = certificates(authority.as_bytes());
     trusted.extend(join.token.authority(&shown).map_err(anyhow::Error::msg)?);
     let response = get(Some(trusted)).await?;
     let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
     let (cluster, peer_address) = (header(CLUSTER_HEADER), header(PEER_ADDRESS_HEADER));
-    let has_same_authority = share_a_certificate(&client::body(response).await?, authority.as_bytes());
+    let has_same_authority = share_a_certificate(&cluster::body(response).await?, authority.as_bytes());
     Ok(Answer { cluster, peer_address: peer_address.filter(|address| is_address(address)), has_same_authority })
 }

@@ -10,8 +10,8 @@ use clap::{Args, FromArgMatches};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use kontiki_limits::scheduler::Scheduler;
-use kontiki_outgoing::credentials::client::{Failed, send};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster::{Failed, send};
+use kontiki_pki::kubeconfig::Kubeconfig;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::timeout;
 

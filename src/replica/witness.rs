@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use kontiki_api::version;
-use kontiki_outgoing::credentials::pki::witness as credentials;
+use kontiki_pki::witness as credentials;
 use kontiki_raft::{Replica, Resident, lock, resident};
 use prometheus::{Registry, TextEncoder};
 use tokio::net::TcpListener;

@@ -16,9 +16,8 @@ use kontiki_auth::revocations::Credential;
 use kontiki_base::request::Query;
 use kontiki_limits::MemoryLimit;
 use kontiki_limits::sizing::MIN_LIMIT_BYTES;
-use kontiki_outgoing::credentials::inventory::Kind;
-use kontiki_outgoing::credentials::join_token::{self, Token};
-use kontiki_outgoing::credentials::pki;
+use kontiki_pki::inventory::Kind;
+use kontiki_pki::join_token::{self, Token};
 use kontiki_raft::{BarrierError, Invitation, ManageError, MemberInfo, Operation, Refusal};
 use kontiki_storage::{Outcome, View, level};
 use kontiki_store::internal;
@@ -211,7 +210,7 @@ async fn create_token(
 
 /// The CA that signs, followed by the others that a rotation trusts.
 fn authority(server: &Server) -> Result<String> {
-    let own = pki::read(&server.shared_pki.join("ca.crt")).map_err(ApiError::internal)?;
+    let own = kontiki_pki::read(&server.shared_pki.join("ca.crt")).map_err(ApiError::internal)?;
     Ok(server.health.keys.in_use.load().keyring.bundle(Kind::Ca, &own))
 }
 
@@ -315,7 +314,7 @@ async fn admit(
     if method == Method::DELETE {
         return json(&super::replacement::answer(server, parse(body)?).await?);
     }
-    let files = pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
+    let files = kontiki_pki::pack(&server.shared_pki).map_err(ApiError::internal)?;
     if method == Method::GET {
         let (replica, mut settings) = (&server.context.replica, Published::read(view).agreed);
         // Gates and API versions are relative to it.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use kontiki_api::go::ip::legacy_address;
 use kontiki_api::kinds::names::dns_subdomain;
 use kontiki_base::config::ConfigError;
-use kontiki_outgoing::credentials::x509::Certificate;
-use kontiki_outgoing::credentials::x509::names::Name;
+use kontiki_pki::x509::Certificate;
+use kontiki_pki::x509::names::Name;
 use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;
 

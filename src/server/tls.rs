@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use kontiki_base::config::ConfigError;
-use kontiki_outgoing::credentials::pki::Pair;
-use kontiki_outgoing::credentials::text;
+use kontiki_pki::Pair;
+use kontiki_pki::text;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -17,7 +17,7 @@ use rustls::{ServerConfig, SupportedCipherSuite, version};
 use super::sni::Sni;
 use crate::server::config::TlsVersion;
 
-pub use kontiki_outgoing::credentials::tls::certified_key;
+pub use kontiki_pki::tls::certified_key;
 
 /// The serving certificates, which can be replaced while the server runs.
 #[derive(Debug)]

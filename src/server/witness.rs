@@ -5,8 +5,8 @@
 
 use http::{Method, Response};
 use kontiki_api::error::{ApiError, Result};
-use kontiki_outgoing::credentials::join_token::Token;
-use kontiki_outgoing::credentials::pki::witness::{self, PublicKey};
+use kontiki_pki::join_token::Token;
+use kontiki_pki::witness::{self, PublicKey};
 use kontiki_raft::{Invitation, Operation, Refusal};
 use serde::{Deserialize, Serialize};
 

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use kontiki_outgoing::credentials::inventory::KeyId;
+use kontiki_pki::inventory::KeyId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_outgoing::credentials::dates::DAY;
-use kontiki_outgoing::credentials::inventory::KeyId;
+use kontiki_pki::dates::DAY;
+use kontiki_pki::inventory::KeyId;
 use kontiki_storage::{Transaction, View, sync_dir};
 use parking_lot::Mutex;
 use tokio::time::timeout;

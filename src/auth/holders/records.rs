@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_outgoing::credentials::inventory::{first_id, key_ids};
-use kontiki_outgoing::credentials::rotation::{Rotation, Slot};
+use kontiki_pki::inventory::{first_id, key_ids};
+use kontiki_pki::rotation::{Rotation, Slot};
 use kontiki_storage::{Condition, Transaction, View, Write};
 
 use super::{Holding, Use};

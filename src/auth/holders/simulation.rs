@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kontiki_outgoing::credentials::inventory::{Kind, first_id};
-use kontiki_outgoing::credentials::rotation::{Phase, Rotation, Successor};
+use kontiki_pki::inventory::{Kind, first_id};
+use kontiki_pki::rotation::{Phase, Rotation, Successor};
 use kontiki_storage::{Command, LogPosition, Options, Proposal, Store, Transaction, View, Write};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -10,8 +10,8 @@ use kontiki_api::field::{Errors, Path, go_quote};
 use kontiki_api::kinds::names;
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::{ALL_VERSIONS, File, Kind};
-use kontiki_outgoing::credentials::pem;
 use kontiki_outgoing::egress::{Egress, Network};
+use kontiki_pki::pem;
 use serde::Deserialize;
 use serde_json::json;
 

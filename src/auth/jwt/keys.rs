@@ -11,9 +11,9 @@ use aws_lc_rs::signature::{
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kontiki_api::object::Fields;
-use kontiki_outgoing::credentials::pem;
-use kontiki_outgoing::credentials::x509::short_rsa_verifies;
-use kontiki_outgoing::credentials::x509::signature::{Algorithm, Hash, PublicKey, bits};
+use kontiki_pki::pem;
+use kontiki_pki::x509::short_rsa_verifies;
+use kontiki_pki::x509::signature::{Algorithm, Hash, PublicKey, bits};
 use rcgen::PublicKeyData;
 use serde::Serialize;
 use serde_json::{Value, json};

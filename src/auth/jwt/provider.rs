@@ -7,7 +7,7 @@ use http::HeaderMap;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_outgoing::callouts::Client;
-use kontiki_outgoing::credentials::text;
+use kontiki_pki::text;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::timeout;

@@ -38,7 +38,7 @@ impl fmt::Debug for Key {
 impl Key {
     /// Reads a file with 32 random bytes in base64.
     pub fn read(path: &Path) -> anyhow::Result<Key> {
-        let text = kontiki_outgoing::credentials::text::read(path).with_context(|| path.display().to_string())?;
+        let text = kontiki_pki::text::read(path).with_context(|| path.display().to_string())?;
         match STANDARD.decode(text.trim()).map(<[u8; KEY_BYTES]>::try_from) {
             Ok(Ok(key)) => Ok(Key(key)),
             _ => bail!(

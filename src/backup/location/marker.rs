@@ -7,7 +7,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Context;
-use kontiki_outgoing::credentials::pki;
 use kontiki_storage::create_private_dir;
 
 /// Contains the random id of the directory.
@@ -48,7 +47,7 @@ pub fn create(dir: &Path) -> anyhow::Result<String> {
     }
     let id = format!("{:016x}", rand::random::<u64>());
     // Replicas on other machines may run as other users.
-    pki::write(&dir.join(MARKER), &format!("{id}\n"), 0o644)?;
+    kontiki_pki::write(&dir.join(MARKER), &format!("{id}\n"), 0o644)?;
     Ok(id)
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use kontiki_api::time::unix_now;
 use kontiki_backup::credentials::{Credentials, SIGNING_KEY_FLAG};
 use kontiki_backup::state::State;
-use kontiki_outgoing::credentials::{pem, pki};
+use kontiki_pki::pem;
 use kontiki_storage::create_private_dir;
 
 use super::survey::NO_CA_KEY;
@@ -24,7 +24,10 @@ pub(super) fn check(keys: &Credentials, state: &State) -> anyhow::Result<()> {
         let [certificate, key] = ["crt", "key"].map(|kind| keys.file(&format!("{name}.{kind}")).unwrap_or_default());
         let fits = public_keys(key).first().is_some_and(|key| public_keys(certificate).contains(key));
         ensure!(fits, "the backup lacks the key of {name}.crt, which a restored replica needs for its certificates");
-        ensure!(pki::expires(certificate) > i64::try_from(unix_now()).ok(), "{name}.crt in the backup has expired");
+        ensure!(
+            kontiki_pki::expires(certificate) > i64::try_from(unix_now()).ok(),
+            "{name}.crt in the backup has expired"
+        );
     }
     let is_trusted = own_keys::trusts(state, keys.file("ca.crt").unwrap_or_default());
     ensure!(is_trusted != Some(false), "ca.crt in the backup is not a CA of the cluster, so no kubelet would work");
@@ -38,7 +41,7 @@ pub(super) fn check(keys: &Credentials, state: &State) -> anyhow::Result<()> {
 /// Writes the configuration of the encryption at rest into a directory, if there is one, and returns its path.
 pub(super) fn unpack_encryption(keys: &Credentials, dir: &Path) -> anyhow::Result<Option<PathBuf>> {
     let (path, Some(content)) = (dir.join(ENCRYPTION_FILE), &keys.encryption) else { return Ok(None) };
-    pki::write(&path, content, 0o600)?;
+    kontiki_pki::write(&path, content, 0o600)?;
     Ok(Some(path))
 }
 
@@ -50,7 +53,7 @@ pub(super) fn unpack(keys: &Credentials, dir: &Path) -> anyhow::Result<Vec<Strin
         "{NO_CA_KEY}: copy it, or the certificates of a replica, to {}",
         dir.display()
     );
-    for (name, content) in pki::pack(dir)? {
+    for (name, content) in kontiki_pki::pack(dir)? {
         let is_same = keys.file(&name).is_none_or(|own| own == content);
         ensure!(
             is_same,
@@ -59,7 +62,7 @@ pub(super) fn unpack(keys: &Credentials, dir: &Path) -> anyhow::Result<Vec<Strin
             dir.display()
         );
     }
-    pki::unpack(dir, &keys.pki)?;
+    kontiki_pki::unpack(dir, &keys.pki)?;
     let (dir, mut flags) = (dir.join("flags"), Vec::new());
     // Whoever has the key of the backup chooses these names.
     let known = [SIGNING_KEY_FLAG, "service-account-key-file", "client-ca-file"];
@@ -67,7 +70,7 @@ pub(super) fn unpack(keys: &Credentials, dir: &Path) -> anyhow::Result<Vec<Strin
         create_private_dir(&dir).with_context(|| dir.display().to_string())?;
         for (index, content) in contents.iter().enumerate() {
             let path = dir.join(format!("{flag}-{index}.pem"));
-            pki::write(&path, content, 0o600)?;
+            kontiki_pki::write(&path, content, 0o600)?;
             flags.push(format!("--{flag}={}", path.display()));
         }
     }

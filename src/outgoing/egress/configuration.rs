@@ -8,12 +8,12 @@ use http::Uri;
 use kontiki_api::field::{self, Errors, aggregate};
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::File;
+use kontiki_pki::Pair;
+use kontiki_pki::tls::{Trust, client_config};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
 use super::{Network, Proxy};
-use crate::credentials::pki::Pair;
-use crate::credentials::tls::{Trust, client_config};
 
 /// The names of connections. There is no etcd to connect to.
 const NAMES: [(&str, Option<Network>); 3] =
@@ -171,7 +171,7 @@ impl Tcp {
         };
         let at = path.child("tlsConfig");
         let mut read = |field: &str, file: &Path| {
-            let text = crate::credentials::text::read(file);
+            let text = kontiki_pki::text::read(file);
             text.map_err(|error| errors.invalid(&at.child(field), file.display().to_string(), error.to_string())).ok()
         };
         let trust = match config.ca_bundle.as_os_str().is_empty() {

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{Either, select};
 use kontiki_api::field::go_quote;
 use kontiki_base::config::ConfigError;
+use kontiki_pki::proxy::http_connect;
 use prometheus::{HistogramVec, IntCounterVec};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
@@ -29,12 +30,10 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::credentials::proxy::http_connect;
-
-pub use crate::credentials::proxy::{Duplex, Stream};
 #[doc(hidden)]
 pub use crate::released::{configure, dial, is_configured, is_proxied};
 use kontiki_base::metrics::{counters, histograms};
+pub use kontiki_pki::proxy::{Duplex, Stream};
 
 const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 /// The time after which an idle connection is probed, as in kube-apiserver. Followed logs and terminals may be silent

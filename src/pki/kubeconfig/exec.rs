@@ -15,7 +15,7 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::pki::Pair;
+use crate::authority::Pair;
 
 /// Long enough for a person to log in with a browser.
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);

@@ -17,7 +17,7 @@ use http::{HeaderMap, HeaderValue};
 
 use self::exec::Plugin;
 use self::file::Merged;
-use super::pki::Pair;
+use super::authority::Pair;
 use super::proxy::Proxy;
 use super::text;
 use super::tls::Trust;

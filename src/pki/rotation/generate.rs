@@ -4,8 +4,8 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyIdMeth
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{Rotation, Successor};
+use crate::authority::{self, KeyType};
 use crate::inventory::{Kind, first_id};
-use crate::pki::{self, KeyType};
 use crate::x509::Certificate;
 use crate::{dates, pem};
 
@@ -18,7 +18,7 @@ pub(crate) fn authority(name: &str) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.serial_number = Some(pki::serial_number());
+    params.serial_number = Some(authority::serial_number());
     dates::set_for_authority(&mut params);
     params
 }
@@ -75,12 +75,13 @@ pub fn cross(subject: &str, subject_key: &str, issuer: &str, issuer_key: &str) -
     let mut params = authority(&parsed.subject.common_name);
     // OpenSSL wants the identifier that the certificates below it name.
     let own = X509Certificate::from_der(&subject).map_err(|error| error.to_string())?.1;
-    if let Some(id) = pki::key_identifier(&own, false) {
+    if let Some(id) = authority::key_identifier(&own, false) {
         params.key_identifier_method = KeyIdMethod::PreSpecified(id);
     }
     params.use_authority_key_identifier_extension = true;
     let issuer = Issuer::from_ca_cert_der(&issuer, pem::private_key(issuer_key)?).map_err(|error| error.to_string())?;
     let signed = params.signed_by(&pem::private_key(subject_key)?, &issuer).map_err(|error| error.to_string())?;
     // The CA of another tool may have more than a common name, or encode it differently.
-    pki::with_subject(signed.der(), &parsed.subject_name, issuer.key()).ok_or_else(|| "failed to sign the CA".into())
+    authority::with_subject(signed.der(), &parsed.subject_name, issuer.key())
+        .ok_or_else(|| "failed to sign the CA".into())
 }

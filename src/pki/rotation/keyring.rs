@@ -12,8 +12,8 @@ use kontiki_raft_types::member::{generation_line, pin_line};
 use serde::{Deserialize, Serialize};
 
 use super::{Phase, Rotation, Slot};
+use crate::authority::{Error, fail, read, write};
 use crate::inventory::{KEYRING, KeyId, Kind, first_id, key_ids, mode_of};
-use crate::pki::{Error, fail, read, write};
 use crate::{pem, text};
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

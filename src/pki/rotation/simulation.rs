@@ -14,8 +14,8 @@ use rustls::pki_types::UnixTime;
 
 use super::keyring::{Keyring, PrivateKeys, signer};
 use super::*;
-use crate::pki::witness::{self, PublicKey};
-use crate::pki::{self, ClusterPki, Error, KeyType, ReplicaPki, fail};
+use crate::authority::witness::{self, PublicKey};
+use crate::authority::{self, ClusterPki, Error, KeyType, ReplicaPki, fail};
 
 thread_local!(static CRASHES: Cell<bool> = const { Cell::new(false) });
 
@@ -56,7 +56,11 @@ impl Machine {
         Keyring::recover(&self.dir).unwrap();
         let cluster = ClusterPki::open(&self.dir).unwrap();
         let own = ReplicaPki::ensure(&self.dir, &cluster, &self.member.name, &["localhost".into()]).unwrap();
-        assert_eq!(pem::chain(&pki::read(&self.dir.join("ca.crt")).unwrap()).len(), 1, "a signer takes no bundle");
+        assert_eq!(
+            pem::chain(&authority::read(&self.dir.join("ca.crt")).unwrap()).len(),
+            1,
+            "a signer takes no bundle"
+        );
         let ca = cluster.peer_authority.peer_trust().into();
         (self.tls, self.serving) =
             (Some(PeerTls { chain: own.peer.certificate.into(), key: Vec::new(), ca }), own.serving.certificate);
@@ -95,7 +99,7 @@ impl World {
                 let (certificate, authority) = witness::certify(&first.dir, &name, &key).unwrap();
                 witness::store(&dir, &certificate, &authority).unwrap();
             } else if id > 0 {
-                pki::unpack(&dir, &pki::pack(&first.dir).unwrap()).unwrap();
+                authority::unpack(&dir, &authority::pack(&first.dir).unwrap()).unwrap();
             }
             let member = Member { id, name, is_voter: true, is_witness, ..Member::default() };
             let mut machine = Machine { member, dir, tls: None, serving: String::new(), unsaved: PrivateKeys::new() };
@@ -135,7 +139,7 @@ impl World {
         let Some(leader) = leaders.find(|leader| !is_witness || is_in_force(leader)) else { return };
         let (serial, leader) = (self.rotation.serial, self.machines[leader].dir.clone());
         let wanted = self.rotation.slots.get(&Kind::PeerCa).and_then(Slot::signer);
-        let next = wanted.and_then(|wanted| pki::prepare_peer_key(&dir, wanted).unwrap());
+        let next = wanted.and_then(|wanted| authority::prepare_peer_key(&dir, wanted).unwrap());
         let reported = self.machines[index].member.report.clone().unwrap_or_default().peer_keys;
         if next.as_ref().is_some_and(|key| !reported.contains(&first_id(key).unwrap())) {
             return self.machines[index].report(0, next);
@@ -245,7 +249,7 @@ impl World {
 
     fn steal(&mut self, dir: &Path) {
         let copy = dir.with_file_name(format!("thief{}", self.thieves.len()));
-        pki::unpack(&copy, &pki::pack(dir).unwrap()).unwrap();
+        authority::unpack(&copy, &authority::pack(dir).unwrap()).unwrap();
         let own = ReplicaPki::ensure(&copy, &ClusterPki::open(&copy).unwrap(), "n1", &[]).unwrap();
         let known = self.rotation.slots.values().flat_map(Slot::all).filter_map(first_id);
         let known = known.chain(Kind::ALL.into_iter().filter_map(|kind| first_id(&signer(dir, kind)?))).collect();

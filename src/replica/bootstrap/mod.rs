@@ -16,7 +16,7 @@ use kontiki_auth::Authenticator;
 use kontiki_auth::certificates::{Authorities, to_pem};
 use kontiki_auth::rbac::{Role, Rule};
 use kontiki_auth::revocations::is_key_revoked;
-use kontiki_outgoing::credentials::inventory::first_id;
+use kontiki_pki::inventory::first_id;
 use kontiki_storage::{Condition, Outcome, Record, Transaction, View};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;

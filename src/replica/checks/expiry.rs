@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use kontiki_api::time::Time;
 use kontiki_auth::Authenticator;
-use kontiki_outgoing::credentials::dates::{DAY, RENEW_BEFORE};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::x509::Certificate;
+use kontiki_pki::dates::{DAY, RENEW_BEFORE};
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::x509::Certificate;
 
 use super::baseline::files_of_flags;
 use crate::replica::certificates::CHECK_INTERVAL;

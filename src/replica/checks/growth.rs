@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use kontiki_outgoing::credentials::dates::DAY;
+use kontiki_pki::dates::DAY;
 
 use super::Checks;
 use super::expiry::HORIZON_SECONDS;

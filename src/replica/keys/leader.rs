@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use kontiki_auth::revocations::is_key_revoked;
-use kontiki_outgoing::credentials::inventory::{Kind, first_id};
-use kontiki_outgoing::credentials::rotation::{Member, Phase, Report, Rotation, Slot};
+use kontiki_pki::inventory::{Kind, first_id};
+use kontiki_pki::rotation::{Member, Phase, Report, Rotation, Slot};
 use kontiki_raft::Operation;
 use kontiki_storage::{Outcome, Transaction, View, Write};
 use tokio::time::Instant;

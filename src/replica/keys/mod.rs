@@ -18,11 +18,10 @@ use futures_util::FutureExt;
 use kontiki_api::time::Time;
 use kontiki_auth::revocations::is_key_revoked;
 use kontiki_base::tasks;
-use kontiki_outgoing::credentials::inventory::{KeyId, Kind, first_id};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pki;
-use kontiki_outgoing::credentials::rotation::keyring::{Keyring, PrivateKeys, signer};
-use kontiki_outgoing::credentials::rotation::{Report, Rotation};
+use kontiki_pki::inventory::{KeyId, Kind, first_id};
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::rotation::keyring::{Keyring, PrivateKeys, signer};
+use kontiki_pki::rotation::{Report, Rotation};
 use kontiki_storage::{Transaction, View, level};
 use kontiki_store::encryption::DataKeys;
 use kontiki_store::rules::REVOCATIONS;
@@ -185,7 +184,7 @@ impl Follower {
     async fn prepare_peer_key(&mut self, rotation: &Rotation) -> anyhow::Result<bool> {
         let Some(wanted) = rotation.slots.get(&Kind::PeerCa).and_then(|slot| slot.signer()) else { return Ok(false) };
         let (dir, wanted) = (self.reloader.config.own_pki(), wanted.to_owned());
-        let key = spawn_blocking(move || pki::prepare_peer_key(&dir, &wanted)).await??;
+        let key = spawn_blocking(move || kontiki_pki::prepare_peer_key(&dir, &wanted)).await??;
         self.next_peer_key = key.and_then(|key| first_id(&key));
         let reported = self.reported(&self.server.context.replica.store().view()).unwrap_or_default().peer_keys;
         Ok(self.next_peer_key.as_ref().is_some_and(|id| !reported.contains(id)))
@@ -218,8 +217,7 @@ impl Follower {
             match keys::ask::<Vec<String>>(replica, other.id, &Call::PrivateKeys(lacking.clone())).await {
                 Ok(found) => {
                     // The id is the hash of the key, so nobody can pass off another one.
-                    let found =
-                        found.into_iter().filter(|key| kontiki_outgoing::credentials::pem::private_key(key).is_ok());
+                    let found = found.into_iter().filter(|key| kontiki_pki::pem::private_key(key).is_ok());
                     let found = found.filter_map(|key| Some((first_id(&key).filter(|id| lacking.contains(id))?, key)));
                     let found = PrivateKeys::from_iter(found);
                     lacking.retain(|id| !found.contains_key(id));
@@ -305,13 +303,17 @@ fn revoked_files(server: &Server) -> Vec<(PathBuf, KeyId)> {
 fn discard(path: &Path, id: &KeyId) -> anyhow::Result<()> {
     let has_key = |text: &str| first_id(text).as_ref() == Some(id);
     if path.extension().is_some_and(|extension| extension == "crt") {
-        return Ok(if pki::read(path).is_ok_and(|it| has_key(&it)) { std::fs::remove_file(path) } else { Ok(()) }?);
+        return Ok(if kontiki_pki::read(path).is_ok_and(|it| has_key(&it)) {
+            std::fs::remove_file(path)
+        } else {
+            Ok(())
+        }?);
     }
     // It keeps its server.
     if let Some(admin) =
         Kubeconfig::read(path).ok().filter(|it| it.client.as_ref().is_some_and(|(own, _)| has_key(own)))
     {
-        pki::write(path, &Kubeconfig { client: None, ..admin }.to_yaml("kubernetes-admin"), 0o600)?;
+        kontiki_pki::write(path, &Kubeconfig { client: None, ..admin }.to_yaml("kubernetes-admin"), 0o600)?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kontiki_outgoing::credentials::tls::trusting;
+use kontiki_pki::tls::trusting;
 use pnet_datalink::MacAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use kontiki_api::discovery::catalog::{Announcement, Catalog};
-use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_pki::Pair;
 use kontiki_store::informer::Informer;
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;

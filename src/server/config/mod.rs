@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use kontiki_limits::MemoryLimit;
-use kontiki_outgoing::credentials::join_token::Token;
+use kontiki_pki::join_token::Token;
 
 pub use kontiki_audit::config::*;
 pub use kontiki_auth::config::*;

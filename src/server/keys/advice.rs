@@ -1,7 +1,7 @@
 //! What only the operator can do in a rotation.
 
-use kontiki_outgoing::credentials::inventory::{Kind, Remedy, SECRETS};
-use kontiki_outgoing::credentials::rotation::{Phase, Rotation, VERIFIERS};
+use kontiki_pki::inventory::{Kind, Remedy, SECRETS};
+use kontiki_pki::rotation::{Phase, Rotation, VERIFIERS};
 
 use crate::server::Server;
 

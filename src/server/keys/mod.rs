@@ -20,10 +20,10 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_auth::holders::records::ROTATION;
 use kontiki_auth::revocations::{Credential, Subject};
 use kontiki_auth::service_accounts::KEYS_MAX_AGE;
-use kontiki_outgoing::credentials::inventory::{KeyId, Kind};
-use kontiki_outgoing::credentials::rotation::keyring::{Keyring, PrivateKeys};
-use kontiki_outgoing::credentials::rotation::{Member, Report, Rotation, Slot};
 use kontiki_outgoing::external::Revocable;
+use kontiki_pki::inventory::{KeyId, Kind};
+use kontiki_pki::rotation::keyring::{Keyring, PrivateKeys};
+use kontiki_pki::rotation::{Member, Report, Rotation, Slot};
 use kontiki_raft::{NodeId, Replica};
 use kontiki_storage::{Condition, Outcome, Revision, Transaction, View, Write, level};
 use kontiki_store::rules;
@@ -83,7 +83,7 @@ impl Keys {
     /// The private keys that are in no shared file.
     pub(crate) fn outside_files(&self) -> PrivateKeys {
         let of_flag = self.in_use.load().of_flag.clone();
-        let of_flag = of_flag.and_then(|key| Some((kontiki_outgoing::credentials::inventory::first_id(&key)?, key)));
+        let of_flag = of_flag.and_then(|key| Some((kontiki_pki::inventory::first_id(&key)?, key)));
         self.unsaved.lock().clone().into_iter().chain(of_flag).collect()
     }
 }

@@ -13,7 +13,7 @@ use kontiki_auth::holders::records;
 use kontiki_auth::revocations::{self, Credential, Revocation, Subject};
 use kontiki_auth::{ANONYMOUS, NODE_PREFIX, split_account};
 use kontiki_base::request::Query;
-use kontiki_outgoing::credentials::inventory::{KeyId, key_ids, requested};
+use kontiki_pki::inventory::{KeyId, key_ids, requested};
 use kontiki_storage::{Key, Revision, Transaction, View, Write};
 use kontiki_store::decode_stored;
 use serde::{Deserialize, Serialize};

@@ -11,11 +11,11 @@ use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use kontiki_auth::revocations::{Credential, Revocation, Subject, is_key_revoked};
 use kontiki_base::request::Query;
-use kontiki_outgoing::credentials::inventory::{DATA_KEYS, KEYRING, Kind, first_id, key_ids};
-use kontiki_outgoing::credentials::join_token;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::rotation::keyring::Keyring;
-use kontiki_outgoing::credentials::rotation::{Member, Phase, Rotation, Successor, generate, is_quorum};
+use kontiki_pki::inventory::{DATA_KEYS, KEYRING, Kind, first_id, key_ids};
+use kontiki_pki::join_token;
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::rotation::keyring::Keyring;
+use kontiki_pki::rotation::{Member, Phase, Rotation, Successor, generate, is_quorum};
 use kontiki_raft::Operation;
 use kontiki_storage::{Transaction, View, Write, can_create};
 use kontiki_store::decode_stored;
@@ -117,8 +117,7 @@ async fn fresh(server: &Server) -> Result<(Rotation, Vec<Member>)> {
 pub(crate) fn write(view: &View, rotation: &Rotation, by: &str) -> Transaction {
     let mut writes = vec![put(ROTATION, rotation)];
     for id in rotation.retired().into_iter().filter(|id| !is_key_revoked(view, id)) {
-        let has =
-            |slot: &kontiki_outgoing::credentials::rotation::Slot| slot.all().flat_map(key_ids).any(|it| it == id);
+        let has = |slot: &kontiki_pki::rotation::Slot| slot.all().flat_map(key_ids).any(|it| it == id);
         let owner = rotation.slots.iter().find(|(_, slot)| has(slot)).map_or("", |(kind, _)| kind.name());
         writes.push(retire(&Subject::Key(id.clone()), owner, by));
     }

@@ -11,8 +11,8 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
-use kontiki_outgoing::credentials::client;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -375,12 +375,12 @@ fn root(secrets: bool) -> &'static str {
 async fn send(access: &Kubeconfig, method: Method, path: &str) -> anyhow::Result<Response<Incoming>> {
     // The time for the request begins when a person has logged in with an exec plugin.
     access.credentials().await.map_err(anyhow::Error::msg)?;
-    let sent = timeout(REQUEST_TIMEOUT, client::send(access, method, path, Bytes::new())).await;
+    let sent = timeout(REQUEST_TIMEOUT, cluster::send(access, method, path, Bytes::new())).await;
     sent.context("no answer").flatten().map_err(|error| with_server(error, access))
 }
 
 async fn json(response: Response<Incoming>) -> anyhow::Result<Value> {
-    let body = timeout(REQUEST_TIMEOUT, client::body(response)).await.context("the history stalls")??;
+    let body = timeout(REQUEST_TIMEOUT, cluster::body(response)).await.context("the history stalls")??;
     serde_json::from_slice(&body).context("the response is not JSON; is this a Kontiki server?")
 }
 

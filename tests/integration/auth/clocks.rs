@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use kontiki_api::time::Time;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pki;
+use kontiki_pki::kubeconfig::Kubeconfig;
 
 use crate::support::logged::{Logged, Replica, kontiki, run};
 use crate::support::{assert_has, free_port, kubectl_program, wait_until};
@@ -75,7 +74,7 @@ context.wrap_socket(socket.create_connection(('127.0.0.1', sys.argv[2])), server
 fn has_ordinary_certificates(replica: &Replica) -> bool {
     let serving = fs::read_to_string(replica.dir.join("pki/apiserver.crt")).unwrap();
     let (admin, _) = Kubeconfig::read(&replica.kubeconfig()).unwrap().client.unwrap();
-    [serving, admin].iter().all(|pem| (pki::expires(pem).unwrap() - Time::now().seconds - YEAR).abs() < HOUR)
+    [serving, admin].iter().all(|pem| (kontiki_pki::expires(pem).unwrap() - Time::now().seconds - YEAR).abs() < HOUR)
 }
 
 #[test]
@@ -129,7 +128,7 @@ fn errors_of_a_clock_that_is_years_ahead_name_the_dates() {
     let dir = tempfile::tempdir().unwrap();
     let (n1, clock) = (Replica::new(dir.path(), "n1"), Clock::new(dir.path(), "ahead", 3 * YEAR));
     let _first = n1.start(&[]);
-    let end = pki::expires(&fs::read_to_string(n1.dir.join("pki/apiserver.crt")).unwrap()).unwrap();
+    let end = kontiki_pki::expires(&fs::read_to_string(n1.dir.join("pki/apiserver.crt")).unwrap()).unwrap();
     let parts = [&format!("valid until {}", Time::from_unix(end)), &clock_shows(3 * YEAR), "has expired"];
     let ahead = |arguments: &[&str]| {
         let mut command = kontiki();

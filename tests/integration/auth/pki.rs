@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use kontiki_outgoing::credentials::pki::{ClusterPki, ReplicaPki};
+use kontiki_pki::{ClusterPki, ReplicaPki};
 
 use crate::support::KONTIKI;
 

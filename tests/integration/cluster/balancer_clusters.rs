@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::Method;
-use kontiki_outgoing::credentials::client;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_outgoing::cluster;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
@@ -63,7 +63,7 @@ impl Balancer {
 /// Uses the client of the commands, because the stand-in for the previous release speaks only HTTP/1.
 #[tokio::main(flavor = "current_thread")]
 async fn cluster_at(access: &Kubeconfig) -> Option<String> {
-    let asked = client::send(access, Method::GET, "/readyz", Default::default());
+    let asked = cluster::send(access, Method::GET, "/readyz", Default::default());
     let response = tokio::time::timeout(Duration::from_secs(60), asked).await.unwrap().ok()?;
     Some(response.headers().get("Kontiki-Cluster").map_or(UNNAMED, |id| id.to_str().unwrap()).to_owned())
 }

@@ -6,8 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use kontiki::etcd::client::{Access, Etcd};
-use kontiki_outgoing::credentials::pki::{ClusterPki, ReplicaPki};
-use kontiki_outgoing::credentials::tls::Trust;
+use kontiki_pki::tls::Trust;
+use kontiki_pki::{ClusterPki, ReplicaPki};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

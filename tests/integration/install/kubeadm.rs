@@ -7,8 +7,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pki::{ClusterPki, ReplicaPki};
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::{ClusterPki, ReplicaPki};
 
 use crate::support::{Client, KONTIKI, Running, free_port, repository, skip, wait_until};
 

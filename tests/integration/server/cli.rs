@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use kontiki_outgoing::credentials::pki::ClusterPki;
+use kontiki_pki::ClusterPki;
 
 use crate::support::{KONTIKI, Running, free_port};
 

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, PipeReader, Write};
 use std::path::Path;
 use std::process::Command;
 
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::json;
 
 use crate::support::logged::{kontiki, metric, run};

@@ -130,7 +130,7 @@ impl Replica {
 
     pub fn token(&self) -> String {
         let printed = self.admin(&["token", "create"]).unwrap();
-        let is_token = |word: &&str| word.parse::<kontiki_outgoing::credentials::join_token::Token>().is_ok();
+        let is_token = |word: &&str| word.parse::<kontiki_pki::join_token::Token>().is_ok();
         printed.split([' ', '=', '\n']).find(is_token).unwrap().to_owned()
     }
 

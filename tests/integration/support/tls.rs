@@ -12,7 +12,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// Accepts any certificate, because verification is not what these tests are about.
 fn connector() -> TlsConnector {
-    TlsConnector::from(Arc::new(kontiki_outgoing::credentials::tls::trusting(None).unwrap().with_no_client_auth()))
+    TlsConnector::from(Arc::new(kontiki_pki::tls::trusting(None).unwrap().with_no_client_auth()))
 }
 
 /// A server with a new certificate for `localhost`.

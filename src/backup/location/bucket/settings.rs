@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use kontiki_outgoing::credentials::{pem, text, tls};
+use kontiki_pki::{pem, text, tls};
 use object_store::RetryConfig;
 use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider};
 use reqwest::Url;

@@ -9,8 +9,8 @@ use kontiki::server::tls::read_pair;
 use kontiki_auth::jwt::keys::{Key, PrivateKey};
 use kontiki_auth::jwt::{Token, provider};
 use kontiki_auth::tokens;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pki::ClusterPki;
+use kontiki_pki::ClusterPki;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::json;
 
 use super::mocks::pair;

@@ -6,9 +6,9 @@ use kontiki_api::object::Fields;
 use kontiki_auth::certificates::Authorities;
 use kontiki_auth::jwt::keys::{Key, PrivateKey};
 use kontiki_auth::tokens;
-use kontiki_outgoing::credentials::issuers::{Issuers, unix};
-use kontiki_outgoing::credentials::pki::Pair;
-use kontiki_outgoing::credentials::{pem, proxy, tls};
+use kontiki_pki::Pair;
+use kontiki_pki::issuers::{Issuers, unix};
+use kontiki_pki::{pem, proxy, tls};
 use rustls::pki_types::CertificateDer;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -63,7 +63,7 @@ fn token_files_are_read_like_go() {
 #[test]
 fn pem_files_are_read_like_go() {
     compare("pem", |case| {
-        let text = kontiki_outgoing::credentials::text::decode(&bytes(&case["text"]));
+        let text = kontiki_pki::text::decode(&bytes(&case["text"]));
         let describe = |block: pem::Block<'_>| {
             let sum: String = Sha256::digest(&block.der)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
             format!("{} {sum}", block.label)

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use http::Method;
-use kontiki_outgoing::credentials::client;
-use kontiki_outgoing::credentials::kubeconfig::{Kubeconfig, Users};
+use kontiki_outgoing::cluster;
+use kontiki_pki::kubeconfig::{Kubeconfig, Users};
 use serde_json::json;
 
 use super::mocks::{Mock, pair};
@@ -37,7 +37,7 @@ pub fn issue(dir: &Path, status: serde_json::Value) {
 
 #[tokio::main(flavor = "current_thread")]
 async fn get(kubeconfig: &Kubeconfig) -> Result<(), String> {
-    client::json(kubeconfig, Method::GET, "/version", Default::default()).await.map(drop).map_err(|e| format!("{e:#}"))
+    cluster::json(kubeconfig, Method::GET, "/version", Default::default()).await.map(drop).map_err(|e| format!("{e:#}"))
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn no_field_is_silently_ignored() {
     }
     // The balancer sends only a certificate or a token.
     let kubeconfig = Kubeconfig::read(&write(dir.path(), &format!("{SERVER}, certificate-authority-data: YQ=="), exec));
-    assert!(client::tls(&kubeconfig.unwrap()).unwrap_err().to_string().contains("the field exec"));
+    assert!(cluster::tls(&kubeconfig.unwrap()).unwrap_err().to_string().contains("the field exec"));
 }
 
 #[test]

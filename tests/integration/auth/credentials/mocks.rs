@@ -5,8 +5,8 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 
 use kontiki_auth::certificates::{Handshake, name};
-use kontiki_outgoing::credentials::pki::Pair;
-use kontiki_outgoing::credentials::tls::certified_key;
+use kontiki_pki::Pair;
+use kontiki_pki::tls::certified_key;
 use parking_lot::Mutex;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use kontiki_outgoing::credentials::kubeconfig::{Kubeconfig, Options};
-use kontiki_outgoing::credentials::pki::Pair;
+use kontiki_pki::Pair;
+use kontiki_pki::kubeconfig::{Kubeconfig, Options};
 use rcgen::ExtendedKeyUsagePurpose::{self, Any, ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use kontiki_outgoing::credentials::tls::{Trust, client_config};
-use kontiki_outgoing::credentials::x509::Certificate;
+use kontiki_pki::tls::{Trust, client_config};
+use kontiki_pki::x509::Certificate;
 use rustix::process::{Pid, Signal, kill_process};
 use rustls::ClientConnection;
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::Value;
 
 use crate::support::{Client, KONTIKI, eventually, free_port, signal, wait_until};

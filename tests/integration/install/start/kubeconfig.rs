@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use kontiki_api::time::unix_now;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::pki::expires;
+use kontiki_pki::expires;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 use super::{kontiki, kubectl};

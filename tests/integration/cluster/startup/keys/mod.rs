@@ -10,7 +10,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 use super::machine::{Machine, machines, run};

@@ -42,7 +42,7 @@ fn leaked_kubeconfig_is_refused_everywhere_and_gets_no_successor() {
 
     let listed = n1.admin("revoke list");
     assert_eq!(listed.lines().count(), 3, "its key, and that of its request: {listed}");
-    let id = kontiki_outgoing::credentials::inventory::first_id(&alice.access.client.as_ref().unwrap().0).unwrap();
+    let id = kontiki_pki::inventory::first_id(&alice.access.client.as_ref().unwrap().0).unwrap();
     assert_has(&n1.admin(&format!("revoke lift key/{id}")), &["Every replica has confirmed"]);
     assert_eq!(stale.get(SECRETS).code, 200);
 }

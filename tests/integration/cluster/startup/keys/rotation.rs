@@ -1,6 +1,6 @@
 use std::process::Command;
 
-use kontiki_outgoing::credentials::inventory::key_ids;
+use kontiki_pki::inventory::key_ids;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

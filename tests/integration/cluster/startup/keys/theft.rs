@@ -1,6 +1,6 @@
 use std::path::PathBuf;
 
-use kontiki_outgoing::credentials::{pem, pki};
+use kontiki_pki::pem;
 
 use super::super::backup::{FROM_SHARE, SHARE, fails, site, wait_for_backup};
 use super::super::machine::command;
@@ -30,8 +30,8 @@ fn loot(dirs: &[&Path]) -> (Vec<rcgen::KeyPair>, Vec<String>) {
 fn forge(keys: &[rcgen::KeyPair], certificates: &[String]) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     for (key, certificate) in keys.iter().flat_map(|key| certificates.iter().map(move |it| (key, it))) {
-        let pair = pki::Pair { certificate: certificate.clone(), key: key.serialize_pem() };
-        if kontiki_outgoing::credentials::tls::certified_key(&pair).is_err() {
+        let pair = kontiki_pki::Pair { certificate: certificate.clone(), key: key.serialize_pem() };
+        if kontiki_pki::tls::certified_key(&pair).is_err() {
             continue;
         }
         let issuer = rcgen::Issuer::from_ca_cert_pem(certificate, key).unwrap();
@@ -55,8 +55,8 @@ fn forge(keys: &[rcgen::KeyPair], certificates: &[String]) -> Vec<(String, Strin
 
 /// Whether the peer port sends anything after the handshake.
 fn is_peer(machine: &Machine, (certificate, key): &(String, String)) -> bool {
-    use kontiki_outgoing::credentials::tls::{Trust, client_config};
-    let pair = pki::Pair { certificate: certificate.clone(), key: key.clone() };
+    use kontiki_pki::tls::{Trust, client_config};
+    let pair = kontiki_pki::Pair { certificate: certificate.clone(), key: key.clone() };
     let tls = client_config(&Trust::Anybody, Some(&pair)).unwrap();
     let connection = rustls::ClientConnection::new(tls.into(), "member.kontiki".try_into().unwrap()).unwrap();
     let mut stream = rustls::StreamOwned::new(connection, std::net::TcpStream::connect(&machine.peer).unwrap());

@@ -12,6 +12,11 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
+use kontiki_pki::dates::each_out_of_date;
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::proxy::{Duplex, Origin, Stream};
+use kontiki_pki::tls::client_config;
+use kontiki_pki::x509::Certificate;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig};
 use serde_json::Value;
@@ -19,11 +24,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::client::{Route, speak_http1};
-use crate::credentials::dates::each_out_of_date;
-use crate::credentials::kubeconfig::Kubeconfig;
-use crate::credentials::proxy::{Duplex, Origin, Stream};
-use crate::credentials::tls::client_config;
-use crate::credentials::x509::Certificate;
 use crate::egress::{Egress, Network};
 
 /// A DNS name in the serving certificate of every API server.
@@ -275,7 +275,7 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     use super::*;
-    use crate::credentials::tls::trusting;
+    use kontiki_pki::tls::trusting;
 
     #[tokio::test]
     async fn token_is_not_sent_to_a_node_with_the_name_of_the_api_server() {
