@@ -15,7 +15,6 @@ mod envtest;
 mod envtest_etcd;
 mod export;
 mod foreign;
-mod history;
 mod import;
 mod issue;
 mod kube_apiserver;
@@ -36,7 +35,6 @@ mod runtime_config;
 mod serve;
 mod snapshot;
 mod status;
-mod undo;
 mod upgrade;
 mod usage;
 mod verify;
@@ -57,6 +55,7 @@ pub use version::set_commit;
 use crate::console::{describe, terminal};
 use crate::server::config::{is_address, is_name};
 use crate::server::faults::pause;
+use crate::undo;
 #[doc(hidden)]
 pub use crate::undo::manifest::fuzz as fuzz_manifest;
 // A release had these two modules here.
@@ -117,9 +116,9 @@ enum Command {
     /// Show, verify and restore the continuous backup in --snapshot-dir
     Backup(backup::BackupCommand),
     /// Show what has changed and who has changed it, and earlier versions of an object
-    History(history::HistoryFlags),
+    History(undo::history::HistoryFlags),
     /// Take back an incident, or bring back objects as they were, and check the result
-    Undo(undo::UndoCommand),
+    Undo(undo::command::UndoCommand),
     /// Show what fills the store and what writes to it
     Usage(usage::UsageFlags),
     /// Search audit logs, and check that nobody has changed them
@@ -180,8 +179,8 @@ pub fn run() -> ExitCode {
         Command::Token(command) => member::run_token(command),
         Command::Snapshot(command) => snapshot::run(command),
         Command::Backup(command) => backup::run(command),
-        Command::History(flags) => history::run(flags),
-        Command::Undo(command) => undo::run(command),
+        Command::History(flags) => undo::history::run(flags),
+        Command::Undo(command) => undo::command::run(command),
         Command::Usage(flags) => usage::run(flags),
         Command::Audit(command) => audit::run(command),
         Command::Import(flags) => import::run(flags),

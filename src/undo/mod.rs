@@ -12,11 +12,12 @@
 //! and `collector` keeps the garbage collector from deleting the objects again. Nothing is remembered between runs: a plan that
 //! follows an interruption consists of what is still missing.
 //!
-//! `history` reads the changes from the cluster, also for `kontiki history`.
+//! `history` reads the changes from the cluster, and is the command `kontiki history`.
 
 mod aim;
 mod apply;
 mod collector;
+pub mod command;
 mod created;
 mod dependents;
 mod helm;
@@ -115,7 +116,7 @@ impl UndoFlags {
     }
 }
 
-pub async fn run(flags: &UndoFlags, kubeconfig: &KubeconfigFlag, output: &OutputFlag) -> anyhow::Result<()> {
+async fn run(flags: &UndoFlags, kubeconfig: &KubeconfigFlag, output: &OutputFlag) -> anyhow::Result<()> {
     let archive = Archive::new(&kubeconfig.read()?);
     let types = Types::new(&archive);
     let aim = aim::aim(&archive, &types, flags).await?;

@@ -1,6 +1,134 @@
-//! The history of a running cluster, as `kontiki history` and `kontiki undo` read it.
+//! `kontiki history`: what has changed, who has changed it, and the earlier versions of an object.
+//!
+//! `archive` asks the cluster, `incidents` groups the changes, and `types` and `wanted` read which objects a user means. An undo
+//! uses these too.
 
 pub mod archive;
 pub mod incidents;
+mod list;
+mod purge;
 pub mod types;
 pub mod wanted;
+
+use anyhow::{Context, bail, ensure};
+use clap::{ArgGroup, Args, value_parser};
+use http::StatusCode;
+use kontiki_api::codec::to_yaml;
+use kontiki_api::time::Time;
+
+use self::archive::{Archive, Id};
+use self::types::Types;
+use self::wanted::ObjectFlags;
+use crate::console::kubeconfig::KubeconfigFlag;
+use crate::console::moment::{both, moment};
+use crate::console::output::OutputFlag;
+use crate::console::pool::code;
+
+#[derive(Args)]
+#[command(
+    group(ArgGroup::new("content").args(["diff", "at"])),
+    group(ArgGroup::new("filter").multiple(true).args(["since", "until", "user", "limit", "incidents", "incident"])),
+    after_help = "Examples:\n  \
+    # What has happened in the last hour, and who did it?\n  \
+    kontiki history --incidents --since 1h\n\n  \
+    # Each change in a namespace\n  \
+    kontiki history --since 14:05 -n shop\n\n  \
+    # The changes of an object, also of a deleted one\n  \
+    kontiki history deployment web -n shop --diff\n\n  \
+    # The object as it was an hour ago\n  \
+    kontiki history deployment web -n shop --at 1h\n\n  \
+    # Forget the earlier values of a secret that has leaked\n  \
+    kontiki history secret/password -n shop --purge"
+)]
+pub struct HistoryFlags {
+    #[command(flatten)]
+    objects: ObjectFlags,
+    /// List incidents: what one user did in one burst, with its consequences
+    #[arg(long, conflicts_with_all = ["incident", "diff"])]
+    incidents: bool,
+    /// Only the changes of the incident with this number
+    #[arg(long, value_name = "int", conflicts_with_all = ["since", "until", "diff"])]
+    incident: Option<u64>,
+    /// Only changes by this user, also with impersonation
+    #[arg(long, value_name = "string", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    user: Option<String>,
+    /// Only changes from this time on, for example 10m, 2d, 14:05, yesterday or "2026-01-02 15:04 +0200"
+    #[arg(long, value_name = "time", value_parser = moment, allow_hyphen_values = true)]
+    since: Option<Time>,
+    /// Only changes up to this time
+    #[arg(long, value_name = "time", value_parser = moment, allow_hyphen_values = true)]
+    until: Option<Time>,
+    /// Show at most this many changes or incidents, the newest ones
+    #[arg(long, value_name = "int", default_value_t = 1000, value_parser = value_parser!(u32).range(1..=archive::MAX_HELD_CHANGES as i64))]
+    limit: u32,
+    /// Show what each change did to the object
+    #[arg(long)]
+    diff: bool,
+    /// Print the object as it was just before this time
+    #[arg(long, value_name = "time", value_parser = moment, allow_hyphen_values = true, conflicts_with = "filter")]
+    at: Option<Time>,
+    /// With --diff or --at, show the values of a secret
+    #[arg(long, requires = "content")]
+    show_secrets: bool,
+    /// Remove the earlier versions of the object from the history of all replicas
+    #[arg(long, conflicts_with_all = ["filter", "content"])]
+    purge: bool,
+    /// Purge without asking
+    #[arg(short, long, requires = "purge")]
+    yes: bool,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlag,
+    #[command(flatten)]
+    output: OutputFlag,
+}
+
+pub fn run(flags: HistoryFlags) -> anyhow::Result<()> {
+    check_period(flags.since, flags.until)?;
+    let archive = Archive::new(&flags.kubeconfig.read()?);
+    let types = Types::new(&archive);
+    crate::console::block_on(async {
+        let wanted = flags.objects.read(&archive, &types, true).await?;
+        let one = || match &wanted.queries[..] {
+            [id] if !id.name.is_empty() => Ok(id),
+            _ if wanted.has_only_names() => bail!("--diff, --at and --purge take only one object at a time"),
+            _ => bail!("--diff, --at and --purge need an object as KIND/NAME"),
+        };
+        if flags.diff {
+            one()?;
+        }
+        match flags.at {
+            Some(at) => show(&archive, one()?, at, &flags).await,
+            None if flags.purge => purge::run(&archive, &types, one()?, flags.yes, &flags.output).await,
+            None => list::run(&archive, &types, &wanted, &flags).await,
+        }
+    })
+    .map_err(|error| with_namespace_hint(error, &flags.objects))
+}
+
+pub fn check_period(since: Option<Time>, until: Option<Time>) -> anyhow::Result<()> {
+    if let Some((since, until)) = since.zip(until) {
+        ensure!(since <= until, "--since {} is after --until {}", both(since), both(until));
+    }
+    Ok(())
+}
+
+/// A member of a team may read the history of its namespace, but not that of the cluster.
+pub fn with_namespace_hint(error: anyhow::Error, flags: &ObjectFlags) -> anyhow::Error {
+    let is_refused = code(&error) == Some(StatusCode::FORBIDDEN) && flags.namespace.is_none();
+    if is_refused { error.context("refused; with permissions in one namespace, name it with -n") } else { error }
+}
+
+async fn show(archive: &Archive, id: &Id, at: Time, flags: &HistoryFlags) -> anyhow::Result<()> {
+    let version = archive.object(id, at, flags.show_secrets).await?;
+    let object = version.with_context(|| format!("{id} did not exist before {}", both(at)))?.object;
+    ensure!(!object.is_null(), "this version of {id} was purged");
+    warn_of_hidden_values(id, flags);
+    flags.output.print(&String::from_utf8_lossy(&to_yaml(&object)), &object);
+    Ok(())
+}
+
+fn warn_of_hidden_values(id: &Id, flags: &HistoryFlags) {
+    if id.resource == "secrets" && !flags.show_secrets {
+        eprintln!("warning: the values are hidden; --show-secrets shows them");
+    }
+}

@@ -8,12 +8,12 @@ use kontiki_api::codec::base64;
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
+use super::archive::{Archive, Id, Kind, if_permitted};
+use super::types::{Types, contents};
 use crate::console::describe;
 use crate::console::output::OutputFlag;
 use crate::console::pool::{Pool, code};
 use crate::console::terminal::confirm;
-use crate::undo::history::archive::{Archive, Id, Kind, if_permitted};
-use crate::undo::history::types::{Types, contents};
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 

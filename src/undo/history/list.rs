@@ -10,15 +10,15 @@ use kontiki_api::time::Time;
 use serde_json::{Value, json};
 use similar::TextDiff;
 
+use super::archive::{Archive, Change, Coverage, Listing, MAX_CHANGES, if_permitted};
+use super::incidents::{self, Incident};
+use super::types::{NAMESPACES, Types, containers};
+use super::wanted::{Wanted, common_namespace};
 use super::{HistoryFlags, warn_of_hidden_values};
 use crate::console::moment::both;
 use crate::console::pool::Pool;
 use crate::console::table;
 use crate::console::terminal::inline;
-use crate::undo::history::archive::{Archive, Change, Coverage, Listing, MAX_CHANGES, if_permitted};
-use crate::undo::history::incidents::{self, Incident};
-use crate::undo::history::types::{NAMESPACES, Types, containers};
-use crate::undo::history::wanted::{Wanted, common_namespace};
 
 /// After this time, a comparison of two versions settles for a longer diff.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,13 +1,13 @@
-//! `kontiki undo`: checks the flags, and starts `crate::undo`.
+//! The command line of `kontiki undo`.
 
 use anyhow::ensure;
 use clap::{ArgGroup, Args};
 
+use super::UndoFlags;
 use super::history::{check_period, with_namespace_hint};
 use crate::console::block_on;
 use crate::console::kubeconfig::KubeconfigFlag;
 use crate::console::output::OutputFlag;
-use crate::undo::{self, UndoFlags};
 
 #[derive(Args)]
 #[command(
@@ -44,5 +44,5 @@ pub fn run(UndoCommand { flags, kubeconfig, output }: UndoCommand) -> anyhow::Re
     let has_period = flags.since.is_some() || flags.until.is_some();
     ensure!(!has_period || flags.user.is_some(), "--since and --until need --user; --at goes back to a time");
     check_period(flags.since, flags.until)?;
-    block_on(undo::run(&flags, &kubeconfig, &output)).map_err(|error| with_namespace_hint(error, &flags.objects))
+    block_on(super::run(&flags, &kubeconfig, &output)).map_err(|error| with_namespace_hint(error, &flags.objects))
 }
