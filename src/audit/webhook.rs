@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::config::ConfigError;
 use kontiki_outgoing::callouts::{CallError, Webhook};
 use kontiki_outgoing::egress::Egress;
 use kontiki_pki::kubeconfig::Kubeconfig;
-use rand::Rng;
 use tokio::time::sleep;
 
 use super::delivery::Entry;
@@ -18,12 +18,12 @@ use crate::config::AuditWebhook;
 /// The timeout of a call, as in kube-apiserver.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of attempts to send a batch.
-const ATTEMPTS: u32 = 5;
+const ATTEMPTS: usize = 5;
 
 #[derive(Clone)]
 pub struct Receiver {
     webhook: Webhook,
-    initial_backoff: Duration,
+    backoff: Backoff,
     max_batch_bytes: usize,
 }
 
@@ -40,7 +40,7 @@ impl Receiver {
             .map_err(|why| error(format!("{}: {why}", config.kubeconfig.display())))?;
         let truncation = config.delivery.truncation;
         let max_batch_bytes = truncation.map_or(usize::MAX, |truncation| truncation.max_batch_bytes);
-        Ok(Receiver { webhook, initial_backoff: config.initial_backoff, max_batch_bytes })
+        Ok(Receiver { webhook, backoff: Backoff::of_webhooks(config.initial_backoff), max_batch_bytes })
     }
 
     /// Sends the events in lists of limited size. Returns the number of events before the first error.
@@ -70,15 +70,12 @@ impl Receiver {
     /// Retries after any error, because the events would be lost.
     async fn post(&self, events: &[Entry]) -> Result<(), CallError> {
         let body = list(events.iter().map(|entry| &*entry.text));
-        let mut backoff = self.initial_backoff;
-        for _ in 1..ATTEMPTS {
+        for pause in self.backoff.pauses().take(ATTEMPTS - 1) {
             match self.webhook.post(body.clone(), TIMEOUT).await {
                 Ok(()) => return Ok(()),
                 Err(error) => tracing::debug!(%error, "failed to call the audit webhook"),
             }
-            let jitter = rand::rng().random_range(1.0..1.2);
-            sleep(backoff.mul_f64(jitter)).await;
-            backoff = backoff.mul_f64(1.5);
+            sleep(pause).await;
         }
         self.webhook.post(body, TIMEOUT).await
     }

@@ -1,6 +1,8 @@
-//! What all rooms of the server share: the user and the target of a request, configuration files, metrics, traces, and the
-//! supervision of background tasks.
+//! What all rooms of the server share: the user and the target of a request, configuration files, metrics, traces, backoff, and
+//! the supervision of background tasks.
 
+#[doc(hidden)]
+pub mod backoff;
 pub mod config;
 #[doc(hidden)]
 pub mod fixtures;

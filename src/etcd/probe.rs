@@ -8,6 +8,7 @@ use futures_util::future::select_ok;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper_util::rt::TokioExecutor;
+use kontiki_base::backoff::Backoff;
 use kontiki_pki::tls::{Trust, client_config};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -16,8 +17,7 @@ use super::client::{Access, Etcd};
 
 /// etcd is often started together with the API server, and may not listen yet.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(5), Duration::from_millis(500));
 const MAX_VERSION_BYTES: usize = 16 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -44,19 +44,19 @@ pub async fn examine(access: &Access, prefix: &str) -> anyhow::Result<Finding> {
 }
 
 async fn keep_asking(access: &Access, url: &str, prefix: &str, end: Instant) -> anyhow::Result<Finding> {
-    let (mut pause, mut failure) = (FIRST_RETRY_INTERVAL, anyhow!("no answer"));
-    loop {
+    let mut failure = anyhow!("no answer");
+    for pause in BACKOFF.pauses() {
         match timeout_at(end, ask(access, url, prefix)).await {
             Ok(Ok(finding)) => return Ok(finding),
             Ok(Err(error)) => failure = error,
             Err(_) => {}
         }
         if Instant::now() + pause >= end {
-            return Err(failure);
+            break;
         }
         sleep(pause).await;
-        pause = MAX_RETRY_INTERVAL.min(2 * pause);
     }
+    Err(failure)
 }
 
 async fn ask(access: &Access, url: &str, prefix: &str) -> anyhow::Result<Finding> {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_base::backoff::Backoff;
 use prometheus::IntGauge;
 use tokio::sync::Notify;
 
@@ -16,8 +17,8 @@ use crate::owner::{ByOwner, Owner};
 
 /// The number of byte counters of owners.
 const BUCKETS: usize = 4096;
-/// The longest time between two looks of a connection that waits for room.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// The time between two looks of a connection that waits for room.
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(1), Duration::from_secs(1));
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -98,7 +99,7 @@ impl Account {
             return;
         }
         let _first = self.waiting.lock().await;
-        let mut pause = Duration::from_millis(1);
+        let mut earlier = 0;
         loop {
             let freed = self.memory.freed.notified();
             if self.has_room(owner()) {
@@ -107,8 +108,8 @@ impl Account {
             freed.await;
             // Every response frees memory, and thousands of connections may wait.
             if !self.has_room(owner()) {
-                tokio::time::sleep(pause).await;
-                pause = (2 * pause).min(MAX_PAUSE);
+                tokio::time::sleep(BACKOFF.pause(earlier)).await;
+                earlier += 1;
             }
         }
     }

@@ -19,6 +19,7 @@ use kontiki_api::codec::{Target, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::metrics::{Counted, counter, counters, gauge};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::compute;
@@ -30,7 +31,6 @@ use kontiki_pki::{pem, text};
 use kontiki_storage::Store;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGauge};
-use rand::Rng;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -46,8 +46,7 @@ use super::session::Session;
 pub const MAX_REVIEWS: usize = 1000;
 /// The number of attempts to call a webhook for authentication or authorization.
 pub const ATTEMPTS: u32 = 5;
-/// The time before the first retry. It grows by half with each retry.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::of_webhooks(Duration::from_millis(500));
 /// Maximum number of cached clients.
 const MAX_CLIENTS: usize = 200;
 /// Maximum number of idle connections per host.
@@ -236,7 +235,7 @@ impl Callouts {
             url,
             headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver-admission"))]),
             runtime: self.runtime.clone(),
-            retry_delay: RETRY_DELAY,
+            backoff: BACKOFF,
         })
     }
 
@@ -320,7 +319,7 @@ pub struct Webhook {
     headers: HeaderMap,
     runtime: Handle,
     /// The time before the first retry of a review.
-    retry_delay: Duration,
+    backoff: Backoff,
 }
 
 #[derive(Clone)]
@@ -345,13 +344,13 @@ impl Webhook {
             permits: Permits::new(),
             headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver"))]),
             runtime: Handle::current(),
-            retry_delay: RETRY_DELAY,
+            backoff: BACKOFF,
         })
     }
 
     #[doc(hidden)]
     pub fn with_retry_delay(self, retry_delay: Duration) -> Webhook {
-        Webhook { retry_delay, ..self }
+        Webhook { backoff: Backoff::of_webhooks(retry_delay), ..self }
     }
 
     /// Posts a review as JSON and returns the server's review, which must be of the kind `kind`. Its content isn't
@@ -368,15 +367,12 @@ impl Webhook {
             REJECTED_REVIEWS.inc();
             CallError::sending(&Method::POST, &self.url, format!("{MAX_REVIEWS} other reviews wait for an answer"))
         })?;
-        let mut delay = self.retry_delay;
-        for _ in 1..attempts {
+        for earlier in 0..attempts.saturating_sub(1) {
             match self.attempt(kind, review.clone(), timeout, trace).await {
                 Err(error) if error.is_transient() => {}
                 answer => return answer,
             }
-            let jitter = rand::rng().random_range(1.0..1.2);
-            sleep(delay.mul_f64(jitter)).await;
-            delay = delay.mul_f64(1.5);
+            sleep(self.backoff.pause(earlier)).await;
         }
         self.attempt(kind, review, timeout, trace).await
     }

@@ -10,6 +10,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use kontiki_base::backoff::Backoff;
 use kontiki_base::metrics::counter;
 use kontiki_raft::{BarrierError, Replica, ReplicaStatus, Role};
 use prometheus::IntCounter;
@@ -26,9 +27,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// The time for which their answers must agree. At the end of an election, one replica works a little before the next.
 const CONFIRMATION_TIME: Duration = Duration::from_millis(1500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause between two dismissals doubles within these limits. A kubelet must renew its lease within 50 seconds.
-const MIN_PAUSE: Duration = Duration::from_secs(2);
-const MAX_PAUSE: Duration = Duration::from_secs(20);
+/// The pauses between dismissals. A kubelet must renew its lease within 50 seconds.
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(2), Duration::from_secs(20));
 
 static DISMISSALS: LazyLock<IntCounter> = LazyLock::new(|| {
     let help = "Number of times that this replica has sent its clients away, because it was isolated or had diverged.";
@@ -62,7 +62,7 @@ async fn works(server: &Server) {
 
 async fn dismiss_repeatedly(server: &Server) -> Infallible {
     sleep(PATIENCE).await;
-    let mut pause = MIN_PAUSE;
+    let mut earlier = 0;
     loop {
         let mut since = Instant::now();
         loop {
@@ -76,13 +76,13 @@ async fn dismiss_repeatedly(server: &Server) -> Infallible {
                 sleep(RETRY_INTERVAL).await;
             }
         }
-        if pause == MIN_PAUSE {
+        if earlier == 0 {
             tracing::warn!("this replica is not up to date, and others may be: closing connections and ending watches");
         }
         DISMISSALS.inc();
         server.context.dismissal.dismiss().await;
-        sleep(pause).await;
-        pause = MAX_PAUSE.min(2 * pause);
+        sleep(BACKOFF.pause(earlier)).await;
+        earlier += 1;
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use kontiki_base::backoff::Backoff;
 use kontiki_base::metrics::counter;
 use kontiki_history::{History, is_own};
 use kontiki_storage::{Revision, View};
@@ -22,7 +23,8 @@ use crate::state::{REVOCATIONS, TOKENS};
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Another replica takes over when the record has stayed as it is for this long.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(7);
-/// The pause after a failure doubles up to this. Meanwhile, the other replicas try.
+/// The pauses after failures. Meanwhile, the other replicas try.
+const BACKOFF: Backoff = Backoff::doubling(TICK, MAX_RETRY_DELAY);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// An idle cluster sends an empty piece this often, or four times within the retention of the archive, which must not pass
 /// the position.
@@ -49,7 +51,7 @@ pub(super) struct Memory {
     stalled: Stopwatch,
     piece: Stopwatch,
     not_before: Duration,
-    delay: Duration,
+    failures: u32,
     /// When this replica has last found the files that the position claims.
     checked: Option<Duration>,
     /// Since its archive has lacked the changes after the position.
@@ -124,15 +126,13 @@ impl Backup {
             match self.round(memory, history, position, revision) {
                 Ok(Round::HasMore) => continue,
                 Ok(Round::Yielded) => {}
-                Ok(Round::Done) => {
-                    (memory.not_before, memory.delay) = (began + PIECE_INTERVAL - TICK / 2, Duration::ZERO)
-                }
+                Ok(Round::Done) => (memory.not_before, memory.failures) = (began + PIECE_INTERVAL - TICK / 2, 0),
                 Err(error) => {
                     FAILURES.inc();
                     tracing::warn!(error = format!("{error:#}"), "failed to send changes to the backup");
                     // It pauses for longer and longer, so that another replica takes over.
-                    (memory.delay, memory.checked) = ((2 * memory.delay).clamp(TICK, MAX_RETRY_DELAY), None);
-                    memory.not_before = site.uptime() + memory.delay;
+                    memory.not_before = site.uptime() + BACKOFF.pause(memory.failures);
+                    (memory.failures, memory.checked) = (memory.failures + 1, None);
                 }
             }
             return;

@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt;
+use kontiki_base::backoff::Backoff;
 use tokio::time::{Duration, Instant};
 
 pub struct Schedule {
-    /// The delay after the first failure. It doubles with each further one, up to the interval.
-    first_retry: Duration,
+    backoff: Backoff,
     interval: Duration,
     entries: HashMap<String, Entry>,
 }
@@ -25,7 +25,7 @@ struct Entry {
 
 impl Schedule {
     pub fn new(first_retry: Duration, interval: Duration) -> Schedule {
-        Schedule { first_retry, interval, entries: HashMap::new() }
+        Schedule { backoff: Backoff::doubling(first_retry, interval), interval, entries: HashMap::new() }
     }
 
     /// Returns the names whose turn it is. `current` has all names with a hash of their inputs. The caller reports the
@@ -62,7 +62,7 @@ impl Schedule {
         entry.failures = if succeeded { 0 } else { entry.failures.saturating_add(1) };
         let delay = match entry.failures {
             0 => self.interval,
-            failures => self.first_retry.saturating_mul(1 << (failures - 1).min(16)).min(self.interval),
+            failures => self.backoff.pause(failures - 1),
         };
         entry.due = now + delay;
     }

@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
+use kontiki_base::backoff::Backoff;
 use md5::{Digest, Md5};
 use object_store::aws::AwsCredential;
 use parking_lot::Mutex;
@@ -31,8 +32,7 @@ const MAX_TEXT_BYTES: usize = 16 << 20;
 const MAX_OUTAGE: Duration = Duration::from_secs(600);
 /// Other requests are only repeated this often, within a second.
 const QUICK_RETRIES: u32 = 3;
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(2));
 const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const PATH: &AsciiSet = &QUERY.remove(b'/');
@@ -284,7 +284,7 @@ impl Retry {
             session.tell(key, &format!("{failure}; trying again"));
             self.last_notice = Some(Instant::now());
         }
-        std::thread::sleep(FIRST_PAUSE.saturating_mul(2u32.saturating_pow(self.count)).min(MAX_PAUSE));
+        std::thread::sleep(BACKOFF.pause(self.count));
         self.count += 1;
         Ok(())
     }
