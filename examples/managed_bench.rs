@@ -3,7 +3,7 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-use kontiki_api::codec::{self, Target, Validation};
+use kontiki_api::codec::{self, ExpectedKind, Validation};
 use kontiki_api::discovery::{BUILTIN, split};
 use kontiki_api::kinds;
 use kontiki_api::managed::{self, Write, reset};
@@ -87,7 +87,7 @@ fn main() {
             object
         },
     );
-    let target = Target { group: "", version: "v1", kind: "Pod" };
+    let target = ExpectedKind { group: "", version: "v1", kind: "Pod" };
     let condition = |name: &str| json!({"type": name, "status": "True", "lastTransitionTime": "2026-01-02T03:04:05Z"});
     let body = json!({"status": {"phase": "Running", "startTime": "2026-01-02T03:04:05Z",
         "$setElementOrder/conditions": [{"type": "Initialized"}, {"type": "Ready"}],

@@ -10,7 +10,7 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use http::{HeaderValue, Request};
 use kontiki::audit::{Audit, Received, Trail};
-use kontiki::auth::authorize::Target;
+use kontiki::auth::authorize::ResourceOrPath;
 use kontiki::auth::jwt::Token;
 use kontiki::auth::jwt::keys::{Key, PrivateKey};
 use kontiki::auth::rbac::Rbac;
@@ -108,7 +108,8 @@ async fn authorization(dir: &Path) -> anyhow::Result<()> {
     rbac.catch_up();
     // Has a binding in each namespace.
     let user = User { name: "user-7".into(), groups: vec!["system:authenticated".into()], ..User::default() };
-    let target = Target::Resource { group: "", resource: "pods", subresource: "", namespace: "ns-42", name: "web-1" };
+    let target =
+        ResourceOrPath::Resource { group: "", resource: "pods", subresource: "", namespace: "ns-42", name: "web-1" };
     for (what, verb, allowed) in [("allowed", "get", true), ("denied", "delete", false)] {
         let attributes = Attributes::new(&user, verb, target);
         measure(&format!("RBAC with {BINDINGS} bindings, {what}"), async || {

@@ -8,7 +8,7 @@ use kontiki_api::features::Gates;
 use kontiki_api::field::Errors;
 use kontiki_api::selector::LabelSelector;
 use kontiki_audit::Trail;
-use kontiki_auth::authorize::{self, Target};
+use kontiki_auth::authorize::{self, ResourceOrPath};
 use kontiki_auth::rbac::Rbac;
 use kontiki_auth::{Authorizer, Decision, User};
 use kontiki_base::request::RequestInfo;
@@ -92,7 +92,7 @@ impl<'a> Attributes<'a> {
     }
 
     /// Decides whether the user of the request may also do this.
-    pub fn authorize_user(&self, verb: &str, what: Target<'_>) -> Decision {
+    pub fn authorize_user(&self, verb: &str, what: ResourceOrPath<'_>) -> Decision {
         self.authorize(&authorize::Attributes::new(self.user, verb, what))
     }
 
@@ -101,7 +101,7 @@ impl<'a> Attributes<'a> {
         let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
         [signer, &domain].iter().any(|name| {
             let group = "certificates.k8s.io";
-            let what = Target::Resource { group, resource: "signers", subresource: "", namespace: "", name };
+            let what = ResourceOrPath::Resource { group, resource: "signers", subresource: "", namespace: "", name };
             matches!(self.authorize_user(verb, what), Decision::Allow(_))
         })
     }

@@ -7,7 +7,7 @@ use std::fmt;
 
 use kontiki_api::cel::{self, Access, Composed, Output, Program, RunError, Scope, Variables};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
-use kontiki_auth::authorize::{Denial, Target};
+use kontiki_auth::authorize::{Denial, ResourceOrPath};
 use kontiki_auth::{Attributes, Decision, User};
 use kontiki_base::request::info::Selectors;
 use kontiki_outgoing::external::Decided;
@@ -161,8 +161,8 @@ impl cel::Authorizer for Asker<'_> {
     fn check(&self, asked: &Access) -> cel::Decision {
         let account = asked.service_account.as_ref().map(|(namespace, name)| User::of_account(namespace, name));
         let what = match &asked.path {
-            Some(path) => Target::Path(path),
-            None => Target::Resource {
+            Some(path) => ResourceOrPath::Path(path),
+            None => ResourceOrPath::Resource {
                 group: &asked.group,
                 resource: &asked.resource,
                 subresource: &asked.subresource,

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 
-use kontiki_api::codec::Target;
+use kontiki_api::codec::ExpectedKind;
 use kontiki_api::codec::json::kind_of;
 use kontiki_api::discovery::split;
 use kontiki_api::error::{ApiError, Result};
@@ -164,7 +164,7 @@ impl<'a> Subject<'a> {
     fn settle_type(&self, shown: &mut Value, form: &Form) -> Result<()> {
         let expected = &form.kind;
         let Some(definition) = form.resource.definition().filter(|_| expected.kind == form.resource.kind) else {
-            Target { group: &expected.group, version: &expected.version, kind: &expected.kind }.name_kind(shown);
+            ExpectedKind { group: &expected.group, version: &expected.version, kind: &expected.kind }.name_kind(shown);
             return Ok(());
         };
         for field in ["apiVersion", "kind"] {

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::codec::bounds::TooDeep;
 use crate::codec::protobuf::{self, Envelope};
 use crate::codec::request::Meta;
-use crate::codec::{Target, Texts, canonicalize, decode, decode_untyped, encode_for_store};
+use crate::codec::{ExpectedKind, Texts, canonicalize, decode, decode_untyped, encode_for_store};
 use crate::discovery::{Resource, all_versions, forget_false, split, table_of};
 use crate::features::Gates;
 use crate::kinds::apiextensions::v1beta1;
@@ -222,7 +222,7 @@ fn decode_builtin(resource: &Resource, bytes: &[u8]) -> Result<Value, Unreadable
         Some(Envelope { api_version, kind, .. }) => Meta { api_version: api_version.clone(), kind: kind.clone() },
         None => Meta::read(bytes).map_err(damaged)?,
     };
-    let target = Target { group: &resource.group, version: &resource.version, kind: &resource.kind };
+    let target = ExpectedKind { group: &resource.group, version: &resource.version, kind: &resource.kind };
     let actual = meta.actual(target).map_err(damaged)?;
     let api_version = actual.api_version();
     if actual.kind != *resource.kind {

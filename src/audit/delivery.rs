@@ -104,7 +104,7 @@ impl Queue {
 }
 
 /// The place that events are written to.
-pub enum Target {
+pub enum Backend {
     Log(Box<LogFile>),
     Webhook(Box<Receiver>),
 }
@@ -113,14 +113,14 @@ pub enum Target {
 pub async fn deliver(
     mut entries: mpsc::Receiver<Entry>,
     delivery: AuditDelivery,
-    mut target: Target,
+    mut target: Backend,
     stopping: CancellationToken,
 ) {
     let is_batch = delivery.mode == AuditMode::Batch;
     let (full, most) = match &target {
         // A larger batch costs the file nothing.
-        Target::Log(_) if is_batch => (delivery.max_batch_events, delivery.max_batch_events.max(MAX_WRITTEN_EVENTS)),
-        Target::Webhook(_) if is_batch => (delivery.max_batch_events, delivery.max_batch_events),
+        Backend::Log(_) if is_batch => (delivery.max_batch_events, delivery.max_batch_events.max(MAX_WRITTEN_EVENTS)),
+        Backend::Webhook(_) if is_batch => (delivery.max_batch_events, delivery.max_batch_events),
         _ => (1, MAX_WRITTEN_EVENTS),
     };
     let mut throttle = delivery.throttle.filter(|_| is_batch).map(|(rate, burst)| Throttle::new(rate, burst));
@@ -143,7 +143,7 @@ pub async fn deliver(
             throttle.admit().await;
         }
         match &mut target {
-            Target::Log(file) => {
+            Backend::Log(file) => {
                 let texts: Vec<&[u8]> = batch.iter().map(|entry| &*entry.text).collect();
                 let outcome = file.write(&texts);
                 let count = outcome.as_ref().map_or_else(|(count, _)| *count, |()| batch.len());
@@ -158,7 +158,7 @@ pub async fn deliver(
                 was_lost = outcome.is_err();
                 settle(batch, count);
             }
-            Target::Webhook(receiver) => {
+            Backend::Webhook(receiver) => {
                 let Ok(slot) = slots.clone().acquire_owned().await else { break };
                 let receiver = receiver.clone();
                 tokio::spawn(async move {
@@ -259,7 +259,7 @@ pub(super) mod tests {
         }
         let stopping = CancellationToken::new();
         stopping.cancel();
-        deliver(entries, delivery.clone(), Target::Log(log(&path, &delivery).into()), stopping).await;
+        deliver(entries, delivery.clone(), Backend::Log(log(&path, &delivery).into()), stopping).await;
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "a\nb\n");
         // The queue is closed.
         assert!(queue.send("c".into(), Wait::Written).await);
@@ -275,7 +275,7 @@ pub(super) mod tests {
             // Writing to this device fails as if the disk were full.
             let full = log(std::path::Path::new("/dev/full"), &delivery);
             let stopping = CancellationToken::new();
-            let worker = tokio::spawn(deliver(entries, delivery, Target::Log(full.into()), stopping.clone()));
+            let worker = tokio::spawn(deliver(entries, delivery, Backend::Log(full.into()), stopping.clone()));
             assert_eq!(queue.send("a".into(), Wait::Written).await, succeeds, "{mode:?}");
             stopping.cancel();
             worker.await.unwrap();

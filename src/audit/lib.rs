@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 pub use trail::{MAX_OBJECT_BYTES, Open, Trail};
 
 use crate::config::{AuditDelivery, AuditFormat, AuditTruncation};
-use delivery::{Queue, Target, Wait, deliver};
+use delivery::{Backend, Queue, Wait, deliver};
 use file::LogFile;
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::File;
@@ -108,7 +108,7 @@ impl Audit {
             let file = LogFile::open(log).map_err(|error| no_log(&log.path, &error))?;
             let (sink, entries) = sink("log", &log.delivery, log.format);
             sinks.push(sink);
-            let work = deliver(entries, log.delivery.clone(), Target::Log(file.into()), audit.stopping.clone());
+            let work = deliver(entries, log.delivery.clone(), Backend::Log(file.into()), audit.stopping.clone());
             let work = tasks::supervise("writes the audit log", audit.stopping.clone(), work);
             // Writing to a file can block a thread for as long as the disk is busy.
             let runtime = Handle::current();
@@ -120,7 +120,7 @@ impl Audit {
             sinks.push(sink);
             let stopping = audit.stopping.child_token();
             let work =
-                deliver(entries, webhook.delivery.clone(), Target::Webhook(Box::new(receiver)), stopping.clone());
+                deliver(entries, webhook.delivery.clone(), Backend::Webhook(Box::new(receiver)), stopping.clone());
             let work = tasks::supervise("sends audit events", stopping.clone(), work);
             *audit.webhook.lock() = Some((stopping, tokio::spawn(work)));
         }

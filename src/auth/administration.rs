@@ -3,7 +3,7 @@
 //! of the API group `kontiki`, and a rule only grants them if it names the group and the resource. Wildcards don't
 //! match, and authorization webhooks can't grant them, because many allow somebody everything.
 
-use super::authorize::Target;
+use super::authorize::ResourceOrPath;
 use super::rbac::Rule;
 use super::{MASTERS, User};
 
@@ -13,8 +13,8 @@ const ROOT: &str = "/kontiki/";
 
 /// Returns the verb and the target that a request to a path is authorized by. `/kontiki/RESOURCE[/NAME[/ACTION]]` is a
 /// resource.
-pub fn target<'a>(verb: &'a str, path: &'a str) -> (&'a str, Target<'a>) {
-    let Some(rest) = path.strip_prefix(ROOT) else { return (verb, Target::Path(path)) };
+pub fn target<'a>(verb: &'a str, path: &'a str) -> (&'a str, ResourceOrPath<'a>) {
+    let Some(rest) = path.strip_prefix(ROOT) else { return (verb, ResourceOrPath::Path(path)) };
     let mut parts = rest.trim_end_matches('/').split('/');
     let resource = parts.next().unwrap_or_default();
     let name = parts.next().unwrap_or_default();
@@ -23,7 +23,7 @@ pub fn target<'a>(verb: &'a str, path: &'a str) -> (&'a str, Target<'a>) {
         "post" => "create",
         verb => verb,
     };
-    (verb, Target::Resource { group: GROUP, resource, subresource: "", namespace: "", name })
+    (verb, ResourceOrPath::Resource { group: GROUP, resource, subresource: "", namespace: "", name })
 }
 
 /// Whether a rule grants any of these permissions.
@@ -52,11 +52,11 @@ mod tests {
             ("post", "/kontiki/faults/crash", ("create", "faults", "crash")),
         ] {
             let found = match target(verb, path) {
-                (verb, Target::Resource { group: GROUP, resource, name, .. }) => (verb, resource, name),
+                (verb, ResourceOrPath::Resource { group: GROUP, resource, name, .. }) => (verb, resource, name),
                 other => panic!("{path}: {other:?}"),
             };
             assert_eq!(found, expected, "{path}");
         }
-        assert!(matches!(target("post", "/metrics"), ("post", Target::Path("/metrics"))));
+        assert!(matches!(target("post", "/metrics"), ("post", ResourceOrPath::Path("/metrics"))));
     }
 }

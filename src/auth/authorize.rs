@@ -26,6 +26,10 @@ use super::{ANONYMOUS, MASTERS, User, administration};
 use crate::config::{Authorization, AuthorizationMode};
 use crate::metrics::METRICS;
 
+// The name in earlier releases.
+#[doc(hidden)]
+pub use self::ResourceOrPath as Target;
+
 /// Timeout for confirming a denial with a read barrier.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of denials that are confirmed for one owner at the same time. Others wait, so that forbidden requests
@@ -40,23 +44,23 @@ const UNGRANTED: &str = "authorization webhooks can't grant permissions to admin
 pub struct Attributes<'a> {
     pub user: &'a User,
     pub verb: &'a str,
-    pub what: Target<'a>,
+    pub what: ResourceOrPath<'a>,
     /// The API version of a resource. Only webhooks see it.
     pub version: &'a str,
     pub selectors: &'a Selectors,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub enum Target<'a> {
+pub enum ResourceOrPath<'a> {
     Path(&'a str),
     Resource { group: &'a str, resource: &'a str, subresource: &'a str, namespace: &'a str, name: &'a str },
 }
 
 impl<'a> Attributes<'a> {
     /// Attributes of a request without selectors. Paths below `/kontiki/` become resources.
-    pub fn new(user: &'a User, verb: &'a str, what: Target<'a>) -> Attributes<'a> {
+    pub fn new(user: &'a User, verb: &'a str, what: ResourceOrPath<'a>) -> Attributes<'a> {
         let (verb, what) = match what {
-            Target::Path(path) => administration::target(verb, path),
+            ResourceOrPath::Path(path) => administration::target(verb, path),
             what => (verb, what),
         };
         Attributes { user, verb, what, version: "*", selectors: Selectors::NONE }
@@ -64,9 +68,9 @@ impl<'a> Attributes<'a> {
 
     pub fn of(user: &'a User, info: &'a RequestInfo) -> Attributes<'a> {
         if !info.is_resource {
-            return Attributes::new(user, &info.verb_name, Target::Path(&info.path));
+            return Attributes::new(user, &info.verb_name, ResourceOrPath::Path(&info.path));
         }
-        let what = Target::Resource {
+        let what = ResourceOrPath::Resource {
             group: &info.group,
             resource: &info.resource,
             subresource: &info.subresource,
@@ -84,8 +88,10 @@ impl<'a> Attributes<'a> {
             message += reason;
         }
         match self.what {
-            Target::Path(_) => ApiError::forbidden("", "", "", message),
-            Target::Resource { group, resource, name, .. } => ApiError::forbidden(group, resource, name, message),
+            ResourceOrPath::Path(_) => ApiError::forbidden("", "", "", message),
+            ResourceOrPath::Resource { group, resource, name, .. } => {
+                ApiError::forbidden(group, resource, name, message)
+            }
         }
     }
 }
@@ -93,8 +99,8 @@ impl<'a> Attributes<'a> {
 impl fmt::Display for Attributes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.what {
-            Target::Path(path) => write!(f, "{} path {}", self.verb, go_quote(path)),
-            Target::Resource { group, resource, subresource, namespace, .. } => {
+            ResourceOrPath::Path(path) => write!(f, "{} path {}", self.verb, go_quote(path)),
+            ResourceOrPath::Resource { group, resource, subresource, namespace, .. } => {
                 let slash = if subresource.is_empty() { "" } else { "/" };
                 let resource = format!("{resource}{slash}{subresource}");
                 write!(f, "{} resource {} in API group {}", self.verb, go_quote(&resource), go_quote(group))?;
@@ -371,7 +377,8 @@ impl Authorizer {
         calls: &Calls,
         pass: &mut Pass<'c>,
     ) -> Decision {
-        let is_administration = matches!(attributes.what, Target::Resource { group: administration::GROUP, .. });
+        let is_administration =
+            matches!(attributes.what, ResourceOrPath::Resource { group: administration::GROUP, .. });
         if is_administration
             && let Some(requestor) = &attributes.user.impersonated_by
             && let Decision::Deny(_) =

@@ -4,7 +4,7 @@ use kontiki_api::object::Fields;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::authorize::{Attributes, Target};
+use super::authorize::{Attributes, ResourceOrPath};
 use super::rbac::{Role, Rule, subjects_of};
 
 /// The RBAC objects of a cluster, as lists from the API.
@@ -32,8 +32,8 @@ impl Objects {
     pub fn granted(&self, attributes: &Attributes<'_>) -> Vec<Granted> {
         let subjects = subjects_of(attributes.user);
         let namespace = match attributes.what {
-            Target::Resource { namespace, .. } => namespace,
-            Target::Path(_) => "",
+            ResourceOrPath::Resource { namespace, .. } => namespace,
+            ResourceOrPath::Path(_) => "",
         };
         let mut found = Vec::new();
         let everywhere = self.cluster_role_bindings.list_at(&["items"]).iter();
@@ -70,8 +70,8 @@ impl Objects {
     /// Returns the roles that would grant the permission to whom they are bound, for example `ClusterRole view`.
     pub fn roles_that_allow(&self, attributes: &Attributes<'_>) -> Vec<String> {
         let namespace = match attributes.what {
-            Target::Resource { namespace, .. } => namespace,
-            Target::Path(_) => "",
+            ResourceOrPath::Resource { namespace, .. } => namespace,
+            ResourceOrPath::Path(_) => "",
         };
         let of = |kind: &str| {
             let roles = self.roles_of(kind).iter().filter(|role| ["", namespace].contains(&place(role).0));
@@ -126,7 +126,8 @@ mod tests {
             }]}),
         };
         let ann = User { name: "ann".into(), groups: vec!["devs".into()], ..User::default() };
-        let pods = |namespace| Target::Resource { group: "", resource: "pods", subresource: "", namespace, name: "" };
+        let pods =
+            |namespace| ResourceOrPath::Resource { group: "", resource: "pods", subresource: "", namespace, name: "" };
         let found = objects.granted(&Attributes::new(&ann, "get", pods("dev")));
         let texts: Vec<_> = found.iter().map(|it| [&*it.binding, &it.subject, &it.role]).collect();
         assert_eq!(texts, [["RoleBinding dev/readers", "Group devs", "ClusterRole view"]]);

@@ -14,7 +14,7 @@ use kontiki_api::kinds::names;
 use kontiki_outgoing::external::Calls;
 use kontiki_raft::Replica;
 
-use super::authorize::Target;
+use super::authorize::ResourceOrPath;
 use super::{
     ANONYMOUS, Attributes, Authorizer, MASTERS, UNAUTHENTICATED, User, account_groups, split_account, unescape,
 };
@@ -255,11 +255,11 @@ impl Check<'_> {
     }
 
     fn may(&self, group: &str, resource: &str, subresource: &str, namespace: &str, name: &str) -> Result<()> {
-        self.refuse_if(None, Target::Resource { group, resource, subresource, namespace, name })
+        self.refuse_if(None, ResourceOrPath::Resource { group, resource, subresource, namespace, name })
     }
 
     /// Fails with `reason` if there is one, or else if the requestor lacks the permission.
-    fn refuse_if(&self, reason: Option<&str>, what: Target<'_>) -> Result<()> {
+    fn refuse_if(&self, reason: Option<&str>, what: ResourceOrPath<'_>) -> Result<()> {
         let verb = self.mode.map_or_else(|| "impersonate".to_owned(), |mode| format!("impersonate:{}", mode.name));
         let attributes = Attributes::new(self.requestor, &verb, what);
         match reason {
@@ -271,7 +271,7 @@ impl Check<'_> {
     fn groups(&self, groups: &[String]) -> Result<()> {
         if self.mode.is_some() {
             let refuse = |name, reason| {
-                let what = Target::Resource {
+                let what = ResourceOrPath::Resource {
                     group: AUTHENTICATION,
                     resource: "groups",
                     subresource: "",
@@ -297,8 +297,13 @@ impl Check<'_> {
         if self.mode.is_some() {
             if let Some(reason) = wanted.extra.iter().find_map(|(key, values)| check_extra(key, values)) {
                 let resource = "userextras";
-                let what =
-                    Target::Resource { group: AUTHENTICATION, resource, subresource: "", namespace: "", name: "" };
+                let what = ResourceOrPath::Resource {
+                    group: AUTHENTICATION,
+                    resource,
+                    subresource: "",
+                    namespace: "",
+                    name: "",
+                };
                 return self.refuse_if(Some(&reason), what);
             }
             let values: usize = wanted.extra.values().map(Vec::len).sum();

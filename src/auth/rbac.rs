@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
-use super::authorize::{Attributes, Target};
+use super::authorize::{Attributes, ResourceOrPath};
 use super::{User, administration};
 
 const CLUSTER_ROLES: &str = "clusterroles.rbac.authorization.k8s.io";
@@ -144,8 +144,8 @@ impl Rbac {
     pub fn allows(&self, attributes: &Attributes<'_>) -> Result<Grant, String> {
         let mut errors = Vec::new();
         let namespace = match attributes.what {
-            Target::Resource { namespace, .. } => namespace,
-            Target::Path(_) => "",
+            ResourceOrPath::Resource { namespace, .. } => namespace,
+            ResourceOrPath::Path(_) => "",
         };
         // Many bindings can refer to the same role.
         let mut seen = HashSet::new();
@@ -356,11 +356,11 @@ impl Rule {
         }
         match attributes.what {
             // Several final stars are one wildcard, as in the escalation check.
-            Target::Path(path) => self.non_resource_urls.iter().any(|url| match url.ends_with('*') {
+            ResourceOrPath::Path(path) => self.non_resource_urls.iter().any(|url| match url.ends_with('*') {
                 true => path.starts_with(url.trim_end_matches('*')),
                 false => url == path,
             }),
-            Target::Resource { group, resource, subresource, name, .. } => {
+            ResourceOrPath::Resource { group, resource, subresource, name, .. } => {
                 // Wildcards don't grant permissions to administer replicas.
                 let names_it = |list: &[String], wanted: &str| list.iter().any(|item| item == wanted);
                 (group != administration::GROUP
@@ -424,7 +424,7 @@ mod tests {
         assert_eq!((rules.len(), errors.len()), (MAX_TEXTS / 1003, 1));
         assert!(rbac.rules(&user, "y").0.is_empty());
         let get = |namespace, name| {
-            let what = Target::Resource { group: "", resource: "pods", subresource: "", namespace, name };
+            let what = ResourceOrPath::Resource { group: "", resource: "pods", subresource: "", namespace, name };
             rbac.allows(&Attributes::new(&user, "get", what)).map(drop)
         };
         assert!(get("x", "n7").is_ok());
@@ -436,7 +436,11 @@ mod tests {
     fn rules_match_like_in_kube_apiserver() {
         let user = User::default();
         let resource = |verb, group, resource, subresource, name| {
-            Attributes::new(&user, verb, Target::Resource { group, resource, subresource, namespace: "x", name })
+            Attributes::new(
+                &user,
+                verb,
+                ResourceOrPath::Resource { group, resource, subresource, namespace: "x", name },
+            )
         };
         let get_pods = rule("get list", "''", "pods */scale", "-", "-");
         assert!(get_pods.allows(&resource("get", "", "pods", "", "p")));
@@ -457,7 +461,7 @@ mod tests {
             assert_eq!(rule("*", groups, resources, "-", "*").allows(&snapshot), allowed, "{groups} {resources}");
         }
         let paths = rule("get", "-", "-", "-", "/metrics /a/*");
-        let path = |verb, path| Attributes::new(&user, verb, Target::Path(path));
+        let path = |verb, path| Attributes::new(&user, verb, ResourceOrPath::Path(path));
         assert!(paths.allows(&path("get", "/metrics")));
         assert!(paths.allows(&path("get", "/a/b/c")));
         assert!(!paths.allows(&path("get", "/a")));

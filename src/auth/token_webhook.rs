@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_api::codec::Target;
+use kontiki_api::codec::ExpectedKind;
 use kontiki_api::object::Fields;
 use kontiki_base::config::ConfigError;
 use kontiki_outgoing::callouts::{ATTEMPTS, Webhook};
@@ -34,7 +34,7 @@ pub struct TokenWebhook {
 #[derive(Clone)]
 struct Server {
     webhook: Webhook,
-    kind: Target<'static>,
+    kind: ExpectedKind<'static>,
     /// The audiences of a token if the webhook doesn't name any.
     own_audiences: Arc<[String]>,
 }
@@ -55,7 +55,7 @@ impl TokenWebhook {
         let webhook = Webhook::through(egress, &kubeconfig)
             .map_err(|error| failed(format!("{}: {error}", flags.kubeconfig.display())))?;
         let version = if flags.version == "v1" { "v1" } else { "v1beta1" };
-        let kind = Target { group: GROUP, version, kind: "TokenReview" };
+        let kind = ExpectedKind { group: GROUP, version, kind: "TokenReview" };
         Ok(TokenWebhook {
             server: Server { webhook, kind, own_audiences: own_audiences.into() },
             lifetime: flags.cache_lifetime,

@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use kontiki_api::cel::{self, MATCH_CONDITIONS_BUDGET, Program, RunError};
-use kontiki_api::codec::Target;
+use kontiki_api::codec::ExpectedKind;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::Operator;
 use kontiki_base::metrics::add;
@@ -208,7 +208,7 @@ impl Authority {
                 "v1beta1"
             }
         };
-        let kind = Target { group: "authorization.k8s.io", version, kind: "SubjectAccessReview" };
+        let kind = ExpectedKind { group: "authorization.k8s.io", version, kind: "SubjectAccessReview" };
         let review = json!({
             "kind": kind.kind,
             "apiVersion": format!("{}/{version}", kind.group),
@@ -248,10 +248,10 @@ fn spec(Attributes { user, verb, what, version, selectors }: &Attributes<'_>) ->
         spec.set(&["extra"], json!(user.extra));
     }
     match *what {
-        authorize::Target::Path(path) => {
+        authorize::ResourceOrPath::Path(path) => {
             spec.set(&["nonResourceAttributes"], texts(&[("path", path), ("verb", verb)]));
         }
-        authorize::Target::Resource { group, resource, subresource, namespace, name } => {
+        authorize::ResourceOrPath::Resource { group, resource, subresource, namespace, name } => {
             let mut of = texts(&[
                 ("namespace", namespace),
                 ("verb", verb),
@@ -379,7 +379,7 @@ mod tests {
             fields: FieldSelector::parse("spec.nodeName=n1").unwrap(),
             labels: LabelSelector::parse("a in (x,y),!b,c>1").unwrap(),
         };
-        let what = authorize::Target::Resource {
+        let what = authorize::ResourceOrPath::Resource {
             group: "",
             resource: "pods",
             subresource: "",
@@ -397,7 +397,7 @@ mod tests {
                 ]},
             }})
         );
-        let path = Attributes::new(&user, "get", authorize::Target::Path("/version"));
+        let path = Attributes::new(&user, "get", authorize::ResourceOrPath::Path("/version"));
         assert_eq!(spec(&path)["nonResourceAttributes"], json!({"path": "/version", "verb": "get"}));
     }
 
@@ -413,7 +413,7 @@ mod tests {
     /// Asks whether anybody may get a path.
     async fn ask(authority: &Arc<Authority>, path: String) -> (String, Option<Arc<Opinion>>) {
         let (calls, user) = (Calls::default(), User::default());
-        let asked = Attributes::new(&user, "get", authorize::Target::Path(&path));
+        let asked = Attributes::new(&user, "get", authorize::ResourceOrPath::Path(&path));
         let opinion = calls.decide(|| authority.opinion(&asked, &calls, drop)).await.unwrap();
         (path, opinion)
     }

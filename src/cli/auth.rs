@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use http::Method;
 use kontiki_api::discovery::ALL_VERSIONS;
 use kontiki_api::object::Fields;
-use kontiki_auth::authorize::Target;
+use kontiki_auth::authorize::ResourceOrPath;
 use kontiki_auth::explain::{Granted, Objects};
 use kontiki_auth::{AUTHENTICATED, Attributes, User, split_account};
 use kontiki_pki::kubeconfig::Kubeconfig;
@@ -118,9 +118,9 @@ fn shown(attributes: &Attributes<'_>, status: &Value, objects: &Objects) -> Valu
     })
 }
 
-fn target(flags: &ExplainFlags) -> anyhow::Result<Target<'_>> {
+fn target(flags: &ExplainFlags) -> anyhow::Result<ResourceOrPath<'_>> {
     if flags.resource.starts_with('/') {
-        return Ok(Target::Path(&flags.resource));
+        return Ok(ResourceOrPath::Path(&flags.resource));
     }
     let (resource, subresource) = flags.resource.split_once('/').unwrap_or((&flags.resource, ""));
     let (plural, group) = match resource.split_once('.') {
@@ -134,15 +134,15 @@ fn target(flags: &ExplainFlags) -> anyhow::Result<Target<'_>> {
         }
     };
     let name = flags.name.as_deref().unwrap_or_default();
-    Ok(Target::Resource { group, resource: plural, subresource, namespace: &flags.namespace, name })
+    Ok(ResourceOrPath::Resource { group, resource: plural, subresource, namespace: &flags.namespace, name })
 }
 
 fn spec(attributes: &Attributes<'_>) -> Value {
     let mut spec = json!({ "user": attributes.user.name, "groups": attributes.user.groups });
     let verb = attributes.verb;
     match attributes.what {
-        Target::Path(path) => spec.set(&["nonResourceAttributes"], json!({ "path": path, "verb": verb })),
-        Target::Resource { group, resource, subresource, namespace, name } => spec.set(
+        ResourceOrPath::Path(path) => spec.set(&["nonResourceAttributes"], json!({ "path": path, "verb": verb })),
+        ResourceOrPath::Resource { group, resource, subresource, namespace, name } => spec.set(
             &["resourceAttributes"],
             json!({
                 "verb": verb, "group": group, "resource": resource, "subresource": subresource,

@@ -6,9 +6,9 @@
 //!
 //! `recorder` turns events into changes (`change`), and `segments` keeps them in files of `block`s. A `reader` answers
 //! questions: `listing` those for changes, and `earlier` those for a state. `purge` removes versions from all replicas. `usage`
-//! counts the same events. A backup takes `piece`s of the archive, and an `annex` brings them back. All functions block, and times are Unix microseconds.
+//! counts the same events. A backup takes `piece`s of the archive, and a `backfill` brings them back. All functions block, and times are Unix microseconds.
 
-mod annex;
+mod backfill;
 mod block;
 mod change;
 mod earlier;
@@ -32,7 +32,7 @@ use kontiki_storage::{Encryption, Revision, Tap, Transaction, View};
 use parking_lot::Mutex;
 
 #[doc(hidden)]
-pub use self::annex::Annex;
+pub use self::backfill::Backfill;
 #[doc(hidden)]
 pub use self::block::fuzz;
 pub use self::change::{Change, Included, Kind, Place, Selector, Version};

@@ -24,8 +24,8 @@ pub struct Reader {
     pub(crate) files: Vec<Part>,
     /// The files have all changes after this revision.
     pub(crate) after: Revision,
-    /// Set if the first file is an annex: the revision up to which it counts, and the last purge of each key.
-    pub(crate) annexed: Option<(Revision, HashMap<String, Revision>)>,
+    /// Set if the first file is a backfill: the revision up to which it counts, and the last purge of each key.
+    pub(crate) backfilled: Option<(Revision, HashMap<String, Revision>)>,
     /// Set if the last changes have no known time.
     pub(crate) undated_since: Option<u64>,
     pub(crate) max_bytes: usize,
@@ -127,7 +127,7 @@ impl Reader {
     pub(crate) fn changes_in(&self, file: usize, block: &Block) -> io::Result<Vec<Change>> {
         let mut changes = block.changes(&self.files[file].file, &self.encryption)?;
         changes.retain(|change| change.revision <= self.view.revision());
-        if let Some((upto, purges)) = &self.annexed {
+        if let Some((upto, purges)) = &self.backfilled {
             changes.retain(|change| (change.revision <= *upto) == (file == 0));
             let is_purged = |change: &&mut Change| purges.get(change.key.as_str()) > Some(&change.revision);
             for change in changes.iter_mut().filter(is_purged).filter(|change| change.before != Version::Absent) {

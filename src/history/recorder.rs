@@ -246,7 +246,7 @@ impl Recorder {
             ends: span.ends,
             files,
             after: segments().next().map_or(self.written.0, |oldest| oldest.after),
-            annexed: None,
+            backfilled: None,
             included: self.options.included,
             floor: 0,
             tables: None,

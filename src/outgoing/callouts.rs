@@ -15,7 +15,7 @@ use http_body::Body;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
 use kontiki_api::cache::Cache;
-use kontiki_api::codec::{Target, decode_untyped};
+use kontiki_api::codec::{ExpectedKind, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
@@ -357,7 +357,7 @@ impl Webhook {
     /// validated. After errors that may pass, it is posted again, up to `attempts` times. `timeout` applies to each attempt.
     pub async fn review(
         &self,
-        kind: Target<'static>,
+        kind: ExpectedKind<'static>,
         review: Bytes,
         timeout: Duration,
         attempts: u32,
@@ -379,7 +379,7 @@ impl Webhook {
 
     async fn attempt(
         &self,
-        kind: Target<'static>,
+        kind: ExpectedKind<'static>,
         review: Bytes,
         timeout: Duration,
         trace: Option<Trace>,
@@ -531,7 +531,7 @@ impl Answer {
         (200..=206).contains(&self.status)
     }
 
-    fn read(self, expected: Target<'_>) -> Result<Value, CallError> {
+    fn read(self, expected: ExpectedKind<'_>) -> Result<Value, CallError> {
         if !self.is_success() {
             return Err(self.failure());
         }
@@ -554,7 +554,7 @@ impl Answer {
         let is_known = (group, kind) == (expected.group, expected.kind) && REVIEW_VERSIONS.contains(&version);
         let why = match is_known || UNVERSIONED.contains(&kind) {
             true => {
-                let Target { version: wanted, kind: review, .. } = expected;
+                let ExpectedKind { version: wanted, kind: review, .. } = expected;
                 let version = if is_known { version } else { "v1" };
                 format!("converting ({version}.{kind}) to ({wanted}.{review}): unknown conversion")
             }
@@ -608,7 +608,8 @@ mod tests {
 
     use super::*;
 
-    const REVIEW: Target<'static> = Target { group: "admission.k8s.io", version: "v1", kind: "AdmissionReview" };
+    const REVIEW: ExpectedKind<'static> =
+        ExpectedKind { group: "admission.k8s.io", version: "v1", kind: "AdmissionReview" };
 
     fn read(status: u16, content_type: &str, body: &'static str) -> String {
         let answer = Answer { status, content_type: content_type.into(), body: body.into(), _permit: None };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_api::codec::Target;
+use kontiki_api::codec::ExpectedKind;
 use kontiki_api::custom::{Conversion, Version, conversion};
 use kontiki_api::discovery::{Resource, split};
 use kontiki_api::error::{ApiError, Result};
@@ -147,7 +147,7 @@ impl Call {
         })
         .await;
         let (version, body) = body?;
-        let kind = Target { group: "apiextensions.k8s.io", version, kind: "ConversionReview" };
+        let kind = ExpectedKind { group: "apiextensions.k8s.io", version, kind: "ConversionReview" };
         let answer = compute::wait(webhook.review(kind, body, TIMEOUT, 1, self.trace)).await;
         let answer = answer.map_err(|error| unreachable(&error))?;
         compute::run(move || review.converted(&answer)).await

@@ -13,7 +13,7 @@ use super::client::Backends;
 use super::forward::{FORWARDED_URI, add_forwarded_for, passed_on};
 use super::links::Links;
 use super::tunnel::{is_upgrade, no_upgrade};
-use super::{ClientRequest, Target, Via};
+use super::{ClientRequest, Destination, Via};
 
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -40,7 +40,7 @@ impl Backends {
     ) -> Result<Response<Body>> {
         let is_long_running = client.long_running.is_some();
         let permit = self.permit(client.long_running.take())?;
-        let target = Target { via: Via::Pod, scheme: "https", authority: server.host.clone(), path, query };
+        let target = Destination { via: Via::Pod, scheme: "https", authority: server.host.clone(), path, query };
         let upgrade = client.upgrade.take().filter(|_| is_upgrade(&client.headers));
         let mut headers = match upgrade {
             Some(_) => {

@@ -19,7 +19,7 @@ use kontiki_limits::body::Body;
 use super::client::{Backends, Permit};
 use super::links::{Html, Links};
 use super::tunnel::is_upgrade;
-use super::{ClientRequest, Relay, Target, relay};
+use super::{ClientRequest, Destination, Relay, relay};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(super) const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
@@ -75,7 +75,7 @@ pub(super) fn passed_on(client: &ClientRequest) -> HeaderMap {
 impl Backends {
     /// Forwards a request and returns the backend's response. `prefix` is the path of the proxy without a trailing
     /// slash; the backend's own paths follow it.
-    pub async fn forward(&self, client: ClientRequest, target: Target, prefix: &str) -> Result<Response<Body>> {
+    pub async fn forward(&self, client: ClientRequest, target: Destination, prefix: &str) -> Result<Response<Body>> {
         if is_upgrade(&client.headers) {
             return self.upgrade(client, target).await;
         }

@@ -16,7 +16,7 @@ use tokio_tungstenite::tungstenite::Message;
 use super::client::{Backends, Via};
 use super::metrics::BACKENDS;
 use super::websocket;
-use super::{ClientRequest, Relay, Target};
+use super::{ClientRequest, Destination, Relay};
 
 /// Maximum number of bytes that are read of a kubelet's error.
 const MAX_ERROR_BYTES: usize = 50_000;
@@ -30,7 +30,7 @@ impl Backends {
     pub async fn logs(
         &self,
         mut client: ClientRequest,
-        target: Target,
+        target: Destination,
         name: &str,
         follow: bool,
     ) -> Result<Response<Body>> {

@@ -52,6 +52,10 @@ pub use translate::Streams;
 
 use client::Permit;
 
+// The name in earlier releases.
+#[doc(hidden)]
+pub use self::Destination as Target;
+
 /// A client's request to be forwarded. Its body has not been read.
 pub struct ClientRequest {
     pub method: Method,
@@ -115,7 +119,7 @@ fn headers(head: &Parts) -> HeaderMap {
 }
 
 /// The destination of a request.
-pub struct Target {
+pub struct Destination {
     pub via: Via,
     /// `http` or `https`.
     pub scheme: &'static str,
@@ -154,7 +158,7 @@ pub fn encode_query(mut parameters: Vec<(&str, String)>) -> String {
     parameters.collect::<Vec<_>>().join("&")
 }
 
-impl Target {
+impl Destination {
     fn encoded_path(&self) -> String {
         utf8_percent_encode(&self.path, PATH).to_string()
     }
@@ -251,7 +255,7 @@ mod tests {
             ("sinceTime", "2024-01-01T00:00:00Z".into()),
         ]);
         assert_eq!(query, "command=sh&command=echo+a%26b+%C3%BC&sinceTime=2024-01-01T00%3A00%3A00Z&tty=1");
-        let target = Target {
+        let target = Destination {
             via: Via::Pod,
             scheme: "http",
             authority: "10.0.0.1".into(),
@@ -276,7 +280,7 @@ mod tests {
             [("80", true), ("80@127.0.0.1", false), ("@127.0.0.1", false), ("80#", false), ("80?x", false)]
         {
             let (authority, path) = (join("10.0.0.1", port), "/latest".into());
-            let target = Target { via: Via::Pod, scheme: "http", authority, path, query: String::new() };
+            let target = Destination { via: Via::Pod, scheme: "http", authority, path, query: String::new() };
             assert_eq!(target.request(Method::GET, HeaderMap::new()).is_ok(), is_valid, "{port}");
         }
     }

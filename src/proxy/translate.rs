@@ -35,7 +35,7 @@ use super::metrics::BACKENDS;
 use super::spdy::{self, Frame, Writer};
 use super::tunnel::no_upgrade;
 use super::websocket::{self, Receiver, Sender, Socket};
-use super::{ClientRequest, Target, relay};
+use super::{ClientRequest, Destination, relay};
 
 const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
 const PROTOCOL_VERSION: HeaderName = HeaderName::from_static("x-stream-protocol-version");
@@ -112,7 +112,7 @@ impl Backends {
     pub async fn stream(
         &self,
         client: ClientRequest,
-        target: Target,
+        target: Destination,
         subresource: &str,
         streams: Streams,
         speaks_websockets: bool,
@@ -130,7 +130,7 @@ impl Backends {
     }
 
     /// Unwraps the SPDY connection of port forwarding from its WebSocket.
-    async fn tunnel_spdy(&self, mut client: ClientRequest, target: Target) -> Result<Response<Body>> {
+    async fn tunnel_spdy(&self, mut client: ClientRequest, target: Destination) -> Result<Response<Body>> {
         let count = |code: u16| BACKENDS.tunneled.with_label_values(&[&code.to_string()]).inc();
         let offered = websocket::offered(&client.headers).unwrap_or_default();
         let Some(upgrade) = client.upgrade.take() else {
@@ -166,7 +166,7 @@ impl Backends {
 
     /// Runs a remote command or attaches to a container. As upstream, the WebSocket is opened before the request to the
     /// kubelet, so the client gets the kubelet's errors on the error channel.
-    fn translate(&self, mut client: ClientRequest, target: Target, streams: Streams) -> Result<Response<Body>> {
+    fn translate(&self, mut client: ClientRequest, target: Destination, streams: Streams) -> Result<Response<Body>> {
         let Some(upgrade) = client.upgrade.take() else {
             return Err(ApiError::bad_request("Upgrade request required"));
         };

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::client::{Backends, Permit};
 use super::forward::{add_forwarded_for, without_hops};
-use super::{ClientRequest, Target, relay};
+use super::{ClientRequest, Destination, relay};
 
 /// Maximum number of bytes copied in one step: two TLS records.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -41,7 +41,7 @@ pub(super) fn is_upgrade(headers: &HeaderMap) -> bool {
 impl Backends {
     /// Forwards an upgrade request. If the backend accepts the upgrade, the two connections become a tunnel. If it
     /// refuses, the client gets the backend's response.
-    pub async fn upgrade(&self, mut client: ClientRequest, target: Target) -> Result<Response<Body>> {
+    pub async fn upgrade(&self, mut client: ClientRequest, target: Destination) -> Result<Response<Body>> {
         let Some(upgrade) = client.upgrade.take().filter(|_| is_upgrade(&client.headers)) else {
             return Err(ApiError::bad_request("Upgrade request required"));
         };

@@ -208,7 +208,7 @@ pub(super) fn renew_key(server: &Server, config: &Config) {
     let Some((key, snapshots)) = key.filter(|key| !has_revoked(store, Some(key))).zip(config.snapshots.as_ref()) else {
         return;
     };
-    server.archive.backup.iter().for_each(|annex| annex.later_keys.lock().push(key.clone()));
+    server.archive.backup.iter().for_each(|source| source.later_keys.lock().push(key.clone()));
     let files = guarded(store.clone(), snapshots.location.files(), Some(&key));
     current.store(Some(Arc::new(paused.with(Repository { files, keys: vec![key], ..paused.repository.clone() }))));
     tracing::info!("the backup continues with its new key");
@@ -345,8 +345,8 @@ pub(super) async fn finish(server: &Server) {
 
 /// Call it after the last request.
 pub(super) async fn warn_of_unsent_changes(server: &Server) {
-    let Some(annex) = &server.archive.backup else { return };
+    let Some(source) = &server.archive.backup else { return };
     if server.health.status.lacks_changes(&server.context.replica, TICK).await != Some(false) {
-        tracing::warn!("{} lacks the last changes until a running replica sends them", annex.repository.files);
+        tracing::warn!("{} lacks the last changes until a running replica sends them", source.repository.files);
     }
 }

@@ -8,7 +8,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// After this time without a log entry, the log names the likely cause.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// Logs now, and then periodically until the result is dropped.
 pub fn log_progress(replica: &Replica) -> DropGuard {
@@ -22,7 +22,7 @@ pub fn log_progress(replica: &Replica) -> DropGuard {
             seconds = began.elapsed().as_secs(),
             "catching up with the cluster"
         );
-        if status.last_log_index == 0 && began.elapsed() > PATIENCE {
+        if status.last_log_index == 0 && began.elapsed() > WARNING_DELAY {
             tracing::warn!(
                 "nothing has arrived yet. Unless a large snapshot is on its way, the members can't connect to the --peer-address \
                  of this replica: check it, and the firewall"

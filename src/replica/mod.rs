@@ -10,13 +10,13 @@ pub(crate) mod checks;
 mod founding;
 mod history;
 pub mod join;
-mod keeper;
 mod keys;
 mod kubeadm;
 pub mod loops;
 mod memory;
 pub mod metrics;
 pub mod pki;
+mod record_writer;
 mod records;
 pub(crate) mod release;
 #[doc(hidden)]
@@ -87,11 +87,11 @@ use crate::server::{Server, faults, listen, service};
 use certificates::Reloader;
 use checks::{Baseline, Checks, Lacks, ReadFlags};
 use join::Joining;
-use keeper::Keeper;
 use loops::{Identity, legacy_tokens};
 use pki::Pki;
+use record_writer::RecordWriter;
 use start::{AuthorizationFile, Parts, Prepared, Started};
-use target::Target;
+use target::JoinTarget;
 use threads::Threads;
 use virtual_ip::VirtualIp;
 #[doc(hidden)]
@@ -182,9 +182,9 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     let listener = (listener, virtual_ip.as_ref().map(VirtualIp::clients).unwrap_or_default());
     let accepting = accept(&server, &egress, &config, listener, reloader, &threads.listener, &connections)?;
 
-    let keeper = Keeper::new(&server, config.clone(), in_force, notes);
+    let writer = RecordWriter::new(&server, config.clone(), in_force, notes);
     let stopped = tokio::select! {
-        Err(error) = get_ready(&server, &config, &pki, &identity, (joining, is_new), (keeper, keys)) => Err(error),
+        Err(error) = get_ready(&server, &config, &pki, &identity, (joining, is_new), (writer, keys)) => Err(error),
         error = failure(&replica, &config) => Err(error),
         signal = signals.next() => Ok(signal),
     };
@@ -485,23 +485,23 @@ async fn get_ready(
     pki: &Pki,
     identity: &Arc<Identity>,
     (joining, is_new): (Option<Joining>, bool),
-    (mut keeper, mut keys): (Keeper, keys::Follower),
+    (mut writer, mut keys): (RecordWriter, keys::Follower),
 ) -> anyhow::Result<Infallible> {
     let replica = &server.context.replica;
     let progress = joining.is_some().then(|| catch_up::log_progress(replica));
-    match Target::follow(config, &pki.cluster.authority.certificate, replica, keeper.past(), &server.stopping) {
+    match JoinTarget::follow(config, &pki.cluster.authority.certificate, replica, writer.past(), &server.stopping) {
         None => first_quorum(replica).await,
         Some(target) => {
             tokio::select! {
                 () = first_quorum(replica) => {}
                 error = target.contradicts(replica) => return Err(error),
             }
-            target.confirm(keeper.past()).await?;
+            target.confirm(writer.past()).await?;
         }
     }
     drop(progress);
     // No write is acknowledged before the credentials know their cluster.
-    keeper.write_files().await;
+    writer.write_files().await;
     let mut follower = release::Follower::begin(server, config, is_new).await?;
     // It may have missed a rotation. If it can't follow now, it keeps trying, and the status tells.
     keys.step().await;
@@ -510,7 +510,7 @@ async fn get_ready(
     if let Some(joining) = joining {
         tasks::spawn_finite("finishes the join", &server.stopping, joining.finish(server.clone(), config.clone()));
     }
-    keeper.publish().await;
+    writer.publish().await;
     while !follower.step().await? {
         tokio::time::sleep(START_RETRY_INTERVAL).await;
     }
@@ -518,14 +518,14 @@ async fn get_ready(
         tracing::warn!(%error, "failed to create bootstrap objects");
         tokio::time::sleep(START_RETRY_INTERVAL).await;
     }
-    keeper.write_files().await;
+    writer.write_files().await;
     server.health.set_bootstrapped();
     tasks::spawn("carries out faults", &server.stopping, faults::execute_orders(server.clone()));
     loops::start(server, identity.clone(), None);
     backup::start(server, config);
     loops::start_watching(server);
     let (failure, failed) = tokio::sync::oneshot::channel();
-    let keeping = async move { drop(failure.send(keeper.run(follower).await)) };
+    let keeping = async move { drop(failure.send(writer.run(follower).await)) };
     tasks::spawn_finite("publishes settings and follows the release", &server.context.serving, keeping);
     announce(config, pki, server.context.gates().release());
     service::notify(service::READY);

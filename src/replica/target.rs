@@ -38,7 +38,7 @@ enum Finding {
     Other(String),
 }
 
-pub struct Target {
+pub struct JoinTarget {
     url: String,
     /// Whether the token was created by a cluster with this replica's CA.
     has_own_token: bool,
@@ -53,7 +53,7 @@ struct Answer {
     has_same_authority: bool,
 }
 
-impl Target {
+impl JoinTarget {
     /// Asks in the background until the target confirms the cluster. `authority` is this replica's `ca.crt`.
     pub fn follow(
         config: &Config,
@@ -61,10 +61,10 @@ impl Target {
         replica: &Replica,
         past: Past,
         until: &CancellationToken,
-    ) -> Option<Target> {
+    ) -> Option<JoinTarget> {
         let join = config.join.clone()?;
         let (found, finding) = watch::channel(Finding::NotAsked);
-        let target = Target { url: join.url.clone(), has_own_token: is_of(&join, authority), finding };
+        let target = JoinTarget { url: join.url.clone(), has_own_token: is_of(&join, authority), finding };
         let (dir, authority, replica) = (config.data_dir.display().to_string(), authority.to_owned(), replica.clone());
         let following = async move {
             let (own, mut reminder, mut hinted) = (hex(replica.cluster()), Reminder::default(), None);

@@ -19,7 +19,7 @@ use super::checks::{self, Baseline, Checks, ReadFlags};
 use super::join::{self, Joining};
 use super::records::{Notes, Past};
 use super::start::{check_peer_listener, no_listener, no_start};
-use super::target::Target;
+use super::target::JoinTarget;
 use super::{StopSignals, addresses, certificates, first_quorum, no_directory, threads};
 use crate::server::config::{Config, ConfigError, Witness};
 use crate::server::metrics::state::{process_metrics, timing_metrics};
@@ -135,7 +135,7 @@ async fn get_ready(
         first_quorum(replica).await;
     };
     // A witness lacks the CA of the API, so only the token identifies the target.
-    match Target::follow(config, "", replica, Past::Shared, ready) {
+    match JoinTarget::follow(config, "", replica, Past::Shared, ready) {
         None => votes.await,
         Some(target) => tokio::select! {
             () = votes => {}

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::admission::{self, Operation};
 use super::list::int;
 use super::{Answer, Request};
-use crate::proxy::{self, ClientRequest, Kubelet, Streams, Target, Via, check_address, resolve_checked};
+use crate::proxy::{self, ClientRequest, Destination, Kubelet, Streams, Via, check_address, resolve_checked};
 use crate::resources::respond::Body;
 
 /// Whether the request is for a connect subresource.
@@ -125,7 +125,7 @@ async fn logs(request: &Request, client: ClientRequest) -> Result<Option<Respons
     let backends = &request.context.backends;
     let kubelet = Kubelet::find(&view, &node, &request.resource.plural, &backends.config)?;
     let verified = !request.query.flag("insecureSkipTLSVerifyBackend");
-    let target = Target {
+    let target = Destination {
         via: if verified { Via::Kubelet } else { Via::UnverifiedKubelet },
         scheme: "https",
         authority: kubelet.authority(),
@@ -225,7 +225,7 @@ async fn stream(request: &Request, client: ClientRequest) -> Result<Response<Bod
     }
     let backends = &request.context.backends;
     let kubelet = Kubelet::find(&view, &node, &request.resource.plural, &backends.config)?;
-    let target = Target {
+    let target = Destination {
         via: Via::Kubelet,
         scheme: "https",
         authority: kubelet.authority(),
@@ -302,7 +302,7 @@ async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body
         }
     };
     let query = client.uri.query().unwrap_or_default().to_owned();
-    let target = Target { via, scheme, authority, path: proxied_path(&request.info), query };
+    let target = Destination { via, scheme, authority, path: proxied_path(&request.info), query };
     backends.forward(client, target, &prefix(&request.info)).await
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use http::{HeaderMap, header};
-use kontiki_api::codec::{self, Media, Target, Texts, from_yaml, to_go_json};
+use kontiki_api::codec::{self, ExpectedKind, Media, Texts, from_yaml, to_go_json};
 use kontiki_api::discovery::{Resource, join};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
@@ -52,14 +52,14 @@ pub fn media(headers: &HeaderMap) -> Result<Media> {
 }
 
 /// Decodes the body as an object of the kind in `target`. Adds warnings about the input to the response.
-pub fn decode(request: &mut Request, target: Target<'_>, options: &WriteOptions) -> Result<Value> {
+pub fn decode(request: &mut Request, target: ExpectedKind<'_>, options: &WriteOptions) -> Result<Value> {
     decode_with(request, target, options, |_| {})
 }
 
 /// The same for the kind of a subresource that has defaults, which `default` applies.
 pub(super) fn decode_with(
     request: &mut Request,
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     options: &WriteOptions,
     default: fn(&mut Value),
 ) -> Result<Value> {
@@ -78,7 +78,7 @@ pub(super) fn decode_with(
 }
 
 /// The object as the server understands it: with its type and its defaults.
-fn audited(request: &Request, target: Target<'_>, mut object: Value) -> Value {
+fn audited(request: &Request, target: ExpectedKind<'_>, mut object: Value) -> Value {
     let (resource, api_version) = (&request.resource, join(target.group, target.version));
     if target.kind == &*resource.kind {
         resource.rules().default_with(&mut object, request.gates());

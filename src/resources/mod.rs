@@ -54,7 +54,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
-use kontiki_api::codec::{Target, decode_untyped};
+use kontiki_api::codec::{ExpectedKind, decode_untyped};
 use kontiki_api::discovery::{Registry, Resource, Subresource, Verbs};
 use kontiki_api::error::{ApiError, Details, Result, qualified};
 use kontiki_api::features::Gates;
@@ -315,10 +315,10 @@ impl Request {
 }
 
 /// Returns the kind that a request body for the resource or subresource must have.
-pub fn target<'r>(resource: &'r Resource, subresource: &str) -> Target<'r> {
+pub fn target<'r>(resource: &'r Resource, subresource: &str) -> ExpectedKind<'r> {
     match resource.subresource(subresource) {
-        Some(sub) => Target { group: &sub.kind.group, version: &sub.kind.version, kind: &sub.kind.kind },
-        None => Target { group: &resource.group, version: &resource.version, kind: &resource.kind },
+        Some(sub) => ExpectedKind { group: &sub.kind.group, version: &sub.kind.version, kind: &sub.kind.kind },
+        None => ExpectedKind { group: &resource.group, version: &resource.version, kind: &resource.kind },
     }
 }
 

@@ -1,7 +1,7 @@
 //! Options of write requests: `CreateOptions`, `UpdateOptions` and `PatchOptions` from the query, and `DeleteOptions`
 //! from the body or the query.
 
-use kontiki_api::codec::{self, Media, Meta, Target, Validation};
+use kontiki_api::codec::{self, ExpectedKind, Media, Meta, Validation};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path, Raw, go_quote};
 use kontiki_api::kinds::meta;
@@ -108,7 +108,8 @@ pub(super) const IGNORE_READ_ERROR: &str = "ignoreStoreReadErrorWithClusterBreak
 
 /// The scheme that decodes `DeleteOptions` in upstream, as named in errors.
 const SCHEME: &str = "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27";
-const DELETE_OPTIONS: Target<'static> = Target { group: "meta.k8s.io", version: "v1", kind: "DeleteOptions" };
+const DELETE_OPTIONS: ExpectedKind<'static> =
+    ExpectedKind { group: "meta.k8s.io", version: "v1", kind: "DeleteOptions" };
 /// Other kinds that the scheme registers for every version.
 const UNVERSIONED: &[&str] =
     &["APIGroup", "APIGroupList", "APIResourceList", "APIVersions", "CreateOptions", "Status", "UpdateOptions"];

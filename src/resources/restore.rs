@@ -10,7 +10,7 @@ use kontiki_api::object::Fields;
 use kontiki_api::patch::PatchKind;
 use kontiki_auth::Attributes;
 use kontiki_auth::administration::GROUP;
-use kontiki_auth::authorize::Target;
+use kontiki_auth::authorize::ResourceOrPath;
 use kontiki_base::request::Verb;
 use serde_json::Value;
 
@@ -52,7 +52,7 @@ pub fn check_header(request: &Request) -> Result<()> {
 pub fn authorize(request: &Request) -> Result<()> {
     // A request for a Namespace has its name as the namespace.
     let namespace = if request.resource.namespaced { request.namespace() } else { "" };
-    let what = Target::Resource { group: GROUP, resource: "restores", subresource: "", namespace, name: "" };
+    let what = ResourceOrPath::Resource { group: GROUP, resource: "restores", subresource: "", namespace, name: "" };
     let attributes = Attributes::new(&request.user, "create", what);
     request.authorize(&attributes).or_forbidden(&attributes)
 }
@@ -97,7 +97,8 @@ impl Kept {
         let Some(status) = self.status.clone().filter(|_| errors.is_empty()) else { return Ok(()) };
         let (resource, name) = (&request.resource, object.text_at(&["metadata", "name"]));
         let (group, namespace) = (&*resource.group, request.namespace());
-        let what = Target::Resource { group, resource: &resource.plural, subresource: "status", namespace, name };
+        let what =
+            ResourceOrPath::Resource { group, resource: &resource.plural, subresource: "status", namespace, name };
         let attributes = Attributes::new(&request.user, "update", what);
         request.authorize(&attributes).or_forbidden(&attributes)?;
         let old = object.clone();

@@ -23,7 +23,7 @@ use super::Server;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time without such a proof after which the other replicas are asked for their status.
-const PATIENCE: Duration = Duration::from_secs(3);
+const SUSPICION_DELAY: Duration = Duration::from_secs(3);
 /// The time for which their answers must agree. At the end of an election, one replica works a little before the next.
 const CONFIRMATION_TIME: Duration = Duration::from_millis(1500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,7 +61,7 @@ async fn works(server: &Server) {
 }
 
 async fn dismiss_repeatedly(server: &Server) -> Infallible {
-    sleep(PATIENCE).await;
+    sleep(SUSPICION_DELAY).await;
     let mut earlier = 0;
     loop {
         let mut since = Instant::now();

@@ -2,10 +2,10 @@
 //! errors. `informer` keeps decoded objects current, and `internal` plans the server's own writes. `encryption` has the
 //! keys for data at rest. `quota` keeps the state within memory.
 
+mod deferral;
 pub mod encryption;
 pub mod informer;
 pub mod internal;
-mod patience;
 pub mod quota;
 pub mod rules;
 
@@ -26,7 +26,7 @@ use kontiki_storage::{Key, Origin, Outcome, Transaction, View};
 use prometheus::IntCounterVec;
 use tokio::time::{Instant, timeout_at};
 
-use self::patience::Patience;
+use self::deferral::Deferrals;
 
 #[doc(hidden)]
 pub use kontiki_backup::location as backup;
@@ -81,12 +81,12 @@ pub async fn fresh_view(replica: &Replica, deadline: Instant) -> Result<View> {
 pub struct Proposer {
     pub replica: Replica,
     windows: Arc<Windows>,
-    patience: Arc<Patience>,
+    deferrals: Arc<Deferrals>,
 }
 
 impl Proposer {
     pub fn new(replica: Replica, windows: Arc<Windows>) -> Proposer {
-        Proposer { replica, windows, patience: Arc::default() }
+        Proposer { replica, windows, deferrals: Arc::default() }
     }
 
     /// Proposes a transaction. If the transaction was certainly not applied, the error asks clients to retry.
@@ -114,12 +114,12 @@ impl Proposer {
         deadline: Instant,
         trace: Option<Trace>,
     ) -> Result<Outcome> {
-        let patient = self.patience.admit(owner, &origin.user, &transaction);
+        let deferrable = self.deferrals.admit(owner, &origin.user, &transaction);
         let delay =
-            patient.as_ref().map_or(Duration::ZERO, |write| self.patience.delay(write, || self.replica.slack()));
+            deferrable.as_ref().map_or(Duration::ZERO, |write| self.deferrals.delay(write, || self.replica.slack()));
         let outcome = self.submit(owner, origin, transaction, delay, deadline, trace).await;
-        if let Some(write) = patient {
-            self.patience.finish(write);
+        if let Some(write) = deferrable {
+            self.deferrals.finish(write);
         }
         outcome
     }

@@ -72,7 +72,7 @@ pub async fn apply(pool: &Pool<'_>, steps: &mut [Step], timeout: Duration) {
                     Err(error) if waits(&error) => Ok(false),
                     written => written.map(|()| true),
                 };
-                let is_written = patiently(deadline, attempt).await;
+                let is_written = with_retries(deadline, attempt).await;
                 (settle(step, is_written) == Some(false)).then_some(step)
             });
             postponed.extend(all(first_tries).await.into_iter().flatten());
@@ -82,7 +82,7 @@ pub async fn apply(pool: &Pool<'_>, steps: &mut [Step], timeout: Duration) {
         }
         let deadline = Instant::now() + timeout;
         all(postponed.into_iter().map(async |step| {
-            let written = patiently(deadline, async || write(pool, step, deadline).await).await;
+            let written = with_retries(deadline, async || write(pool, step, deadline).await).await;
             settle(step, written);
         }))
         .await;
@@ -98,7 +98,7 @@ pub async fn apply(pool: &Pool<'_>, steps: &mut [Step], timeout: Duration) {
             (_, Some(owner)) => {
                 Err(anyhow::anyhow!("it lacks its owner {}, which is not back", owner.text_at(&["name"])))
             }
-            _ => patiently(deadline, async || link(pool, step, deadline).await).await,
+            _ => with_retries(deadline, async || link(pool, step, deadline).await).await,
         };
         settle(step, linked);
     });
@@ -124,7 +124,7 @@ async fn clear_way(pool: &Pool<'_>, steps: &mut [Step], timeout: Duration) {
                 Action::Overwrite => overwrite(pool, step, deadline).await,
                 _ => remove(pool, step, deadline).await,
             };
-            let done = patiently(deadline, attempt).await;
+            let done = with_retries(deadline, attempt).await;
             settle(step, done);
         }))
         .await;
@@ -152,7 +152,7 @@ async fn detach_dependents(pool: &Pool<'_>, steps: &mut [Step], deadline: Instan
             }
             Ok(())
         };
-        let error = patiently(deadline, detach).await.err()?;
+        let error = with_retries(deadline, detach).await.err()?;
         let why = format!("its deletion would take along {}: {}", step.id, describe(&error));
         Some((owners(step.live.as_ref()?).to_vec(), why))
     }))
@@ -174,10 +174,15 @@ fn settle<T>(step: &mut Step, result: anyhow::Result<T>) -> Option<T> {
 }
 
 /// Repeats a request while its error is passing.
-pub async fn patiently<T>(deadline: Instant, mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+pub async fn with_retries<T>(
+    deadline: Instant,
+    mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     loop {
         match attempt().await {
-            Err(error) if Refusal::of(&error).is_passing() && Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+            Err(error) if Refusal::of(&error).is_transient() && Instant::now() < deadline => {
+                sleep(RETRY_INTERVAL).await
+            }
             result => return result,
         }
     }

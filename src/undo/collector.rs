@@ -14,7 +14,7 @@ use kontiki_api::time::{self, Time};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::apply::patiently;
+use super::apply::with_retries;
 use crate::console::pool::{Pool, escape};
 use crate::undo::history::archive::if_permitted;
 
@@ -34,7 +34,7 @@ fn leases(namespace: &str) -> String {
 /// A user without access to `kube-system` creates the leases in `namespace`, and must assume that a collector runs.
 pub async fn forget_absent_owners(pool: &Pool<'_>, namespace: &str, timeout: Duration) -> anyhow::Result<()> {
     let path = format!("{}/kube-controller-manager", leases("kube-system"));
-    let lease = if_permitted(patiently(Instant::now() + timeout, async || pool.get(&path).await).await)?;
+    let lease = if_permitted(with_retries(Instant::now() + timeout, async || pool.get(&path).await).await)?;
     let leases = &leases(if lease.is_some() || namespace.is_empty() { "kube-system" } else { namespace });
     let is_elected = lease.is_none_or(|lease| {
         let renewed = lease.and_then(|lease| time::parse(lease.text_at(&["spec", "renewTime"])).ok());
@@ -68,10 +68,10 @@ async fn is_collected(pool: &Pool<'_>, leases: &str, owners: usize, timeout: Dur
     let owners: Vec<Value> = (0..owners).map(owner).collect();
     let metadata = json!({ "generateName": "kontiki-undo-", "ownerReferences": owners });
     let lease = json!({ "apiVersion": api_version, "kind": "Lease", "metadata": metadata });
-    let created = patiently(deadline, async || pool.send(Method::POST, leases, &[], Some(&lease)).await).await;
+    let created = with_retries(deadline, async || pool.send(Method::POST, leases, &[], Some(&lease)).await).await;
     let path =
         format!("{leases}/{}", created.context("a lease for the garbage collector")?.text_at(&["metadata", "name"]));
-    while patiently(deadline, async || pool.get(&path).await).await?.is_some() {
+    while with_retries(deadline, async || pool.get(&path).await).await?.is_some() {
         if Instant::now() >= deadline {
             // If this fails, a collector has deleted the lease, or will.
             let _ = pool.send(Method::DELETE, &path, &[], None).await;

@@ -6,8 +6,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
-use super::aim::{Aim, Reason};
 use super::rules::{self, OWNERS, owners, uid};
+use super::scope::{Reason, Scope};
 use super::step::{Action, SURPLUS, Step, enumerate};
 use super::{UndoFlags, created};
 use crate::console::pool::Pool;
@@ -19,7 +19,7 @@ fn owner_uids(object: &Value) -> impl Iterator<Item = &str> {
 }
 
 /// The current objects that may go with what the plan deletes, except for those that controllers make from others.
-pub async fn read(archive: &Archive, pool: &Pool<'_>, aim: &Aim, steps: &[Step]) -> anyhow::Result<Vec<Version>> {
+pub async fn read(archive: &Archive, pool: &Pool<'_>, scope: &Scope, steps: &[Step]) -> anyhow::Result<Vec<Version>> {
     let deleting = || steps.iter().filter(|step| step.doomed().is_some());
     let doomed: HashSet<&str> = steps.iter().filter_map(Step::doomed).collect();
     let has_account = deleting().any(|step| step.id.resource == rules::ACCOUNTS);
@@ -34,7 +34,7 @@ pub async fn read(archive: &Archive, pool: &Pool<'_>, aim: &Aim, steps: &[Step])
     let mut found = Vec::new();
     for namespace in namespaces {
         let within = Id::new("", namespace, "");
-        let listing = Listing { since: Some(aim.at), page: Some(1), ..Listing::default() };
+        let listing = Listing { since: Some(scope.at), page: Some(1), ..Listing::default() };
         let now = archive.changes(&within, &listing, |_| Ok(false)).await?.now;
         for Version { id, object } in archive.objects(&within, now, false, keeps).await? {
             // The archive hides the annotations of a secret.
@@ -46,12 +46,12 @@ pub async fn read(archive: &Archive, pool: &Pool<'_>, aim: &Aim, steps: &[Step])
 }
 
 /// Gives up the deletions that would take along what the plan neither deletes nor gives another owner.
-pub fn spare(steps: &mut [Step], dependents: &[Version], aim: &Aim, flags: &UndoFlags) {
+pub fn spare(steps: &mut [Step], dependents: &[Version], scope: &Scope, flags: &UndoFlags) {
     // An object that is spared may in turn depend on one that is deleted.
-    while !dependents.is_empty() && spare_once(steps, dependents, aim, flags) {}
+    while !dependents.is_empty() && spare_once(steps, dependents, scope, flags) {}
 }
 
-fn spare_once(steps: &mut [Step], dependents: &[Version], aim: &Aim, flags: &UndoFlags) -> bool {
+fn spare_once(steps: &mut [Step], dependents: &[Version], scope: &Scope, flags: &UndoFlags) -> bool {
     let actions: HashMap<Id, Action> = steps.iter().map(|step| (step.id.clone(), step.action)).collect();
     let doomed: HashSet<String> = steps.iter().filter_map(Step::doomed).map(str::to_owned).collect();
     let mut is_any_spared = false;
@@ -61,7 +61,7 @@ fn spare_once(steps: &mut [Step], dependents: &[Version], aim: &Aim, flags: &Und
             let is_token = rules::account_of(id, object).is_some_and(|(account, _)| account == step.id);
             let is_owned = owner_uids(object).any(|owner| owner == uid(&live))
                 && owner_uids(object).all(|owner| doomed.contains(owner));
-            let is_by_controller = aim.traces.get(id).is_some_and(|trace| trace.is_born && trace.writer.is_none());
+            let is_by_controller = scope.traces.get(id).is_some_and(|trace| trace.is_born && trace.writer.is_none());
             match actions.get(id) {
                 Some(Action::Delete) => false,
                 Some(Action::Overwrite | Action::Replace) => is_token,
@@ -78,7 +78,7 @@ fn spare_once(steps: &mut [Step], dependents: &[Version], aim: &Aim, flags: &Und
             // The placeholder is in use, so it is an account like any other that was created again.
             let action = if step.differences_of(&live).is_empty() { Action::Unchanged } else { Action::Overwrite };
             step.decide(action, format!("it keeps its new uid, because {why}"));
-        } else if !lost.iter().all(|id| aim.traces.get(*id).is_some_and(|trace| trace.is_born)) {
+        } else if !lost.iter().all(|id| scope.traces.get(*id).is_some_and(|trace| trace.is_born)) {
             step.decide(Action::Keep, why);
             step.differences.push(SURPLUS.into());
         } else if flags.overwrite {

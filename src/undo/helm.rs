@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashSet};
 
 use kontiki_api::object::Fields;
 
-use super::aim::Reason;
 use super::created;
+use super::scope::Reason;
 use super::step::{Action, SURPLUS, Step};
 use super::trace::release;
 use crate::undo::history::incidents::{is_mid_command, release_of};

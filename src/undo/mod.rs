@@ -5,7 +5,7 @@
 //! Equal fields don't prove that. So whatever speaks against the outcome is a step that falls short, and never only a warning:
 //! the last line, the JSON and the exit status all derive from the steps. Where the harm is certain, the write is left out.
 //!
-//! `aim` finds the objects and the time, with `manifest` for files and Helm releases, and `trace` for who has changed them since.
+//! `scope` finds the objects and the time, with `manifest` for files and Helm releases, and `trace` for who has changed them since.
 //! `select` reads their earlier versions. `plan` makes a `step` for each, with `created` for the objects that are new, `references`
 //! for what an object needs, `dependents` for what needs it, `helm` for records, `rehearse` for dry runs, and `rest` for what is
 //! left out. `apply` writes, and `verify` reads back. `rules` has what is special about single kinds, `refusal` the kinds of errors,
@@ -14,7 +14,6 @@
 //!
 //! `history` reads the changes from the cluster, and is the command `kontiki history`.
 
-mod aim;
 mod apply;
 mod collector;
 pub mod command;
@@ -29,6 +28,7 @@ mod refusal;
 mod rehearse;
 mod rest;
 mod rules;
+mod scope;
 mod select;
 mod step;
 mod trace;
@@ -119,27 +119,27 @@ impl UndoFlags {
 async fn run(flags: &UndoFlags, kubeconfig: &KubeconfigFlag, output: &OutputFlag) -> anyhow::Result<()> {
     let archive = Archive::new(&kubeconfig.read()?);
     let types = Types::new(&archive);
-    let aim = aim::aim(&archive, &types, flags).await?;
-    let selection = select::select(&archive, &aim).await?;
+    let scope = scope::find(&archive, &types, flags).await?;
+    let selection = select::select(&archive, &scope).await?;
     let access = archive.access();
     let pool = Pool::new(&access);
-    let mut steps = plan::plan(&archive, &types, &pool, &aim, selection, flags).await?;
+    let mut steps = plan::plan(&archive, &types, &pool, &scope, selection, flags).await?;
     ensure!(
-        !steps.is_empty() || !aim.created.is_empty(),
+        !steps.is_empty() || !scope.created.is_empty(),
         "no such object existed before {}, or was created since",
-        both(aim.at)
+        both(scope.at)
     );
 
     let writes = !flags.dry_run && steps.iter().any(|step| step.action.writes());
     let asks = writes && !flags.yes;
-    let titles: String = aim.titles.iter().map(|title| format!("{}\n", inline(title))).collect();
-    let plan = format!("{titles}Back to before {}:\n\n{}{}\n", both(aim.at), rows(&steps), summary(&steps));
+    let titles: String = scope.titles.iter().map(|title| format!("{}\n", inline(title))).collect();
+    let plan = format!("{titles}Back to before {}:\n\n{}{}\n", both(scope.at), rows(&steps), summary(&steps));
     if output.is_text() {
         print!("{plan}");
     } else if asks {
         eprint!("{plan}");
     }
-    let is_partial = rest::warn(&aim, &steps);
+    let is_partial = rest::warn(&scope, &steps);
     if asks {
         confirm("Carry out this plan?")?;
     }
@@ -164,15 +164,15 @@ async fn run(flags: &UndoFlags, kubeconfig: &KubeconfigFlag, output: &OutputFlag
     if !writes && short == 0 && !steps.iter().any(|step| step.action.writes()) {
         text += "\nNothing to do. `kontiki history --incidents` lists the other incidents.\n";
     }
-    let at = aim.at.to_micro_string();
-    let result = json!({ "at": at, "incident": aim.incident, "dryRun": flags.dry_run, "complete": short == 0, "objects": steps });
+    let at = scope.at.to_micro_string();
+    let result = json!({ "at": at, "incident": scope.incident, "dryRun": flags.dry_run, "complete": short == 0, "objects": steps });
     output.print(&text, &result);
     let is_final = |step: &Step| {
         step.action == Action::Skip && !step.live.as_ref().is_some_and(rules::is_terminating)
             || step.action != Action::Failed && step.differences.iter().all(|field| field == IN_DOUBT)
     };
     let again =
-        if flags.is_by_author() || flags.at.is_some() { String::new() } else { format!(" with {}", aim.flag()) };
+        if flags.is_by_author() || flags.at.is_some() { String::new() } else { format!(" with {}", scope.flag()) };
     match short {
         0 => Ok(()),
         _ if flags.dry_run => bail!("{short} of the objects would not be as they were"),

@@ -9,8 +9,8 @@ use kontiki_api::object::Fields;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::aim::{Aim, Reason};
 use super::rules::{self, VOLUMES, is_terminating, owners, uid};
+use super::scope::{Reason, Scope};
 use super::select::{Earlier, Selection};
 use super::step::{Action, DELETION_FIELD, MISSING, OWNERS_FIELD, PURGED, Step};
 use super::trace::who;
@@ -28,7 +28,7 @@ pub async fn plan(
     archive: &Archive,
     types: &Types<'_>,
     pool: &Pool<'_>,
-    aim: &Aim,
+    scope: &Scope,
     selection: Selection,
     flags: &UndoFlags,
 ) -> anyhow::Result<Vec<Step>> {
@@ -36,7 +36,7 @@ pub async fn plan(
     let was_leaving: HashSet<Id> = was_leaving.map(|(id, _)| id.clone()).collect();
     let mut steps: Vec<Step> = selection.into_iter().map(|(id, it)| begin(id, it)).collect();
     read(pool, &mut steps, |step| step.id.resource == DEFINITIONS).await?;
-    follow_definitions(&mut steps, types.current().await?, aim, flags);
+    follow_definitions(&mut steps, types.current().await?, scope, flags);
     read(pool, &mut steps, |step| step.reason == Reason::Pruned).await?;
     steps.retain(|step| step.reason != Reason::Pruned || step.survives());
     read_settled(pool, &mut steps, flags).await?;
@@ -50,15 +50,15 @@ pub async fn plan(
         if step.has_status && !keeps_status {
             step.object.take_at(&["status"]);
         }
-        compare(step, aim, flags);
+        compare(step, scope, flags);
     }
-    let created = created::steps(types, pool, aim, &steps, flags).await?;
+    let created = created::steps(types, pool, scope, &steps, flags).await?;
     steps.extend(created);
     helm::keep_releases_whole(&mut steps);
     rehearse::updates(pool, &mut steps, flags).await;
     helm::check_newest_records(&mut steps);
-    let dependents = dependents::read(archive, pool, aim, &steps).await?;
-    dependents::spare(&mut steps, &dependents, aim, flags);
+    let dependents = dependents::read(archive, pool, scope, &steps).await?;
+    dependents::spare(&mut steps, &dependents, scope, flags);
     references::follow_volumes(&mut steps);
     references::follow_nodes(types, pool, &mut steps).await?;
     references::follow_owners(types, pool, &mut steps).await?;
@@ -76,14 +76,14 @@ pub async fn plan(
     rehearse::creates_and_deletes(pool, &mut steps).await;
     if !flags.filename.is_empty() {
         let known: HashSet<Id> = steps.iter().map(|step| step.id.clone()).collect();
-        for target in aim.targets.iter().filter(|it| !known.contains(&it.id) && !aim.traces.contains_key(&it.id)) {
+        for target in scope.targets.iter().filter(|it| !known.contains(&it.id) && !scope.traces.contains_key(&it.id)) {
             let mut step = Step::new(target.id.clone(), Reason::Named, Action::Skip, Value::Null);
             step.remark("it did not exist then, or since");
             steps.push(step);
         }
     }
-    steps.extend(deleted_before(aim, flags));
-    let rest = rest::steps(archive, types, pool, aim, &steps).await?;
+    steps.extend(deleted_before(scope, flags));
+    let rest = rest::steps(archive, types, pool, scope, &steps).await?;
     steps.extend(rest);
     steps.iter_mut().filter(|step| is_unfulfilled(step)).for_each(|step| step.differences.push(MISSING.into()));
     for step in steps.iter_mut().filter(|step| was_leaving.contains(&step.id)) {
@@ -94,11 +94,11 @@ pub async fn plan(
 
 /// Only the user knows whether deletions shortly before the incident were part of the accident. Who has named the incident
 /// has not asked for them.
-fn deleted_before(aim: &Aim, flags: &UndoFlags) -> Vec<Step> {
-    let Some(first) = aim.deleted_before.first() else { return Vec::new() };
+fn deleted_before(scope: &Scope, flags: &UndoFlags) -> Vec<Step> {
+    let Some(first) = scope.deleted_before.first() else { return Vec::new() };
     let earlier = first.time.to_micro_string();
     if flags.is_by_author() {
-        let count = aim.deleted_before.len();
+        let count = scope.deleted_before.len();
         eprintln!(
             "warning: {count} more of the contents were deleted shortly before, at first {} by {}",
             first.id,
@@ -108,13 +108,13 @@ fn deleted_before(aim: &Aim, flags: &UndoFlags) -> Vec<Step> {
         return Vec::new();
     }
     eprintln!("warning: to get what was deleted shortly before too, repeat the command with --at {earlier}");
-    eprintln!("warning: if that was deleted on purpose, repeat it with {}", aim.flag());
+    eprintln!("warning: if that was deleted on purpose, repeat it with {}", scope.flag());
     let step = |change: &Change| {
         let mut step = Step::new(change.id.clone(), Reason::Chosen, Action::Skip, Value::Null);
         step.remark(&format!("it was deleted shortly before, by {}", who(change)));
         step
     };
-    aim.deleted_before.iter().map(step).collect()
+    scope.deleted_before.iter().map(step).collect()
 }
 
 /// Whether an object that was asked for stays away. One that was on its way out, or that a controller creates, wasn't asked
@@ -246,9 +246,10 @@ fn obstacles(container: &Id, steps: &[Step]) -> String {
 }
 
 /// Who else has changed an object last, unless an undo has taken all of that back.
-fn stranger<'a>(step: &Step, aim: &'a Aim) -> Option<&'a String> {
+fn stranger<'a>(step: &Step, scope: &'a Scope) -> Option<&'a String> {
     let is_as_left = |(left, live)| uid(left) == uid(live) && step.differences_between(left, live).is_empty();
-    aim.traces
+    scope
+        .traces
         .get(&step.id)?
         .stranger
         .as_ref()
@@ -257,19 +258,19 @@ fn stranger<'a>(step: &Step, aim: &'a Aim) -> Option<&'a String> {
 
 /// Whether an object that has changed goes back: if only the undone incident has changed it, or with `--overwrite`. A change of
 /// a definition also changes its objects.
-fn may_overwrite(step: &Step, aim: &Aim, flags: &UndoFlags) -> bool {
-    let is_met = |id: &Id| aim.traces.get(id).is_some_and(|trace| trace.met.is_some());
+fn may_overwrite(step: &Step, scope: &Scope, flags: &UndoFlags) -> bool {
+    let is_met = |id: &Id| scope.traces.get(id).is_some_and(|trace| trace.met.is_some());
     let is_by_incident = match step.survives() {
         true => is_met(&step.id) || definition(&step.id).is_some_and(|id| is_met(&id)),
-        false => flags.is_by_author() && aim.traces.get(&step.id).is_some_and(|trace| trace.is_replaced),
+        false => flags.is_by_author() && scope.traces.get(&step.id).is_some_and(|trace| trace.is_replaced),
     };
-    flags.overwrite || is_by_incident && stranger(step, aim).is_none()
+    flags.overwrite || is_by_incident && stranger(step, scope).is_none()
 }
 
 /// Gives custom objects a version that is served.
-fn follow_definitions(steps: &mut [Step], served: &[Type], aim: &Aim, flags: &UndoFlags) {
+fn follow_definitions(steps: &mut [Step], served: &[Type], scope: &Scope, flags: &UndoFlags) {
     let definitions = steps.iter().filter(|step| step.id.resource == DEFINITIONS).map(|step| {
-        let is_overwritten = may_overwrite(step, aim, flags) && step.reason != Reason::Needed;
+        let is_overwritten = may_overwrite(step, scope, flags) && step.reason != Reason::Needed;
         let live = step.live.as_ref().filter(|live| !is_terminating(live) && !is_overwritten);
         (step.id.clone(), live.unwrap_or(&step.object)["spec"].clone())
     });
@@ -298,12 +299,12 @@ fn follow_definitions(steps: &mut [Step], served: &[Type], aim: &Aim, flags: &Un
     }
 }
 
-fn compare(step: &mut Step, aim: &Aim, flags: &UndoFlags) {
-    let (trace, stranger) = (aim.traces.get(&step.id), stranger(step, aim));
+fn compare(step: &mut Step, scope: &Scope, flags: &UndoFlags) {
+    let (trace, stranger) = (scope.traces.get(&step.id), stranger(step, scope));
     let by = stranger.map(|stranger| format!(" by {stranger}")).unwrap_or_default();
     let Some(live) = step.live.clone() else {
         let is_deleted_by_others = trace.and_then(|trace| trace.deleted).is_some_and(|(_, is_undone)| !is_undone);
-        let was_deleted = |id: &Id| aim.traces.get(id).is_some_and(|trace| trace.deleted.is_some());
+        let was_deleted = |id: &Id| scope.traces.get(id).is_some_and(|trace| trace.deleted.is_some());
         return match rules::obstacle(&step.id, &step.earlier) {
             Some(obstacle) => step.decide(Action::Skip, obstacle),
             None if step.reason == Reason::Needed => step.remark("other objects need it"),
@@ -342,7 +343,7 @@ fn compare(step: &mut Step, aim: &Aim, flags: &UndoFlags) {
     if let Some(claim) = live.at(&["spec", "claimRef"]).filter(|_| step.id.resource == VOLUMES) {
         step.object.set(&["spec", "claimRef"], claim.clone());
     }
-    let action = if may_overwrite(step, aim, flags) { Action::Overwrite } else { Action::Keep };
+    let action = if may_overwrite(step, scope, flags) { Action::Overwrite } else { Action::Keep };
     match step.survives() {
         _ if step.differences.is_empty() => step.decide(Action::Unchanged, ""),
         true if action == Action::Overwrite && by.is_empty() => step.decide(action, ""),

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
-use super::aim::Reason;
 use super::apply::lacking;
 use super::rules::{self, OWNERS, VOLUMES, is_terminating, owners, uid};
+use super::scope::Reason;
 use super::step::{Action, MISSING, OWNERS_FIELD, Step};
 use crate::console::pool::{Pool, all};
 use crate::undo::history::archive::{Id, if_permitted};

@@ -45,7 +45,7 @@ impl Refusal {
     }
 
     /// Whether the same request may succeed later.
-    pub fn is_passing(self) -> bool {
+    pub fn is_transient(self) -> bool {
         matches!(self, Refusal::Unavailable | Refusal::Internal | Refusal::QuotaUncounted)
     }
 }

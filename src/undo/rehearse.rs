@@ -58,7 +58,7 @@ impl Pending {
         let follows_others = self.first_stage.is_some_and(|first| first < rules::stage(&step.id));
         let may_pass = self.clears_way && step.action != Action::Delete || follows_others && step.action.creates();
         // There is no dry run for an object whose namespace or definition returns.
-        if Refusal::of(error).is_passing() || may_pass && code(error) != Some(StatusCode::NOT_FOUND) {
+        if Refusal::of(error).is_transient() || may_pass && code(error) != Some(StatusCode::NOT_FOUND) {
             step.forecast = format!("at present, the server refuses it: {}", describe(error));
         } else {
             step.decide(Action::Failed, describe(error));
@@ -156,7 +156,7 @@ async fn find_way(pool: &Pool<'_>, step: &Step, live: &Value) -> anyhow::Result<
     }
     let refusal = match try_update(step.update(live)).await {
         Ok(result) => return Ok(Way::Update(step.object.clone(), result)),
-        Err(error) if Refusal::of(&error).is_passing() => return Err(error),
+        Err(error) if Refusal::of(&error).is_transient() => return Err(error),
         Err(refusal) => refusal,
     };
     if is_replaceable && let Ok(note) = try_replacement(pool, step, live).await {

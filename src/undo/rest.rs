@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::aim::{Aim, Reason};
+use super::scope::{Reason, Scope};
 use super::select;
 use super::step::{Action, DELETION_FIELD, MISSING, Step};
 use crate::console::pool::{Pool, all};
@@ -12,8 +12,8 @@ use crate::undo::history::archive::{Archive, Id};
 use crate::undo::history::types::Types;
 use crate::undo::rules::{self, is_terminating};
 
-fn advice(aim: &Aim) -> String {
-    aim.whole.map(|number| format!("; `kontiki undo --incident {number}` takes back all")).unwrap_or_default()
+fn advice(scope: &Scope) -> String {
+    scope.whole.map(|number| format!("; `kontiki undo --incident {number}` takes back all")).unwrap_or_default()
 }
 
 /// Steps that fall short: for what the command couldn't see, and for the objects without a namespace that `-n` has left out and
@@ -22,11 +22,11 @@ pub async fn steps(
     archive: &Archive,
     types: &Types<'_>,
     pool: &Pool<'_>,
-    aim: &Aim,
+    scope: &Scope,
     planned: &[Step],
 ) -> anyhow::Result<Vec<Step>> {
     let covered: HashSet<&Id> = planned.iter().map(|step| &step.id).collect();
-    let wishes = aim.cluster_wide.iter().filter(|(id, _)| !covered.contains(id));
+    let wishes = scope.cluster_wide.iter().filter(|(id, _)| !covered.contains(id));
     let wishes = wishes.map(|(id, at)| (id.clone(), *at, Reason::Chosen)).collect();
     let mut earlier = select::read(archive, wishes, false).await?;
     earlier.retain(|id, it| !rules::is_derived(id, &it.object) && !is_terminating(&it.object));
@@ -37,12 +37,12 @@ pub async fn steps(
             Some(live) if is_terminating(&live) => vec![DELETION_FIELD.into()],
             Some(live) => step.differences_of(&live),
         };
-        step.remark(&format!("--namespace leaves it out{}", advice(aim)));
+        step.remark(&format!("--namespace leaves it out{}", advice(scope)));
         anyhow::Ok(step)
     });
     let mut steps = all(compared).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     steps.retain(Step::falls_short);
-    for (id, why) in &aim.unseen {
+    for (id, why) in &scope.unseen {
         let mut step = Step::new(id.clone(), Reason::Chosen, Action::Skip, Value::Null);
         step.doubt(why);
         steps.push(step);
@@ -51,12 +51,12 @@ pub async fn steps(
 }
 
 /// Warns of the objects that the user's selection leaves out. Returns whether there are any.
-pub fn warn(aim: &Aim, steps: &[Step]) -> bool {
+pub fn warn(scope: &Scope, steps: &[Step]) -> bool {
     let covered: HashSet<_> = steps.iter().filter(|step| step.reason != Reason::Needed).map(|step| &step.id).collect();
     let rest: Vec<_> =
-        aim.damaged.iter().filter(|id| !covered.contains(id) && !aim.cluster_wide.contains_key(id)).collect();
+        scope.damaged.iter().filter(|id| !covered.contains(id) && !scope.cluster_wide.contains_key(id)).collect();
     let Some(first) = rest.first() else { return false };
-    let (count, how) = (rest.len(), advice(aim));
+    let (count, how) = (rest.len(), advice(scope));
     eprintln!(
         "warning: the plan leaves out {count} of the objects that were deleted or updated then, such as {first}{how}"
     );

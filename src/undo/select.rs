@@ -10,8 +10,8 @@ use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use serde_json::Value;
 
-use super::aim::{Aim, Reason, Target};
 use super::rules::{self, owners, uid};
+use super::scope::{Reason, Scope, ScopedObject};
 use crate::console::moment::both;
 use crate::resources::registry::DEFINITIONS;
 use crate::undo::history::archive::{Archive, Id, Version, if_permitted};
@@ -28,11 +28,11 @@ pub struct Earlier {
 
 pub type Selection = BTreeMap<Id, Earlier>;
 
-pub async fn select(archive: &Archive, aim: &Aim) -> anyhow::Result<Selection> {
+pub async fn select(archive: &Archive, scope: &Scope) -> anyhow::Result<Selection> {
     let mut selection = Selection::new();
-    let (late, targets): (Vec<&Target>, Vec<&Target>) =
-        aim.targets.iter().partition(|it| it.reason == Reason::Contained);
-    let as_wish = |target: &&Target| (target.id.clone(), target.at, target.reason);
+    let (late, targets): (Vec<&ScopedObject>, Vec<&ScopedObject>) =
+        scope.targets.iter().partition(|it| it.reason == Reason::Contained);
+    let as_wish = |target: &&ScopedObject| (target.id.clone(), target.at, target.reason);
     selection.extend(read(archive, targets.iter().map(as_wish).collect(), false).await?);
     if let Some(target) = targets.iter().find(|it| it.reason == Reason::Named && !selection.contains_key(&it.id)) {
         bail!("{} did not exist before {}", target.id, both(target.at));
@@ -48,7 +48,7 @@ pub async fn select(archive: &Archive, aim: &Aim) -> anyhow::Result<Selection> {
     // What others have done to an object before the incident reached it stays.
     let disturbed =
         selection.iter().filter(|(_, earlier)| earlier.reason == Reason::Contained).filter_map(|(id, earlier)| {
-            let met = aim.traces.get(id).filter(|trace| trace.is_disturbed)?.met?;
+            let met = scope.traces.get(id).filter(|trace| trace.is_disturbed)?.met?;
             Some((id.clone(), met, earlier.reason)).filter(|_| met > earlier.at)
         });
     let jobs = selection
@@ -68,7 +68,7 @@ pub async fn select(archive: &Archive, aim: &Aim) -> anyhow::Result<Selection> {
     selection.extend(read(archive, needs.into_iter().map(|(id, at)| (id, at, Reason::Needed)).collect(), false).await?);
 
     for target in targets.iter().filter(|target| target.id.resource == DEFINITIONS && !target.expands) {
-        let Some(left) = aim.traces.get(&target.id).and_then(|trace| trace.left) else { continue };
+        let Some(left) = scope.traces.get(&target.id).and_then(|trace| trace.left) else { continue };
         for Version { id, object } in pruned(archive, target, left).await? {
             selection.entry(id).or_insert(Earlier { reason: Reason::Pruned, at: target.at, object, left: None });
         }
@@ -88,7 +88,8 @@ pub async fn select(archive: &Archive, aim: &Aim) -> anyhow::Result<Selection> {
     selection.extend(read(archive, accounts, false).await?);
 
     for (id, earlier) in &mut selection {
-        if let Some(left) = aim.traces.get(id).filter(|it| it.is_reverted && it.met.is_some()).and_then(|it| it.left) {
+        if let Some(left) = scope.traces.get(id).filter(|it| it.is_reverted && it.met.is_some()).and_then(|it| it.left)
+        {
             earlier.left = archive.object(id, left, id.resource == "secrets").await?.map(|version| version.object);
         }
     }
@@ -96,7 +97,7 @@ pub async fn select(archive: &Archive, aim: &Aim) -> anyhow::Result<Selection> {
 }
 
 /// The objects that were written since a definition changed, and had fields that it lacked at a time.
-async fn pruned(archive: &Archive, definition: &Target, time: Time) -> anyhow::Result<Vec<Version>> {
+async fn pruned(archive: &Archive, definition: &ScopedObject, time: Time) -> anyhow::Result<Vec<Version>> {
     let changed = archive.object(&definition.id, time, false).await?.filter(|version| !version.object.is_null());
     let Some((changed, query)) = changed.zip(contents(&definition.id)) else { return Ok(Vec::new()) };
     let changed = Definition::compile(&changed.object);
@@ -118,8 +119,8 @@ pub async fn read(archive: &Archive, wishes: Vec<(Id, Time, Reason)>, secrets: b
     }
     let mut selection = Selection::new();
     for ((at, resource), reasons) in groups {
-        let scope = scope(&reasons.keys().copied().collect(), resource);
-        let mut found = archive.objects(&scope, at, secrets, |version| reasons.contains_key(&version.id)).await;
+        let common = covering(&reasons.keys().copied().collect(), resource);
+        let mut found = archive.objects(&common, at, secrets, |version| reasons.contains_key(&version.id)).await;
         if reasons.values().all(|reason| *reason == Reason::Needed) {
             found = if_permitted(found).map(Option::unwrap_or_default);
         }
@@ -132,7 +133,7 @@ pub async fn read(archive: &Archive, wishes: Vec<(Id, Time, Reason)>, secrets: b
 }
 
 /// The narrowest query for objects of one resource.
-fn scope(ids: &BTreeSet<&Id>, resource: &str) -> Id {
+fn covering(ids: &BTreeSet<&Id>, resource: &str) -> Id {
     let ids = || ids.iter().copied();
     let common = |part: fn(&Id) -> &str| ids().map(part).reduce(|a, b| if a == b { a } else { "" }).unwrap_or_default();
     Id::new(resource, common(|id| &id.namespace), if ids().count() == 1 { common(|id| &id.name) } else { "" })

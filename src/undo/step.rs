@@ -6,8 +6,8 @@ use kontiki_api::object::Fields;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::aim::Reason;
 use super::rules::{self, is_terminating, uid};
+use super::scope::Reason;
 use crate::undo::history::archive::Id;
 use crate::undo::history::types;
 

@@ -7,7 +7,7 @@ use kontiki_api::object::Fields;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::apply::{lacking, patiently};
+use super::apply::{lacking, with_retries};
 use super::references::HOLDER;
 use super::rules::{self, is_terminating, owners, uid};
 use super::step::{Action, DELETION_FIELD, IN_DOUBT, MISSING, OWNERS_FIELD, SURPLUS, Step};
@@ -29,7 +29,7 @@ pub async fn verify(pool: &Pool<'_>, steps: &mut [Step], timeout: Duration) {
         _ => true,
     };
     all(steps.iter_mut().filter(|step| is_checked(step)).map(async |step| {
-        match patiently(deadline, async || differences(pool, step, deadline).await).await {
+        match with_retries(deadline, async || differences(pool, step, deadline).await).await {
             Ok(found) => {
                 step.differences.retain(|field| field == IN_DOUBT);
                 step.differences.extend(found);

@@ -45,13 +45,13 @@ class Api:
         self.context.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
     @contextmanager
-    def open(self, method: str, path: str, body: object, patience: float) -> Iterator[http.client.HTTPResponse]:
-        """`patience` is the time for each answer, and five times that to connect."""
-        connection = http.client.HTTPSConnection(ENDPOINT, self.port, context=self.context, timeout=patience / 5)
+    def open(self, method: str, path: str, body: object, timeout: float) -> Iterator[http.client.HTTPResponse]:
+        """`timeout` is the time for each answer, and five times that to connect."""
+        connection = http.client.HTTPSConnection(ENDPOINT, self.port, context=self.context, timeout=timeout / 5)
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         try:
             http.client.HTTPConnection.connect(connection)
-            connection.sock.settimeout(patience)
+            connection.sock.settimeout(timeout)
             connection.sock = self.context.wrap_socket(connection.sock, server_hostname=ENDPOINT)
             connection.request(method, path, None if body is None else json.dumps(body), headers)
             yield connection.getresponse()
@@ -60,8 +60,8 @@ class Api:
         finally:
             connection.close()
 
-    def send(self, method: str, path: str, body: object = None, patience: float = 60) -> dict[str, Any]:
-        with self.open(method, path, body, patience) as response:
+    def send(self, method: str, path: str, body: object = None, timeout: float = 60) -> dict[str, Any]:
+        with self.open(method, path, body, timeout) as response:
             answer: dict[str, Any] = json.loads(response.read())
         # An attempt without a response may have created the object.
         check(response.status < 300 or answer.get("reason") == "AlreadyExists", answer)
@@ -69,7 +69,7 @@ class Api:
 
     def insist(self, method: str, path: str, body: object) -> float:
         """The time of the first success. An attempt waits neither for a lost packet nor for a lost leader."""
-        return when(f"{method} {path}", lambda: self.send(method, path, body, patience=0.25), 0.01)
+        return when(f"{method} {path}", lambda: self.send(method, path, body, timeout=0.25), 0.01)
 
     def get(self, path: str) -> dict[str, Any]:
         return self.send("GET", path)

@@ -11,7 +11,7 @@ use super::Args;
 use crate::cluster::{self, Cluster};
 use crate::conditions::Conditions;
 use crate::etcd::{Binaries, Etcd, Transport};
-use crate::load::Target;
+use crate::load::TestedCluster;
 use crate::process::version;
 
 pub const REPLICAS: usize = 3;
@@ -56,7 +56,7 @@ enum Processes {
 
 /// A running control plane. It is stopped on drop.
 pub struct Servers {
-    pub target: Target,
+    pub target: TestedCluster,
     pub ca_key: PathBuf,
     processes: Processes,
 }
@@ -73,13 +73,13 @@ impl Servers {
             peer.stop_balancer();
             let endpoints = peer.apiservers().into_iter().map(|(_, access)| access).collect();
             let pids = (0..REPLICAS).flat_map(|index| peer.pids(index)).collect();
-            (Target::new(endpoints, pids), Processes::Peer(Box::new(peer)))
+            (TestedCluster::new(endpoints, pids), Processes::Peer(Box::new(peer)))
         } else {
             let args = replicas(Some(contender.kontiki.clone()), Some(dir.clone()));
             let mut cluster = Cluster::start(&args, &BTreeSet::new()).await?;
             cluster.stop_balancer();
             let endpoints = (0..REPLICAS).map(|index| cluster.replica_access(index)).collect();
-            (Target::new(endpoints, cluster.pids()), Processes::Kontiki(Box::new(cluster)))
+            (TestedCluster::new(endpoints, cluster.pids()), Processes::Kontiki(Box::new(cluster)))
         };
         Ok(Servers { target, ca_key: dir.join("pki/ca.key"), processes })
     }

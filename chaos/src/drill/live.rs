@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::clients::{self, Profile};
 use super::faults::{Fault, Remote, Victim};
-use super::felt::{self, Feeling};
+use super::impact::{self, ImpactMeter};
 use super::page::{Events, plural};
 use super::report::{Report, Round};
 use super::round::{self, BALANCED_PACERS, Running};
@@ -96,7 +96,7 @@ impl Live {
             deleted.ok().context("deleting a namespace")?;
         }
         if let Some(image) = &args.pods {
-            felt::try_out(&live.admin, &live.profile, image).await.context("--pods")?;
+            impact::try_out(&live.admin, &live.profile, image).await.context("--pods")?;
         }
         Ok(live)
     }
@@ -206,8 +206,10 @@ impl Live {
         let endpoints = round::endpoints(args, &self.access, &[]);
         let running = Running::start(&self.profile, &self.admin, endpoints, rng.random(), number);
         let running = interrupts.abort(running).await?;
-        let feeling = match &args.pods {
-            Some(image) => Some(interrupts.abort(Feeling::start(&self.access, &self.profile, image, number)).await?),
+        let meter = match &args.pods {
+            Some(image) => {
+                Some(interrupts.abort(ImpactMeter::start(&self.access, &self.profile, image, number)).await?)
+            }
             None => None,
         };
         let (began, hold) = (Instant::now(), args.hold(fault));
@@ -221,13 +223,13 @@ impl Live {
             }
         };
         let took = began.elapsed();
-        let felt = match feeling {
-            Some(feeling) => Some(interrupts.abort(feeling.finish()).await?),
+        let impact = match meter {
+            Some(meter) => Some(interrupts.abort(meter.finish()).await?),
             None => None,
         };
         let events = || Events { notes: self.journal.notes(), ..Events::default() };
         let (mut round, _) = interrupts.abort(running.finish(args, records, fault, None, events)).await?;
-        (round.note, round.took, round.felt) = (note, took, felt);
+        (round.note, round.took, round.impact) = (note, took, impact);
         let replicas = interrupts.abort(self.statuses()).await?;
         let diverged = replicas.iter().filter(|replica| replica.diverged);
         round.violations.extend(diverged.map(|replica| format!("the state of {} has diverged", replica.name)));

@@ -4,7 +4,7 @@
 mod clients;
 mod comparison;
 mod faults;
-mod felt;
+mod impact;
 mod live;
 mod local;
 mod pacer;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::clients::Errors;
 use super::faults::Fault;
-use super::felt::Felt;
+use super::impact::Impact;
 use crate::client::RETRIED;
 use crate::drill::page::{Timeline, plural};
 use crate::history::Verdict;
@@ -42,7 +42,7 @@ pub struct Round {
     /// `None` without `--report`.
     pub timeline: Option<Timeline>,
     /// `None` without `--pods`.
-    pub felt: Option<Felt>,
+    pub impact: Option<Impact>,
 }
 
 const LEGEND: &str = "\
@@ -80,7 +80,7 @@ impl Round {
             errors.cut,
             if violations.is_empty() { "clean" } else { "FAILED" }
         );
-        for line in self.felt.iter().flat_map(Felt::lines) {
+        for line in self.impact.iter().flat_map(Impact::lines) {
             eprintln!("     {line}");
         }
         for violation in violations.iter().take(MAX_PRINTED_VIOLATIONS) {
@@ -364,7 +364,7 @@ impl Report {
                 "note": round.note,
                 "readyMilliseconds": round.took.as_millis() as u64,
                 "violations": round.violations,
-                "pods": round.felt.as_ref().map(Felt::json),
+                "pods": round.impact.as_ref().map(Impact::json),
                 "sum": columns(&Sum::of([round].into_iter())),
             })
         });

@@ -129,7 +129,7 @@ impl Running {
             watch_events: history.watchers.iter().map(|watched| watched.events.len()).sum(),
             resumed: history.watchers.iter().map(|watched| watched.interruptions.len()).sum(),
             timeline,
-            felt: None,
+            impact: None,
         };
         Ok((round, revision))
     }

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::mix::{Mix, Pod, Stage, interleave};
 use super::wire::{Format, STRATEGIC_MERGE_PATCH};
-use super::{Size, Target, make_namespace};
+use super::{Size, TestedCluster, make_namespace};
 use crate::client::Client;
 use crate::process::MEMORY_SETTLE_DURATION;
 
@@ -87,7 +87,7 @@ enum Step {
 }
 
 pub(crate) struct Measurement<'a> {
-    target: &'a Target,
+    target: &'a TestedCluster,
     clients: Vec<Client>,
     mix: Mix,
     pods: u32,
@@ -95,7 +95,7 @@ pub(crate) struct Measurement<'a> {
 
 impl<'a> Measurement<'a> {
     /// The names of the namespaces begin with `prefix`.
-    pub async fn new(target: &'a Target, size: Size, prefix: &str) -> anyhow::Result<Measurement<'a>> {
+    pub async fn new(target: &'a TestedCluster, size: Size, prefix: &str) -> anyhow::Result<Measurement<'a>> {
         ensure!((1..=MAX_PODS).contains(&size.objects), "the scenario memory needs --objects from 1 to {MAX_PODS}");
         let (pods, clients) = (size.objects as u32, target.connect(size.clients.max(1)).await?);
         let clients = clients.into_iter().filter_map(|own| own.into_iter().next()).collect();

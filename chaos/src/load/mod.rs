@@ -91,16 +91,16 @@ pub enum Length {
 }
 
 /// The API servers of one cluster.
-pub struct Target {
+pub struct TestedCluster {
     pub endpoints: Vec<Access>,
     pub pids: Vec<u32>,
     /// The sets of objects that earlier scenarios have created.
     prepared: HashSet<String>,
 }
 
-impl Target {
-    pub fn new(endpoints: Vec<Access>, pids: Vec<u32>) -> Target {
-        Target { endpoints, pids, prepared: HashSet::new() }
+impl TestedCluster {
+    pub fn new(endpoints: Vec<Access>, pids: Vec<u32>) -> TestedCluster {
+        TestedCluster { endpoints, pids, prepared: HashSet::new() }
     }
 
     /// A client with its own connection. Consecutive numbers go to different servers.
@@ -170,7 +170,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     if endpoints.is_empty() {
         endpoints.push(access);
     }
-    let mut target = Target::new(endpoints, args.pids.clone());
+    let mut target = TestedCluster::new(endpoints, args.pids.clone());
     let scenarios = args.shape.other_scenarios(&args.scenarios, Scenario::value_variants())?;
     ensure!(args.kill.iter().all(|pid| args.pids.contains(pid)), "--kill must name a process of --pid");
     let ca_key = args.shape.nodes.map(|_| args.ca_key.as_deref().context("the scenario cluster needs --ca-key"));
@@ -194,7 +194,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn measure_memory(target: &Target, args: &Args) -> anyhow::Result<()> {
+async fn measure_memory(target: &TestedCluster, args: &Args) -> anyhow::Result<()> {
     // One URL may be that of a load balancer. With several, a replica may have two processes, as with etcd.
     let (servers, processes) = (target.endpoints.len(), target.pids.len());
     let replicas = match (servers, processes) {
@@ -211,7 +211,7 @@ async fn measure_memory(target: &Target, args: &Args) -> anyhow::Result<()> {
     report.and(removed)
 }
 
-async fn run_each(target: &mut Target, scenarios: &[(Scenario, &str)], args: &Args) -> anyhow::Result<()> {
+async fn run_each(target: &mut TestedCluster, scenarios: &[(Scenario, &str)], args: &Args) -> anyhow::Result<()> {
     target.set_up(&args.namespace).await?;
     if args.output.is_text() {
         Report::print_header();

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::kind::Kind;
 use super::wire::{Format, MERGE_PATCH, STRATEGIC_MERGE_PATCH};
-use super::{Length, Operation, Report, Size, Target, resource_version};
+use super::{Length, Operation, Report, Size, TestedCluster, resource_version};
 use crate::client::{Answer, Client};
 use crate::objects::{definition, definition_path, lease};
 
@@ -34,7 +34,7 @@ struct Work {
 }
 
 pub async fn measure(
-    target: &mut Target,
+    target: &mut TestedCluster,
     namespace: &str,
     operation: Operation,
     size: Size,
@@ -177,7 +177,13 @@ async fn hold_lease(client: &Client, namespace: &str, worker: usize) -> anyhow::
 }
 
 /// Creates objects with the labels `run` and `shard`.
-async fn prepare(target: &mut Target, namespace: &str, kind: Kind, run: &str, count: usize) -> anyhow::Result<()> {
+async fn prepare(
+    target: &mut TestedCluster,
+    namespace: &str,
+    kind: Kind,
+    run: &str,
+    count: usize,
+) -> anyhow::Result<()> {
     let collection = &kind.collection(namespace);
     if !target.prepared.insert(format!("{collection}/{run}")) {
         return Ok(());

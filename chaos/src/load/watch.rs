@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use super::kind::Kind;
 use super::wire::{self, Events, Format};
-use super::{Length, Report, Size, Target};
+use super::{Length, Report, Size, TestedCluster};
 use crate::client::Client;
 
 /// Precedes the time at which an object was sent, in an annotation. It is found without decoding the event.
@@ -40,7 +40,7 @@ struct Watcher {
 }
 
 pub async fn measure(
-    target: &Target,
+    target: &TestedCluster,
     namespace: &str,
     kind: Kind,
     format: Format,

@@ -86,8 +86,10 @@ impl Follower {
         (self.uncalled, self.stalled, self.unacknowledged) = Default::default();
     }
 
-    fn works(&self, patience: Duration) -> bool {
-        self.uncalled < PROBE_INTERVAL + patience && self.stalled < patience && self.unacknowledged < MAX_TRANSFER_TIME
+    fn works(&self, time_limit: Duration) -> bool {
+        self.uncalled < PROBE_INTERVAL + time_limit
+            && self.stalled < time_limit
+            && self.unacknowledged < MAX_TRANSFER_TIME
     }
 }
 
@@ -181,16 +183,16 @@ impl Term<'_> {
                 activity: local.health.activity(id),
             };
             follower.observe(floors.heartbeat, observation);
-            let patience = local.allow_for(id, 2 * floors.election_max);
+            let time_limit = local.allow_for(id, 2 * floors.election_max);
             // A learner is expected to be behind.
-            let is_behind = follower.awaited.1 >= TIMEOUTS_BEFORE_REPORT * patience;
+            let is_behind = follower.awaited.1 >= TIMEOUTS_BEFORE_REPORT * time_limit;
             stalled.extend(self.membership.voter_ids().find(|voter| *voter == id && is_behind));
-            if follower.unanswered >= patience {
+            if follower.unanswered >= time_limit {
                 follower.forgive();
                 continue;
             }
             found.answering.insert(id);
-            found.working.extend(follower.works(patience).then_some(id));
+            found.working.extend(follower.works(time_limit).then_some(id));
         }
         local.health.set_stalled(stalled);
         #[cfg(test)]

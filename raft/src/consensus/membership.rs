@@ -95,12 +95,12 @@ impl Manager {
     /// Executes the operation if this replica is the leader.
     pub(crate) async fn here(&self, operation: &Operation) -> Step {
         let _turn = self.0.turn.lock().await;
-        let patience = Instant::now() + self.reachable_within();
+        let reachable_by = Instant::now() + self.reachable_within();
         loop {
             match self.attempt(operation).await {
                 // A new leader has not heard from all members yet, and a new learner may be about to catch up.
                 Step::Refused(Refusal::Quorum { .. } | Refusal::Unreachable(_) | Refusal::Behind { .. })
-                    if Instant::now() < patience =>
+                    if Instant::now() < reachable_by =>
                 {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -242,7 +242,7 @@ impl Manager {
         }
         let ready = answers.into_iter().filter(|(id, ready)| *ready && to.is_none_or(|to| to == *id)).map(|(id, _)| id);
         let ready: Vec<_> = ready.filter(|id| !is_witness(*id)).collect();
-        let patience = Instant::now() + self.reachable_within();
+        let reachable_by = Instant::now() + self.reachable_within();
         let to = loop {
             let raft = route.raft.metrics().borrow_watched().clone();
             if raft.state != ServerState::Leader {
@@ -257,7 +257,7 @@ impl Manager {
             match ready.iter().filter(near).max_by_key(rank) {
                 Some(to) => break *to,
                 // A new leader doesn't know the progress of the others yet.
-                None if !ready.is_empty() && Instant::now() < patience => tokio::time::sleep(RETRY_INTERVAL).await,
+                None if !ready.is_empty() && Instant::now() < reachable_by => tokio::time::sleep(RETRY_INTERVAL).await,
                 None => return Err(TransferError::NoTarget),
             }
         };

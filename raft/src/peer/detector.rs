@@ -171,9 +171,9 @@ impl Detector {
     }
 
     /// The last sign of a leader or an election, and how long this replica waits for the next one.
-    fn patience(&self) -> (Instant, Duration) {
+    fn election_timeout(&self) -> (Instant, Duration) {
         let state = self.state.lock();
-        let patience = match state.awaited {
+        let election_timeout = match state.awaited {
             Awaited::Leader(id) => self.measurements.timeout(id),
             // The winner syncs once more before it sends anything.
             Awaited::Winner { failed, voting } => {
@@ -181,7 +181,7 @@ impl Detector {
                 (usual * (1 << failed)).min(MAX_TIMEOUT)
             }
         };
-        (state.since, patience)
+        (state.since, election_timeout)
     }
 
     /// Waits until this replica suspects that there is no leader.
@@ -202,14 +202,14 @@ impl Detector {
 
     async fn time_silence(&self) {
         'silence: loop {
-            let ((since, patience), now) = (self.patience(), Instant::now());
-            if now < since + patience / 2 {
+            let ((since, election_timeout), now) = (self.election_timeout(), Instant::now());
+            if now < since + election_timeout / 2 {
                 // The next leader may have a shorter timeout.
-                sleep_until((since + patience / 2).min(now + self.measurements.floors.election_min)).await;
+                sleep_until((since + election_timeout / 2).min(now + self.measurements.floors.election_min)).await;
                 continue;
             }
             for _ in 0..COUNTED_STEPS {
-                sleep(patience / 2 / COUNTED_STEPS).await;
+                sleep(election_timeout / 2 / COUNTED_STEPS).await;
                 if self.state.lock().since != since {
                     continue 'silence;
                 }
@@ -229,8 +229,8 @@ impl Detector {
 
     /// Whether a suspicion has lasted so long that no election seems to follow.
     pub(crate) fn has_given_up(&self) -> bool {
-        let (since, patience) = self.patience();
-        *self.suspects.borrow() && since.elapsed() >= patience + self.measurements.floors.election_max
+        let (since, election_timeout) = self.election_timeout();
+        *self.suspects.borrow() && since.elapsed() >= election_timeout + self.measurements.floors.election_max
     }
 
     pub(crate) fn promised_until(&self) -> Instant {

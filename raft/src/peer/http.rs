@@ -128,7 +128,7 @@ impl Http {
     async fn dial(
         &self,
         address: &str,
-        patience: Duration,
+        ping_timeout: Duration,
         other: Option<&PeerTls>,
         ended: Ended,
     ) -> Result<Dialed, String> {
@@ -156,7 +156,7 @@ impl Http {
             .initial_connection_window_size(2 * WINDOW_BYTES)
             .max_frame_size(256 << 10)
             .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(patience)
+            .keep_alive_timeout(ping_timeout)
             .handshake(TokioIo::new(stream.clone()))
             .await
             .map_err(|error| format!("{address}: {error}"))?;
@@ -170,19 +170,19 @@ impl Transport for Http {
     fn connect<'a>(
         &'a self,
         address: &'a str,
-        patience: Duration,
+        ping_timeout: Duration,
         ended: Ended,
     ) -> BoxFuture<'a, Result<Dialed, String>> {
-        self.on_runtime(self.dial(address, patience, None, ended))
+        self.on_runtime(self.dial(address, ping_timeout, None, ended))
     }
 
     fn connect_with<'a>(
         &'a self,
         address: &'a str,
-        patience: Duration,
+        ping_timeout: Duration,
         tls: Option<&'a PeerTls>,
     ) -> BoxFuture<'a, Result<Dialed, String>> {
-        self.on_runtime(self.dial(address, patience, tls, Box::new(drop)))
+        self.on_runtime(self.dial(address, ping_timeout, tls, Box::new(drop)))
     }
 
     fn renew(&self, tls: &PeerTls) -> Result<bool, StartError> {

@@ -222,8 +222,8 @@ impl Link {
     /// attempt after a connection has ended.
     async fn connect(&self, address: &str, replaces: bool) -> Result<(Dialed, Hello), String> {
         let is_control = self.lane == Lane::Control;
-        let patience = self.allow(if is_control { PING_TIMEOUT } else { BULK_PING_TIMEOUT });
-        let dialed = self.local.transport.connect(address, patience, self.ended()).await;
+        let ping_timeout = self.allow(if is_control { PING_TIMEOUT } else { BULK_PING_TIMEOUT });
+        let dialed = self.local.transport.connect(address, ping_timeout, self.ended()).await;
         if dialed.is_err() && replaces && is_control {
             self.local.detector.refused(self.id);
         }

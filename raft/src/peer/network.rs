@@ -139,11 +139,11 @@ impl Client {
             end.set(true);
             Poll::Ready(None)
         }));
-        let (mut restarts, patience) = (peer.restarts.subscribe(), peer.bulk.allow(APPEND_TIMEOUT));
+        let (mut restarts, stall_timeout) = (peer.restarts.subscribe(), peer.bulk.allow(APPEND_TIMEOUT));
         let response = tokio::select! {
             biased;
             _ = restarts.changed() => Err(PeerError::Lost(NOT_KEPT.into())),
-            response = timeout(patience, peer.bulk.stream(APPEND_STREAM, messages)) => {
+            response = timeout(stall_timeout, peer.bulk.stream(APPEND_STREAM, messages)) => {
                 response.unwrap_or(Err(PeerError::Timeout))
             }
         };
@@ -173,7 +173,7 @@ impl Client {
                     let answer = tokio::select! {
                         biased;
                         _ = restarts.changed() => return Some((Err(NetworkError::from_string(NOT_KEPT).into()), None)),
-                        answer = timeout(patience, frames.next()) => answer,
+                        answer = timeout(stall_timeout, frames.next()) => answer,
                         true = is_complete => Ok(Ok(None)),
                     };
                     match answer {
@@ -181,7 +181,7 @@ impl Client {
                         Ok(Ok(None)) => return None,
                         Ok(Err(error)) => return Some((Err(PeerError::Lost(error.to_string()).into()), None)),
                         Err(_) if unanswered.lock().is_empty() => {}
-                        Err(_) if waited < SLOW_APPEND_TIMEOUT && is_open() => waited += patience,
+                        Err(_) if waited < SLOW_APPEND_TIMEOUT && is_open() => waited += stall_timeout,
                         Err(_) => return Some((Err(PeerError::Timeout.into()), None)),
                     }
                 };
@@ -336,13 +336,13 @@ pub(crate) fn export_for(id: NodeId, export: Export) -> Export {
     if is_witness(id) { export.emptied() } else { export }
 }
 
-/// Sends the vote and then the chunks, as fast as `pace` allows. Fails if there was no progress for `patience`.
+/// Sends the vote and then the chunks, as fast as `pace` allows. Fails if there was no progress for `stall_timeout`.
 async fn send_snapshot(
     peer: &Peer,
     local: &Arc<Local>,
     vote: Vote,
     export: Export,
-    patience: Duration,
+    stall_timeout: Duration,
 ) -> Result<SnapshotResponse<TypeConfig>, PeerError> {
     // The peer inherits the terms of this state from the last meeting.
     peer.control.meet().await;
@@ -370,7 +370,7 @@ async fn send_snapshot(
     let mut answer = pin!(answer);
     let mut before = 0;
     loop {
-        if let Ok(answer) = timeout(patience, &mut answer).await {
+        if let Ok(answer) = timeout(stall_timeout, &mut answer).await {
             return answer;
         }
         match count.load(Ordering::Relaxed) {

@@ -38,11 +38,11 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
 pub(crate) type Ended = Box<dyn FnOnce(Option<String>) + Send>;
 
 pub(crate) trait Transport: Send + Sync {
-    /// Connects to a member of any name. The connection is closed if a ping takes longer than `patience`.
+    /// Connects to a member of any name. The connection is closed if a ping takes longer than `ping_timeout`.
     fn connect<'a>(
         &'a self,
         address: &'a str,
-        patience: Duration,
+        ping_timeout: Duration,
         ended: Ended,
     ) -> BoxFuture<'a, Result<Dialed, String>>;
 
@@ -50,10 +50,10 @@ pub(crate) trait Transport: Send + Sync {
     fn connect_with<'a>(
         &'a self,
         address: &'a str,
-        patience: Duration,
+        ping_timeout: Duration,
         _tls: Option<&'a PeerTls>,
     ) -> BoxFuture<'a, Result<Dialed, String>> {
-        self.connect(address, patience, Box::new(drop))
+        self.connect(address, ping_timeout, Box::new(drop))
     }
 
     /// Replaces the certificates for new connections. Returns whether they have changed.

@@ -413,7 +413,7 @@ impl Transport for End {
     fn connect<'a>(
         &'a self,
         address: &'a str,
-        patience: Duration,
+        ping_timeout: Duration,
         ended: Ended,
     ) -> BoxFuture<'a, Result<Dialed, String>> {
         async move {
@@ -443,7 +443,7 @@ impl Transport for End {
             });
             let (life, callee) = answer.await.ok().flatten().ok_or_else(|| format!("{address} refuses"))?;
             let caller = Arc::new(Caller::new(name));
-            let wire = Arc::new(Wire { from, to, ended: Mutex::new(Some(ended)), patience, ..Wire::default() });
+            let wire = Arc::new(Wire { from, to, ended: Mutex::new(Some(ended)), ping_timeout, ..Wire::default() });
             network.0.lock().wires.push(Arc::downgrade(&wire));
             let link = Link { network: network.clone(), from, to, life, caller, wire };
             Ok(Dialed { address: address.to_owned(), subject: callee, connection: Arc::new(link) })
@@ -479,7 +479,7 @@ struct Wire {
     /// It delivers nothing, and reports no error.
     is_dead: AtomicBool,
     /// The timeout of a ping.
-    patience: Duration,
+    ping_timeout: Duration,
     aborted: watch::Sender<bool>,
     streams: Mutex<Vec<Weak<Stream>>>,
 }
@@ -499,7 +499,7 @@ impl Wire {
         let answer = async {
             let answer = answer.await.ok();
             if answer.is_none() && self.is_dead.load(Ordering::Relaxed) {
-                drop(timeout(PING_INTERVAL + self.patience, pending::<()>()).await);
+                drop(timeout(PING_INTERVAL + self.ping_timeout, pending::<()>()).await);
                 self.close();
                 self.abort();
             }

@@ -30,7 +30,7 @@ const FIRST_ANNOUNCE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whom a replica tries to meet.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Target {
+enum Contact {
     Member(NodeId),
     /// For as long as it is a member.
     Probed(NodeId),
@@ -50,8 +50,9 @@ pub(crate) async fn keep_in_touch(route: Route) {
         let has_leader = leadership.borrow().leader.is_some();
         // A cluster of one may have been restored, and looks for a living one at its hints.
         let looks = !has_leader || !peers.missing().is_empty() || is_due && peers.ids().is_empty();
-        let addresses = looks.then(|| peers.other_addresses()).into_iter().flatten().map(Target::Address);
-        for target in peers.ids().into_iter().flat_map(|id| [Target::Member(id), Target::Probed(id)]).chain(addresses) {
+        let addresses = looks.then(|| peers.other_addresses()).into_iter().flatten().map(Contact::Address);
+        for target in peers.ids().into_iter().flat_map(|id| [Contact::Member(id), Contact::Probed(id)]).chain(addresses)
+        {
             if visited.insert(target.clone()) {
                 visits.push(visit(peers.clone(), target, is_due || !has_leader));
             }
@@ -70,11 +71,11 @@ pub(crate) async fn keep_in_touch(route: Route) {
     }
 }
 
-async fn visit(peers: Peers, target: Target, again: bool) -> Target {
+async fn visit(peers: Peers, target: Contact, again: bool) -> Contact {
     match &target {
-        Target::Member(id) => peers.meet(*id, again).await,
-        Target::Probed(id) => peers.keep_probing(*id).await,
-        Target::Address(address) => drop(peers.search(address).await),
+        Contact::Member(id) => peers.meet(*id, again).await,
+        Contact::Probed(id) => peers.keep_probing(*id).await,
+        Contact::Address(address) => drop(peers.search(address).await),
     }
     target
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use kontiki_api::codec::yaml::{Scalars, from_yaml_file};
-use kontiki_api::codec::{Media, Target, Validation, decode_body_in};
+use kontiki_api::codec::{ExpectedKind, Media, Validation, decode_body_in};
 use kontiki_api::features::Gates;
 use kontiki_api::field::Errors;
 use kontiki_api::kinds::{self, meta};
@@ -149,7 +149,7 @@ fn add_items(
 
 /// Returns a valid object with its defaults.
 fn admit(kind: &str, item: &Value, gates: Gates) -> Result<Value, String> {
-    let (target, text) = (Target { group: GROUP, version: "v1", kind }, item.to_string());
+    let (target, text) = (ExpectedKind { group: GROUP, version: "v1", kind }, item.to_string());
     let decoded = decode_body_in(gates.release(), target, Media::Json, text.as_bytes(), Validation::Strict);
     let (mut object, _) = decoded.map_err(|error| error.message)?;
     if !name_of(&object).ends_with(SUFFIX) {

@@ -7,7 +7,7 @@ use kontiki_api::codec::canonicalize;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{aggregate, go_quote};
 use kontiki_api::object::Fields;
-use kontiki_auth::authorize::Target;
+use kontiki_auth::authorize::ResourceOrPath;
 use kontiki_auth::escalation::{missing, quoted};
 use kontiki_auth::rbac::{Role, Rule};
 use kontiki_auth::{Decision, MASTERS, administration};
@@ -116,7 +116,7 @@ fn bound(binding: &Value) -> Result<(&str, &str)> {
 fn may(admission: &Admission<'_>, verb: &str, (resource, name): (&str, &str)) -> bool {
     let request = admission.request;
     let namespace = request.namespace();
-    let what = Target::Resource { group: GROUP, resource, subresource: "", namespace, name };
+    let what = ResourceOrPath::Resource { group: GROUP, resource, subresource: "", namespace, name };
     matches!(request.authorize_user(verb, what), Decision::Allow(_))
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_api::codec::Target;
+use kontiki_api::codec::ExpectedKind;
 use kontiki_api::object::Fields;
 use kontiki_auth::answers::{Answers, Key};
 use kontiki_base::config::ConfigError;
@@ -22,7 +22,8 @@ use crate::admission::configuration::Configuration;
 use crate::admission::{Admission, Operation, Plugin, unchanged};
 
 pub(super) const NAME: &str = "ImagePolicyWebhook";
-const REVIEW: Target<'static> = Target { group: "imagepolicy.k8s.io", version: "v1alpha1", kind: "ImageReview" };
+const REVIEW: ExpectedKind<'static> =
+    ExpectedKind { group: "imagepolicy.k8s.io", version: "v1alpha1", kind: "ImageReview" };
 /// The webhook gets the annotations of a pod whose keys contain this.
 const ANNOTATIONS: &str = ".image-policy.k8s.io/";
 /// The prefix of audit annotations.

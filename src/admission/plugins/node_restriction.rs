@@ -13,7 +13,7 @@ use kontiki_api::kinds::core::pods::references::{first_reference, volume_claims}
 use kontiki_api::kinds::diff::unified;
 use kontiki_api::object::Fields;
 use kontiki_auth::Decision;
-use kontiki_auth::authorize::Target;
+use kontiki_auth::authorize::ResourceOrPath;
 use kontiki_auth::nodes::node_of;
 use kontiki_storage::View;
 use kontiki_store::decode_stored;
@@ -315,7 +315,7 @@ impl Write<'_> {
             Refusal::Forbidden(format!("error validating audience {}: {error}", go_quote(audience)))
         })?;
         let request = self.admission.request;
-        let what = Target::Resource {
+        let what = ResourceOrPath::Resource {
             group: "",
             resource: audience,
             subresource: "",

@@ -4,7 +4,7 @@
 use kontiki_api::error::Result;
 use kontiki_api::object::Fields;
 use kontiki_auth::Decision;
-use kontiki_auth::authorize::Target;
+use kontiki_auth::authorize::ResourceOrPath;
 use serde_json::Value;
 
 use crate::admission::{Admission, Operation, Plugin, unchanged};
@@ -26,7 +26,7 @@ fn blocks(owner: &Value) -> bool {
 }
 
 /// Returns the reason for a denial, or `None` if the user is authorized.
-fn denial(admission: &Admission<'_>, verb: &str, what: Target<'_>) -> Option<String> {
+fn denial(admission: &Admission<'_>, verb: &str, what: ResourceOrPath<'_>) -> Option<String> {
     match admission.request.authorize_user(verb, what) {
         Decision::Allow(_) => None,
         Decision::Deny(denial) => Some(denial.reason),
@@ -43,7 +43,7 @@ fn check(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     let info = request.info;
     // Creation doesn't require permission to delete, because the user could also not create the object.
     if admission.operation == Operation::Update {
-        let what = Target::Resource {
+        let what = ResourceOrPath::Resource {
             group: &info.group,
             resource: &info.resource,
             subresource: &info.subresource,
@@ -67,7 +67,7 @@ fn check(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
             );
             return Err(admission.forbidden(object, why));
         };
-        let what = Target::Resource {
+        let what = ResourceOrPath::Resource {
             group,
             resource: &resource.plural,
             subresource: "finalizers",

@@ -9,7 +9,7 @@ use kontiki_api::discovery::{Registry, split};
 use kontiki_api::error::Result;
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::object::Fields;
-use kontiki_auth::authorize::Target;
+use kontiki_auth::authorize::ResourceOrPath;
 use kontiki_auth::{Decision, MASTERS, User};
 use kontiki_store::decode_stored;
 use serde_json::{Value, json};
@@ -47,7 +47,7 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Result<()> {
     };
     let Some(needed) = needed else { return Ok(()) };
     let Permission { verb, group, resource, namespace, name, .. } = &needed;
-    let what = Target::Resource { group, resource, subresource: "", namespace, name };
+    let what = ResourceOrPath::Resource { group, resource, subresource: "", namespace, name };
     if let Decision::Allow(_) = request.authorize_user(verb, what) {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use kontiki_api::cel::{Composed, Output, RUNTIME_BUDGET, Scope};
-use kontiki_api::codec::Target;
+use kontiki_api::codec::ExpectedKind;
 use kontiki_api::error::ApiError;
 use kontiki_api::managed::{Versions, overlay};
 use kontiki_api::object::Fields;
@@ -251,7 +251,7 @@ fn apply(
                     applied.and_then(|()| version.conform(&mut amended).map_err(Unfit::Object)).map(|_| amended)
                 }
                 None => {
-                    let target = Target { group: &kind.group, version: &kind.version, kind: &kind.kind };
+                    let target = ExpectedKind { group: &kind.group, version: &kind.version, kind: &kind.kind };
                     amend(target, node, object, operations, true)
                 }
             };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kontiki_api::codec::base64;
 use kontiki_api::codec::json::kind_of;
-use kontiki_api::codec::{Target, decode_untyped};
+use kontiki_api::codec::{ExpectedKind, decode_untyped};
 use kontiki_api::error::{ApiError, Cause, Details};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
@@ -167,7 +167,7 @@ async fn call(
     };
     let server = hook.server.as_ref();
     let server = server.map_err(|error| Failure::new(500, format!("could not get REST client: {error}")))?;
-    let kind = Target { group: GROUP, version, kind: "AdmissionReview" };
+    let kind = ExpectedKind { group: GROUP, version, kind: "AdmissionReview" };
     let body =
         format!(r#"{{"kind":"AdmissionReview","apiVersion":"{GROUP}/{version}","request":{{"uid":"{uid}",{text}}}"#);
     let answer = server.review(kind, body.into(), timeout, 1, trace).await;

@@ -15,7 +15,7 @@ mod metrics;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use kontiki_api::codec::{Target, canonicalize};
+use kontiki_api::codec::{ExpectedKind, canonicalize};
 use kontiki_api::error::ApiError;
 use kontiki_api::features::Gate;
 use kontiki_api::managed::{self, Versions};
@@ -152,9 +152,13 @@ fn patched(subject: &Subject<'_>, form: &Form, shown: &Value, patch: &[Value]) -
     let custom = form.resource.custom().filter(|_| kind.kind == form.resource.kind);
     let builtin = custom.is_none().then(|| subject.request.registry.node(&kind.api_version(), &kind.kind));
     let amended = match builtin.flatten() {
-        Some(node) => {
-            amend(Target { group: &kind.group, version: &kind.version, kind: &kind.kind }, node, shown, patch, false)
-        }
+        Some(node) => amend(
+            ExpectedKind { group: &kind.group, version: &kind.version, kind: &kind.kind },
+            node,
+            shown,
+            patch,
+            false,
+        ),
         None => {
             let mut amended = shown.clone();
             let applied = run_operations(patch, &mut amended).map_err(Unfit::Patch);

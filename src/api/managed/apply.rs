@@ -12,7 +12,7 @@ use super::{STRIPPED, Write, changes, entries_of, follow_definition, merge, rese
 use kontiki_patch::conform;
 use kontiki_values::codec::bounds::Report;
 use kontiki_values::codec::canonical::zero;
-use kontiki_values::codec::{Target, Validation, from_yaml, json};
+use kontiki_values::codec::{ExpectedKind, Validation, from_yaml, json};
 use kontiki_values::error::{ApiError, Cause, Details};
 use kontiki_values::field::{abridged, go_quote};
 use kontiki_values::object::Fields;
@@ -30,7 +30,7 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// except that a custom resource has not been pruned.
 pub fn apply(
     write: Write<'_>,
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     live: Option<&Value>,
     body: &[u8],
     validation: Validation,
@@ -75,7 +75,7 @@ pub fn merged(node: Node<'_>, live: &Value, body: &[u8]) -> Option<Value> {
 #[derive(Clone, Copy)]
 struct Applier<'a> {
     write: Write<'a>,
-    target: Target<'a>,
+    target: ExpectedKind<'a>,
     live: Option<&'a Value>,
     configuration: &'a Value,
 }
@@ -140,7 +140,7 @@ impl<'a> Applier<'a> {
 
     /// Formats the identity of the configuration as `NAMESPACE/NAME; GROUP/VERSION, Kind=KIND`.
     fn named(self) -> String {
-        let Target { group, version, kind } = self.target;
+        let ExpectedKind { group, version, kind } = self.target;
         let text = |field: &str| self.configuration.text_at(&["metadata", field]);
         format!("{}/{}; {group}/{version}, Kind={kind}", text("namespace"), text("name"))
     }
@@ -195,7 +195,7 @@ impl<'a> Applier<'a> {
         }
         if changed {
             decode(node, &mut object).map_err(|why| {
-                let Target { group, version, kind } = self.target;
+                let ExpectedKind { group, version, kind } = self.target;
                 let why = format!("unable to convert unstructured object to {group}/{version}, Kind={kind}: {why}");
                 let named = self.named();
                 Failure::Error(ApiError::bad_request(format!(

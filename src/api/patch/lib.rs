@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 pub use self::json_patch::{Misfit, run_operations};
 
 use kontiki_values::codec::bounds::Report;
-use kontiki_values::codec::{self, Target, Validation, decode_untyped};
+use kontiki_values::codec::{self, ExpectedKind, Validation, decode_untyped};
 use kontiki_values::error::{ApiError, Details};
 use kontiki_values::field::{Errors, Path, go_quote};
 use kontiki_values::schema::Node;
@@ -74,7 +74,7 @@ pub struct Patched {
 /// The caller must check immutable fields, such as names and versions.
 pub fn apply(
     kind: PatchKind,
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     node: Node<'_>,
     current: &Value,
     body: &[u8],
@@ -188,7 +188,7 @@ fn judge(
 /// is only done if there are errors or warnings to report: `patched(true)` then adds the trace marks that determine the
 /// order of fields in the text.
 fn settle(
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     node: Node<'_>,
     patched: impl Fn(bool) -> Result<Value, ApiError>,
     mut findings: Vec<String>,
@@ -227,7 +227,7 @@ pub enum Unfit {
 /// Applies the JSON patch of an admission webhook or policy to an object of the kind `target`, whose schema is `node`.
 /// With `strict`, unknown fields are errors; otherwise they are dropped.
 pub fn amend(
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     node: Node<'_>,
     object: &Value,
     operations: &[Value],
@@ -296,7 +296,7 @@ fn read_map(body: &[u8]) -> Result<Option<(Value, Vec<String>)>, String> {
 }
 
 fn strategic_merge(
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     node: Node<'_>,
     current: &Value,
     body: &[u8],

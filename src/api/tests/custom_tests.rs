@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use kontiki_test_support::files::golden;
 use serde_json::{Value, json};
 
-use crate::codec::{Media, Target, Validation};
+use crate::codec::{ExpectedKind, Media, Validation};
 use crate::custom::Definition;
 use crate::error::ApiError;
 use crate::field::Errors;
@@ -17,8 +17,8 @@ use crate::patch::{self, PatchKind};
 use crate::schema::builtin;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-const TARGET: Target<'static> =
-    Target { group: "apiextensions.k8s.io", version: "v1", kind: "CustomResourceDefinition" };
+const TARGET: ExpectedKind<'static> =
+    ExpectedKind { group: "apiextensions.k8s.io", version: "v1", kind: "CustomResourceDefinition" };
 
 /// The objects that a scenario has created so far.
 #[derive(Default)]

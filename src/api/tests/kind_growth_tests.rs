@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use kontiki_test_support::growth::{LARGE, SMALL, excess};
 use serde_json::{Map, Value, json};
 
-use crate::codec::{Media, Target, Validation, canonicalize, decode_body};
+use crate::codec::{ExpectedKind, Media, Validation, canonicalize, decode_body};
 use crate::discovery::BUILTIN;
 use crate::discovery::Resource;
 use crate::error::ApiError;
@@ -167,7 +167,7 @@ impl Subject<'_> {
     /// Creates an object and then updates it with the same body. Skips everything that depends on other objects.
     fn write(&self, body: &str) {
         let Resource { group, version, kind, namespaced, .. } = self.resource;
-        let target = Target { group, version, kind };
+        let target = ExpectedKind { group, version, kind };
         let (mut new, _) = decode_body(target, Media::Json, body.as_bytes(), Validation::Warn).expect(body);
         self.rules.default(&mut new);
         self.rules.to_storage(&mut new);

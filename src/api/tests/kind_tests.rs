@@ -14,7 +14,7 @@ use std::sync::LazyLock;
 use kontiki_test_support::files::golden;
 use serde_json::{Map, Value, json};
 
-use crate::codec::{Media, Target, Validation, canonicalize, decode_body};
+use crate::codec::{ExpectedKind, Media, Validation, canonicalize, decode_body};
 use crate::discovery::Registry;
 use crate::error::ApiError;
 use crate::features::Gates;
@@ -132,7 +132,7 @@ impl Subject {
 
     /// Decodes a request body, sets defaults and converts the object to the storage version.
     fn read(&self, place: &RequestPath, body: &Value) -> Answer {
-        let target = Target { group: &self.group, version: &self.version, kind: &self.kind };
+        let target = ExpectedKind { group: &self.group, version: &self.version, kind: &self.kind };
         let (mut object, mut warnings) =
             decode_body(target, Media::Json, body.to_string().as_bytes(), place.validation())?;
         warnings.extend(self.rules.deprecated().map(str::to_owned));
@@ -343,7 +343,7 @@ impl Scenario {
         let old = self.objects.get(&place.object)?;
         let (group, version, kind) = (&*place.group, &*place.version, old.text_at(&["kind"]));
         let node = builtin().kind(group, version, kind)?;
-        let target = Target { group, version, kind };
+        let target = ExpectedKind { group, version, kind };
         let body = body.to_string();
         let given = crate::patch::undecoded(patch, node, old, body.as_bytes())?;
         Some((crate::patch::apply(patch, target, node, old, body.as_bytes(), place.validation()).ok()?, given))

@@ -8,7 +8,7 @@ use kontiki_test_support::growth::excess;
 use serde_json::{Map, Value, json};
 
 use super::kind_growth_tests::{flat, lists};
-use crate::codec::{Media, Target, Validation, decode, decode_body, protobuf, to_yaml};
+use crate::codec::{ExpectedKind, Media, Validation, decode, decode_body, protobuf, to_yaml};
 use crate::discovery::Registry;
 use crate::discovery::{BUILTIN, split};
 use crate::kinds;
@@ -25,7 +25,7 @@ fn write<'w>(api_version: &'w str, kind: &str, manager: &'w str) -> Write<'w> {
 
 /// A kind and an example object.
 struct Subject<'o> {
-    target: Target<'o>,
+    target: ExpectedKind<'o>,
     api_version: String,
     node: Node<'static>,
 }
@@ -34,7 +34,7 @@ impl<'o> Subject<'o> {
     fn new(group: &'o str, version: &'o str, kind: &'o str) -> Subject<'o> {
         let api_version = if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") };
         let node = builtin().kind(group, version, kind).expect("a kind");
-        Subject { target: Target { group, version, kind }, api_version, node }
+        Subject { target: ExpectedKind { group, version, kind }, api_version, node }
     }
 
     /// Returns an object that contains only `value`, at the path `steps`.
@@ -169,13 +169,13 @@ fn json_list(length: usize, piece: impl Fn(usize) -> String) -> String {
     format!("[{}]", repeated(length, |i| format!("{}{}", if i > 0 { "," } else { "" }, piece(i))))
 }
 
-const CONFIG_MAP: Target<'static> = Target { group: "", version: "v1", kind: "ConfigMap" };
-const DEFINITION: Target<'static> =
-    Target { group: "apiextensions.k8s.io", version: "v1", kind: "CustomResourceDefinition" };
+const CONFIG_MAP: ExpectedKind<'static> = ExpectedKind { group: "", version: "v1", kind: "ConfigMap" };
+const DEFINITION: ExpectedKind<'static> =
+    ExpectedKind { group: "apiextensions.k8s.io", version: "v1", kind: "CustomResourceDefinition" };
 
 #[test]
 fn decode_cost_is_linear_in_body_size() {
-    type Case = (&'static str, Media, Target<'static>, fn(usize) -> String);
+    type Case = (&'static str, Media, ExpectedKind<'static>, fn(usize) -> String);
     let cases: &[Case] = &[
         ("keys that are there twice", Media::Json, CONFIG_MAP, |length| {
             format!("{{\"data\":{{\"z\":\"\"{}}}}}", repeated(length, |i| format!(",\"a{}\":\"\"", i / 2)))

@@ -6,7 +6,7 @@ use kontiki_test_support::files::golden;
 use serde_json::{Value, json};
 
 use super::patch_tests::{concrete, target_of};
-use crate::codec::{Target, Validation, canonicalize, decode};
+use crate::codec::{ExpectedKind, Validation, canonicalize, decode};
 use crate::discovery::{BUILTIN, split};
 use crate::kinds;
 use crate::managed::{Write, apply, entries, merged, reset, update};
@@ -275,12 +275,12 @@ fn entries_of_other_versions_lose_changed_fields() {
 }
 
 const DEFINITION_VERSION: &str = "apiextensions.k8s.io/v1";
-const CONFIG_MAP: Target<'static> = Target { group: "", version: "v1", kind: "ConfigMap" };
-const DEPLOYMENT: Target<'static> = Target { group: "apps", version: "v1", kind: "Deployment" };
+const CONFIG_MAP: ExpectedKind<'static> = ExpectedKind { group: "", version: "v1", kind: "ConfigMap" };
+const DEPLOYMENT: ExpectedKind<'static> = ExpectedKind { group: "apps", version: "v1", kind: "Deployment" };
 
 fn applied_by(
     manager: &str,
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     live: Option<&Value>,
     said: Value,
     force: bool,

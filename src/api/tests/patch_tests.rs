@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use kontiki_test_support::files::golden;
 use serde_json::{Value, json};
 
-use crate::codec::{Target, Validation, canonicalize, decode};
+use crate::codec::{ExpectedKind, Validation, canonicalize, decode};
 use crate::error::ApiError;
 use crate::kinds;
 use crate::object::Fields;
@@ -39,12 +39,12 @@ pub fn concrete(value: &mut Value) {
     }
 }
 
-pub fn target_of(object: &Value) -> Option<(Target<'_>, Node<'static>)> {
+pub fn target_of(object: &Value) -> Option<(ExpectedKind<'_>, Node<'static>)> {
     let (group, version) =
         object.text_at(&["apiVersion"]).rsplit_once('/').unwrap_or(("", object.text_at(&["apiVersion"])));
     let kind = object.text_at(&["kind"]);
     let node = builtin().kind(group, version, kind)?;
-    Some((Target { group, version, kind }, node))
+    Some((ExpectedKind { group, version, kind }, node))
 }
 
 pub fn defaulted(mut object: Value) -> Value {
@@ -292,7 +292,8 @@ fn patch_may_remove_kind_but_not_api_version() {
 
 #[test]
 fn patches_that_multiply_their_size_are_refused() {
-    let (target, node) = (Target { group: "", version: "v1", kind: "Pod" }, builtin().kind("", "v1", "Pod").unwrap());
+    let (target, node) =
+        (ExpectedKind { group: "", version: "v1", kind: "Pod" }, builtin().kind("", "v1", "Pod").unwrap());
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [{"name": "a"}]}});
     for (kind, container, many) in
         [(PatchKind::Merge, json!({}), 300_000), (PatchKind::Strategic, json!({"name": "a", "env": []}), 100)]
@@ -307,7 +308,8 @@ fn patches_that_multiply_their_size_are_refused() {
 
 #[test]
 fn blanks_around_a_patched_quantity_are_removed() {
-    let (target, node) = (Target { group: "", version: "v1", kind: "Pod" }, builtin().kind("", "v1", "Pod").unwrap());
+    let (target, node) =
+        (ExpectedKind { group: "", version: "v1", kind: "Pod" }, builtin().kind("", "v1", "Pod").unwrap());
     let (pod, patch) = (json!({"apiVersion": "v1", "kind": "Pod"}), br#"{"spec": {"overhead": {"cpu": "1 "}}}"#);
     for kind in [PatchKind::Merge, PatchKind::Strategic] {
         let patched = apply(kind, target, node, &pod, patch, Validation::Warn).unwrap();

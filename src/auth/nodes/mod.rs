@@ -15,7 +15,7 @@ use kontiki_store::informer::Informer;
 use tokio_util::sync::CancellationToken;
 
 use super::User;
-use super::authorize::{Attributes, Target};
+use super::authorize::{Attributes, ResourceOrPath};
 use super::rbac::Rule;
 use graph::Graph;
 
@@ -99,7 +99,7 @@ impl NodeAuthorizer {
         if node.is_empty() {
             return refuse(format!("unknown node for user {}", go_quote(&attributes.user.name)));
         }
-        if let Target::Resource { group, resource, subresource, namespace, name } = attributes.what {
+        if let ResourceOrPath::Resource { group, resource, subresource, namespace, name } = attributes.what {
             let verb = attributes.verb;
             let request = Request { node, attributes, verb, group, resource, subresource, namespace, name };
             let verdict = match (group, resource) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// A replica without a heartbeat for this time is gone.
 pub const SILENCE: Duration = Duration::from_millis(300);
 /// How long another replica must have a higher rank than the holder. After an election, one is ready a little before the next.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const HANDOVER_DELAY: Duration = Duration::from_millis(1500);
 /// For so long after a member has held the address, taking it counts as keeping it. The kernel of a dead holder is silent by then.
 pub const SUCCESSION: Duration = Duration::from_secs(5);
 /// Otherwise nobody must have answered for this time: three probes a second apart, and `ANNOUNCE_WAIT` (RFC 5227, 2.1.1).
@@ -99,7 +99,7 @@ pub struct Election {
     probing: Duration,
     contest: Duration,
     /// Until the holder gives way, or a standby stops waiting for that.
-    patience: Duration,
+    handover: Duration,
 }
 
 impl Election {
@@ -111,13 +111,13 @@ impl Election {
             listening: SILENCE,
             succession,
             probing: PROBING,
-            patience: 2 * PATIENCE,
+            handover: 2 * HANDOVER_DELAY,
             ..Election::default()
         }
     }
 
     pub fn pass(&mut self, time: Duration) {
-        let own = [&mut self.listening, &mut self.succession, &mut self.probing, &mut self.contest, &mut self.patience];
+        let own = [&mut self.listening, &mut self.succession, &mut self.probing, &mut self.contest, &mut self.handover];
         for left in self.peers.values_mut().map(|(_, left)| left).chain(own) {
             *left = left.saturating_sub(time);
         }
@@ -207,21 +207,21 @@ impl Election {
             // If its router answers and this one's doesn't, it is alone only because this replica sends nothing.
             let is_mute = |id| !senses.has_router && self.peers.get(&id).is_some_and(|(peer, _)| peer.has_router);
             if !rival.is_some_and(|rival| rival.rank < rank || rival.is_alone() && !is_mute(rival.id)) {
-                self.patience = 2 * PATIENCE;
+                self.handover = 2 * HANDOVER_DELAY;
             }
             let is_best = self.peers().all(|peer| peer.claim.epoch.is_some() || peer.claim < claim);
-            if !has_listened || rank == Rank::Out || !is_best || rival.is_some() && !self.patience.is_zero() {
+            if !has_listened || rank == Rank::Out || !is_best || rival.is_some() && !self.handover.is_zero() {
                 return None;
             }
-            (self.own.claim.epoch, self.succession, self.patience) = (Some(next_epoch), SUCCESSION, PATIENCE);
+            (self.own.claim.epoch, self.succession, self.handover) = (Some(next_epoch), SUCCESSION, HANDOVER_DELAY);
             return Some(Step::Take);
         }
         if !is_cut_off && self.peers().all(|peer| peer.claim.rank <= rank || peer.claim.is_alone()) {
-            self.patience = PATIENCE;
+            self.handover = HANDOVER_DELAY;
         }
         let is_beaten = rival.is_some_and(|rival| rival > claim && (claim.is_alone() || !rival.is_alone()));
-        if rank == Rank::Out || self.patience.is_zero() || is_beaten {
-            (self.own.claim.epoch, self.patience) = (None, 2 * PATIENCE);
+        if rank == Rank::Out || self.handover.is_zero() || is_beaten {
+            (self.own.claim.epoch, self.handover) = (None, 2 * HANDOVER_DELAY);
             return Some(Step::Release);
         }
         // After its own stall, it knows only old heartbeats, in which nobody has taken over yet.

@@ -8,7 +8,7 @@ use kontiki_api::features::Gate;
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::resource::claims::{GROUP, MAX_PARAMETERS_BYTES};
 use kontiki_api::object::Fields;
-use kontiki_auth::authorize::Target;
+use kontiki_auth::authorize::ResourceOrPath;
 use kontiki_auth::{Attributes, Decision};
 use kontiki_storage::View;
 use kontiki_store::decode_stored;
@@ -101,7 +101,8 @@ fn check_admin_access(request: &Request, view: &View, path: &Path<'_>, errors: &
 
 /// Returns why the user may not do this with a virtual subresource of claims, or `None` if it is allowed.
 fn refusal(request: &Request, verb: &str, subresource: &str, namespace: &str, name: &str) -> Option<String> {
-    let what = Target::Resource { group: "resource.k8s.io", resource: "resourceclaims", subresource, namespace, name };
+    let what =
+        ResourceOrPath::Resource { group: "resource.k8s.io", resource: "resourceclaims", subresource, namespace, name };
     let attributes = Attributes { verb, what, ..Attributes::of(&request.user, &request.info) };
     match request.authorize(&attributes) {
         Decision::Allow(_) => None,

@@ -9,7 +9,7 @@ use kontiki_api::object::Fields;
 use kontiki_api::selector::{FieldRequirement, FieldSelector, LabelSelector, Operator};
 use kontiki_api::time;
 use kontiki_auth::authenticate::Verified;
-use kontiki_auth::authorize::{Denial, Target};
+use kontiki_auth::authorize::{Denial, ResourceOrPath};
 use kontiki_auth::rbac::Rule;
 use kontiki_auth::{Attributes, Decision, User};
 use kontiki_base::request::info::Selectors;
@@ -186,7 +186,7 @@ async fn access(request: &Request, kind: &str, spec: &Value) -> Result<Value> {
     let (what, verb) = match spec.at(&["resourceAttributes"]) {
         Some(of) => {
             let text = |field: &str| of.text_at(&[field]);
-            let what = Target::Resource {
+            let what = ResourceOrPath::Resource {
                 group: text("group"),
                 resource: text("resource"),
                 subresource: text("subresource"),
@@ -197,7 +197,7 @@ async fn access(request: &Request, kind: &str, spec: &Value) -> Result<Value> {
         }
         None => {
             let text = |field: &str| spec.text_at(&["nonResourceAttributes", field]);
-            (Target::Path(text("path")), text("verb"))
+            (ResourceOrPath::Path(text("path")), text("verb"))
         }
     };
     let (selectors, mut ignored) = selectors(&spec["resourceAttributes"]);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use http::request::Parts;
 use kontiki_api::error::Result;
-use kontiki_auth::authorize::Target;
+use kontiki_auth::authorize::ResourceOrPath;
 use kontiki_auth::{Attributes, Decision, User};
 use kontiki_base::request::Query;
 use kontiki_history::Selector;
@@ -33,7 +33,7 @@ fn scope<'q>(path: &str, query: &'q Query) -> Option<&'q str> {
 
 /// Gives a request for the history its namespace, so that a Role can allow it.
 pub fn scoped<'a>(mut asked: Attributes<'a>, path: &str, query: &'a Query) -> Attributes<'a> {
-    if let (Target::Resource { namespace, .. }, Some(scope)) = (&mut asked.what, scope(path, query)) {
+    if let (ResourceOrPath::Resource { namespace, .. }, Some(scope)) = (&mut asked.what, scope(path, query)) {
         *namespace = scope;
     }
     asked
@@ -52,7 +52,7 @@ pub async fn team(
     let (authorizer, calls) = (&server.context.authorizer, Calls::default());
     let allows = |asked: &Attributes<'_>| matches!(authorizer.authorize(asked, &calls), Decision::Allow(_));
     let verb = head.method.as_str().to_ascii_lowercase();
-    let everywhere = Attributes::new(user, &verb, Target::Path(path));
+    let everywhere = Attributes::new(user, &verb, ResourceOrPath::Path(path));
     // A denial must not come from outdated state.
     fresh_view(server).await?;
     if calls.decide(|| allows(&everywhere)).await? {
@@ -77,6 +77,6 @@ pub async fn team(
 fn reading<'a>(user: &'a User, table: &'a str, namespace: &'a str, name: &'a str) -> Attributes<'a> {
     let (resource, group) = table.split_once('.').unwrap_or((table, ""));
     let name = if table == NAMESPACES { namespace } else { name };
-    let what = Target::Resource { group, resource, subresource: "", namespace, name };
+    let what = ResourceOrPath::Resource { group, resource, subresource: "", namespace, name };
     Attributes::new(user, if name.is_empty() { "list" } else { "get" }, what)
 }

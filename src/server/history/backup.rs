@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use kontiki_backup::location::cipher::Key;
 use kontiki_backup::repository::{PieceName, Repository};
-use kontiki_history::{Annex, Reader};
+use kontiki_history::{Backfill, Reader};
 use kontiki_storage::{Encryption, Revision};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 const LIFETIME: Duration = Duration::from_secs(600);
 /// A question holds one of few permits, so it doesn't wait for the download of another.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// An annex takes this share of the free space at most.
+/// A backfill takes this share of the free space at most.
 const DISK_SHARE: u64 = 4;
 
 #[derive(Clone, Copy)]
@@ -36,7 +36,7 @@ pub(crate) struct Backup {
 }
 
 struct Fetched {
-    annex: Annex,
+    backfill: Backfill,
     first: PieceName,
     /// The backup has nothing before it.
     is_all: bool,
@@ -65,25 +65,25 @@ impl Backup {
         let mut fetched = self.fetched.try_lock_for(LOCK_TIMEOUT).context("a download is under way; try again")?;
         let has = |known: &&Fetched| known.is_all || since.is_in(known.first.ends, known.first.upto);
         if let Some(known) = fetched.as_ref().filter(has)
-            && reader.extend(&known.annex)?
+            && reader.extend(&known.backfill)?
         {
             return Ok(());
         }
         fetched.take().inspect(|old| old.expiry.abort());
-        let Some((annex, first, is_all)) = self.fetch(reader.after(), since)? else { return Ok(()) };
-        reader.extend(&annex)?;
+        let Some((backfill, first, is_all)) = self.fetch(reader.after(), since)? else { return Ok(()) };
+        reader.extend(&backfill)?;
         let slot = self.fetched.clone();
         let expiry = tokio::spawn(async move {
             tokio::time::sleep(LIFETIME).await;
             // Whoever has the lock is about to replace it, or done in a moment.
             tokio::task::spawn_blocking(move || drop(slot.lock().take()));
         });
-        *fetched = Some(Fetched { annex, first, is_all, expiry: expiry.abort_handle() });
+        *fetched = Some(Fetched { backfill, first, is_all, expiry: expiry.abort_handle() });
         Ok(())
     }
 
-    /// Goes back from a revision. Also returns the piece at whose end the annex begins, and whether that is the oldest.
-    fn fetch(&self, upto: Revision, since: Since) -> anyhow::Result<Option<(Annex, PieceName, bool)>> {
+    /// Goes back from a revision. Also returns the piece at whose end the backfill begins, and whether that is the oldest.
+    fn fetch(&self, upto: Revision, since: Since) -> anyhow::Result<Option<(Backfill, PieceName, bool)>> {
         let mut pieces = self.repository.list(0)?.pieces;
         pieces.truncate(pieces.partition_point(|piece| piece.upto < upto) + 1);
         let (mut needed, mut next) = (Vec::new(), upto);
@@ -96,7 +96,7 @@ impl Backup {
         }
         // A name doesn't say when its piece begins, so the oldest one only marks the beginning.
         let Some(first) = needed.pop() else { return Ok(None) };
-        let mut annex = Annex::new(&self.directory, first.upto, first.ends, self.encryption.clone())?;
+        let mut backfill = Backfill::new(&self.directory, first.upto, first.ends, self.encryption.clone())?;
         let disk = rustix::fs::statvfs(&self.directory)?;
         let max_bytes = disk.f_bavail.saturating_mul(disk.f_frsize) / DISK_SHARE;
         // The data keys of other replicas must not become this one's.
@@ -104,12 +104,12 @@ impl Backup {
         let mut repository = self.repository.clone();
         repository.keys.extend(self.later_keys.lock().clone());
         for name in needed.into_iter().rev() {
-            annex.append(repository.piece(name, &encryption)?)?;
+            backfill.append(repository.piece(name, &encryption)?)?;
             ensure!(
-                annex.bytes() <= max_bytes,
+                backfill.bytes() <= max_bytes,
                 "that period takes more than a quarter of this replica's free disk space"
             );
         }
-        Ok(Some((annex, first, !since.is_in(first.ends, first.upto))))
+        Ok(Some((backfill, first, !since.is_in(first.ends, first.upto))))
     }
 }

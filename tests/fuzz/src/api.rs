@@ -10,7 +10,7 @@ use kontiki_api::cel;
 use kontiki_api::codec::excerpt::{Excerpt, Unread};
 use kontiki_api::codec::protobuf as wire;
 use kontiki_api::codec::{
-    Media, Target, Validation, canonicalize, decode, decode_body, decode_untyped, decode_untyped_strict,
+    ExpectedKind, Media, Validation, canonicalize, decode, decode_body, decode_untyped, decode_untyped_strict,
     encode_for_store, from_yaml, to_pretty, to_yaml,
 };
 use kontiki_api::custom::Definition;
@@ -38,8 +38,8 @@ struct Known {
 }
 
 impl Known {
-    fn target(&self) -> Target<'_> {
-        Target { group: &self.resource.group, version: &self.resource.version, kind: &self.resource.kind }
+    fn target(&self) -> ExpectedKind<'_> {
+        ExpectedKind { group: &self.resource.group, version: &self.resource.version, kind: &self.resource.kind }
     }
 }
 

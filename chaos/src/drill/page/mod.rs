@@ -271,10 +271,11 @@ fn write_rounds(page: &mut String, report: &Report, shown: &[usize]) -> fmt::Res
 
 fn write_felt(page: &mut String, report: &Report) -> fmt::Result {
     for (round, number) in report.rounds.iter().zip(1..) {
-        let Some(felt) = &round.felt else { continue };
-        writeln!(page, "<section>\n<h2>What users felt in round {number}</h2>\n<p>{}.</p>", Text(felt.summary()))?;
+        let Some(impact) = &round.impact else { continue };
+        writeln!(page, "<section>\n<h2>What users felt in round {number}</h2>\n<p>{}.</p>", Text(impact.summary()))?;
         page.push_str("<div class=\"scroll\"><table class=\"totals\">\n");
-        for (title, rows) in [("Share of the slowest pod", felt.shares()), ("Longest wait for a client", felt.waits())]
+        for (title, rows) in
+            [("Share of the slowest pod", impact.shares()), ("Longest wait for a client", impact.waits())]
         {
             writeln!(page, "<thead><tr><th class=\"text\" colspan=\"2\">{title}</th></tr></thead>\n<tbody>")?;
             for (who, took) in rows {
@@ -283,7 +284,7 @@ fn write_felt(page: &mut String, report: &Report) -> fmt::Result {
             page.push_str("</tbody>\n");
         }
         page.push_str("</table></div>\n");
-        for advice in felt.advice() {
+        for advice in impact.advice() {
             writeln!(page, "<p>{}.</p>", Text(advice))?;
         }
         page.push_str("</section>\n");

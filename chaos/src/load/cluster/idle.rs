@@ -10,7 +10,7 @@ use super::node::Node;
 use super::objects::Objects;
 use super::samples::Recorder;
 use crate::authority::Authority;
-use crate::load::Target;
+use crate::load::TestedCluster;
 
 /// Dropping them stops their traffic.
 pub struct IdleNodes {
@@ -20,7 +20,12 @@ pub struct IdleNodes {
 
 impl IdleNodes {
     /// Registers nodes whose names begin with `prefix`, and spreads them over the servers.
-    pub async fn start(target: &Target, authority: &Authority, count: u32, prefix: &str) -> anyhow::Result<IdleNodes> {
+    pub async fn start(
+        target: &TestedCluster,
+        authority: &Authority,
+        count: u32,
+        prefix: &str,
+    ) -> anyhow::Result<IdleNodes> {
         let (objects, recorder) = (Arc::new(Objects::new(prefix, count, 0)), Arc::<Recorder>::default());
         let servers: Arc<[String]> = target.endpoints.iter().map(|access| access.server.clone()).collect();
         let client = |access, number: u32| Client::new(access, servers.clone(), number as usize, recorder.clone());

@@ -29,7 +29,7 @@ pub use self::report::Report;
 use self::report::{Reconnection, Server};
 use self::samples::Recorder;
 use super::memory::CACHE_DURATION;
-use super::{Scenario, Target};
+use super::{Scenario, TestedCluster};
 use crate::authority::Authority;
 use crate::client::Access;
 use crate::process::{self, MEMORY_SETTLE_DURATION, usage};
@@ -117,7 +117,12 @@ async fn all<T>(steps: impl Iterator<Item = impl Future<Output = anyhow::Result<
 
 impl Simulation {
     /// Issues the certificates. The names of nodes and namespaces begin with `prefix`.
-    pub fn new(target: &Target, authority: &Authority, shape: Shape, prefix: &str) -> anyhow::Result<Simulation> {
+    pub fn new(
+        target: &TestedCluster,
+        authority: &Authority,
+        shape: Shape,
+        prefix: &str,
+    ) -> anyhow::Result<Simulation> {
         let count = shape.nodes.context("the scenario cluster needs --nodes")?;
         ensure!(!shape.node_memory || !target.pids.is_empty(), "--node-memory needs --pid");
         process::allow_open_files(u64::from(count) + SPARE_FILES)?;

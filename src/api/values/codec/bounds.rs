@@ -220,7 +220,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::codec::{Target, Validation, decode_body};
+    use crate::codec::{ExpectedKind, Validation, decode_body};
 
     #[test]
     fn extent_matches_encoded_json() {
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn objects_are_counted_in_all_formats() {
-        let target = Target { group: "", version: "v1", kind: "Pod" };
+        let target = ExpectedKind { group: "", version: "v1", kind: "Pod" };
         let node = crate::schema::builtin().kind("", "v1", "Pod").expect("Pod");
         let pod = |count: usize| json!({"spec": {"containers": vec![json!({}); count]}});
         let decode = |media, body: &[u8]| decode_body(target, media, body, Validation::Ignore).map_err(|e| e.message);

@@ -22,7 +22,11 @@ pub use canonical::canonicalize;
 pub use decode::{Decoded, decode};
 pub use json::{decode_untyped, decode_untyped_strict};
 pub use request::decode_again;
-pub use request::{Media, Meta, Target, Validation, decode_body, decode_body_in};
+pub use request::{ExpectedKind, Media, Meta, Validation, decode_body, decode_body_in};
 pub use verbatim::Texts;
 pub use write::{Indent, encode_for_store, escape_html, to_go_json, to_pretty};
 pub use yaml::{from_yaml, to_yaml, to_yaml_item};
+
+// The name in earlier releases.
+#[doc(hidden)]
+pub use request::Target;

@@ -11,6 +11,10 @@ use crate::release::Release;
 use crate::resources::join;
 use crate::schema::{self, Node};
 
+// The name in earlier releases.
+#[doc(hidden)]
+pub use self::ExpectedKind as Target;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Media {
     Json,
@@ -28,13 +32,13 @@ pub enum Validation {
 
 /// The kind that a request path expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Target<'t> {
+pub struct ExpectedKind<'t> {
     pub group: &'t str,
     pub version: &'t str,
     pub kind: &'t str,
 }
 
-impl Target<'_> {
+impl ExpectedKind<'_> {
     /// Whether the `apiVersion` and `kind` of an object match or are absent.
     pub fn is_said_by(&self, object: &Value) -> bool {
         let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -62,7 +66,7 @@ impl Target<'_> {
 
 /// Decodes the body of a built-in kind. Returns the canonical object, with `apiVersion` and `kind`, and the warnings.
 pub fn decode_body(
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     media: Media,
     body: &[u8],
     validation: Validation,
@@ -74,7 +78,7 @@ pub fn decode_body(
 #[doc(hidden)]
 pub fn decode_body_in(
     release: Release,
-    target: Target<'_>,
+    target: ExpectedKind<'_>,
     media: Media,
     body: &[u8],
     validation: Validation,
@@ -139,7 +143,7 @@ pub fn decode_body_in(
 }
 
 /// Decodes the text of a patched object, with the errors of Go's decoder.
-pub fn decode_again(target: Target<'_>, node: Node<'_>, text: &[u8]) -> Result<Decoded, String> {
+pub fn decode_again(target: ExpectedKind<'_>, node: Node<'_>, text: &[u8]) -> Result<Decoded, String> {
     let decoded = decode(node, text);
     let mut decoded = match decoded {
         Ok(decoded) if target.is_said_by(&decoded.value) => decoded,
@@ -204,7 +208,7 @@ impl Meta {
     }
 
     /// Returns the kind of the body. Absent values default to those of the path.
-    pub fn actual(self, target: Target<'_>) -> Result<Actual, String> {
+    pub fn actual(self, target: ExpectedKind<'_>) -> Result<Actual, String> {
         let mut parts = self.api_version.split('/');
         let (group, version) = match (parts.next(), parts.next(), parts.next()) {
             (Some(version), None, _) => ("", version),
@@ -262,7 +266,7 @@ const UNSERVED_VERSIONS: &[(&str, &str, &[&str])] = &[
 const ACCEPTED_UNSERVED: &[(&str, &str, &str)] = &[("policy", "v1beta1", "Eviction")];
 
 impl Actual {
-    fn of(target: Target<'_>) -> Actual {
+    fn of(target: ExpectedKind<'_>) -> Actual {
         Actual { group: target.group.into(), version: target.version.into(), kind: target.kind.into() }
     }
 
@@ -270,13 +274,13 @@ impl Actual {
         join(&self.group, &self.version)
     }
 
-    fn cannot(&self, target: Target<'_>, why: &dyn std::fmt::Display) -> ApiError {
+    fn cannot(&self, target: ExpectedKind<'_>, why: &dyn std::fmt::Display) -> ApiError {
         let (kind, version, taken) = (&self.kind, &self.version, target.kind);
         ApiError::bad_request(format!("{kind} in version \"{version}\" cannot be handled as a {taken}: {why}"))
     }
 
     /// Returns the schema for decoding the body. A version that is no longer served uses the schema of the served one.
-    pub fn node<'n>(&self, target: Target<'_>, taken: Node<'n>) -> Result<Node<'n>, String> {
+    pub fn node<'n>(&self, target: ExpectedKind<'_>, taken: Node<'n>) -> Result<Node<'n>, String> {
         let builtin = schema::of(taken.release());
         if let Some(node) = builtin.kind(&self.group, &self.version, &self.kind) {
             return Ok(node);
@@ -302,7 +306,7 @@ impl Actual {
     }
 
     /// Checks that the body has the expected kind and version. The exceptions are in [`ACCEPTED_UNSERVED`].
-    fn check(&self, target: Target<'_>) -> Result<(), ApiError> {
+    fn check(&self, target: ExpectedKind<'_>) -> Result<(), ApiError> {
         if self.group == target.group && self.version == target.version && self.kind == target.kind {
             return Ok(());
         }
@@ -320,7 +324,7 @@ impl Actual {
     }
 
     /// Returns the conversion error if the body has another kind.
-    fn unconvertible(&self, target: Target<'_>) -> Option<String> {
+    fn unconvertible(&self, target: ExpectedKind<'_>) -> Option<String> {
         let (version, kind, taken) = (&self.version, &self.kind, target.kind);
         let internal = internal_package(target);
         (kind != taken).then(|| format!("converting ({version}.{kind}) to ({internal}.{taken}): unknown conversion"))
@@ -328,7 +332,7 @@ impl Actual {
 }
 
 /// Returns the Go package of a kind's internal type.
-fn internal_package<'t>(target: Target<'t>) -> &'t str {
+fn internal_package<'t>(target: ExpectedKind<'t>) -> &'t str {
     match (target.group, target.kind) {
         ("", _) | ("events.k8s.io", _) => "core",
         ("apps" | "extensions", _) => "apps",
@@ -342,13 +346,13 @@ fn internal_package<'t>(target: Target<'t>) -> &'t str {
 mod tests {
     use super::*;
 
-    const CONFIG_MAP: Target<'static> = Target { group: "", version: "v1", kind: "ConfigMap" };
-    const DEPLOYMENT: Target<'static> = Target { group: "apps", version: "v1", kind: "Deployment" };
+    const CONFIG_MAP: ExpectedKind<'static> = ExpectedKind { group: "", version: "v1", kind: "ConfigMap" };
+    const DEPLOYMENT: ExpectedKind<'static> = ExpectedKind { group: "apps", version: "v1", kind: "Deployment" };
 
-    const SCALE: Target<'static> = Target { group: "autoscaling", version: "v1", kind: "Scale" };
-    const EVICTION: Target<'static> = Target { group: "policy", version: "v1", kind: "Eviction" };
+    const SCALE: ExpectedKind<'static> = ExpectedKind { group: "autoscaling", version: "v1", kind: "Scale" };
+    const EVICTION: ExpectedKind<'static> = ExpectedKind { group: "policy", version: "v1", kind: "Eviction" };
 
-    fn error(target: Target<'_>, media: Media, body: &str) -> String {
+    fn error(target: ExpectedKind<'_>, media: Media, body: &str) -> String {
         decode_body(target, media, body.as_bytes(), Validation::Strict).expect_err(body).message
     }
 

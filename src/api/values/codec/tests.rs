@@ -287,7 +287,7 @@ fn generated_bodies_are_read_like_in_kube_apiserver() {
         let read = match text("kind") {
             "Any" => super::from_yaml(&body).ok().map(|yaml| yaml.value),
             kind => {
-                let target = super::Target { group, version, kind };
+                let target = super::ExpectedKind { group, version, kind };
                 super::decode_body(target, super::Media::Json, &body, super::Validation::Ignore).ok().map(|read| read.0)
             }
         };

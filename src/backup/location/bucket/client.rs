@@ -248,7 +248,7 @@ impl Session {
     }
 
     pub fn error(&self, key: &str, failure: &Failure) -> io::Error {
-        let kind = if failure.is_passing() { ErrorKind::Other } else { ErrorKind::PermissionDenied };
+        let kind = if failure.is_transient() { ErrorKind::Other } else { ErrorKind::PermissionDenied };
         self.error_of_kind(kind, key, failure)
     }
 
@@ -276,7 +276,7 @@ impl Retry {
     pub fn pause(&mut self, session: &Session, key: &str, waits: bool, failure: Failure) -> Result<(), Failure> {
         let outage = self.first_failure.get_or_insert_with(Instant::now).elapsed();
         let is_quick = self.count < QUICK_RETRIES && self.began.elapsed() < SILENCE;
-        let is_due = failure.is_passing() && (is_quick || waits && outage < MAX_OUTAGE);
+        let is_due = failure.is_transient() && (is_quick || waits && outage < MAX_OUTAGE);
         if !is_due {
             return Err(failure);
         }

@@ -70,7 +70,7 @@ impl Failure {
         Failure { status: Some(200), message: "the answer is not that of an S3 server".into(), ..Failure::default() }
     }
 
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self.status {
             None => !self.is_setting,
             Some(501 | 505 | 507) => false,

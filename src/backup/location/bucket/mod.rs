@@ -148,7 +148,7 @@ impl Objects {
                 self.versions.lock().extend(chosen);
                 Ok(Some(objects))
             }
-            Err(failure) if failure.status.is_some() && !failure.is_passing() => {
+            Err(failure) if failure.status.is_some() && !failure.is_transient() => {
                 // A refusal of all lists says nothing about versions.
                 listing::probe(&self.session, prefix).map_err(|failure| self.session.error(prefix, &failure))?;
                 if failure.status == Some(403) {
@@ -239,7 +239,7 @@ impl Files for Objects {
             chosen.try_for_each(|upload| self.delete(&upload.key, &[("uploadId", &upload.upload_id)]))
         });
         match swept {
-            Err(failure) if failure.is_passing() => Err(self.session.error(&prefix, &failure)),
+            Err(failure) if failure.is_transient() => Err(self.session.error(&prefix, &failure)),
             // The server may lack these calls, or the credentials the permission.
             _ => Ok(()),
         }

@@ -110,10 +110,10 @@ impl Download {
             let time = if has_seen_fault { FAULT_TIME / 7 } else { FAULT_TIME };
             let waits = session.waits() || self.tag.is_some();
             // Most failures pass with the first repetition.
-            let is_suspect = !failure.is_passing() || retry.count > 0 && (waits || failure.status.is_some());
+            let is_suspect = !failure.is_transient() || retry.count > 0 && (waits || failure.status.is_some());
             if !is_suspect || listing::probe(&session, &self.key).is_err() {
                 works_since = None;
-            } else if !failure.is_passing() || works_since.get_or_insert_with(Instant::now).elapsed() >= time {
+            } else if !failure.is_transient() || works_since.get_or_insert_with(Instant::now).elapsed() >= time {
                 *session.client.last_fault.lock() = Some(Instant::now());
                 return Err(session.error_of_kind(ErrorKind::InvalidData, &self.key, failure));
             }
@@ -216,7 +216,7 @@ impl<'u> Upload<'u> {
         let request = Request { headers: settings.customer_key.clone(), ..Request::new(Method::HEAD, self.key, &[]) };
         match self.session.client.send(&request) {
             Ok(response) => Ok(header(&response, "etag").is_some()),
-            Err(failure) if failure.is_passing() => Err(failure),
+            Err(failure) if failure.is_transient() => Err(failure),
             // The upload tells more than an answer without a body.
             Err(_) => Ok(false),
         }
@@ -240,11 +240,12 @@ impl<'u> Upload<'u> {
                 return Err(Failure::answer(412, ""));
             }
             let sent = id.as_ref().map_or_else(|| self.put(&[], &last).map(drop), |id| self.complete(id));
-            sent.inspect_err(|failure| is_in_doubt |= failure.is_passing())
+            sent.inspect_err(|failure| is_in_doubt |= failure.is_transient())
         });
         if let Err(failure) = finished {
             let is_taken = failure.status == Some(412);
-            let is_ours = if is_in_doubt && !failure.is_passing() { self.ends_with(offset, &last) } else { Ok(false) };
+            let is_ours =
+                if is_in_doubt && !failure.is_transient() { self.ends_with(offset, &last) } else { Ok(false) };
             match is_ours {
                 Ok(true) => {}
                 Err(error) if is_taken => return Err(io::Error::other(error)),

@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REWRITE_INTERVAL: Duration = Duration::from_secs(60);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct Keeper {
+pub struct RecordWriter {
     server: Arc<Server>,
     replica: Replica,
     memory: Monitor,
@@ -40,13 +40,13 @@ pub struct Keeper {
     differences: Vec<Difference>,
 }
 
-impl Keeper {
-    pub fn new(server: &Arc<Server>, config: Config, in_force: InForce, notes: Notes) -> Keeper {
+impl RecordWriter {
+    pub fn new(server: &Arc<Server>, config: Config, in_force: InForce, notes: Notes) -> RecordWriter {
         let replica = server.context.replica.clone();
         let former_addresses = MemberRecord::former_addresses(&MemberRecord::all(&config), replica.cluster());
         let (failures, differences) = Default::default();
         let alone_in = MemberRecord::alone_in(&config);
-        Keeper {
+        RecordWriter {
             replica,
             server: server.clone(),
             memory: Monitor::default(),

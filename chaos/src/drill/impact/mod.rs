@@ -63,13 +63,13 @@ impl Kind {
 /// The longest time in which a client has not reacted to a change. `None` if it has not come back.
 type Wait = (Kind, Option<Duration>);
 
-pub struct Felt {
+pub struct Impact {
     /// The time from the request for the slowest pod until the end of each stage. Without a node, the last one is missing.
     stages: Vec<Duration>,
     clients: Vec<Wait>,
 }
 
-impl Felt {
+impl Impact {
     fn parts(&self) -> impl Iterator<Item = (String, Duration, &'static str)> {
         let starts = [Duration::ZERO].into_iter().chain(self.stages.iter().copied());
         let parts = self.stages.iter().zip(starts).zip(STAGES);
@@ -130,15 +130,15 @@ impl Felt {
 }
 
 /// A measurement in progress. It ends on drop.
-pub struct Feeling {
+pub struct ImpactMeter {
     stop: watch::Sender<bool>,
     pods: JoinSet<anyhow::Result<Vec<Duration>>>,
     clients: JoinSet<anyhow::Result<Wait>>,
 }
 
-impl Feeling {
+impl ImpactMeter {
     /// Returns after a first pod, which pulls the image, shows that all components work, and is not counted.
-    pub async fn start(access: &Access, profile: &Profile, image: &str, round: usize) -> anyhow::Result<Feeling> {
+    pub async fn start(access: &Access, profile: &Profile, image: &str, round: usize) -> anyhow::Result<ImpactMeter> {
         let probe = Probe { client: access.client(), profile: profile.clone(), image: image.to_owned() };
         eprintln!("Waiting for a first pod of {image}, which needs a controller manager and a scheduler.");
         probe.pod(&format!("probe-{round}-0")).await.context("--pods, before the fault")?;
@@ -163,15 +163,15 @@ impl Feeling {
             }
             Ok(slowest)
         });
-        Ok(Feeling { stop, pods, clients })
+        Ok(ImpactMeter { stop, pods, clients })
     }
 
     /// Waits for a pod that begins after this call, and for all clients. The writes of the round must continue meanwhile.
-    pub async fn finish(mut self) -> anyhow::Result<Felt> {
+    pub async fn finish(mut self) -> anyhow::Result<Impact> {
         self.stop.send_replace(true);
         let stages = self.pods.join_next().await.context("no task")?.context("--pods")??;
         let mut clients = self.clients.join_all().await.into_iter().collect::<anyhow::Result<Vec<Wait>>>()?;
         clients.sort();
-        Ok(Felt { stages, clients })
+        Ok(Impact { stages, clients })
     }
 }

@@ -35,7 +35,7 @@ static ROWS: LazyLock<IntGauge> = LazyLock::new(|| {
 kontiki_base::catalog_metrics!(ROWS);
 
 /// A transaction that writes nothing but an event, or the renewal of a lease.
-pub(super) struct Patient {
+pub(super) struct Deferrable {
     owner: Owner,
     /// The number of writes before it in its row. That is known on arrival, because its own wait and sync take longer than a gap.
     before: u32,
@@ -46,7 +46,7 @@ pub(super) struct Patient {
 
 /// When the last such writes through this replica had their outcome.
 #[derive(Default)]
-pub(super) struct Patience {
+pub(super) struct Deferrals {
     renewal: Mutex<Option<(Key, Instant)>>,
     /// By user, because in a large cluster somebody has always just written. The latest is last.
     rows: Mutex<VecDeque<Row>>,
@@ -64,8 +64,8 @@ impl Row {
     }
 }
 
-impl Patience {
-    pub(super) fn admit(&self, owner: Owner, user: &str, transaction: &Transaction) -> Option<Patient> {
+impl Deferrals {
+    pub(super) fn admit(&self, owner: Owner, user: &str, transaction: &Transaction) -> Option<Deferrable> {
         let [Write::Put { key, .. }] = &transaction.writes[..] else { return None };
         let exists = || transaction.conditions.iter().any(|it| matches!(it, Condition::At(at, _) if at == key));
         let lease = match key.table() {
@@ -76,11 +76,16 @@ impl Patience {
         let node = key.as_str().strip_prefix(NODE_LEASES);
         let before =
             self.rows.lock().iter().find(|row| row.owner == owner && row.is_open()).map_or(0, |row| row.writes);
-        Some(Patient { owner, before, lease, is_heartbeat: node.is_some() && node == user.strip_prefix(NODE_PREFIX) })
+        Some(Deferrable {
+            owner,
+            before,
+            lease,
+            is_heartbeat: node.is_some() && node == user.strip_prefix(NODE_PREFIX),
+        })
     }
 
     /// `slack` is what slow links and disks add to a write.
-    pub(super) fn delay(&self, write: &Patient, slack: impl FnOnce() -> Duration) -> Duration {
+    pub(super) fn delay(&self, write: &Deferrable, slack: impl FnOnce() -> Duration) -> Duration {
         let repeats =
             |(last, at): &(Key, Instant)| write.lease.as_ref() == Some(last) && at.elapsed() < REPEATED_WITHIN;
         if write.before >= MAX_WAITS_IN_A_ROW || self.renewal.lock().as_ref().is_some_and(repeats) {
@@ -92,7 +97,7 @@ impl Patience {
         }
     }
 
-    pub(super) fn finish(&self, Patient { owner, before, lease, .. }: Patient) {
+    pub(super) fn finish(&self, Deferrable { owner, before, lease, .. }: Deferrable) {
         if let Some(lease) = lease {
             *self.renewal.lock() = Some((lease, Instant::now()));
         }
@@ -112,29 +117,29 @@ mod tests {
 
     use super::*;
 
-    fn create(patience: &Patience, user: u64, key: &str) -> Option<Patient> {
+    fn create(deferrals: &Deferrals, user: u64, key: &str) -> Option<Deferrable> {
         let put = Write::Put { key: key.into(), value: "{}".into(), revision_at: None, expires_at: None };
-        patience.admit(
+        deferrals.admit(
             Owner(user),
             "",
             &Transaction { conditions: vec![Condition::Absent(key.into())], writes: vec![put] },
         )
     }
 
-    fn renew(patience: &Patience, user: &str, lease: &str) -> Patient {
+    fn renew(deferrals: &Deferrals, user: &str, lease: &str) -> Deferrable {
         let key = Key::from(format!("{LEASES}/{lease}"));
         let put = Write::Put { key: key.clone(), value: "{}".into(), revision_at: None, expires_at: None };
         let transaction = Transaction { conditions: vec![Condition::At(key, 1)], writes: vec![put] };
-        patience.admit(Owner(1), user, &transaction).unwrap()
+        deferrals.admit(Owner(1), user, &transaction).unwrap()
     }
 
     #[tokio::test(start_paused = true)]
     async fn user_who_renews_many_leases_in_turn_soon_stops_waiting() {
-        let patience = Patience::default();
+        let deferrals = Deferrals::default();
         let delays = [1, 2, 3, 4, 5, 6].map(|node| {
-            let write = renew(&patience, "kwok", &format!("kube-node-lease/{node}"));
-            let delay = patience.delay(&write, Duration::default);
-            patience.finish(write);
+            let write = renew(&deferrals, "kwok", &format!("kube-node-lease/{node}"));
+            let delay = deferrals.delay(&write, Duration::default);
+            deferrals.finish(write);
             delay.as_millis()
         });
         assert_eq!(delays, [90, 90, 90, 90, 0, 0]);
@@ -142,19 +147,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn events_wait_unless_their_user_has_a_backlog_however_slow_the_disk() {
-        let patience = Patience::default();
-        assert!(create(&patience, 1, "pods/a/b").is_none() && create(&patience, 1, &format!("{LEASES}/a/b")).is_none());
-        let event = |user| create(&patience, user, "events/a/b").unwrap();
+        let deferrals = Deferrals::default();
+        assert!(
+            create(&deferrals, 1, "pods/a/b").is_none() && create(&deferrals, 1, &format!("{LEASES}/a/b")).is_none()
+        );
+        let event = |user| create(&deferrals, user, "events/a/b").unwrap();
         for _ in 0..2 {
             for _ in 0..MAX_WAITS_IN_A_ROW {
                 let own = event(1);
-                assert_eq!(patience.delay(&own, Duration::default), DELAY);
+                assert_eq!(deferrals.delay(&own, Duration::default), DELAY);
                 advance(10 * ROW_WITHIN).await;
-                patience.finish(event(2));
-                patience.finish(own);
+                deferrals.finish(event(2));
+                deferrals.finish(own);
             }
             assert_eq!(
-                [1, 2, 3].map(|user| patience.delay(&event(user), Duration::default)),
+                [1, 2, 3].map(|user| deferrals.delay(&event(user), Duration::default)),
                 [Duration::ZERO, DELAY, DELAY]
             );
             advance(ROW_WITHIN).await;
@@ -163,9 +170,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_node_waits_long_for_its_lease_and_less_on_a_slow_disk() {
-        let patience = Patience::default();
-        let renewal = |user, lease| renew(&patience, user, lease);
-        let millis = |write: &Patient, slack| patience.delay(write, || Duration::from_millis(slack)).as_millis();
+        let deferrals = Deferrals::default();
+        let renewal = |user, lease| renew(&deferrals, user, lease);
+        let millis = |write: &Deferrable, slack| deferrals.delay(write, || Duration::from_millis(slack)).as_millis();
         for (user, lease) in [
             ("kwok", "kube-node-lease/a"),
             ("system:node:b", "kube-node-lease/a"),
@@ -176,17 +183,17 @@ mod tests {
         }
         let own = || renewal("system:node:a", "kube-node-lease/a");
         assert_eq!([0, 500, 5000].map(|slack| millis(&own(), slack)), [600, 100, 90]);
-        patience.finish(own());
+        deferrals.finish(own());
         assert_eq!(millis(&own(), 0), 0, "a retry");
     }
 
     #[tokio::test(start_paused = true)]
     async fn rows_are_limited() {
-        let patience = Patience::default();
-        (0..2 * MAX_ROWS as u64).for_each(|user| patience.finish(create(&patience, user, "events/a/b").unwrap()));
-        assert_eq!(patience.rows.lock().len(), MAX_ROWS);
+        let deferrals = Deferrals::default();
+        (0..2 * MAX_ROWS as u64).for_each(|user| deferrals.finish(create(&deferrals, user, "events/a/b").unwrap()));
+        assert_eq!(deferrals.rows.lock().len(), MAX_ROWS);
         advance(ROW_WITHIN).await;
-        patience.finish(create(&patience, 0, "events/a/b").unwrap());
-        assert_eq!(patience.rows.lock().len(), 1);
+        deferrals.finish(create(&deferrals, 0, "events/a/b").unwrap());
+        assert_eq!(deferrals.rows.lock().len(), 1);
     }
 }

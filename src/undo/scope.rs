@@ -41,7 +41,7 @@ pub enum Reason {
     Needed,
 }
 
-pub struct Target {
+pub struct ScopedObject {
     pub id: Id,
     pub at: Time,
     pub reason: Reason,
@@ -49,14 +49,14 @@ pub struct Target {
     pub expands: bool,
 }
 
-pub struct Aim {
+pub struct Scope {
     /// The objects go back to just before this time.
     pub at: Time,
     /// The number of the incident, if exactly one is undone.
     pub incident: Option<u64>,
     pub titles: Vec<String>,
     pub wanted: Wanted,
-    pub targets: Vec<Target>,
+    pub targets: Vec<ScopedObject>,
     pub traces: HashMap<Id, Trace>,
     /// What users have created since, among the objects that were asked for.
     pub created: BTreeSet<Id>,
@@ -72,7 +72,7 @@ pub struct Aim {
     pub deleted_before: Vec<Change>,
 }
 
-impl Aim {
+impl Scope {
     /// The flag with which a later command means the same incident or time.
     pub fn flag(&self) -> String {
         match self.incident {
@@ -97,7 +97,7 @@ struct Search<'s> {
     anchors: BTreeMap<Id, Change>,
 }
 
-pub async fn aim(archive: &Archive, types: &Types<'_>, flags: &UndoFlags) -> anyhow::Result<Aim> {
+pub async fn find(archive: &Archive, types: &Types<'_>, flags: &UndoFlags) -> anyhow::Result<Scope> {
     let home = flags.objects.home(archive);
     let release = flags.release.as_deref().map(|name| Release { archive, types, namespace: &home, name });
     let mut wanted = flags.objects.read(archive, types, flags.is_by_author()).await?;
@@ -356,7 +356,7 @@ impl Search<'_> {
         }
     }
 
-    async fn conclude(self, changes: &[Change], coverage: Coverage, cause: Cause<'_>) -> anyhow::Result<Aim> {
+    async fn conclude(self, changes: &[Change], coverage: Coverage, cause: Cause<'_>) -> anyhow::Result<Scope> {
         let (flags, at) = (self.flags, cause.at);
         let traces = trace::traces(changes, at, &cause.incidents);
         let time_of = |id: &Id, incident: &Incident<'_>| {
@@ -391,9 +391,9 @@ impl Search<'_> {
         let reason = if self.is_named() { Reason::Named } else { Reason::Chosen };
         let deleted = |id: &Id| traces.get(id).and_then(|trace| trace.deleted).map(|(time, _)| time);
         let target =
-            |(id, at): (Id, Time)| Target { expands: self.is_named() || deleted(&id).is_some(), id, at, reason };
+            |(id, at): (Id, Time)| ScopedObject { expands: self.is_named() || deleted(&id).is_some(), id, at, reason };
         let mut known: HashSet<Id> = times.keys().cloned().collect();
-        let mut targets: Vec<Target> = times.into_iter().map(target).collect();
+        let mut targets: Vec<ScopedObject> = times.into_iter().map(target).collect();
 
         let mut deleters = BTreeSet::new();
         for incident in &cause.incidents {
@@ -409,7 +409,7 @@ impl Search<'_> {
                     deleters.extend(is_cleanup.then(|| change.author()));
                     let reason = if is_cleanup { Reason::Chosen } else { Reason::Contained };
                     let (id, at) = (change.id.clone(), time_of(&change.id, incident));
-                    targets.push(Target { id, at, reason, expands: is_cleanup });
+                    targets.push(ScopedObject { id, at, reason, expands: is_cleanup });
                 }
             }
         }
@@ -433,7 +433,7 @@ impl Search<'_> {
             let is_unwanted =
                 flags.at.is_some() || trace.is_created && (flags.delete_created || release_of(id).is_some());
             if let Some(at) = container.as_ref().and_then(deleted).filter(|_| !is_unwanted) {
-                targets.push(Target { id: id.clone(), at, reason: Reason::Contained, expands: false });
+                targets.push(ScopedObject { id: id.clone(), at, reason: Reason::Contained, expands: false });
             }
         }
         let own = cause.incidents.iter().flat_map(|incident| &incident.changes).filter(|change| at <= change.time);
@@ -478,12 +478,14 @@ impl Search<'_> {
             let is_rewritten = rewritten.contains(&(namespace, name));
             let earlier = match release.before(at).await {
                 // A record that can't be decoded describes no objects.
-                Err(error) if !is_rewritten && code(&error).is_none() && !Refusal::of(&error).is_passing() => continue,
+                Err(error) if !is_rewritten && code(&error).is_none() && !Refusal::of(&error).is_transient() => {
+                    continue;
+                }
                 earlier => earlier?,
             };
             for id in earlier.into_iter().filter(|id| !known.contains(id) && (is_rewritten || damaged.contains(id))) {
                 let expands = damaged.contains(&id) && deleted(&id).is_some();
-                targets.push(Target { id, at, reason: Reason::Chosen, expands });
+                targets.push(ScopedObject { id, at, reason: Reason::Chosen, expands });
             }
             if is_rewritten {
                 let is_new = |id: &Id| traces.get(id).is_some_and(|it| it.is_new);
@@ -499,7 +501,7 @@ impl Search<'_> {
             unseen.extend(self.hidden(&cause, targets.iter().any(|target| target.expands)).await?);
         }
         let wanted = self.wanted;
-        Ok(Aim {
+        Ok(Scope {
             at,
             incident,
             titles,

@@ -15,7 +15,7 @@ use crate::piece::Piece;
 use crate::reader::{Part, Reader};
 
 /// A file of blocks without a name, so that nothing is left of it.
-pub struct Annex {
+pub struct Backfill {
     part: Part,
     upto: Revision,
     ends: u64,
@@ -24,14 +24,14 @@ pub struct Annex {
     encryption: Encryption,
 }
 
-impl Annex {
+impl Backfill {
     /// For pieces that follow a revision and its time.
-    pub fn new(directory: &Path, after: Revision, begins: u64, encryption: Encryption) -> io::Result<Annex> {
+    pub fn new(directory: &Path, after: Revision, begins: u64, encryption: Encryption) -> io::Result<Backfill> {
         let path = directory.join("annex");
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path)?;
         fs::remove_file(path)?;
         let part = Part { file: Arc::new(file), bytes: 0, begins, after };
-        Ok(Annex { part, upto: after, ends: begins, purges: HashMap::new(), encryption })
+        Ok(Backfill { part, upto: after, ends: begins, purges: HashMap::new(), encryption })
     }
 
     pub fn bytes(&self) -> u64 {
@@ -68,25 +68,25 @@ impl Reader {
         self.after
     }
 
-    /// Returns false if changes are missing between the annex and the archive.
-    pub fn extend(&mut self, annex: &Annex) -> io::Result<bool> {
-        if annex.upto < self.after {
+    /// Returns false if changes are missing between the backfill and the archive.
+    pub fn extend(&mut self, backfill: &Backfill) -> io::Result<bool> {
+        if backfill.upto < self.after {
             return Ok(false);
         }
-        if annex.part.after < self.after {
+        if backfill.part.after < self.after {
             // The backup keeps what a purge has removed here.
-            let mut purges = annex.purges.clone();
+            let mut purges = backfill.purges.clone();
             for file in 0..self.files.len() {
                 for block in self.blocks(file, |block| !block.header.hashes.is_empty())? {
                     note_purges(&mut purges, &self.changes_in(file, &block)?);
                 }
             }
-            self.files.insert(0, annex.part.clone());
-            self.annexed = Some((self.after, purges));
-            self.after = annex.part.after;
+            self.files.insert(0, backfill.part.clone());
+            self.backfilled = Some((self.after, purges));
+            self.after = backfill.part.after;
         }
         // The files may have more than the retention shows.
-        self.begins = self.files.first().map_or(self.begins, |first| first.begins.max(annex.part.begins));
+        self.begins = self.files.first().map_or(self.begins, |first| first.begins.max(backfill.part.begins));
         Ok(true)
     }
 }
