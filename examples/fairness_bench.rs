@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::Method;
-use kontiki::auth::User;
 use kontiki::replica::bootstrap::flow_control;
-use kontiki::request::{Query, RequestInfo};
 use kontiki::server::fairness::{Call, Fairness, Objects, Seat};
+use kontiki_auth::User;
+use kontiki_base::request::{Query, RequestInfo};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

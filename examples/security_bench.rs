@@ -9,14 +9,15 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use bytes::Bytes;
 use http::{HeaderValue, Request};
-use kontiki::audit::{Audit, Received, Trail};
-use kontiki::auth::authorize::ResourceOrPath;
-use kontiki::auth::jwt::Token;
-use kontiki::auth::jwt::keys::{Key, PrivateKey};
-use kontiki::auth::rbac::Rbac;
-use kontiki::auth::{Attributes, User};
-use kontiki::config::{AuditDelivery, AuditFormat, AuditLog, AuditMode};
-use kontiki::request::{Query, RequestInfo};
+use kontiki_audit::config::{AuditDelivery, AuditFormat, AuditLog, AuditMode};
+use kontiki_audit::{Audit, Received, Trail};
+use kontiki_auth::authorize::ResourceOrPath;
+use kontiki_auth::jwt::Token;
+use kontiki_auth::jwt::keys::{Key, PrivateKey};
+use kontiki_auth::rbac::Rbac;
+use kontiki_auth::{Attributes, User};
+use kontiki_base::request::{Query, RequestInfo};
+use kontiki_outgoing::egress::Egress;
 use kontiki_storage::{
     Command, Content, DataKey, Encryption, Keyring, LogPosition, Options, Proposal, Store, Transaction, Write,
 };
@@ -150,7 +151,8 @@ async fn audit(dir: &Path) -> anyhow::Result<()> {
             compress: false,
             delivery,
         };
-        let audit = Audit::start(&kontiki::config::Audit { policy_file: Some(policy), log: Some(log), webhook: None })?;
+        let config = kontiki_audit::config::Audit { policy_file: Some(policy), log: Some(log), webhook: None };
+        let audit = Audit::through(&Egress::default(), &config, 256 << 20)?;
         let (head, ()) = Request::post("/api/v1/namespaces/default/configmaps?fieldManager=kubectl-create")
             .header("user-agent", "kubectl/v1.36.0 (linux/amd64) kubernetes/0000000")
             .body(())?

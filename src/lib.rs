@@ -20,4 +20,5 @@ pub mod server;
 mod undo;
 
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use {released::*, replica::released as metrics, server::config};

@@ -1,4 +1,5 @@
 //! The function of the first release that uses the egress of the whole process.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use kontiki_base::config::ConfigError;
 use kontiki_outgoing::released::EGRESS;

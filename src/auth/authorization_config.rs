@@ -21,6 +21,7 @@ use super::webhook::{Authority, ReviewVersion};
 use crate::config::{Authorization, AuthorizationMode, AuthorizationWebhook};
 
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use crate::released::read;
 
 const CONFIG_FLAG: &str = "--authorization-config";

@@ -364,6 +364,7 @@ mod tests {
 
     use futures_util::future::select_all;
     use kontiki_api::selector::{FieldSelector, LabelSelector};
+    use kontiki_outgoing::egress::Egress;
 
     use super::*;
     use crate::User;
@@ -430,7 +431,7 @@ mod tests {
         };
         let authority = Arc::new(Authority {
             name: "silent".into(),
-            webhook: Webhook::of_kubeconfig(&kubeconfig).unwrap(),
+            webhook: Webhook::through(&Egress::default(), &kubeconfig).unwrap(),
             version: ReviewVersion::V1,
             timeout: Duration::from_secs(30),
             authorized_ttl: Duration::ZERO,

@@ -48,6 +48,7 @@ pub use self::purge::purged_versions;
 use self::purge::{Purges, purged_by};
 pub use self::reader::Reader;
 use self::recorder::Recorder;
+#[allow(deprecated)]
 pub use self::released::Listed;
 use self::segments::Segments;
 use self::usage::{Usage, Writes};

@@ -1,4 +1,5 @@
 //! Questions of earlier releases, whose whole answer is in memory.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use std::collections::BTreeMap;
 

@@ -132,11 +132,20 @@ impl Rig {
     }
 
     fn at(&self, selector: &Selector, time: u64) -> Result<Objects, Error> {
-        let objects = self.reader()?.objects(selector, time)?.into_iter();
-        let value = |(key, version): (kontiki_storage::Key, Version)| {
-            (key.to_string(), version.record(key).map_or(b"purged".to_vec(), |record| record.value.to_vec()))
-        };
-        Ok(objects.map(value).collect())
+        let (reader, mut objects) = (self.reader()?, Objects::new());
+        let mut scan = reader.scan(Some(selector.clone()), reader.at_time(time)?);
+        while !scan.is_done() {
+            for (key, version) in reader.next_batch(&mut scan)? {
+                objects.insert(key.to_string(), version.record(key).map_or(b"purged".to_vec(), |it| it.value.to_vec()));
+            }
+        }
+        Ok(objects)
+    }
+
+    /// The newest changes without purges, and whether there are more.
+    fn changes(&self, selector: Selector, since: u64, limit: usize) -> Result<(Vec<Entry>, bool), Error> {
+        let (entries, next) = self.reader()?.page(&Listing { since, ..Listing::of(selector, limit) })?;
+        Ok((entries.into_iter().filter(|entry| !entry.is_purge).collect(), next.is_some()))
     }
 
     fn files(&self) -> Vec<PathBuf> {
@@ -262,6 +271,7 @@ proptest! {
             }
         }
         let ((time, expected), reader) = (&states[known], rig.reader().unwrap());
+        #[allow(deprecated, reason = "the test of this released function")]
         let reverted = reader.reverted(None, *time).unwrap().into_iter().map(|(key, version)| (key.clone(), version.record(key)));
         let mut archive = rig.store().archive_of(&reader.view, reverted, 1, 0, "");
         let file: Vec<u8> = std::iter::from_fn(|| archive.next_piece().unwrap()).flatten().collect();
@@ -313,8 +323,7 @@ fn changes_are_listed_with_their_origin_and_versions() {
     for value in ["one", "two", "", "three"] {
         rig.write(&[("secrets/a/x", value), ("secrets/b/x", value), ("events/a/x", value), ("_nodeports/1", value)]);
     }
-    let reader = rig.reader().unwrap();
-    let (listed, has_more) = reader.changes(&select("a", "x"), 0, 3).unwrap();
+    let (listed, has_more) = rig.changes(select("a", "x"), 0, 3).unwrap();
     let text = |version: &Version| version.record("k".into()).map(|record| record.value[1..].to_vec());
     let found: Vec<_> = listed.iter().map(|it| (it.change.kind, text(&it.change.before), text(&it.after))).collect();
     let some = |value: &str| Some(value.as_bytes().to_vec());
@@ -326,7 +335,7 @@ fn changes_are_listed_with_their_origin_and_versions() {
     assert_eq!((&found[..], has_more), (&expected[..], true));
     let last = &listed[2].change;
     assert_eq!((last.time, &*last.user, &*last.verb), (rig.now, "alice", "update"));
-    let (recent, has_more) = reader.changes(&Selector::default(), rig.now, 10).unwrap();
+    let (recent, has_more) = rig.changes(Selector::default(), rig.now, 10).unwrap();
     let keys: Vec<_> = recent.iter().map(|it| it.change.key.as_str()).collect();
     assert_eq!((&keys[..], has_more), (&["secrets/a/x", "secrets/b/x"][..], false));
 }
@@ -376,7 +385,7 @@ fn purged_and_encrypted_versions_leave_the_disk() {
     rig.maintain();
     assert!((0..30).all(|n| !rig.has_on_disk(&noise(n, 4))) && rig.has_on_disk(&noise(99, 4)));
     assert_eq!(rig.at(&select("a", "x"), times[3]).unwrap()["secrets/a/x"], b"purged");
-    assert_eq!(rig.reader().unwrap().changes(&select("a", "x"), 0, 100).unwrap().0.len(), 30);
+    assert_eq!(rig.changes(select("a", "x"), 0, 100).unwrap().0.len(), 30);
 
     for key in [1, 2] {
         rig.keys.push(key);
@@ -426,7 +435,7 @@ fn archive_with_a_hole_never_answers_for_the_time_before() {
         rig.history().close(rig.now);
         rig.start(if name == "another cluster" { 2 } else { 1 });
         let late = rig.fill(2);
-        let all = rig.reader().unwrap().changes(&Selector::default(), 0, 1000).map(|(listed, _)| listed.len());
+        let all = rig.changes(Selector::default(), 0, 1000).map(|(listed, _)| listed.len());
         assert!(all.is_err() || all.is_ok_and(|count| count < 60), "{name}");
         assert!(name.contains("clock") || rig.at(&Selector::default(), times[0]).is_err(), "{name}");
         assert!(
@@ -451,7 +460,9 @@ fn retained_events_fill_a_full_queue_in() {
         rig.write(&[(&format!("secrets/b/{n}"), "")]);
         rig.maintain();
     }
-    assert!(matches!(rig.at(&Selector::default(), written), Err(Error::TooLarge(5000))));
+    #[allow(deprecated, reason = "only this released function holds its whole answer")]
+    let whole = rig.reader().unwrap().objects(&Selector::default(), written);
+    assert!(matches!(whole, Err(Error::TooLarge(5000))));
 }
 
 #[test]
@@ -576,7 +587,7 @@ fn history_of_one_object_among_many_changes() {
         rig.maintain();
     }
     let began = Instant::now();
-    let (listed, _) = rig.reader().unwrap().changes(&select("n7", "7"), 0, 1000).unwrap();
+    let (listed, _) = rig.changes(select("n7", "7"), 0, 1000).unwrap();
     println!("{} versions among {count} changes: {:?}", listed.len(), began.elapsed());
     assert_eq!(listed.len(), 10);
 }

@@ -32,6 +32,7 @@ pub use super::egress::ConnectError;
 use super::egress::{Egress, Network, Stream, io_words};
 use super::services::resolve;
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use crate::released::pooled;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
 //! The functions of the first release that take no [`Egress`]. They share one for the whole process.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use std::path::Path;
 use std::pin::Pin;

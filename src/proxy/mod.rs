@@ -46,6 +46,7 @@ pub use client::{Backends, Via};
 pub use delegate::ApiServer;
 pub use nodes::{Kubelet, check_address, resolve_checked};
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use released::check_host;
 pub use services::proxied;
 pub use translate::Streams;

@@ -1,4 +1,5 @@
 //! The functions of the first release that have other names now, or that use the egress of the whole process.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use kontiki_api::error::Result;
 use kontiki_base::config::ConfigError;

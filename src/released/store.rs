@@ -1,4 +1,5 @@
 //! Proposals without a [`Proposer`]. They share one set of windows.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use std::sync::{Arc, LazyLock};
 

@@ -1,4 +1,5 @@
 //! `kontiki::metrics` of the first release: the metrics of several modules behind one name.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use std::net::IpAddr;
 use std::ops::Deref;

@@ -159,6 +159,7 @@ pub(super) async fn start(told: &Config, threads: &Threads, lacks: &mut Lacks) -
     }
     join::check_replacement(told)?;
     addresses::check_peers(told, resident.is_some())?;
+    #[allow(deprecated, reason = "a program of an earlier release may have configured it")]
     let egress = kontiki_outgoing::released::configured().unwrap_or_default();
     told.egress_file.as_deref().map(|file| egress.configure(file)).transpose()?;
     let told = &kubeadm::resolve(told, resident.is_some()).await?;

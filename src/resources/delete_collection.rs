@@ -8,6 +8,7 @@ use kontiki_storage::Kept;
 use kontiki_store::split_key;
 
 use super::options::DeleteOptions;
+#[allow(deprecated)]
 pub use super::released::delete_collection;
 use super::{Request, delete, list};
 

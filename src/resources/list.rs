@@ -31,6 +31,7 @@ use crate::resources::metrics::METRICS;
 use crate::resources::selection::Selection;
 use crate::resources::versions::Derived;
 
+#[allow(deprecated)]
 pub use super::released::{list, select};
 
 /// How long a list waits for this replica to apply the requested revision.

@@ -40,6 +40,7 @@ pub mod watch;
 
 // The paths of the first release.
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use {
     self::Checkpoint as Remarks,
     self::released::{outside, run},
@@ -166,6 +167,7 @@ pub struct Request {
     #[doc(hidden)]
     pub opinions: Calls,
     #[doc(hidden)]
+    #[allow(deprecated)]
     pub answers: outside::Answers,
 }
 
@@ -249,6 +251,7 @@ impl Request {
             registry: self.registry.clone(),
             draw: seed.clone(),
             opinions: calls.clone(),
+            #[allow(deprecated)]
             answers: outside::Answers::of(calls.clone()),
             seed,
             calls,

@@ -420,6 +420,7 @@ mod tests {
     use kontiki_api::custom::Definition;
     use kontiki_api::discovery::{BUILTIN, Registry, custom_resources};
     use kontiki_api::schema::{self, Node, Type};
+    use kontiki_outgoing::egress::Egress;
     use serde_json::{Value, json};
 
     use super::*;
@@ -452,7 +453,7 @@ mod tests {
             (format!("widgets.g.io/a/{version}"), value.to_string())
         };
         fixtures::put(&store, [widget("v1", json!({"paint": "blue"})), widget("v2", json!({"color": "blue"}))]);
-        let (view, widgets, callouts) = (store.view(), widgets(), Callouts::new(store.clone()));
+        let (view, widgets, callouts) = (store.view(), widgets(), Callouts::through(&Egress::default(), store.clone()));
         let records: Vec<_> = view.prefix("widgets.g.io/").cloned().collect();
 
         for (selector, expected) in [("spec.color=blue", [false, true]), ("spec.color!=blue", [false, false])] {

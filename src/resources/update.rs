@@ -25,6 +25,7 @@ use crate::resources::kinds::devices;
 use crate::resources::kinds::services;
 use crate::resources::kinds::signers;
 
+#[allow(deprecated)]
 pub use super::released::decide;
 
 pub async fn update(request: &mut Request) -> Result<Answer> {

@@ -33,6 +33,7 @@ pub(crate) use self::cache::clear_cache;
 use self::cache::{Content, Form, keep};
 pub use self::cache::{Derived, Slot, evict_idle, limit_cache};
 pub use self::listed::{Item, Listed};
+#[allow(deprecated)]
 pub use super::released::converted;
 use crate::resources::convert::Call;
 use crate::resources::{Answer, Object, Request, selection, stored};

@@ -544,6 +544,7 @@ impl Exchange {
             registry,
             draw: seed.clone(),
             opinions: calls.clone(),
+            #[allow(deprecated)]
             answers: crate::resources::outside::Answers::of(calls.clone()),
             seed,
             calls,

@@ -65,6 +65,7 @@ pub use key::{Key, Revision};
 pub use meter::{DatabaseStats, Meter};
 pub use record::Record;
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use released::*;
 pub use reseal::Reseal;
 pub use scrub::{Damage, Scrub};

@@ -1,4 +1,5 @@
 //! Names of earlier releases. Programs that use them keep working.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 pub use crate::Fingerprint as Witness;
 use crate::{Revision, Store};

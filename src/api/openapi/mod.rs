@@ -34,6 +34,7 @@ use components::{Components, Kinds, reference};
 use descriptions::Descriptions;
 pub use kontiki_descriptions as descriptions;
 pub use kontiki_values::openapi::Form;
+#[allow(deprecated)]
 pub use released::Document;
 use stream::Piece;
 #[doc(hidden)]

@@ -1,4 +1,5 @@
 //! Whole documents, for programs of earlier releases. The server sends streams.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use std::sync::Arc;
 

@@ -11,6 +11,14 @@ use kontiki_test_support::files::release;
 use super::*;
 use crate::discovery::BUILTIN;
 
+fn text_of(stream: Stream) -> String {
+    String::from_utf8(stream.plain().flatten().collect()).expect("text")
+}
+
+fn json_of(stream: Stream) -> Value {
+    serde_json::from_str(&text_of(stream)).expect("JSON")
+}
+
 fn recorded(file: &str) -> Value {
     serde_json::from_str(&std::fs::read_to_string(release(file)).expect("readable")).expect("JSON")
 }
@@ -95,11 +103,11 @@ fn version_3_matches_that_of_kubernetes() {
     let ours = Value::from(openapi.index(&BUILTIN));
     assert_eq!(paths(&ours), paths(&index["paths"]));
     for path in paths(&index["paths"]) {
-        let document = openapi.document(&BUILTIN, &path).expect("a document");
+        let document = openapi.stream_v3(&BUILTIN, &path).expect("a document");
         let url = ours[&path]["serverRelativeURL"].as_str().expect("a URL");
         assert_eq!(url, format!("/openapi/v3/{path}?hash={}", document.hash));
         let theirs = recorded(&format!("openapi-v3/{}.json", path.replace('/', "_")));
-        compare(&path, serde_json::from_slice(&document.plain()).expect("JSON"), theirs);
+        compare(&path, json_of(document), theirs);
     }
 }
 
@@ -108,8 +116,7 @@ fn version_3_matches_that_of_kubernetes() {
 fn version_2_matches_that_of_kubernetes() {
     let mut theirs = recorded("openapi-v2.json");
     let openapi = OpenApi::default();
-    let ours: Value =
-        serde_json::from_slice(&openapi.v2(&Arc::new(Registry::builtin()), Vec::new()).plain()).expect("JSON");
+    let ours: Value = json_of(openapi.stream_v2(&Arc::new(Registry::builtin()), Vec::new(), Encoding::Json));
     // The document of kube-apiserver lists common parameters once.
     let shared = take(&mut theirs, "parameters");
     let resolve = |parameters: &mut Value| {
@@ -142,8 +149,7 @@ fn take(value: &mut Value, field: &str) -> BTreeMap<String, Value> {
 #[test]
 fn all_types_and_fields_have_descriptions() {
     let openapi = OpenApi::default();
-    let document: Value =
-        serde_json::from_slice(&openapi.document(&BUILTIN, "apis/apps/v1").expect("apps/v1").plain()).expect("JSON");
+    let document: Value = json_of(openapi.stream_v3(&BUILTIN, "apis/apps/v1").expect("apps/v1"));
     let deployment = &document["components"]["schemas"]["io.k8s.api.apps.v1.Deployment"];
     assert_eq!(deployment["description"], "Deployment enables declarative updates for Pods and ReplicaSets.");
     assert_eq!(
@@ -188,10 +194,9 @@ fn custom_resource_documents_change_with_their_definitions() {
         Arc::new(Registry::with_custom(&crate::discovery::custom_resources(&definition)))
     };
     let (openapi, path) = (OpenApi::default(), "apis/example.com/v1");
-    let read = |document: &Document| serde_json::from_slice::<Value>(&document.plain()).expect("JSON");
     let (first, second) = (registry("In litres."), registry("In gallons."));
-    let document = openapi.document(&first, path).expect("a document");
-    let text = read(&document);
+    let document = openapi.stream_v3(&first, path).expect("a document");
+    let (hash, text) = (document.hash.clone(), json_of(document));
     let schemas = &text["components"]["schemas"];
     assert_eq!(schemas["com.example.v1.Bucket"]["properties"]["size"]["description"], "In litres.");
     let item = &text["paths"]["/apis/example.com/v1/namespaces/{namespace}/buckets/{name}"];
@@ -203,13 +208,14 @@ fn custom_resource_documents_change_with_their_definitions() {
     for name in text.split("#/components/schemas/").skip(1).filter_map(|rest| rest.split('"').next()) {
         assert!(!schemas[name].is_null(), "{name}");
     }
-    assert_eq!(document.gzip, openapi.document(&first, path).expect("a document").gzip);
-    let changed = openapi.document(&second, path).expect("a document");
-    assert_ne!(document.hash, changed.hash);
+    let gzip = || openapi.stream_v3(&first, path).expect("a document").gzip().collect::<Vec<_>>().concat();
+    assert_eq!(gzip(), gzip());
+    let changed = openapi.stream_v3(&second, path).expect("a document");
+    assert_ne!(hash, changed.hash);
     assert!(openapi.index(&second)[path]["serverRelativeURL"].as_str().is_some_and(|url| url.ends_with(&changed.hash)));
-    let whole = read(&openapi.v2(&second, Vec::new()));
+    let whole = json_of(openapi.stream_v2(&second, Vec::new(), Encoding::Json));
     assert_eq!(whole["definitions"]["com.example.v1.Bucket"]["properties"]["size"]["description"], "In gallons.");
-    assert!(openapi.document(&BUILTIN, path).is_none());
+    assert!(openapi.stream_v3(&BUILTIN, path).is_none());
 }
 
 #[test]
@@ -231,7 +237,7 @@ fn version_2_includes_group_versions_of_other_servers() {
     });
     let part = Arc::new(Part::read(document, "metrics.k8s.io", "v1beta1"));
     let (openapi, registry) = (OpenApi::default(), Arc::new(Registry::builtin()));
-    let whole: Value = serde_json::from_slice(&openapi.v2(&registry, vec![part]).plain()).expect("JSON");
+    let whole: Value = json_of(openapi.stream_v2(&registry, vec![part], Encoding::Json));
     let path = &whole["paths"]["/apis/metrics.k8s.io/v1beta1/nodes"];
     assert_eq!(path["parameters"], json!([{"name": "name", "in": "path"}]));
     assert_eq!(whole["definitions"]["NodeMetrics"], json!({"type": "object"}));
@@ -284,8 +290,8 @@ fn version_2_has_each_name_once_and_a_hash_for_each_content() {
         "definitions": names.map(|name| (name.to_owned(), json!({"description": "other"}))).into_iter().collect::<Map<_, _>>(),
     });
     let part = Arc::new(Part::read(other, "example.com", "v1"));
-    let document = openapi.v2(&registry, vec![part.clone(), part]);
-    let text = String::from_utf8(document.plain().to_vec()).expect("text");
+    let document = openapi.stream_v2(&registry, vec![part.clone(), part], Encoding::Json);
+    let (with_parts, text) = (document.hash.clone(), text_of(document));
     for name in names.iter().chain(&["/apis/example.com/v1/axes"]) {
         assert_eq!(text.matches(&format!("\"{name}\":")).count(), 1, "{name}");
     }
@@ -295,7 +301,7 @@ fn version_2_has_each_name_once_and_a_hash_for_each_content() {
 
     let hash = |registry: &Arc<Registry>, encoding| openapi.stream_v2(registry, Vec::new(), encoding).hash;
     let hashes = BTreeSet::from([
-        document.hash.clone(),
+        with_parts,
         hash(&registry, Encoding::Json),
         hash(&registry, Encoding::Protobuf),
         hash(&Arc::new(Registry::builtin()), Encoding::Json),

@@ -429,9 +429,11 @@ mod tests {
         let content = format!("apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\n{text}");
         let mut errors = Errors::default();
         let file = File { flag: "", path: Default::default(), fix: "" };
-        AuthenticationConfiguration::decode(&file, content.as_bytes())
-            .unwrap()
-            .compile(&["https://own".into()], &mut errors);
+        AuthenticationConfiguration::decode(&file, content.as_bytes()).unwrap().compile_with(
+            &Egress::default(),
+            &["https://own".into()],
+            &mut errors,
+        );
         errors.kept().iter().map(ToString::to_string).collect()
     }
 

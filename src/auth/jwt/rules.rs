@@ -239,6 +239,7 @@ impl Rules {
 #[cfg(test)]
 mod tests {
     use kontiki_api::field::Errors;
+    use kontiki_outgoing::egress::Egress;
 
     use super::super::configuration::AuthenticationConfiguration;
     use super::*;
@@ -253,7 +254,7 @@ mod tests {
         let mut errors = Errors::default();
         let file = File { flag: "", path: Default::default(), fix: "" };
         let parsed = AuthenticationConfiguration::decode(&file, content.as_bytes()).unwrap();
-        let compiled = parsed.compile(&[], &mut errors);
+        let compiled = parsed.compile_with(&Egress::default(), &[], &mut errors);
         assert!(errors.is_empty(), "{:?}", errors.kept());
         let Value::Object(claims) = claims else { panic!("not an object") };
         compiled[0].user(&claims)

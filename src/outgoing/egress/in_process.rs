@@ -6,6 +6,7 @@ use tokio::sync::mpsc::{Receiver, channel};
 
 use super::{Egress, Stream};
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use crate::released::listen;
 
 /// Maximum number of connections that wait to be served.

@@ -31,6 +31,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use crate::released::{configure, dial, is_configured, is_proxied};
 use kontiki_base::metrics::{counters, histograms};
 pub use kontiki_pki::proxy::{Duplex, Stream};

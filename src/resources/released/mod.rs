@@ -1,5 +1,6 @@
 //! The released functions that work on whole records. The server's own lists have [`Kept`] ones, and put each value together
 //! only while it is sent.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 pub mod outside;
 

@@ -36,6 +36,7 @@ use kontiki_limits::compute;
 use kontiki_limits::connections::Connection;
 use kontiki_storage::Kept;
 
+#[allow(deprecated)]
 pub use super::released::{answer, takes_long};
 
 /// Minimum size in bytes of a body that is compressed, for clients that accept gzip.

@@ -2,9 +2,6 @@
 
 use std::sync::LazyLock;
 
-use kontiki::audit::chain::Checker;
-use kontiki::audit::policy::Policy;
-use kontiki::request::{Query, RequestInfo};
 use kontiki::resources::list::Token;
 use kontiki_api::cel;
 use kontiki_api::codec::excerpt::{Excerpt, Unread};
@@ -26,6 +23,9 @@ use kontiki_api::patch::{self, PatchKind};
 use kontiki_api::schema::{Node, builtin};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
 use kontiki_api::{quantity as amounts, table, time as times};
+use kontiki_audit::chain::Checker;
+use kontiki_audit::policy::Policy;
+use kontiki_base::request::{Query, RequestInfo};
 use serde_json::{Value, json};
 
 use crate::SEPARATOR;

@@ -2,13 +2,14 @@
 
 use std::sync::LazyLock;
 
-use kontiki::auth::jwt::Token;
-use kontiki::auth::jwt::configuration::AuthenticationConfiguration;
-use kontiki::auth::jwt::keys::{Key, PrivateKey};
-use kontiki::auth::jwt::provider;
-use kontiki::config::file::File;
-use kontiki::encryption::Providers;
 use kontiki_api::field::Errors;
+use kontiki_auth::jwt::Token;
+use kontiki_auth::jwt::configuration::AuthenticationConfiguration;
+use kontiki_auth::jwt::keys::{Key, PrivateKey};
+use kontiki_auth::jwt::provider;
+use kontiki_base::config::file::File;
+use kontiki_outgoing::egress::Egress;
+use kontiki_store::encryption::Providers;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
@@ -62,7 +63,7 @@ pub fn authentication_configuration(bytes: &[u8]) {
     let from = File { flag: "--authentication-config", path: Default::default(), fix: "" };
     let Ok(parsed) = AuthenticationConfiguration::decode(&from, file) else { return };
     let mut errors = Errors::default();
-    let rules = parsed.compile(&["https://kubernetes.default.svc".into()], &mut errors);
+    let rules = parsed.compile_with(&Egress::default(), &["https://kubernetes.default.svc".into()], &mut errors);
     let claims = serde_json::from_slice(claims).unwrap_or_else(|_| json!({"sub": "a"}));
     if let (true, Value::Object(claims)) = (errors.is_empty(), claims) {
         for rules in rules {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// The modules of the root crate, from top to bottom.
 const LAYERS: &[&str] =
-    &["released", "cli", "balancer", "undo", "etcd", "console", "replica", "server", "resources", "admission", "proxy"];
+    &["cli", "balancer", "undo", "etcd", "console", "replica", "server", "resources", "admission", "proxy"];
 
 fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).expect("a directory") {
@@ -42,8 +42,7 @@ fn named(text: &str) -> impl Iterator<Item = &str> {
 fn modules_import_only_from_layers_below() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut wrong = Vec::new();
-    // Nothing is above the first.
-    for layer in &LAYERS[1..] {
+    for layer in LAYERS {
         let mut files = Vec::new();
         sources(&src.join(layer), &mut files);
         for file in files.iter().filter(|file| !file.ends_with("tests.rs")) {
@@ -52,6 +51,9 @@ fn modules_import_only_from_layers_below() {
             wrong.extend(above.map(|name| format!("{} imports from {name}", file.display())));
         }
     }
+    // The crate's root imports it.
+    let mut released = texts(&["src/released"]).into_iter();
+    assert!(released.all(|(_, text)| named(&text).next().is_none()), "src/released imports from its crate");
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -62,6 +64,26 @@ fn texts(folders: &[&str]) -> Vec<(PathBuf, String)> {
     let read =
         |file: PathBuf| (file.strip_prefix(root).expect("below").to_owned(), read_to_string(&file).expect("text"));
     files.into_iter().map(read).collect()
+}
+
+/// Modules that only lead to others. Clippy finds the uses of former functions, because they are deprecated while it runs.
+const OLD_MODULES: &[&str] = &["kontiki_outgoing::credentials", "kontiki_store::backup", "resources::backends"];
+
+#[test]
+fn only_the_test_of_the_promise_uses_old_paths() {
+    let mut wrong = Vec::new();
+    for (file, text) in texts(&["src", "examples", "tests"]) {
+        let is_shim = file.iter().any(|part| part == "released" || part == "released.rs");
+        // Without comments and strings.
+        let code = text.lines().filter(|_| !is_shim).filter_map(|line| line.split(['"', '/']).next());
+        for line in code {
+            let is_current = |path: &str| LAYERS.iter().any(|layer| path.starts_with(layer));
+            if !line.split("kontiki::").skip(1).all(is_current) || OLD_MODULES.iter().any(|old| line.contains(old)) {
+                wrong.push(format!("{}: {line}", file.display()));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "import these from the crates that define them: {wrong:#?}");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! The public items of the first release. This file compiles as long as each is still at its path.
-#![allow(unused_imports, reason = "importing is the check")]
+#![allow(unused_imports, deprecated, reason = "importing is the check")]
 
 mod audit { use kontiki::audit::{Audit, MAX_OBJECT_BYTES, Open, Received, Trail}; }
 mod audit_chain { use kontiki::audit::chain::{Chain, Checker, PREVIOUS}; }
@@ -125,9 +125,11 @@ mod server_zpages { use kontiki::server::zpages::{FLAGZ, Pages, STATUSZ}; }
 mod store { use kontiki::store::{TIMED_OUT, TOO_MANY, check_growth, decode_stored, fresh_view, key, place, place_of, propose, propose_for, takes_long}; }
 mod store_rules { use kontiki::store::rules::{unchanged}; }
 mod traces { use kontiki::traces::{Configuration, Span, Trace, of_request, pass_on, start, stop}; }
+mod values { use kontiki_api::codec::{Target, request::Target as _}; }
 
 /// Names that have changed since a release.
 #[expect(dead_code, reason = "compiling is the check")]
+#[cfg_attr(clippy, expect(deprecated, reason = "Clippy must refuse such calls elsewhere"))]
 async fn renamed(request: &mut kontiki::resources::Request, store: &kontiki_storage::Store) -> Option<kontiki_storage::Witness> {
     let _: (&kontiki::resources::Draw, &kontiki::auth::Opinions) = (&request.draw, &request.opinions);
     request.answers.fetch(Vec::new(), request.deadline).await.ok()?;
