@@ -29,30 +29,29 @@ impl Conditions {
     ///
     /// # Errors
     /// A condition can't be evaluated, and `failurePolicy` is `Fail`.
-    pub fn hold<'d>(&'d self, variables: &Composed<'d, '_>) -> Result<bool, String> {
+    pub fn hold<'d>(&'d self, variables: &Composed<'d, '_>) -> Result<bool, Fault> {
         let mut budget = MATCH_CONDITIONS_BUDGET;
-        let mut errors: Vec<String> = Vec::new();
+        let mut errors: Vec<Fault> = Vec::new();
         for expression in &self.expressions {
             match expression.run(variables, &mut budget) {
                 Ok(value) if value.as_bool() == Some(false) => return Ok(false),
                 Ok(_) => {}
                 Err(fault @ Fault::Budget) => {
-                    errors = vec![fault.to_string()];
+                    errors = vec![fault];
                     break;
                 }
-                Err(fault) => {
-                    let text = fault.to_string();
-                    if !errors.contains(&text) {
-                        errors.push(text);
-                    }
-                }
+                Err(fault) if errors.contains(&fault) => {}
+                Err(fault) => errors.push(fault),
             }
         }
-        match &*errors {
-            [] => Ok(true),
+        match errors.len() {
+            0 => Ok(true),
             _ if !self.fail => Ok(false),
-            [one] => Err(one.clone()),
-            many => Err(format!("[{}]", many.join(", "))),
+            1 => Err(errors.remove(0)),
+            _ => {
+                let texts: Vec<String> = errors.iter().map(Fault::to_string).collect();
+                Err(Fault::Expression(format!("[{}]", texts.join(", "))))
+            }
         }
     }
 }

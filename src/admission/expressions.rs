@@ -25,10 +25,11 @@ pub struct Expression {
 }
 
 /// The reason for a failed expression.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub enum Fault {
     /// The cost budget is exhausted, so no further expressions run.
     Budget,
+    Compilation(String),
     Expression(String),
 }
 
@@ -38,7 +39,7 @@ impl fmt::Display for Fault {
             Fault::Budget => {
                 "validation failed due to running out of cost budget, no further validation rules will be run"
             }
-            Fault::Expression(text) => text,
+            Fault::Compilation(text) | Fault::Expression(text) => text,
         })
     }
 }
@@ -52,7 +53,7 @@ impl Expression {
     /// Runs the expression. Its cost, including the variables that it evaluates, is deducted from the budget.
     pub fn run<'d>(&'d self, variables: &Composed<'d, '_>, budget: &mut u64) -> Result<cel::Value<'d>, Fault> {
         let program = self.program.as_ref();
-        let program = program.map_err(|why| Fault::Expression(format!("compilation error: {why}")))?;
+        let program = program.map_err(|why| Fault::Compilation(format!("compilation error: {why}")))?;
         let result = program.run(variables, budget);
         match (budget.checked_sub(variables.take_cost()), result) {
             (None, _) | (_, Err(RunError::OutOfBudget)) => {

@@ -179,7 +179,7 @@ impl Authority {
         let answer = self.call(spec, trace).await;
         let result = match &answer {
             Ok(_) => "success",
-            Err(error) if error.message.ends_with("context deadline exceeded") => "timeout",
+            Err(error) if error.is_timeout() => "timeout",
             Err(_) => "error",
         };
         let labels = [&*self.name, result];

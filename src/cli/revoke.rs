@@ -7,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use http::{Method, StatusCode};
+use http::Method;
 use kontiki_auth::NODE_PREFIX;
 use kontiki_auth::revocations::{Revocation, Subject};
 use kontiki_outgoing::cluster::Failed;
@@ -134,10 +134,7 @@ pub(super) fn request<T: DeserializeOwned>(
 ) -> anyhow::Result<T> {
     let path = format!("{path}?{}", encode_query(parameters));
     let answer = block_on(ask(access, method, &path, Bytes::new(), REQUEST_TIMEOUT));
-    // Only the path's handler answers with a Status.
-    let is_unknown =
-        |failed: &Failed| failed.code == StatusCode::NOT_FOUND && failed.to_string().contains("page not found");
-    if answer.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(is_unknown)) {
+    if answer.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(Failed::is_unknown_path)) {
         bail!("the server runs a release without revocation and rotation: upgrade all replicas first");
     }
     Ok(serde_json::from_value(answer?)?)

@@ -65,6 +65,8 @@ const MAX_LONG_RESPONSES: usize = 8;
 const MAX_QUOTED_BYTES: usize = 2048;
 /// Maximum number of retries that the server requests by `Retry-After`.
 const MAX_RETRIES: usize = 10;
+/// How the error of a call ends that has got no answer in time.
+const TIMED_OUT: &str = "context deadline exceeded";
 const MAX_REDIRECTS: usize = 10;
 
 static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -143,6 +145,12 @@ impl CallError {
     /// There was no response, or an invalid one.
     fn unavailable(message: impl Into<String>) -> CallError {
         CallError::new(503, message)
+    }
+
+    /// Released programs build this type from its two fields, so it can't have a third for the kind of error.
+    #[doc(hidden)]
+    pub fn is_timeout(&self) -> bool {
+        self.message.ends_with(TIMED_OUT)
     }
 
     /// Whether kube-apiserver retries after this error.
@@ -406,8 +414,7 @@ impl Webhook {
         traces::pass_on(trace, &mut webhook.headers);
         let call = async move {
             let answer = timeout_at(deadline, webhook.exchange(&url, body)).await;
-            let answer =
-                answer.unwrap_or_else(|_| Err(CallError::sending(&Method::POST, &url, "context deadline exceeded")));
+            let answer = answer.unwrap_or_else(|_| Err(CallError::sending(&Method::POST, &url, TIMED_OUT)));
             webhook.count(answer.as_ref().ok());
             answer
         };

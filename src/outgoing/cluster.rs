@@ -37,8 +37,24 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3600);
 pub struct Failed {
     pub code: StatusCode,
     message: String,
+    /// The body, if it is a `Status`.
+    status: Option<Value>,
     /// The time on the server's clock, in Unix seconds.
     date: Option<i64>,
+}
+
+#[doc(hidden)]
+impl Failed {
+    /// Whether the server has no handler for the path. Handlers answer with a `Status`.
+    pub fn is_unknown_path(&self) -> bool {
+        self.code == StatusCode::NOT_FOUND && self.status.is_none()
+    }
+
+    /// The paths of the fields that the server has refused.
+    pub fn fields(&self) -> impl Iterator<Item = &str> {
+        let causes = self.status.iter().flat_map(|status| status.list_at(&["details", "causes"]));
+        causes.map(|cause| cause.text_at(&["field"]))
+    }
 }
 
 /// The certificate of a server, or that of its CA, is not valid now. This is not a [`tls_error`], whose usual cause is
@@ -137,7 +153,7 @@ pub fn explain(kubeconfig: &Kubeconfig, mut error: anyhow::Error) -> anyhow::Err
         *text = format!("the cluster's CA {dates}");
     }
     // The server doesn't say why it refuses a certificate.
-    if let Some(Failed { code: StatusCode::UNAUTHORIZED, message, date: Some(now) }) = error.downcast_mut()
+    if let Some(Failed { code: StatusCode::UNAUTHORIZED, message, date: Some(now), .. }) = error.downcast_mut()
         && let Some((certificate, _)) = &kubeconfig.client
     {
         if let Some(dates) = each_out_of_date(certificate, *now).flatten().next() {
@@ -235,11 +251,13 @@ async fn round_trip(
     }
     let date = response.headers().get(DATE);
     let date = date.and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
-    let message = match serde_json::from_slice::<Value>(&self::body(response).await?) {
-        Ok(status) if !status.text_at(&["message"]).is_empty() => status.text_at(&["message"]).to_owned(),
-        _ => format!("{code}; is this a Kontiki server?"),
+    let status = serde_json::from_slice::<Value>(&self::body(response).await?).ok();
+    let status = status.filter(|status| !status.text_at(&["message"]).is_empty());
+    let message = match &status {
+        Some(status) => status.text_at(&["message"]).to_owned(),
+        None => format!("{code}; is this a Kontiki server?"),
     };
-    Err(Failed { code, message, date: date.map(jiff::Timestamp::as_second) }.into())
+    Err(Failed { code, message, status, date: date.map(jiff::Timestamp::as_second) }.into())
 }
 
 pub async fn body(response: Response<Incoming>) -> anyhow::Result<Bytes> {

@@ -1,8 +1,11 @@
 //! Why a request of an undo has failed, as a type.
 //!
-//! Kubernetes gives quotas and taken addresses no status code or reason of their own, so only here is a message read.
+//! Kubernetes gives quotas and taken addresses no status code or reason of their own, so only here is a message read. Its wording
+//! is that of kube-apiserver, and doesn't change.
 
-use crate::console::pool::{Unanswered, code};
+use kontiki_outgoing::cluster::Failed;
+
+use crate::console::pool::Unanswered;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
@@ -23,19 +26,20 @@ pub enum Refusal {
 
 impl Refusal {
     pub fn of(error: &anyhow::Error) -> Refusal {
-        let Some(code) = code(error) else {
+        let Some(failed) = error.downcast_ref::<Failed>() else {
             return if error.is::<Unanswered>() { Refusal::Unavailable } else { Refusal::Other };
         };
-        let message = error.to_string();
+        let message = failed.to_string();
         let has = |text| message.contains(text);
-        let port = || message.split_once("spec.ports[")?.1.split_once("].nodePort")?.0.parse().ok();
-        match code.as_u16() {
+        let port = |field: &str| field.strip_prefix("spec.ports[")?.strip_suffix("].nodePort")?.parse().ok();
+        match failed.code.as_u16() {
             403 if has("status unknown for quota") => Refusal::QuotaUncounted,
             403 if has("exceeded quota") => Refusal::QuotaExceeded,
             409 => Refusal::Conflict,
             422 if has("failed to allocate IP") => Refusal::ClusterIpTaken,
-            422 | 500 if has("healthCheckNodePort") || has("HealthCheck NodePort") => Refusal::HealthCheckPortTaken,
-            422 => port().map_or(Refusal::Other, Refusal::NodePortTaken),
+            422 if failed.fields().any(|field| field == "spec.healthCheckNodePort") => Refusal::HealthCheckPortTaken,
+            422 => failed.fields().find_map(port).map_or(Refusal::Other, Refusal::NodePortTaken),
+            500 if has("HealthCheck NodePort") => Refusal::HealthCheckPortTaken,
             // A range is full.
             500 if has("failed to allocate") => Refusal::Other,
             500 => Refusal::Internal,

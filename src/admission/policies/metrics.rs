@@ -6,6 +6,8 @@ use std::time::Duration;
 use kontiki_base::metrics::{counters, histograms};
 use prometheus::{HistogramVec, IntCounterVec};
 
+use crate::admission::expressions::Fault;
+
 /// In seconds.
 const BUCKETS: [f64; 5] = [0.0000005, 0.001, 0.01, 0.1, 1.0];
 
@@ -46,12 +48,15 @@ impl Checks {
     }
 }
 
-/// The `error_type` of what an evaluation failed with.
-pub fn error_type(message: Option<&str>) -> &'static str {
-    match message {
-        None => "no_error",
-        Some(text) if text.starts_with("compilation") => "compile_error",
-        Some(text) if text.starts_with("validation failed due to running out of cost budget") => "out_of_budget",
-        Some(_) => "invalid_error",
+/// The `error_type` of an evaluation that has not failed.
+pub const NO_ERROR: &str = "no_error";
+/// That of all failures without a type of their own.
+pub const INVALID_ERROR: &str = "invalid_error";
+
+pub fn error_type(fault: &Fault) -> &'static str {
+    match fault {
+        Fault::Compilation(_) => "compile_error",
+        Fault::Budget => "out_of_budget",
+        Fault::Expression(_) => INVALID_ERROR,
     }
 }

@@ -23,7 +23,7 @@ use kontiki_outgoing::external::{Decided, Undecided};
 use kontiki_storage::Condition;
 use serde_json::Value;
 
-use super::expressions::{Bindings, Inputs};
+use super::expressions::{Bindings, Fault, Inputs};
 use super::matching::Form;
 use super::subject::Subject;
 use super::webhooks::policy_conditions_evaluated;
@@ -142,7 +142,7 @@ fn conditions_hold<'d, R>(
     policy: &'d Policy<R>,
     inputs: &'d Inputs<'d>,
     params: Option<&'d Value>,
-) -> Result<bool, String> {
+) -> Result<bool, Fault> {
     if policy.conditions.is_empty() {
         return Ok(true);
     }

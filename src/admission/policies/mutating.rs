@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::compiled::{Policy, Rules};
 use super::{Invocation, Misconfigured, conditions_hold, invocations, metrics};
 use crate::admission::Admission;
-use crate::admission::expressions::{Bindings, Expression, Inputs};
+use crate::admission::expressions::{Bindings, Expression, Fault, Inputs};
 use crate::admission::subject::Subject;
 
 /// The rules of a mutating policy.
@@ -143,7 +143,7 @@ fn invoke(
         Ok(true) => {}
         Ok(false) => return Ok(false),
         Err(why) => {
-            refuse(&why);
+            refuse(&why.to_string());
             return Ok(false);
         }
     }
@@ -160,8 +160,8 @@ fn invoke(
             let base = Bindings { inputs: &inputs, params: values, namespace: true };
             apply(subject, policy, change, invocation, &base)
         };
-        let observe = |failure: Option<&str>| {
-            metrics::MUTATING.observe(&[&policy.name, binding, metrics::error_type(failure)], begun.elapsed());
+        let observe = |error_type: &str| {
+            metrics::MUTATING.observe(&[&policy.name, binding, error_type], begun.elapsed());
         };
         match outcome {
             Ok(shown) => {
@@ -170,14 +170,18 @@ fn invoke(
                 made = true;
                 changed |= new != *object;
                 *object = new;
-                observe(None);
+                observe(metrics::NO_ERROR);
+            }
+            Err(Failure::Fault(fault)) => {
+                observe(metrics::error_type(&fault));
+                refuse(&fault.to_string());
             }
             Err(Failure::Told(why)) => {
-                observe(Some(&why));
+                observe(metrics::INVALID_ERROR);
                 refuse(&why);
             }
             Err(Failure::Status(error)) => {
-                observe(Some(&error.message));
+                observe(metrics::INVALID_ERROR);
                 return Err(error.into());
             }
         }
@@ -195,6 +199,8 @@ fn invoke(
 enum Failure {
     /// The mutation failed with this message. The failure policy decides whether the write is rejected.
     Told(String),
+    /// The same for a failure of its expression.
+    Fault(Fault),
     /// The write fails with this error, regardless of the failure policy.
     Status(ApiError),
 }
@@ -222,8 +228,7 @@ fn apply(
     let object = base.inputs.object().unwrap_or(&Value::Null);
     let (Change::Configuration(expression) | Change::Patch(expression)) = change;
     let variables = Composed::new(base, &policy.variables);
-    let value =
-        expression.run(&variables, &mut { RUNTIME_BUDGET }).map_err(|fault| Failure::Told(fault.to_string()))?;
+    let value = expression.run(&variables, &mut { RUNTIME_BUDGET }).map_err(Failure::Fault)?;
     value.check_made_types().map_err(|why| Failure::Told(format!("type mismatch: {why}")))?;
     let made = value.to_json().map_err(|why| Failure::Told(why.to_string()))?;
     let internal = |why: String| Failure::Status(ApiError::internal(why));

@@ -95,18 +95,16 @@ struct Objection {
     reason: &'static str,
     /// An expression could not be evaluated.
     failed: bool,
+    error_type: &'static str,
     /// Rejects the write regardless of the binding's actions, because an audit annotation could not be evaluated.
     denies: bool,
     took: Duration,
 }
 
 impl Objection {
-    fn of_fault(fault: impl ToString, took: Duration) -> Objection {
-        Objection { index: 0, message: fault.to_string(), reason: INVALID, failed: true, denies: false, took }
-    }
-
-    fn error_type(&self) -> &'static str {
-        metrics::error_type(self.failed.then_some(&*self.message))
+    fn of_fault(fault: Fault, took: Duration) -> Objection {
+        let (message, error_type) = (fault.to_string(), metrics::error_type(&fault));
+        Objection { index: 0, message, reason: INVALID, failed: true, error_type, denies: false, took }
     }
 }
 
@@ -143,7 +141,7 @@ pub fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
             let annotations = trail.is_recording().then_some(&mut annotations);
             for objection in evaluate(policy, &inputs, params.as_deref(), annotations) {
                 let observe = |action: &str| {
-                    let labels = [&*policy.name, &*binding.name, objection.error_type(), action];
+                    let labels = [&*policy.name, &*binding.name, objection.error_type, action];
                     metrics::VALIDATING.observe(&labels, objection.took);
                 };
                 if objection.failed && !policy.fail {
@@ -221,7 +219,15 @@ fn evaluate<'p: 'd, 'd>(
             Ok(_) => {
                 broken.push((index, objections.len()));
                 let (message, took) = (String::new(), begun.elapsed());
-                objections.push(Objection { index, message, reason: check.reason, failed: false, denies: false, took });
+                objections.push(Objection {
+                    index,
+                    message,
+                    reason: check.reason,
+                    failed: false,
+                    error_type: metrics::NO_ERROR,
+                    denies: false,
+                    took,
+                });
             }
             Err(fault @ Fault::Budget) => return vec![Objection::of_fault(fault, begun.elapsed())],
             Err(fault) => objections.push(Objection { index, ..Objection::of_fault(fault, begun.elapsed()) }),
@@ -234,8 +240,8 @@ fn evaluate<'p: 'd, 'd>(
             match &messages {
                 Ok(messages) => objection.message = message(&policy.rules.checks[index], messages[index].as_deref()),
                 Err(fault) => {
-                    let message = format!("failed messageExpression: {fault}");
-                    *objection = Objection { index, ..Objection::of_fault(message, objection.took) };
+                    let fault = Fault::Expression(format!("failed messageExpression: {fault}"));
+                    *objection = Objection { index, ..Objection::of_fault(fault, objection.took) };
                 }
             }
         }
@@ -262,7 +268,7 @@ fn messages<'d>(
         messages.push(match check.message_expression.as_ref().map(|it| it.run(&variables, &mut budget)) {
             Some(Ok(value)) => value.as_str().map(|text| text.trim().to_owned()),
             Some(Err(fault @ Fault::Budget)) => return Err(fault),
-            Some(Err(Fault::Expression(why))) => {
+            Some(Err(why)) => {
                 tracing::debug!(policy = policy.name, "a messageExpression failed: {why}");
                 None
             }

@@ -8,6 +8,7 @@ use prometheus::{HistogramVec, IntCounterVec};
 
 use super::hooks::{Hook, Phase};
 use crate::admission::Operation;
+use crate::admission::expressions::Fault;
 use crate::admission::matching::operation_name;
 
 struct Webhooks {
@@ -97,7 +98,7 @@ pub fn patch_failed(hook: &Hook, operation: Operation) {
 
 /// Records the evaluation of a policy's match conditions. Like upstream, this doesn't count excluded requests, and uses
 /// the same labels for both kinds of policies.
-pub fn policy_conditions_evaluated(policy: &str, operation: Operation, held: &Result<bool, String>, took: Duration) {
+pub fn policy_conditions_evaluated(policy: &str, operation: Operation, held: &Result<bool, Fault>, took: Duration) {
     let labels = [policy, "policy", "validate", operation_name(operation)];
     WEBHOOKS.condition_durations.with_label_values(&labels).observe(took.as_secs_f64());
     if held.is_err() {
@@ -105,7 +106,7 @@ pub fn policy_conditions_evaluated(policy: &str, operation: Operation, held: &Re
     }
 }
 
-pub fn conditions_evaluated(hook: &Hook, operation: Operation, held: &Result<bool, String>, took: Duration) {
+pub fn conditions_evaluated(hook: &Hook, operation: Operation, held: &Result<bool, Fault>, took: Duration) {
     let kind = if hook.phase == Phase::Mutating { "admit" } else { "validate" };
     let labels = [&*hook.name, "webhook", kind, operation_name(operation)];
     WEBHOOKS.condition_durations.with_label_values(&labels).observe(took.as_secs_f64());

@@ -289,8 +289,7 @@ impl Run<'_> {
                 return self.end(path, of, format!("'{why}': {what}: {shown}"));
             }
             Err(why) => {
-                let why = why.to_string();
-                let detail = if why.starts_with("no such overload") {
+                let detail = if why == RunError::no_such_overload() {
                     let what =
                         "call arguments did not match a supported operator, function or macro signature for rule";
                     format!("'{why}': {what}: {shown}")

@@ -311,9 +311,9 @@ fn put(place: Location<'_, '_>, value: Value, moved: &mut usize) -> Result<(), O
         Value::Array(list) if place.step == "-" => list.push(value),
         Value::Array(list) => {
             // The new element may be appended. A negative index counts from the end of the list that includes it.
-            let index = index(&place.step, list.len() + 1).map_err(|why| match why.starts_with("strconv") {
-                true => format!("value was not a proper array index: '{}': {why}", place.step),
-                false => why,
+            let index = index(&place.step, list.len() + 1).map_err(|why| match place.step.parse::<i64>() {
+                Err(_) => format!("value was not a proper array index: '{}': {why}", place.step),
+                Ok(_) => why,
             })?;
             charge(moved, list.len() - index).map_err(Obstacle::Limit)?;
             list.insert(index, value);

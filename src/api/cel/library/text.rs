@@ -42,11 +42,11 @@ pub fn matches<'d>(work: &mut Work, given: &[Value<'d>]) -> Outcome<'d> {
 }
 
 fn illegal(error: RunError) -> RunError {
-    match error {
-        RunError::Failed(message) if &*message != "no such overload" => {
+    match &error {
+        RunError::Failed(message) if error != RunError::no_such_overload() => {
             RunError::new(format!("Illegal regex: {message}"))
         }
-        error => error,
+        _ => error,
     }
 }
 
