@@ -9,14 +9,15 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use bytes::Bytes;
 use http::{HeaderValue, Request};
-use kontiki::audit::{Audit, Received, Trail};
-use kontiki::auth::authorize::Target;
-use kontiki::auth::jwt::Token;
-use kontiki::auth::jwt::keys::{Key, PrivateKey};
-use kontiki::auth::rbac::Rbac;
-use kontiki::auth::{Attributes, User};
-use kontiki::config::{AuditDelivery, AuditFormat, AuditLog, AuditMode};
-use kontiki::request::{Query, RequestInfo};
+use kontiki_audit::config::{AuditDelivery, AuditFormat, AuditLog, AuditMode};
+use kontiki_audit::{Audit, Received, Trail};
+use kontiki_auth::authorize::ResourceOrPath;
+use kontiki_auth::jwt::Token;
+use kontiki_auth::jwt::keys::{Key, PrivateKey};
+use kontiki_auth::rbac::Rbac;
+use kontiki_auth::{Attributes, User};
+use kontiki_base::request::{Query, RequestInfo};
+use kontiki_outgoing::egress::Egress;
 use kontiki_storage::{
     Command, Content, DataKey, Encryption, Keyring, LogPosition, Options, Proposal, Store, Transaction, Write,
 };
@@ -108,7 +109,8 @@ async fn authorization(dir: &Path) -> anyhow::Result<()> {
     rbac.catch_up();
     // Has a binding in each namespace.
     let user = User { name: "user-7".into(), groups: vec!["system:authenticated".into()], ..User::default() };
-    let target = Target::Resource { group: "", resource: "pods", subresource: "", namespace: "ns-42", name: "web-1" };
+    let target =
+        ResourceOrPath::Resource { group: "", resource: "pods", subresource: "", namespace: "ns-42", name: "web-1" };
     for (what, verb, allowed) in [("allowed", "get", true), ("denied", "delete", false)] {
         let attributes = Attributes::new(&user, verb, target);
         measure(&format!("RBAC with {BINDINGS} bindings, {what}"), async || {
@@ -149,7 +151,8 @@ async fn audit(dir: &Path) -> anyhow::Result<()> {
             compress: false,
             delivery,
         };
-        let audit = Audit::start(&kontiki::config::Audit { policy_file: Some(policy), log: Some(log), webhook: None })?;
+        let config = kontiki_audit::config::Audit { policy_file: Some(policy), log: Some(log), webhook: None };
+        let audit = Audit::through(&Egress::default(), &config, 256 << 20)?;
         let (head, ()) = Request::post("/api/v1/namespaces/default/configmaps?fieldManager=kubectl-create")
             .header("user-agent", "kubectl/v1.36.0 (linux/amd64) kubernetes/0000000")
             .body(())?

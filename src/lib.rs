@@ -20,4 +20,5 @@ pub mod server;
 mod undo;
 
 #[doc(hidden)]
-pub use released::*;
+#[allow(deprecated)]
+pub use {released::*, replica::released as metrics, server::config};

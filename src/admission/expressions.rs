@@ -7,7 +7,7 @@ use std::fmt;
 
 use kontiki_api::cel::{self, Access, Composed, Output, Program, RunError, Scope, Variables};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
-use kontiki_auth::authorize::{Denial, Target};
+use kontiki_auth::authorize::{Denial, ResourceOrPath};
 use kontiki_auth::{Attributes, Decision, User};
 use kontiki_base::request::info::Selectors;
 use kontiki_outgoing::external::Decided;
@@ -25,10 +25,11 @@ pub struct Expression {
 }
 
 /// The reason for a failed expression.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub enum Fault {
     /// The cost budget is exhausted, so no further expressions run.
     Budget,
+    Compilation(String),
     Expression(String),
 }
 
@@ -38,7 +39,7 @@ impl fmt::Display for Fault {
             Fault::Budget => {
                 "validation failed due to running out of cost budget, no further validation rules will be run"
             }
-            Fault::Expression(text) => text,
+            Fault::Compilation(text) | Fault::Expression(text) => text,
         })
     }
 }
@@ -52,7 +53,7 @@ impl Expression {
     /// Runs the expression. Its cost, including the variables that it evaluates, is deducted from the budget.
     pub fn run<'d>(&'d self, variables: &Composed<'d, '_>, budget: &mut u64) -> Result<cel::Value<'d>, Fault> {
         let program = self.program.as_ref();
-        let program = program.map_err(|why| Fault::Expression(format!("compilation error: {why}")))?;
+        let program = program.map_err(|why| Fault::Compilation(format!("compilation error: {why}")))?;
         let result = program.run(variables, budget);
         match (budget.checked_sub(variables.take_cost()), result) {
             (None, _) | (_, Err(RunError::OutOfBudget)) => {
@@ -161,8 +162,8 @@ impl cel::Authorizer for Asker<'_> {
     fn check(&self, asked: &Access) -> cel::Decision {
         let account = asked.service_account.as_ref().map(|(namespace, name)| User::of_account(namespace, name));
         let what = match &asked.path {
-            Some(path) => Target::Path(path),
-            None => Target::Resource {
+            Some(path) => ResourceOrPath::Path(path),
+            None => ResourceOrPath::Resource {
                 group: &asked.group,
                 resource: &asked.resource,
                 subresource: &asked.subresource,

@@ -13,14 +13,15 @@ use kontiki_api::time::{parse_duration, print_duration};
 use kontiki_base::config::ConfigError;
 use kontiki_base::config::file::{ALL_VERSIONS, File};
 use kontiki_outgoing::callouts::Webhook;
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
 use kontiki_outgoing::egress::Egress;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use serde::Deserialize;
 
 use super::webhook::{Authority, ReviewVersion};
 use crate::config::{Authorization, AuthorizationMode, AuthorizationWebhook};
 
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use crate::released::read;
 
 const CONFIG_FLAG: &str = "--authorization-config";

@@ -15,13 +15,11 @@ mod envtest;
 mod envtest_etcd;
 mod export;
 mod foreign;
-mod history;
 mod import;
 mod issue;
 mod kube_apiserver;
 mod live;
 mod logging;
-mod manual;
 mod member;
 mod metric_flags;
 mod own_keys;
@@ -37,7 +35,6 @@ mod runtime_config;
 mod serve;
 mod snapshot;
 mod status;
-mod undo;
 mod upgrade;
 mod usage;
 mod verify;
@@ -58,6 +55,7 @@ pub use version::set_commit;
 use crate::console::{describe, terminal};
 use crate::server::config::{is_address, is_name};
 use crate::server::faults::pause;
+use crate::undo;
 #[doc(hidden)]
 pub use crate::undo::manifest::fuzz as fuzz_manifest;
 // A release had these two modules here.
@@ -118,9 +116,9 @@ enum Command {
     /// Show, verify and restore the continuous backup in --snapshot-dir
     Backup(backup::BackupCommand),
     /// Show what has changed and who has changed it, and earlier versions of an object
-    History(history::HistoryFlags),
+    History(undo::history::HistoryFlags),
     /// Take back an incident, or bring back objects as they were, and check the result
-    Undo(undo::UndoCommand),
+    Undo(undo::command::UndoCommand),
     /// Show what fills the store and what writes to it
     Usage(usage::UsageFlags),
     /// Search audit logs, and check that nobody has changed them
@@ -139,9 +137,9 @@ enum Command {
     Auth(auth::AuthCommand),
     /// Print the script with which a shell completes commands and flags
     #[command(after_help = "Examples:\n  source <(kontiki completion bash)")]
-    Completion(manual::CompletionFlags),
+    Completion(kontiki_manual::CompletionFlags),
     /// Write a man page for each command
-    Manual(manual::ManualFlags),
+    Manual(kontiki_manual::ManualFlags),
     /// Print the version
     Version(version::VersionFlags),
     /// Stop the replica that starts this command, and continue it later
@@ -181,8 +179,8 @@ pub fn run() -> ExitCode {
         Command::Token(command) => member::run_token(command),
         Command::Snapshot(command) => snapshot::run(command),
         Command::Backup(command) => backup::run(command),
-        Command::History(flags) => history::run(flags),
-        Command::Undo(command) => undo::run(command),
+        Command::History(flags) => undo::history::run(flags),
+        Command::Undo(command) => undo::command::run(command),
         Command::Usage(flags) => usage::run(flags),
         Command::Audit(command) => audit::run(command),
         Command::Import(flags) => import::run(flags),
@@ -191,8 +189,10 @@ pub fn run() -> ExitCode {
         Command::Recover(flags) => recover::run(flags),
         Command::Envtest(flags) => envtest::run(flags),
         Command::Auth(command) => auth::run(command),
-        Command::Completion(flags) => manual::completion("kontiki", &Cli::command(), &flags),
-        Command::Manual(flags) => manual::manual(Cli::command(), &flags),
+        Command::Completion(flags) => {
+            kontiki_manual::completion("kontiki", &Cli::command(), &flags).map(|script| print!("{script}"))
+        }
+        Command::Manual(flags) => kontiki_manual::manual(Cli::command(), &flags),
         Command::Version(flags) => version::run(flags),
         Command::PauseParent { pid, milliseconds } => pause::parent(pid, Duration::from_millis(milliseconds)),
     };

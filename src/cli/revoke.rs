@@ -7,14 +7,14 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use http::{Method, StatusCode};
+use http::Method;
 use kontiki_auth::NODE_PREFIX;
 use kontiki_auth::revocations::{Revocation, Subject};
-use kontiki_outgoing::credentials::client::Failed;
-use kontiki_outgoing::credentials::inventory::{hex, key_id};
-use kontiki_outgoing::credentials::kubeconfig::Kubeconfig;
-use kontiki_outgoing::credentials::x509::Certificate;
-use kontiki_outgoing::credentials::{pem, pki};
+use kontiki_outgoing::cluster::Failed;
+use kontiki_pki::inventory::{hex, key_id};
+use kontiki_pki::kubeconfig::Kubeconfig;
+use kontiki_pki::pem;
+use kontiki_pki::x509::Certificate;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -134,10 +134,7 @@ pub(super) fn request<T: DeserializeOwned>(
 ) -> anyhow::Result<T> {
     let path = format!("{path}?{}", encode_query(parameters));
     let answer = block_on(ask(access, method, &path, Bytes::new(), REQUEST_TIMEOUT));
-    // Only the path's handler answers with a Status.
-    let is_unknown =
-        |failed: &Failed| failed.code == StatusCode::NOT_FOUND && failed.to_string().contains("page not found");
-    if answer.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(is_unknown)) {
+    if answer.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(Failed::is_unknown_path)) {
         bail!("the server runs a release without revocation and rotation: upgrade all replicas first");
     }
     Ok(serde_json::from_value(answer?)?)
@@ -146,7 +143,9 @@ pub(super) fn request<T: DeserializeOwned>(
 pub fn run(command: RevokeCommand) -> anyhow::Result<()> {
     match command.command {
         Command::Kubeconfig(File { file, caution }) => revoke_key(&of_kubeconfig(&file)?, &caution),
-        Command::Certificate(File { file, caution }) => revoke_key(&parse(&pki::read(&file)?, &file)?, &caution),
+        Command::Certificate(File { file, caution }) => {
+            revoke_key(&parse(&kontiki_pki::read(&file)?, &file)?, &caution)
+        }
         Command::User(Name { name, caution }) => revoke_user(name, &caution),
         Command::Node(Name { name, caution }) => revoke_user(format!("{NODE_PREFIX}{name}"), &caution),
         Command::List(common) => list(&common),
@@ -186,7 +185,7 @@ fn of_kubeconfig(file: &Path) -> anyhow::Result<Certificate> {
     if token.is_some() {
         eprintln!("warning: {} also has a token. {TOKEN}", file.display());
     }
-    if pki::read(file)?.matches("client-certificate").count() > 1 {
+    if kontiki_pki::read(file)?.matches("client-certificate").count() > 1 {
         eprintln!("warning: {} has several certificates. Only that of its current context counts", file.display());
     }
     parse(&certificate, file)

@@ -15,17 +15,22 @@ use http_body::Body;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
 use kontiki_api::cache::Cache;
-use kontiki_api::codec::{Target, decode_untyped};
+use kontiki_api::codec::{ExpectedKind, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
+use kontiki_base::backoff::Backoff;
 use kontiki_base::metrics::{Counted, counter, counters, gauge};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::compute;
+use kontiki_pki::Pair;
+use kontiki_pki::kubeconfig::{Kubeconfig, Users};
+use kontiki_pki::proxy::Origin;
+use kontiki_pki::tls::{Trust, UNREADABLE_BUNDLE, client_config};
+use kontiki_pki::{pem, text};
 use kontiki_storage::Store;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGauge};
-use rand::Rng;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -35,19 +40,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::client::{Outgoing, PooledClient, Route, SendError};
 use super::egress::{Egress, Network};
 use super::session::Session;
-use crate::credentials::kubeconfig::{Kubeconfig, Users};
-use crate::credentials::pki::Pair;
-use crate::credentials::proxy::Origin;
-use crate::credentials::tls::{Trust, UNREADABLE_BUNDLE, client_config};
-use crate::credentials::{pem, text};
 
 /// Maximum number of concurrent reviews by one webhook, including those that wait for a retry. Each may have a connection.
 /// Further reviews fail at once.
 pub const MAX_REVIEWS: usize = 1000;
 /// The number of attempts to call a webhook for authentication or authorization.
 pub const ATTEMPTS: u32 = 5;
-/// The time before the first retry. It grows by half with each retry.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::of_webhooks(Duration::from_millis(500));
 /// Maximum number of cached clients.
 const MAX_CLIENTS: usize = 200;
 /// Maximum number of idle connections per host.
@@ -66,6 +65,8 @@ const MAX_LONG_RESPONSES: usize = 8;
 const MAX_QUOTED_BYTES: usize = 2048;
 /// Maximum number of retries that the server requests by `Retry-After`.
 const MAX_RETRIES: usize = 10;
+/// How the error of a call ends that has got no answer in time.
+const TIMED_OUT: &str = "context deadline exceeded";
 const MAX_REDIRECTS: usize = 10;
 
 static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -144,6 +145,12 @@ impl CallError {
     /// There was no response, or an invalid one.
     fn unavailable(message: impl Into<String>) -> CallError {
         CallError::new(503, message)
+    }
+
+    /// Released programs build this type from its two fields, so it can't have a third for the kind of error.
+    #[doc(hidden)]
+    pub fn is_timeout(&self) -> bool {
+        self.message.ends_with(TIMED_OUT)
     }
 
     /// Whether kube-apiserver retries after this error.
@@ -236,7 +243,7 @@ impl Callouts {
             url,
             headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver-admission"))]),
             runtime: self.runtime.clone(),
-            retry_delay: RETRY_DELAY,
+            backoff: BACKOFF,
         })
     }
 
@@ -320,7 +327,7 @@ pub struct Webhook {
     headers: HeaderMap,
     runtime: Handle,
     /// The time before the first retry of a review.
-    retry_delay: Duration,
+    backoff: Backoff,
 }
 
 #[derive(Clone)]
@@ -345,20 +352,20 @@ impl Webhook {
             permits: Permits::new(),
             headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver"))]),
             runtime: Handle::current(),
-            retry_delay: RETRY_DELAY,
+            backoff: BACKOFF,
         })
     }
 
     #[doc(hidden)]
     pub fn with_retry_delay(self, retry_delay: Duration) -> Webhook {
-        Webhook { retry_delay, ..self }
+        Webhook { backoff: Backoff::of_webhooks(retry_delay), ..self }
     }
 
     /// Posts a review as JSON and returns the server's review, which must be of the kind `kind`. Its content isn't
     /// validated. After errors that may pass, it is posted again, up to `attempts` times. `timeout` applies to each attempt.
     pub async fn review(
         &self,
-        kind: Target<'static>,
+        kind: ExpectedKind<'static>,
         review: Bytes,
         timeout: Duration,
         attempts: u32,
@@ -368,22 +375,19 @@ impl Webhook {
             REJECTED_REVIEWS.inc();
             CallError::sending(&Method::POST, &self.url, format!("{MAX_REVIEWS} other reviews wait for an answer"))
         })?;
-        let mut delay = self.retry_delay;
-        for _ in 1..attempts {
+        for earlier in 0..attempts.saturating_sub(1) {
             match self.attempt(kind, review.clone(), timeout, trace).await {
                 Err(error) if error.is_transient() => {}
                 answer => return answer,
             }
-            let jitter = rand::rng().random_range(1.0..1.2);
-            sleep(delay.mul_f64(jitter)).await;
-            delay = delay.mul_f64(1.5);
+            sleep(self.backoff.pause(earlier)).await;
         }
         self.attempt(kind, review, timeout, trace).await
     }
 
     async fn attempt(
         &self,
-        kind: Target<'static>,
+        kind: ExpectedKind<'static>,
         review: Bytes,
         timeout: Duration,
         trace: Option<Trace>,
@@ -410,8 +414,7 @@ impl Webhook {
         traces::pass_on(trace, &mut webhook.headers);
         let call = async move {
             let answer = timeout_at(deadline, webhook.exchange(&url, body)).await;
-            let answer =
-                answer.unwrap_or_else(|_| Err(CallError::sending(&Method::POST, &url, "context deadline exceeded")));
+            let answer = answer.unwrap_or_else(|_| Err(CallError::sending(&Method::POST, &url, TIMED_OUT)));
             webhook.count(answer.as_ref().ok());
             answer
         };
@@ -535,7 +538,7 @@ impl Answer {
         (200..=206).contains(&self.status)
     }
 
-    fn read(self, expected: Target<'_>) -> Result<Value, CallError> {
+    fn read(self, expected: ExpectedKind<'_>) -> Result<Value, CallError> {
         if !self.is_success() {
             return Err(self.failure());
         }
@@ -558,7 +561,7 @@ impl Answer {
         let is_known = (group, kind) == (expected.group, expected.kind) && REVIEW_VERSIONS.contains(&version);
         let why = match is_known || UNVERSIONED.contains(&kind) {
             true => {
-                let Target { version: wanted, kind: review, .. } = expected;
+                let ExpectedKind { version: wanted, kind: review, .. } = expected;
                 let version = if is_known { version } else { "v1" };
                 format!("converting ({version}.{kind}) to ({wanted}.{review}): unknown conversion")
             }
@@ -612,7 +615,8 @@ mod tests {
 
     use super::*;
 
-    const REVIEW: Target<'static> = Target { group: "admission.k8s.io", version: "v1", kind: "AdmissionReview" };
+    const REVIEW: ExpectedKind<'static> =
+        ExpectedKind { group: "admission.k8s.io", version: "v1", kind: "AdmissionReview" };
 
     fn read(status: u16, content_type: &str, body: &'static str) -> String {
         let answer = Answer { status, content_type: content_type.into(), body: body.into(), _permit: None };

@@ -14,10 +14,10 @@ use kontiki_auth::{Authenticator, authorization_config};
 use kontiki_base::config::file::File;
 use kontiki_base::tasks;
 use kontiki_history::History;
-use kontiki_outgoing::credentials::inventory::Kind;
-use kontiki_outgoing::credentials::pki::Pair;
-use kontiki_outgoing::credentials::rotation::keyring::Keyring;
 use kontiki_outgoing::egress::Egress;
+use kontiki_pki::Pair;
+use kontiki_pki::inventory::Kind;
+use kontiki_pki::rotation::keyring::Keyring;
 use kontiki_raft::{LEVEL, Operation, Reads, Replica, StartError, resident};
 use kontiki_storage::Key;
 use kontiki_store::encryption::{DataKeys, Providers};
@@ -159,6 +159,7 @@ pub(super) async fn start(told: &Config, threads: &Threads, lacks: &mut Lacks) -
     }
     join::check_replacement(told)?;
     addresses::check_peers(told, resident.is_some())?;
+    #[allow(deprecated, reason = "a program of an earlier release may have configured it")]
     let egress = kontiki_outgoing::released::configured().unwrap_or_default();
     told.egress_file.as_deref().map(|file| egress.configure(file)).transpose()?;
     let told = &kubeadm::resolve(told, resident.is_some()).await?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use http::Method;
-use kontiki_outgoing::credentials::client::{self, API_SERVER_DNS_NAME};
-use kontiki_outgoing::credentials::tls::trusting;
+use kontiki_outgoing::cluster::{self, API_SERVER_DNS_NAME};
+use kontiki_pki::tls::trusting;
 use kontiki_raft::Replica;
 use rustls::pki_types::ServerName;
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ enum Finding {
     Other(String),
 }
 
-pub struct Target {
+pub struct JoinTarget {
     url: String,
     /// Whether the token was created by a cluster with this replica's CA.
     has_own_token: bool,
@@ -53,7 +53,7 @@ struct Answer {
     has_same_authority: bool,
 }
 
-impl Target {
+impl JoinTarget {
     /// Asks in the background until the target confirms the cluster. `authority` is this replica's `ca.crt`.
     pub fn follow(
         config: &Config,
@@ -61,10 +61,10 @@ impl Target {
         replica: &Replica,
         past: Past,
         until: &CancellationToken,
-    ) -> Option<Target> {
+    ) -> Option<JoinTarget> {
         let join = config.join.clone()?;
         let (found, finding) = watch::channel(Finding::NotAsked);
-        let target = Target { url: join.url.clone(), has_own_token: is_of(&join, authority), finding };
+        let target = JoinTarget { url: join.url.clone(), has_own_token: is_of(&join, authority), finding };
         let (dir, authority, replica) = (config.data_dir.display().to_string(), authority.to_owned(), replica.clone());
         let following = async move {
             let (own, mut reminder, mut hinted) = (hex(replica.cluster()), Reminder::default(), None);
@@ -155,15 +155,15 @@ fn judge(answer: anyhow::Result<Answer>, own: &str, url: &str, dir: &str) -> Fin
 async fn ask(join: &Join, authority: &str) -> anyhow::Result<Answer> {
     let get = async |trusted| {
         let (tls, name) = (trusting(trusted)?.with_no_client_auth(), ServerName::try_from(API_SERVER_DNS_NAME)?);
-        client::exchange(&join.url, tls, name, Method::GET, AUTHORITY, None, Vec::new()).await
+        cluster::exchange(&join.url, tls, name, Method::GET, AUTHORITY, None, Vec::new()).await
     };
     // Only a server of this replica's CA or of the token's is believed.
-    let shown = client::body(get(None).await?).await?;
+    let shown = cluster::body(get(None).await?).await?;
     let mut trusted = certificates(authority.as_bytes());
     trusted.extend(join.token.authority(&shown).map_err(anyhow::Error::msg)?);
     let response = get(Some(trusted)).await?;
     let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
     let (cluster, peer_address) = (header(CLUSTER_HEADER), header(PEER_ADDRESS_HEADER));
-    let has_same_authority = share_a_certificate(&client::body(response).await?, authority.as_bytes());
+    let has_same_authority = share_a_certificate(&cluster::body(response).await?, authority.as_bytes());
     Ok(Answer { cluster, peer_address: peer_address.filter(|address| is_address(address)), has_same_authority })
 }

@@ -26,7 +26,6 @@ pub mod options;
 pub mod patch;
 pub mod registry;
 pub(crate) mod release;
-#[path = "../released/resources.rs"]
 mod released;
 pub mod respond;
 pub(crate) mod restore;
@@ -41,24 +40,22 @@ pub mod watch;
 
 // The paths of the first release.
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use {
     self::Checkpoint as Remarks,
-    self::released::run,
+    self::released::{outside, run},
     crate::proxy as backends,
     kinds::{components, devices, pods, reviews, services, tokens},
     kontiki_base::request::seed::{Purpose, Seed as Draw},
     kontiki_limits::long_running,
     kontiki_store::internal,
 };
-#[doc(hidden)]
-#[path = "../released/outside.rs"]
-pub mod outside;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
-use kontiki_api::codec::{Target, decode_untyped};
+use kontiki_api::codec::{ExpectedKind, decode_untyped};
 use kontiki_api::discovery::{Registry, Resource, Subresource, Verbs};
 use kontiki_api::error::{ApiError, Details, Result, qualified};
 use kontiki_api::features::Gates;
@@ -170,6 +167,7 @@ pub struct Request {
     #[doc(hidden)]
     pub opinions: Calls,
     #[doc(hidden)]
+    #[allow(deprecated)]
     pub answers: outside::Answers,
 }
 
@@ -253,6 +251,7 @@ impl Request {
             registry: self.registry.clone(),
             draw: seed.clone(),
             opinions: calls.clone(),
+            #[allow(deprecated)]
             answers: outside::Answers::of(calls.clone()),
             seed,
             calls,
@@ -319,10 +318,10 @@ impl Request {
 }
 
 /// Returns the kind that a request body for the resource or subresource must have.
-pub fn target<'r>(resource: &'r Resource, subresource: &str) -> Target<'r> {
+pub fn target<'r>(resource: &'r Resource, subresource: &str) -> ExpectedKind<'r> {
     match resource.subresource(subresource) {
-        Some(sub) => Target { group: &sub.kind.group, version: &sub.kind.version, kind: &sub.kind.kind },
-        None => Target { group: &resource.group, version: &resource.version, kind: &resource.kind },
+        Some(sub) => ExpectedKind { group: &sub.kind.group, version: &sub.kind.version, kind: &sub.kind.kind },
+        None => ExpectedKind { group: &resource.group, version: &resource.version, kind: &resource.kind },
     }
 }
 

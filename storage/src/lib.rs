@@ -34,7 +34,6 @@ mod key;
 pub mod level;
 mod meter;
 mod record;
-#[path = "../../src/released/storage.rs"]
 mod released;
 mod reseal;
 mod rows;
@@ -66,6 +65,7 @@ pub use key::{Key, Revision};
 pub use meter::{DatabaseStats, Meter};
 pub use record::Record;
 #[doc(hidden)]
+#[allow(deprecated)]
 pub use released::*;
 pub use reseal::Reseal;
 pub use scrub::{Damage, Scrub};

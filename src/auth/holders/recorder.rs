@@ -11,8 +11,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kontiki_outgoing::credentials::dates::DAY;
-use kontiki_outgoing::credentials::inventory::KeyId;
+use kontiki_pki::dates::DAY;
+use kontiki_pki::inventory::KeyId;
 use kontiki_storage::{Transaction, View, sync_dir};
 use parking_lot::Mutex;
 use tokio::time::timeout;

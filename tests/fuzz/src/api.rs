@@ -2,15 +2,12 @@
 
 use std::sync::LazyLock;
 
-use kontiki::audit::chain::Checker;
-use kontiki::audit::policy::Policy;
-use kontiki::request::{Query, RequestInfo};
 use kontiki::resources::list::Token;
 use kontiki_api::cel;
 use kontiki_api::codec::excerpt::{Excerpt, Unread};
 use kontiki_api::codec::protobuf as wire;
 use kontiki_api::codec::{
-    Media, Target, Validation, canonicalize, decode, decode_body, decode_untyped, decode_untyped_strict,
+    ExpectedKind, Media, Validation, canonicalize, decode, decode_body, decode_untyped, decode_untyped_strict,
     encode_for_store, from_yaml, to_pretty, to_yaml,
 };
 use kontiki_api::custom::Definition;
@@ -26,6 +23,9 @@ use kontiki_api::patch::{self, PatchKind};
 use kontiki_api::schema::{Node, builtin};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
 use kontiki_api::{quantity as amounts, table, time as times};
+use kontiki_audit::chain::Checker;
+use kontiki_audit::policy::Policy;
+use kontiki_base::request::{Query, RequestInfo};
 use serde_json::{Value, json};
 
 use crate::SEPARATOR;
@@ -38,8 +38,8 @@ struct Known {
 }
 
 impl Known {
-    fn target(&self) -> Target<'_> {
-        Target { group: &self.resource.group, version: &self.resource.version, kind: &self.resource.kind }
+    fn target(&self) -> ExpectedKind<'_> {
+        ExpectedKind { group: &self.resource.group, version: &self.resource.version, kind: &self.resource.kind }
     }
 }
 

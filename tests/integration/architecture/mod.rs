@@ -4,16 +4,17 @@
 mod released;
 
 use std::collections::BTreeSet;
+use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
 /// The modules of the root crate, from top to bottom.
 const LAYERS: &[&str] =
-    &["released", "cli", "balancer", "undo", "etcd", "console", "replica", "server", "resources", "admission", "proxy"];
+    &["cli", "balancer", "undo", "etcd", "console", "replica", "server", "resources", "admission", "proxy"];
 
 fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
-        if path.is_dir() {
+        if path.is_dir() && !path.ends_with("target") {
             sources(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             found.push(path);
@@ -41,17 +42,56 @@ fn named(text: &str) -> impl Iterator<Item = &str> {
 fn modules_import_only_from_layers_below() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut wrong = Vec::new();
-    // Nothing is above the first.
-    for layer in &LAYERS[1..] {
+    for layer in LAYERS {
         let mut files = Vec::new();
         sources(&src.join(layer), &mut files);
         for file in files.iter().filter(|file| !file.ends_with("tests.rs")) {
-            let text = std::fs::read_to_string(file).expect("readable");
+            let text = read_to_string(file).expect("readable");
             let above = named(&text).filter(|name| !name.is_empty() && rank(name) < rank(layer));
             wrong.extend(above.map(|name| format!("{} imports from {name}", file.display())));
         }
     }
+    // The crate's root imports it.
+    let mut released = texts(&["src/released"]).into_iter();
+    assert!(released.all(|(_, text)| named(&text).next().is_none()), "src/released imports from its crate");
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// All Rust files below these paths of the repository, with their texts.
+fn texts(folders: &[&str]) -> Vec<(PathBuf, String)> {
+    let (root, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")), Vec::new());
+    folders.iter().for_each(|folder| sources(&root.join(folder), &mut files));
+    let read =
+        |file: PathBuf| (file.strip_prefix(root).expect("below").to_owned(), read_to_string(&file).expect("text"));
+    files.into_iter().map(read).collect()
+}
+
+/// Modules that only lead to others. Clippy finds the uses of former functions, because they are deprecated while it runs.
+const OLD_MODULES: &[&str] = &["kontiki_outgoing::credentials", "kontiki_store::backup", "resources::backends"];
+
+#[test]
+fn only_the_test_of_the_promise_uses_old_paths() {
+    let mut wrong = Vec::new();
+    for (file, text) in texts(&["src", "examples", "tests"]) {
+        let is_shim = file.iter().any(|part| part == "released" || part == "released.rs");
+        // Without comments and strings.
+        let code = text.lines().filter(|_| !is_shim).filter_map(|line| line.split(['"', '/']).next());
+        for line in code {
+            let is_current = |path: &str| LAYERS.iter().any(|layer| path.starts_with(layer));
+            if !line.split("kontiki::").skip(1).all(is_current) || OLD_MODULES.iter().any(|old| line.contains(old)) {
+                wrong.push(format!("{}: {line}", file.display()));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "import these from the crates that define them: {wrong:#?}");
+}
+
+#[test]
+fn each_file_is_compiled_where_it_lies() {
+    let mut wrong = texts(&["src", "raft", "storage", "chaos", "examples", "tests"]);
+    wrong.retain(|(_, text)| text.lines().any(|line| line.trim_start().starts_with("#[path")));
+    let wrong: Vec<_> = wrong.iter().map(|(file, _)| file).collect();
+    assert!(wrong.is_empty(), "{wrong:?} have #[path]: share code through a crate, such as tests/support");
 }
 
 /// The modules outside `src/api/kinds` that name built-in kinds, and why. Whoever adds a kind checks this list. Everything else
@@ -82,7 +122,7 @@ const KIND_SPECIFIC: &[(&str, &str)] = &[
 #[test]
 fn only_listed_modules_name_kinds() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let table = std::fs::read_to_string(root.join("src/api/values/resources/resources.txt")).expect("readable");
+    let table = read_to_string(root.join("src/api/values/resources/resources.txt")).expect("readable");
     let resources = table.lines().filter(|line| !line.starts_with(' '));
     let kinds: BTreeSet<String> = resources
         .filter_map(|line| line.split(' ').nth(2).filter(|kind| kind.starts_with(char::is_uppercase)))
@@ -97,7 +137,7 @@ fn only_listed_modules_name_kinds() {
         if path.starts_with("src/api/kinds") || KIND_SPECIFIC.iter().any(|(listed, _)| path.starts_with(listed)) {
             continue;
         }
-        let text = std::fs::read_to_string(file).expect("readable");
+        let text = read_to_string(file).expect("readable");
         let named = kinds.iter().filter(|kind| code(&text).any(|line| line.contains(kind.as_str())));
         wrong.extend(named.map(|kind| {
             format!("{} names {kind}: move the rule to src/api/kinds, or list the module", path.display())

@@ -220,7 +220,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::codec::{Target, Validation, decode_body};
+    use crate::codec::{ExpectedKind, Validation, decode_body};
 
     #[test]
     fn extent_matches_encoded_json() {
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn objects_are_counted_in_all_formats() {
-        let target = Target { group: "", version: "v1", kind: "Pod" };
+        let target = ExpectedKind { group: "", version: "v1", kind: "Pod" };
         let node = crate::schema::builtin().kind("", "v1", "Pod").expect("Pod");
         let pod = |count: usize| json!({"spec": {"containers": vec![json!({}); count]}});
         let decode = |media, body: &[u8]| decode_body(target, media, body, Validation::Ignore).map_err(|e| e.message);
@@ -278,7 +278,10 @@ mod tests {
             })
         };
         let node = crate::schema::builtin().kind("apps", "v1", "ControllerRevision").expect("a kind");
-        assert_eq!(crate::growth::excess(nested, |message| assert!(protobuf::decode(node, message).is_ok())), None);
+        assert_eq!(
+            kontiki_test_support::growth::excess(nested, |message| assert!(protobuf::decode(node, message).is_ok())),
+            None
+        );
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! Tests the codecs against recorded responses of kube-apiserver, if available, and the rules derived from them.
 
+use kontiki_test_support::files::{files, golden, release};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::decode::{Error, decode};
 use super::{canonicalize, decode_untyped, protobuf};
-use crate::fixtures::{files, golden, release};
 use crate::schema::{Node, builtin};
 
 fn node_of(object: &Value) -> Option<Node<'static>> {
@@ -287,7 +287,7 @@ fn generated_bodies_are_read_like_in_kube_apiserver() {
         let read = match text("kind") {
             "Any" => super::from_yaml(&body).ok().map(|yaml| yaml.value),
             kind => {
-                let target = super::Target { group, version, kind };
+                let target = super::ExpectedKind { group, version, kind };
                 super::decode_body(target, super::Media::Json, &body, super::Validation::Ignore).ok().map(|read| read.0)
             }
         };

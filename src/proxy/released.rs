@@ -1,10 +1,11 @@
 //! The functions of the first release that have other names now, or that use the egress of the whole process.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use kontiki_api::error::Result;
 use kontiki_base::config::ConfigError;
 use kontiki_limits::long_running::Running;
-use kontiki_outgoing::credentials::pki::Pair;
 use kontiki_outgoing::released::EGRESS;
+use kontiki_pki::Pair;
 use tokio_util::sync::CancellationToken;
 
 use super::client::{Backends, Permit as Place};

@@ -1,4 +1,5 @@
 //! The functions of the first release that take no [`Egress`]. They share one for the whole process.
+#![cfg_attr(clippy, deprecated = "only for programs of earlier releases", allow(deprecated))]
 
 use std::path::Path;
 use std::pin::Pin;
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use hyper::rt::Executor;
 use kontiki_base::config::ConfigError;
+use kontiki_pki::kubeconfig::Kubeconfig;
 use kontiki_storage::Store;
 use rustls::ClientConfig;
 use tokio::io::DuplexStream;
@@ -14,7 +16,6 @@ use tokio::sync::mpsc::Receiver;
 
 use crate::callouts::{CallError, Callouts, Webhook};
 use crate::client::{PooledClient, Route};
-use crate::credentials::kubeconfig::Kubeconfig;
 use crate::egress::{Egress, Network, Stream};
 
 pub static EGRESS: LazyLock<Egress> = LazyLock::new(Egress::default);
