@@ -1,13 +1,15 @@
-//! Cached answers of webhooks. Requests that ask the same question at the same time wait for one call.
+//! Cached answers of webhooks. Requests that ask the same question at the same time wait for one call, which ends with the last of
+//! them. So whatever bounds the requests bounds the calls.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Shared};
+use futures_util::future::{BoxFuture, Shared, WeakShared, ready};
 use kontiki_api::cache::Cache;
 use parking_lot::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const MAX_ENTRIES: usize = 16_384;
@@ -15,15 +17,15 @@ const MAX_ENTRIES: usize = 16_384;
 /// The hash of a question.
 pub type Key = [u8; 32];
 /// An answer, or `None` if the call has panicked or was cancelled.
-type Asking<A> = Shared<BoxFuture<'static, Option<A>>>;
+type Call<A> = BoxFuture<'static, Option<A>>;
 
 pub struct Answers<A: Clone>(Arc<State<A>>);
 
 struct State<A: Clone> {
-    /// Finished calls, and when their answers expire.
-    finished: Cache<Key, (Asking<A>, Instant)>,
+    /// With the time at which they expire.
+    finished: Cache<Key, (A, Instant)>,
     /// Calls without an answer. They are never evicted: the limit on concurrent calls applies to them.
-    running: Mutex<HashMap<Key, Asking<A>>>,
+    running: Mutex<HashMap<Key, WeakShared<Call<A>>>>,
 }
 
 impl<A: Clone + Send + Sync + 'static> Default for Answers<A> {
@@ -35,36 +37,36 @@ impl<A: Clone + Send + Sync + 'static> Default for Answers<A> {
 impl<A: Clone + Send + Sync + 'static> Answers<A> {
     /// Returns the cached answer, if any.
     pub fn cached(&self, key: &Key) -> Option<A> {
-        self.finished(key)?.peek()?.clone()
-    }
-
-    fn finished(&self, key: &Key) -> Option<Asking<A>> {
         self.0.finished.get(key).filter(|(_, until)| Instant::now() < *until).map(|(answer, _)| answer)
     }
 
     /// Returns the cached answer, or that of a call. `ask` also returns how long to cache the answer.
-    pub fn get<F>(&self, key: Key, ask: impl FnOnce() -> F) -> Asking<A>
+    pub fn get<F>(&self, key: Key, ask: impl FnOnce() -> F) -> Shared<Call<A>>
     where
         F: Future<Output = (A, Duration)> + Send + 'static,
     {
         // A call moves to the cache under this lock, so it is found in one of the two.
         let mut running = self.0.running.lock();
-        let has_not_failed = |call: &&Asking<A>| !matches!(call.peek(), Some(None));
-        if let Some(answer) = self.finished(&key).or_else(|| running.get(&key).filter(has_not_failed).cloned()) {
-            return answer;
+        if let Some(answer) = self.cached(&key) {
+            return ready(Some(answer)).boxed().shared();
         }
-        let (call, state) = (ask(), self.0.clone());
-        // Independent of the request, because others may wait for the answer.
-        let call = tokio::spawn(async move {
+        if let Some(call) = running.get(&key).and_then(WeakShared::upgrade).filter(|it| it.peek().is_none()) {
+            return call;
+        }
+        running.retain(|_, call| call.upgrade().is_some());
+        // A task, because the request that begins it may be slow or may leave. Dropping the set cancels it.
+        let (call, state, mut task) = (ask(), self.0.clone(), JoinSet::new());
+        task.spawn(async move {
             let (answer, lifetime) = call.await;
             let mut running = state.running.lock();
-            if let Some(call) = running.remove(&key).filter(|_| !lifetime.is_zero()) {
-                state.finished.insert(key, (call, Instant::now() + lifetime));
+            running.remove(&key);
+            if !lifetime.is_zero() {
+                state.finished.insert(key, (answer.clone(), Instant::now() + lifetime));
             }
             answer
         });
-        let answer = call.map(Result::ok).boxed().shared();
-        running.insert(key, answer.clone());
+        let answer = async move { task.join_next().await?.ok() }.boxed().shared();
+        running.extend(answer.downgrade().map(|call| (key, call)));
         answer
     }
 }
@@ -95,6 +97,25 @@ mod tests {
         // An answer without a lifetime is only for those who already wait for it.
         assert_eq!(join_all((0..3).map(|_| ask(2, Duration::ZERO))).await, [Some(3); 3]);
         assert_eq!((answers.cached(&[2; 32]), ask(2, Duration::ZERO).await), (None, Some(4)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn call_ends_with_the_last_who_waits_for_it() {
+        let (answers, open) = (Answers::<u8>::default(), Arc::new(()));
+        let ask = |key: u8| {
+            let open = open.clone();
+            answers.get([key; 32], || std::future::pending().inspect(move |_| drop(open)))
+        };
+        let count = async || {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Arc::strong_count(&open) - 1
+        };
+        let (first, second) = (ask(0), ask(0));
+        drop(first);
+        assert_eq!(count().await, 1);
+        drop(second);
+        (1..100).for_each(|key| drop(ask(key)));
+        assert_eq!((count().await, answers.0.running.lock().len()), (0, 1));
     }
 
     #[tokio::test]

@@ -70,7 +70,9 @@ impl TokenWebhook {
             digest.update(part.len().to_be_bytes());
             digest.update(part);
         }
+        let mut is_new = false;
         let answer = self.answers.get(digest.finalize().into(), || {
+            is_new = true;
             let (server, lifetime) = (self.server.clone(), self.lifetime);
             let (token, audiences) = (token.to_owned(), audiences.to_vec());
             async move {
@@ -80,6 +82,10 @@ impl TokenWebhook {
                 (answer, lifetime)
             }
         });
+        // As in kube-apiserver, the call goes on. A client that has timed out finds the answer at its next try.
+        if is_new {
+            tokio::spawn(answer.clone());
+        }
         answer.await.unwrap_or_else(|| Err("the webhook call was cancelled".into()))
     }
 }
