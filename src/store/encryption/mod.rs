@@ -34,6 +34,9 @@ use self::providers::Provider;
 
 const FLAG: &str = "--encryption-provider-config";
 const FIX: &str = "see https://kubernetes.io/docs/tasks/administer-cluster/encrypt-data/";
+/// No provider can take over the data keys, and only a start can tell that they are unused.
+const TURN_OFF: &str = ". To turn encryption off, keep that provider after identity until the replica has decrypted its data and \
+    has then been restarted";
 /// The file in the data directory with the encrypted data keys.
 pub const FILE: &str = "data-keys.json";
 /// Authenticated together with each data key.
@@ -157,7 +160,9 @@ impl Providers {
         for key in &stored.keys {
             let secret = self.decrypt(&key.wrapped(), CONTEXT).await;
             let secret = secret.and_then(|secret| Ok(secret.try_into().map_err(|_| "it has a wrong length")?));
-            let secret: [u8; DATA_KEY_BYTES] = secret.map_err(|error| format!("data key {:016x}: {error}", key.id))?;
+            let advice = if writers.iter().all(|it| matches!(it.provider, Provider::Identity)) { TURN_OFF } else { "" };
+            let failed = |error| format!("data key {:016x}: {error}{advice}", key.id);
+            let secret: [u8; DATA_KEY_BYTES] = secret.map_err(failed)?;
             keys.push((key.clone(), secret));
         }
         let is_current = |key: &StoredKey| writers.iter().any(|writer| writer.has_encrypted(key));

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kontiki_api::codec::protobuf::{Item, raw_fields, write_bytes};
 
-use crate::support::logged::run;
+use crate::support::logged::{Replica, run};
 use crate::support::{Cluster, assert_has, eventually, grpc, program, wait_until};
 
 /// Values that compression leaves as they are, in the encoding of a Secret's data.
@@ -115,6 +115,30 @@ async fn secrets_are_nowhere_on_disk_in_clear() {
         assert!(kontiki(&["verify", "--data-dir", replica]).unwrap_err().contains("set --encryption-provider-config"));
     }
     assert!(SECRETS.iter().all(|(_, value)| !contains(dir.path(), value)));
+}
+
+#[test]
+fn encryption_is_turned_off_as_the_manual_says() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("encryption.yaml");
+    let key = format!("{{secretbox: {{keys: [{{name: a, secret: '{}='}}]}}}}", "A".repeat(43));
+    configure(&file, &key);
+    let (replica, flag) = (Replica::new(dir.path(), "n1"), format!("--encryption-provider-config={}", file.display()));
+    let (mut process, path) = (replica.start(&[&flag]), "/api/v1/namespaces/default/secrets");
+    replica.client().create(path, "a", serde_json::json!({"data": {"key": SECRETS[0].1}}));
+
+    configure(&file, "{identity: {}}");
+    process.wait_for(&["To turn encryption off, keep that provider after identity"]);
+    configure(&file, &format!("{{identity: {{}}}}, {key}"));
+    wait_until("all is decrypted", || {
+        process.log().lines().any(|line| line.contains("stored data is encrypted") && !line.contains("rows=0"))
+            && replica.metric("kontiki_raft_reencrypting") == Some(0.0)
+    });
+    drop(process);
+    drop(replica.start(&[&flag]));
+    configure(&file, "{identity: {}}");
+    let _process = replica.start(&[&flag]);
+    assert_eq!(replica.client().get(&format!("{path}/a")).json()["data"]["key"], SECRETS[0].1);
 }
 
 #[test]
