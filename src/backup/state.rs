@@ -24,6 +24,8 @@ pub const AUTHENTICATION: &str = "configmaps/kube-system/extension-apiserver-aut
 pub(crate) const TOKENS: &str = "_tokens";
 /// That of revoked keys and users.
 pub(crate) const REVOCATIONS: &str = "_revocations";
+/// That of the holders of credentials, for whom a rotation waits.
+const HOLDERS: &str = "_holders/";
 /// The CA for nodes that join with a bootstrap token.
 pub const CLUSTER_INFO: &str = "configmaps/kube-public/cluster-info";
 
@@ -61,7 +63,9 @@ fn is_token(key: &str) -> bool {
 }
 
 fn is_credential(key: &str) -> bool {
-    is_token(key) || key.starts_with(REVOCATIONS) || [AUTHENTICATION, CLUSTER_INFO].contains(&key)
+    is_token(key)
+        || [REVOCATIONS, HOLDERS].iter().any(|it| key.starts_with(it))
+        || [AUTHENTICATION, CLUSTER_INFO].contains(&key)
 }
 
 pub(crate) fn uid_of(record: Option<&Record>) -> Option<String> {
@@ -137,7 +141,7 @@ impl State {
         keys.len()
     }
 
-    /// Replaces the join tokens, the revocations and the published CAs by those of the cluster's last state, so that what was retired stays retired.
+    /// Replaces the join tokens, revocations, holders and published CAs by those of the cluster's last state, like the keys themselves.
     /// If that state is unknown, any token may have been deleted, so none stays. Returns the number of tokens that have gone.
     pub fn take_credentials(&mut self, last: Option<&State>) -> usize {
         if Bug::RestoresDeletedTokens.is_planted() {

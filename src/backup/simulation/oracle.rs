@@ -68,13 +68,17 @@ fn reach_with(files: &[Origin], limit: Revision, overlaps: bool) -> Option<Revis
 }
 
 fn objects_of(state: &State) -> Objects {
-    let tables = ["configmaps", "secrets", "namespaces", "_tokens"];
+    let tables = ["configmaps", "secrets", "namespaces", "_tokens", "_holders"];
     let records = state.kept().filter(|it| tables.contains(&it.key.table()) || it.key.as_str() == RELEASE);
     records.map(|record| (record.key.to_string(), String::from_utf8_lossy(&record.value).into_owned())).collect()
 }
 
 fn split_tokens(objects: &Objects) -> (Objects, Objects) {
-    objects.clone().into_iter().partition(|(key, _)| key.contains("token"))
+    objects.clone().into_iter().partition(|(key, _)| key.contains("token") || is_holder(key))
+}
+
+fn is_holder(key: &str) -> bool {
+    key.starts_with("_holders/")
 }
 
 fn moment_at(moments: &[Moment], revision: Revision) -> Option<&Moment> {
@@ -360,8 +364,13 @@ impl World {
         self.try_old_credentials(&command, &earlier)?;
         earlier.take_credentials(Some(&last.state).filter(|_| last.is_complete()));
         let (tokens, rest) = split_tokens(&objects_of(&earlier));
+        let is_forgotten = |(key, value): &(&String, &String)| is_holder(key) && tokens.get(*key) != Some(*value);
+        if let Some((holder, _)) = objects.iter().find(is_forgotten).filter(|_| last.is_complete()) {
+            return Err(format!("the restore lacks the newest record of {holder}"));
+        }
         if let Some(token) = tokens
             .keys()
+            .filter(|key| !is_holder(key))
             .find(|token| moment_at(&moments[0], last.state.revision).is_none_or(|it| !it.objects.contains_key(*token)))
         {
             return Err(format!("the restore has {token}, which is a deleted token"));

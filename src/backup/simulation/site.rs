@@ -237,8 +237,9 @@ impl Inner {
         let machine = &cluster.machines[rng.random_range(0..cluster.machines.len())];
         if cluster.has_quorum() && Cluster::is_up(machine) {
             let (label, value) = (machine.now(now), format!("{index} {now}"));
-            let table = ["configmaps/a/", "secrets/a/", "secrets/kube-system/bootstrap-token-", "_tokens/"]
-                [rng.random_range(0..4)];
+            let table =
+                ["configmaps/a/", "secrets/a/", "secrets/kube-system/bootstrap-token-", "_tokens/", "_holders/"]
+                    [rng.random_range(0..5)];
             let key = format!("{table}{}", rng.random_range(0..3));
             match rng.random_range(0..if cluster.is_busy { 40 } else { 1 }) {
                 0..15 => cluster.commit(vec![put("leases.coordination.k8s.io/kube-system/a", &value)], label),

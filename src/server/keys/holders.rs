@@ -185,7 +185,9 @@ fn of_members(server: &Server, view: &View, kind: Kind, slot: &Slot, answers: &A
         match answer {
             Ok(seen) => {
                 let in_use = seen.in_use.get(&kind).into_iter().flatten();
-                all.extend(in_use.map(|holder| (holder.clone(), format!("uses it at {name}"))));
+                all.extend(
+                    in_use.map(|holder| (holder.clone(), format!("uses it at {name}, or has in the last minute"))),
+                );
             }
             Err(_) if kind == Kind::PeerCa => {}
             Err(error) => drop(all.insert(format!("member/{name}"), format!("can't tell who uses it: {error:#}"))),

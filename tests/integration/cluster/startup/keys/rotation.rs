@@ -4,6 +4,7 @@ use kontiki_pki::inventory::key_ids;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::super::backup::{FROM_SHARE, SHARE, now, site, wait_for_backup};
 use super::super::machine::{copy_files, initial_cluster};
 use super::*;
 use crate::support::assert_has;
@@ -218,6 +219,23 @@ fn node_that_stays_connected_has_moved_although_an_old_use_is_stored_later() {
         assert_eq!(new.get("/api").code, 200);
         !waiting(&n1).iter().any(|it| it == "node/w1" || it.starts_with("member/"))
     });
+}
+
+#[test]
+fn restore_of_an_earlier_moment_knows_the_later_holders() {
+    let dir = site();
+    let (dir, [mut n1]) = (dir.path(), machines(dir.path()));
+    n1.start(SHARE);
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    let before = now();
+    assert_eq!(issue(dir, &n1, "user alice").get("/api").code, 200);
+    n1.admin("rotate start ca");
+    wait_for_backup(dir, &n1, FROM_SHARE);
+    n1.lose_disk();
+    run(dir, &format!("backup restore {FROM_SHARE} --at {before} --data-dir n1 --name n1"));
+    n1.start("");
+    wait_until("the rotation waits for her", || waiting(&n1).iter().any(|it| it.starts_with("user/alice@")));
+    assert_has(&n1.admin_fails("rotate finish"), &["user/alice@"]);
 }
 
 #[test]
