@@ -44,6 +44,7 @@ pub struct Loaded {
     pub generation: u64,
     /// Valid objects with their defaults, ordered by name.
     pub objects: Vec<Value>,
+    warnings: Vec<String>,
 }
 
 impl Manifests {
@@ -63,8 +64,8 @@ impl Manifests {
         }
         let error = |problem| configuration.error(plugin, format!("staticManifestsDir: {problem}"));
         let at_start = Files::read(&directory).map_err(error)?;
-        let objects = at_start.objects(kinds, gates).map_err(error)?;
-        let in_force = ArcSwap::from_pointee(Loaded { generation: 1, objects });
+        let (objects, warnings) = at_start.objects(kinds, gates).map_err(error)?;
+        let in_force = ArcSwap::from_pointee(Loaded { generation: 1, objects, warnings });
         Ok(Some(Arc::new(Manifests { plugin, kinds, directory, gates, at_start, in_force })))
     }
 
@@ -79,9 +80,16 @@ impl Manifests {
 
     /// Puts all files in force, or none.
     fn apply(&self, files: &Files) -> Result<(), String> {
-        let objects = files.objects(self.kinds, self.gates)?;
-        self.in_force.store(Arc::new(Loaded { generation: self.in_force.load().generation + 1, objects }));
+        let (objects, warnings) = files.objects(self.kinds, self.gates)?;
+        self.in_force.store(Arc::new(Loaded { generation: self.in_force.load().generation + 1, objects, warnings }));
+        self.warn();
         Ok(())
+    }
+
+    fn warn(&self) {
+        for problem in &self.in_force.load().warnings {
+            tracing::warn!(plugin = self.plugin, problem, "an admission manifest has no effect");
+        }
     }
 
     async fn follow(self: Arc<Self>) {
@@ -89,6 +97,7 @@ impl Manifests {
         reload::metrics::reloaded(self.plugin, "success");
         let (plugin, objects) = (self.plugin, self.in_force.load().objects.len());
         tracing::info!(plugin, objects, directory = %self.directory.display(), "loaded admission manifests");
+        self.warn();
         let apply = |files: Files| {
             let own = self.clone();
             // Validation compiles the expressions.

@@ -1,7 +1,7 @@
 //! Reads a directory of manifests. Its objects get the defaults and the validation of the API, and may not refer to anything
 //! that the API could change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::ops::Range;
@@ -21,12 +21,13 @@ const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
 /// The maximum size of the files of one directory. They are read every second, and kept in memory.
 const MAX_BYTES: usize = 8 << 20;
 
-/// The files of a directory that are not empty, ordered by name.
+/// The files of a directory, ordered by name.
 #[derive(Clone, Default, PartialEq)]
 pub struct Files {
     /// Each content is followed by a zero, so that the hash in the metrics is that of kube-apiserver.
     bytes: Vec<u8>,
     parts: Vec<(PathBuf, Range<usize>)>,
+    empty: Vec<PathBuf>,
 }
 
 impl AsRef<[u8]> for Files {
@@ -58,19 +59,28 @@ impl Files {
             if length > 0 {
                 files.parts.push((path, start..start + length));
                 files.bytes.push(0);
+            } else {
+                files.empty.push(path);
             }
         }
         Ok(files)
     }
 
     /// Returns all objects, ordered by name, or the first error. They must be of these kinds.
-    pub fn objects(&self, kinds: &[&'static str], gates: Gates) -> Result<Vec<Value>, String> {
+    ///
+    /// Also returns warnings about what has no effect, which is how a file looks that was only partly written.
+    pub fn objects(&self, kinds: &[&'static str], gates: Gates) -> Result<(Vec<Value>, Vec<String>), String> {
+        let of_empty = |path: &PathBuf| format!("{}: the file has no objects", path.display());
+        let mut warnings: Vec<String> = self.empty.iter().map(of_empty).collect();
         let mut found: BTreeMap<(String, &str), (&Path, Value)> = BTreeMap::new();
         for (path, range) in &self.parts {
             let failed = |problem: String| format!("{}: {problem}", path.display());
             let mut items = Vec::new();
             for document in documents(&self.bytes[range.clone()]).map_err(failed)? {
                 add_items(document, kinds, &mut items).map_err(failed)?;
+            }
+            if items.is_empty() {
+                warnings.push(of_empty(path));
             }
             for (kind, item) in items {
                 let name = name_of(&item).to_owned();
@@ -81,14 +91,18 @@ impl Files {
                 }
             }
         }
+        let bound: HashSet<&str> = found.values().map(|(_, object)| object.text_at(&["spec", "policyName"])).collect();
         for ((name, kind), (path, object)) in &found {
+            if kind.ends_with("Policy") && !bound.contains(name.as_str()) {
+                warnings.push(format!("{}: policy {name:?} has no binding", path.display()));
+            }
             let policy = object.text_at(&["spec", "policyName"]);
             if kind.strip_suffix("Binding").is_some_and(|kind| !found.contains_key(&(policy.to_owned(), kind))) {
                 let problem = format!("references policy {policy:?} which does not exist in the manifest directory");
                 return Err(format!("{}: binding {name:?} {problem}", path.display()));
             }
         }
-        Ok(found.into_values().map(|(_, object)| object).collect())
+        Ok((found.into_values().map(|(_, object)| object).collect(), warnings))
     }
 }
 
@@ -201,7 +215,7 @@ mod tests {
         object
     }
 
-    fn load(files: &[(&str, String)]) -> Result<Vec<Value>, String> {
+    fn load(files: &[(&str, String)]) -> Result<(Vec<Value>, Vec<String>), String> {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("inner.yaml")).unwrap();
         files.iter().for_each(|(name, text)| fs::write(dir.path().join(name), text).unwrap());
@@ -216,10 +230,23 @@ mod tests {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": [manifest(BINDING, "a"), typed]});
         let two = format!("# Rules\n---\n{}\n--- # more\n{}\n---\n", manifest(POLICY, "c"), manifest(POLICY, "a"));
         let files = [("1.YML", two), ("2.json", list.to_string()), ("3.yaml", String::new()), ("4.yaml~", "[".into())];
-        let objects = load(&files).unwrap();
+        let (objects, _) = load(&files).unwrap();
         let names: Vec<_> = objects.iter().map(|it| name_of(it).trim_end_matches(SUFFIX)).collect();
         assert_eq!(names, ["a", "a", "b", "c"]);
         assert_eq!(objects[2]["spec"]["failurePolicy"], "Fail");
+    }
+
+    #[test]
+    fn files_without_objects_and_policies_without_bindings_have_warnings() {
+        let bound = format!("{}\n---\n{}", manifest(POLICY, "a"), manifest(BINDING, "b"));
+        let unbound = manifest(POLICY, "b").to_string();
+        let files =
+            [("1.yaml", String::new()), ("2.yaml", "# Rules\n---\n".into()), ("3.yaml", bound), ("4.yaml", unbound)];
+        let (objects, warnings) = load(&files).unwrap();
+        assert_eq!(objects.len(), 3);
+        let warnings: Vec<_> = warnings.iter().filter_map(|warning| warning.rsplit('/').next()).collect();
+        let unbound = "4.yaml: policy \"b.static.k8s.io\" has no binding";
+        assert_eq!(warnings, ["1.yaml: the file has no objects", "2.yaml: the file has no objects", unbound]);
     }
 
     #[test]

@@ -110,6 +110,14 @@ fn policy_of_a_file_comes_first_guards_the_api_and_survives_a_bad_change() {
     wait_until("the sweep of metrics", || !client.get("/metrics").ok().contains("policy_binding=\"kept\""));
     assert_has(&client.get("/metrics").ok(), &["policy_binding=\"z.static.k8s.io\""]);
 
+    install(dir.path(), VALIDATING, &refusing("z.static.k8s.io", "later")[..1]);
+    process.wait_for(&["an admission manifest has no effect", "rules.yaml", "has no binding"]);
+    assert_eq!(try_map(&client, "later").code, 201);
+    install(dir.path(), VALIDATING, &[]);
+    process.wait_for(&["an admission manifest has no effect", "rules.yaml: the file has no objects"]);
+
+    install(dir.path(), VALIDATING, &refusing("z.static.k8s.io", "later"));
+    wait_until("the return of the policy", || !try_map(&client, "later").is_ok());
     fs::remove_file(file).unwrap();
     wait_until("the end of the policy", || try_map(&client, "later").is_ok());
 }
