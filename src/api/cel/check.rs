@@ -152,7 +152,10 @@ impl<'e> Checker<'_, 'e> {
                 let (first, second) = match &range {
                     Type::List(of) => (Type::Int, (**of).clone()),
                     Type::Map(of) => (of.0.clone(), of.1.clone()),
-                    Type::Dyn | Type::Any | Type::Error | Type::Unknown(_) => {
+                    // cel-go refuses `any`. Claims of tokens have that type, too, and existing configurations iterate over them.
+                    Type::Dyn | Type::Any | Type::Error | Type::Unknown(_)
+                        if range != Type::Any || !self.scope.runs_elsewhere =>
+                    {
                         self.known.fit(&Type::Dyn, &range);
                         (Type::Dyn, Type::Dyn)
                     }

@@ -8,7 +8,7 @@ use super::go_struct;
 use super::meta;
 use super::names;
 use super::quantity;
-use super::{Facts, Kind, changed};
+use super::{Facts, Kind};
 use crate::core::node;
 use crate::core::pod_parts;
 use crate::core::pods::{has_only_huge_pages, splits_huge_page};
@@ -16,6 +16,7 @@ use crate::default_gates::prepare_with_default_gates;
 use kontiki_values::features::{Gate, Gates};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::{ANYWHERE, new_faults};
 
 pub static KINDS: &[&dyn Kind] = &[&Lease, &RuntimeClass];
 
@@ -119,9 +120,11 @@ fn check_runtime_class(object: &Value, old: Option<&Value>, errors: &mut Errors)
     } else {
         names::invalid_each(errors, &path, handler, names::dns_label(handler));
     }
-    if let Some(amounts) = changed(object, old, &["overhead", "podFixed"]).and_then(Value::as_object) {
-        check_overhead(amounts, errors);
-    }
+    new_faults(errors, object, old, ANYWHERE, |class, errors| {
+        if let Some(amounts) = class.map_at(&["overhead", "podFixed"]) {
+            check_overhead(amounts, errors);
+        }
+    });
     let scheduling = Path::new("scheduling");
     if let Some(selector) = object.at(&["scheduling", "nodeSelector"]) {
         meta::labels(errors, &scheduling.child("nodeSelector"), selector);

@@ -68,6 +68,21 @@ fn changed<'o>(object: &'o Value, old: Option<&Value>, path: &[&str]) -> Option<
     object.at(path).filter(|value| old.and_then(|old| old.at(path)) != Some(value))
 }
 
+/// The stored items of a list that a rule accepts although they break it. Each excuses one equal item, at any index.
+struct Excuses<'o>(HashMap<&'o Value, usize>);
+
+impl<'o> Excuses<'o> {
+    fn of(stored: impl IntoIterator<Item = &'o Value>) -> Excuses<'o> {
+        let mut counts = HashMap::new();
+        stored.into_iter().for_each(|item| *counts.entry(item).or_default() += 1);
+        Excuses(counts)
+    }
+
+    fn take(&mut self, item: &'o Value) -> bool {
+        self.0.get_mut(item).filter(|left| **left > 0).map(|left| *left -= 1).is_some()
+    }
+}
+
 /// Decodes an annotation that was a field once. As in Go, the names of `fields` may have any case. An empty text is null.
 fn decode_annotation(text: &str, fields: &[&str]) -> Result<Value, String> {
     fn respell(value: Value, fields: &[&str]) -> Value {

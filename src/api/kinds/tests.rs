@@ -152,3 +152,87 @@ fn status_of_a_pod_keeps_omitted_claims_from_1_37_on() {
     let other = json!([{"name": "c"}]);
     assert_eq!(updated(Release::V1_37, json!({"resourceClaimStatuses": other}))["resourceClaimStatuses"], other);
 }
+
+#[test]
+fn stored_fault_may_move_in_its_list_but_neither_change_nor_multiply() {
+    // `make` puts a list into an object. The items are a valid one, the stored fault, a copy of that, and another fault.
+    let check = |group, kind, make: &dyn Fn(Value) -> Value, [valid, stored, copy, other]: [Value; 4]| {
+        let (rules, old) = object(group, kind, make(json!([stored])));
+        assert_ne!(validated(rules, &old), [""; 0], "{stored}");
+        for (items, is_valid) in [
+            (json!([valid, stored]), true),
+            (json!([stored, valid]), true),
+            (json!([copy, stored]), false),
+            (json!([other]), false),
+            (json!([valid, other]), false),
+        ] {
+            let (_, new) = object(group, kind, make(items.clone()));
+            let errors = reported(|errors| rules.validate_update(&new, &old, errors));
+            assert_eq!(errors.is_empty(), is_valid, "{items}: {errors:?}");
+        }
+    };
+    let odd = "kubernetes.io.a.test/fan";
+    let template = |spec: Value| json!({"template": {"spec": spec}});
+    for (list, amount) in [("limits", "500m"), ("requests", "1")] {
+        let container =
+            |name, resource: &str| json!({"name": name, "image": "i", "resources": {list: {resource: amount}}});
+        let items = [container("a", "cpu"), container("b", odd), container("c", odd), container("b", "a.test/fan")];
+        check("", "PodTemplate", &|items| template(json!({"containers": items})), items);
+    }
+
+    let volume = |name, registry| json!({"name": name, "quobyte": {"registry": registry, "volume": "v"}});
+    let items = [volume("a", "a:1"), volume("b", "a]:1"), volume("c", "a]:1"), volume("b", "b]:1")];
+    let with_volumes = |items| template(json!({"containers": [{"name": "c", "image": "i"}], "volumes": items}));
+    check("", "PodTemplate", &with_volumes, items);
+
+    let limit = |of, amount| json!({"type": of, "default": {odd: amount}, "defaultRequest": {odd: "1"}});
+    let valid = json!({"type": "Pod", "max": {"cpu": "1"}});
+    let items = [valid, limit("Container", "2"), limit("a.test/b", "2"), limit("Container", "3")];
+    check("", "LimitRange", &|items| json!({"spec": {"limits": items}}), items);
+
+    let items = ["2001:db8::1", "2001:DB8::2", "2001:DB8::2", "2001:DB8::3"].map(|ip| json!({"addresses": [ip]}));
+    check("discovery.k8s.io", "EndpointSlice", &|items| json!({"addressType": "IPv6", "endpoints": items}), items);
+
+    let nested = ["a", "b", "c", "d"].map(|name| format!("device.attributes.all({name}, ")).concat();
+    let costly = ["a", "b"].map(|name| format!("{nested}{name} != d))))"));
+    let ranges = ["a", "b"].map(|name| format!("device.attributes['a.test'].{name}.exists(item, item == 1)"));
+    for [stored, other] in [costly, ranges] {
+        let items = ["true", &stored, &stored, &other].map(|text| json!({"cel": {"expression": text}}));
+        check("resource.k8s.io", "DeviceClass", &|items| json!({"spec": {"selectors": items}}), items);
+    }
+}
+
+#[test]
+fn stored_fault_does_not_freeze_the_other_amounts_of_its_map() {
+    let class = |cpu| {
+        let amounts = json!({"cpu": cpu, "hugepages-2Mi": "3Mi"});
+        object("node.k8s.io", "RuntimeClass", json!({"handler": "h", "overhead": {"podFixed": amounts}}))
+    };
+    let (rules, old) = class("1");
+    let errors = |cpu| reported(|errors| rules.validate_update(&class(cpu).1, &old, errors)).len();
+    assert_eq!((validated(rules, &old).len(), errors("2"), errors("-1")), (1, 0, 1));
+}
+
+#[test]
+fn attribute_of_a_device_is_a_range_only_as_dyn() {
+    let spec = |range| json!({"spec": {"selectors": [{"cel": {"expression": format!("{range}.all(n, n > 0)")}}]}});
+    let expected = "expression of type 'any' cannot be range of a comprehension";
+    only_stored("resource.k8s.io", "DeviceClass", spec("device.attributes['a.test'].lanes"), expected);
+    let (rules, class) = object("resource.k8s.io", "DeviceClass", spec("dyn(device.attributes['a.test'].lanes)"));
+    assert_eq!(validated(rules, &class), [""; 0]);
+}
+
+#[test]
+fn stored_message_of_a_device_outlasts_a_change_of_its_health() {
+    let pod = |healths: &[&str]| {
+        let device = |health| json!({"resourceID": health, "health": health, "message": "m".repeat(1025)});
+        let report = json!({"name": "a.test/fan", "resources": healths.iter().map(device).collect::<Vec<_>>()});
+        let container = json!({"name": "c", "image": "i", "resources": {"limits": {"a.test/fan": "2"}}});
+        let status = json!({"containerStatuses": [{"name": "c", "allocatedResourcesStatus": [report]}]});
+        object("", "Pod", json!({"spec": {"containers": [container]}, "status": status}))
+    };
+    let (rules, old) = pod(&["Healthy"]);
+    let errors =
+        |healths: &[&str]| reported(|errors| rules.validate_status_update(&pod(healths).1, &old, errors)).len();
+    assert_eq!((errors(&["Unknown"]), errors(&["Unknown", "Healthy"])), (0, 1));
+}

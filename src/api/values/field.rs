@@ -66,6 +66,14 @@ impl Path<'_> {
     }
 }
 
+/// A printed path without the indexes of lists: `spec.containers[].image`.
+pub(crate) fn without_indexes(path: &str) -> String {
+    fn after_index(part: &str) -> &str {
+        Some(part.trim_start_matches(|c: char| c.is_ascii_digit())).filter(|rest| rest.starts_with(']')).unwrap_or(part)
+    }
+    path.split_inclusive('[').map(after_index).collect()
+}
+
 /// The kinds of `field.ErrorType`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
@@ -125,8 +133,8 @@ impl ErrorKind {
 pub struct Error {
     pub kind: ErrorKind,
     pub field: String,
-    /// The invalid value as the message shows it (strings quoted, objects as JSON). Empty if the message shows no
-    /// value.
+    /// The invalid value as the message shows it (strings quoted, objects as JSON). May be empty if the message shows
+    /// no value.
     pub value: String,
     /// The path of the value, if it differs from the path of the field.
     pub value_of: Option<String>,

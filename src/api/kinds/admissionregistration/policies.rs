@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::webhooks::{self, GROUP, WHOLE_ONLY, check_choice};
 use crate::meta;
 use crate::names;
-use crate::{Facts, Kind, copy_field, keep_metadata};
+use crate::{Excuses, Facts, Kind, copy_field, keep_metadata};
 use kontiki_cel::{self as cel, Output, Scope};
 use kontiki_custom::json_path::JsonPath;
 use kontiki_values::features::Gates;
@@ -127,9 +127,8 @@ impl Policy {
             true => Scope::mutating_policy(params.is_some()),
             false => Scope::policy(params.is_some(), true, composed),
         };
-        // Only mutations can make objects and patches. Earlier releases allowed that in variables, too.
-        scope.makes_objects = self.mutating && same("variables");
-        check_variables(spec, &mut scope, &path, errors);
+        let stored = old.filter(|_| self.mutating).map(|old| old.list_at(&["spec", "variables"]));
+        check_variables(spec, stored.unwrap_or_default(), &mut scope, &path, errors);
         scope.makes_objects = self.mutating;
         if self.mutating {
             check_mutations(spec, &scope, &path, errors);
@@ -220,7 +219,9 @@ fn is_identifier(name: &str) -> bool {
 }
 
 /// Validates variables in order. An expression can use the variables declared before it.
-fn check_variables(spec: &Value, scope: &mut Scope, path: &Path<'_>, errors: &mut Errors) {
+/// Only mutations can make objects and patches. Earlier releases allowed that in variables, too, so the `stored` ones may.
+fn check_variables(spec: &Value, stored: &[Value], scope: &mut Scope, path: &Path<'_>, errors: &mut Errors) {
+    let mut stored = Excuses::of(stored);
     let list = path.child("variables");
     for (i, variable) in spec.list_at(&["variables"]).iter().enumerate() {
         let path = list.index(i);
@@ -234,6 +235,7 @@ fn check_variables(spec: &Value, scope: &mut Scope, path: &Path<'_>, errors: &mu
         if expression.trim().is_empty() {
             errors.required(&path.child("expression"), "expression is not specified");
         } else {
+            scope.makes_objects = stored.take(variable);
             let found = cel::check(expression, scope, Output::Any, &path.child("expression"), errors);
             scope.declare(name, found);
         }
@@ -538,7 +540,12 @@ mod tests {
         KINDS[1].default(&mut policy);
         let errors = validated(KINDS[1], &policy);
         assert!(matches!(&errors[..], [only] if only.starts_with("spec.variables[0].expression")), "{errors:?}");
-        assert_eq!(reported(|errors| KINDS[1].validate_update(&policy, &policy, errors)), [""; 0]);
+        for (name, expression, errors) in [("other", "1", 0), ("other", patch, 1), ("patch", patch, 1)] {
+            let mut new = policy.clone();
+            let added = json!({"name": name, "expression": expression});
+            new["spec"]["variables"].as_array_mut().unwrap().insert(0, added);
+            assert_eq!(reported(|errors| KINDS[1].validate_update(&new, &policy, errors)).len(), errors, "{name}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::names;
 use crate::{Facts, Kind};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::rules::new_faults;
 
 pub static KINDS: &[&dyn Kind] = &[&Endpoints, &EndpointSlice];
 
@@ -189,16 +190,15 @@ impl Kind for EndpointSlice {
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
         check_slice(object, errors);
-        check_endpoints(object, &HashSet::new(), errors);
+        check_endpoints(object, errors);
     }
 
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         check_slice(object, errors);
         // Older releases accepted addresses that are invalid now.
         if object.at(&["endpoints"]) != old.at(&["endpoints"]) {
-            let addresses = old.list_at(&["endpoints"]).iter().flat_map(|endpoint| endpoint.list_at(&["addresses"]));
-            let ipv6 = addresses.filter_map(Value::as_str).filter(|text| text.contains(':'));
-            check_endpoints(object, &ipv6.collect(), errors);
+            let ipv6 = Some(old).filter(|old| old.text_at(&["addressType"]) == "IPv6");
+            new_faults(errors, object, ipv6, &[".addresses["], check_endpoints);
         }
         let field = "addressType";
         meta::immutable_text(errors, &Path::new(field), object.text_at(&[field]), old.text_at(&[field]));
@@ -245,19 +245,18 @@ fn check_slice(object: &Value, errors: &mut Errors) {
     check_slice_ports(object, errors);
 }
 
-/// The `known` IPv6 addresses are stored already, and need not be canonical.
-fn check_endpoints(object: &Value, known: &HashSet<&str>, errors: &mut Errors) {
+fn check_endpoints(object: &Value, errors: &mut Errors) {
     let endpoints = object.list_at(&["endpoints"]);
     let list = Path::new("endpoints");
     if endpoints.len() > MAX_ENDPOINTS {
         return errors.too_many(&list, endpoints.len(), MAX_ENDPOINTS);
     }
     for (i, endpoint) in endpoints.iter().enumerate() {
-        check_endpoint(endpoint, object.text_at(&["addressType"]), known, &list.index(i), errors);
+        check_endpoint(endpoint, object.text_at(&["addressType"]), &list.index(i), errors);
     }
 }
 
-fn check_endpoint(endpoint: &Value, kind: &str, known: &HashSet<&str>, path: &Path<'_>, errors: &mut Errors) {
+fn check_endpoint(endpoint: &Value, kind: &str, path: &Path<'_>, errors: &mut Errors) {
     let addresses = endpoint.list_at(&["addresses"]);
     let list = path.child("addresses");
     if addresses.is_empty() {
@@ -273,7 +272,7 @@ fn check_endpoint(endpoint: &Value, kind: &str, known: &HashSet<&str>, path: &Pa
                 let before = errors.count();
                 if kind == "IPv4" {
                     names::ip(errors, &at, text);
-                } else if !known.contains(text) {
+                } else {
                     names::canonical_ip(errors, &at, text);
                 }
                 if errors.count() > before {

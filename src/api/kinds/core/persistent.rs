@@ -576,11 +576,12 @@ impl Kind for PersistentVolumeClaim {
 
     fn validate_status_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
         let status = Path::new("status");
-        let capacity = changed(object, Some(old), &["status", "capacity"]).and_then(Value::as_object);
-        for (name, amount) in capacity.into_iter().flatten() {
+        new_faults(errors, object, Some(old), ANYWHERE, |claim, errors| {
             let capacity = status.child("capacity");
-            quantity::basic(errors, &capacity.key(name), amount);
-        }
+            for (name, amount) in claim.map_at(&["status", "capacity"]).into_iter().flatten() {
+                quantity::basic(errors, &capacity.key(name), amount);
+            }
+        });
         // Upstream reports the resource name as the invalid value instead of the state.
         let path = status.child("allocatedResourceStatuses");
         for (name, state) in object.map_at(&["status", "allocatedResourceStatuses"]).into_iter().flatten() {

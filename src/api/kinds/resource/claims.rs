@@ -14,9 +14,9 @@ use crate::{Facts, Kind, NameForm, copy_field, texts_of};
 use kontiki_cel::{self as cel, Output, Scope};
 use kontiki_values::codec::escape_html;
 use kontiki_values::features::Gate;
-use kontiki_values::field::{Errors, Path, Raw};
+use kontiki_values::field::{ErrorKind, Errors, Path, Raw};
 use kontiki_values::object::Fields;
-use kontiki_values::rules::reset;
+use kontiki_values::rules::{new_faults, reset};
 
 pub const GROUP: &str = "resource.k8s.io";
 
@@ -202,7 +202,7 @@ pub(super) fn check_selectors(selectors: &[Value], path: &Path<'_>, errors: &mut
         }
         let program = cel::checked(expression, &scope, Output::Selected, &path, errors);
         if program.is_some_and(|program| program.estimated_cost().max > MAX_SELECTOR_COST) {
-            errors.forbidden(&path, TOO_COMPLEX);
+            errors.push(ErrorKind::Forbidden, &path, expression, TOO_COMPLEX);
         }
     });
 }
@@ -600,9 +600,10 @@ impl Kind for ResourceClaimTemplate {
         check_claim(&object["spec"]["spec"], &spec.child("spec"), errors);
     }
 
+    /// The spec is immutable, so an unchanged one is not validated again.
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        validate_again(self, object, old, &["spec"], errors);
         if object.at(&["spec"]) != old.at(&["spec"]) {
+            self.validate(object, errors);
             let shown = go_struct::by_value(object.at(&["spec"]), "resource/v1.ResourceClaimTemplateSpec");
             errors.invalid(&Path::new("spec"), shown, meta::FIELD_IMMUTABLE);
         }
@@ -633,20 +634,10 @@ impl Kind for DeviceClass {
         }
     }
 
+    /// Unchanged selectors stay valid, whatever their cost and the gates that they need.
     fn validate_update(&self, object: &Value, old: &Value, errors: &mut Errors) {
-        validate_again(self, object, old, &["spec", "selectors"], errors);
+        new_faults(errors, object, Some(old), &["spec.selectors"], |object, errors| self.validate(object, errors));
     }
-}
-
-/// Validates an updated object. Unchanged `selectors` stay valid, whatever their cost and the gates that they need.
-fn validate_again(rules: &dyn Kind, object: &Value, old: &Value, selectors: &[&str], errors: &mut Errors) {
-    if object.at(selectors) != old.at(selectors) {
-        return rules.validate(object, errors);
-    }
-    let mut found = Errors::under(errors.gates().with(Gate::DRAConsumableCapacity, true));
-    rules.validate(object, &mut found);
-    found.retain(|error| error.detail != TOO_COMPLEX);
-    errors.append(found);
 }
 
 #[cfg(test)]

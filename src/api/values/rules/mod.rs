@@ -7,14 +7,14 @@ pub mod names;
 pub mod reset;
 mod resource_v1beta1;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde_json::Value;
 
 use self::reset::Reset;
 use crate::codec::excerpt::Unread;
 use crate::features::Gates;
-use crate::field::Errors;
+use crate::field::{Error, Errors, without_indexes};
 use crate::object::Fields;
 use crate::quantity::Quantity;
 use crate::schema::{Node, Type, builtin};
@@ -274,6 +274,9 @@ pub const ANYWHERE: &[&str] = &[""];
 
 /// Validates a value, and omits the errors that `old` has too, if their path contains one of `places`. What an earlier release or an
 /// imported cluster has accepted then doesn't prevent other changes.
+///
+/// A fault may move within its list, but each stored one excuses only one error, with the same value. A rule whose message shows
+/// no value tells its faults apart by passing one to [`Errors::push`].
 #[doc(hidden)]
 pub fn new_faults(
     errors: &mut Errors,
@@ -288,8 +291,12 @@ pub fn new_faults(
     check(value, &mut found);
     if found.kept().iter().any(|error| is_placed(&error.field)) {
         check(old, &mut known);
-        let known: HashSet<String> = known.kept().iter().map(ToString::to_string).collect();
-        found.retain(|error| !is_placed(&error.field) || !known.contains(&error.to_string()));
+        let fault = |error: &Error| (without_indexes(&error.field), error.body(), error.value.clone());
+        let mut left: HashMap<_, usize> = HashMap::new();
+        for error in known.kept().iter().filter(|error| is_placed(&error.field)) {
+            *left.entry(fault(error)).or_default() += 1;
+        }
+        found.retain(|error| left.get_mut(&fault(error)).filter(|left| **left > 0).map(|left| *left -= 1).is_none());
     }
     errors.append(found);
 }

@@ -646,7 +646,8 @@ fn compare_to_limit(name: &str, amount: Quantity, limit: Option<&Quantity>, path
             errors.invalid(&path.child("requests"), amount.to_string(), detail);
         }
         None if !overcommitted => {
-            errors.required(&path.child("limits"), "Limit must be set for non overcommitable resources");
+            let detail = "Limit must be set for non overcommitable resources";
+            errors.push(ErrorKind::Required, &path.child("limits"), format!("{name}: {amount}"), detail);
         }
         _ => {}
     }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::security::check_id;
 use super::update::check_annotation_change;
 use super::{ValidationOptions, drop_stop_signals};
-use crate::{changed, copy_field, meta, names, texts_of};
+use crate::{Excuses, changed, copy_field, meta, names, texts_of};
 use kontiki_values::features::Gate;
 use kontiki_values::field::{ErrorKind, Errors, Path, Raw};
 use kontiki_values::object::Fields;
@@ -285,7 +285,8 @@ fn check_allocated(pod: &Value, before: &Value, list: &str, errors: &mut Errors)
     const HEALTH: &[&str] = &["Healthy", "Unhealthy", "Unknown"];
     let path = STATUS.child(list);
     let reports = before.list_at(&[list]).iter().flat_map(|status| status.list_at(&["allocatedResourcesStatus"]));
-    let known: HashSet<&Value> = reports.flat_map(|report| report.list_at(&["resources"])).collect();
+    let devices = reports.flat_map(|report| report.list_at(&["resources"]));
+    let mut known = Excuses::of(devices.filter_map(|device| device.get("message")));
     let asked: HashMap<&str, Asked<'_>> =
         by_name(&pod["spec"], list).into_iter().map(|(name, container)| (name, Asked::by(container))).collect();
     for (i, status) in pod.list_at(&["status", list]).iter().enumerate() {
@@ -313,7 +314,7 @@ fn check_allocated(pod: &Value, before: &Value, list: &str, errors: &mut Errors)
                 if !HEALTH.contains(&health) {
                     errors.not_supported(&at.child("health"), health, HEALTH);
                 }
-                match item.at(&["message"]).and_then(Value::as_str).filter(|_| !known.contains(item)) {
+                match item.at(&["message"]).filter(|message| !known.take(message)).and_then(Value::as_str) {
                     Some("") => errors.required(&at.child("message"), "must be non-empty if specified"),
                     Some(text) if text.len() > MAX_HEALTH_MESSAGE_BYTES => {
                         errors.too_long(&at.child("message"), MAX_HEALTH_MESSAGE_BYTES);
