@@ -17,6 +17,7 @@ const MAX_CONCURRENT_DELETES: usize = 32;
 const MAX_WARNINGS: usize = 256;
 
 /// Deletes the listed objects and returns them as they were. Not atomic: on failure, some may already be deleted.
+/// After a failure no deletion begins, and the running ones end, so that the client gets their warnings.
 pub(super) async fn delete_listed(request: &mut Request) -> Result<list::List<Kept>> {
     // Validate the list and delete options before listing.
     list::Options::read(request)?;
@@ -26,9 +27,11 @@ pub(super) async fn delete_listed(request: &mut Request) -> Result<list::List<Ke
     let (mut records, mut running) = (found.records.iter(), FuturesUnordered::new());
     // A running deletion may hold its object decoded.
     let is_alone = |record: &Kept| record.length() >= compute::LARGE && request.context.quota.footprint().is_short();
+    let mut outcome = Ok(());
     loop {
         // Each deletion has a copy of the request, so it is made when its turn has come.
-        while running.len() < MAX_CONCURRENT_DELETES
+        while outcome.is_ok()
+            && running.len() < MAX_CONCURRENT_DELETES
             && (running.is_empty() || !records.as_slice().first().is_some_and(is_alone))
             && let Some(record) = records.next()
         {
@@ -40,9 +43,9 @@ pub(super) async fn delete_listed(request: &mut Request) -> Result<list::List<Ke
                 request.warnings.push(warning);
             }
         }
-        deleted?;
+        outcome = outcome.and(deleted);
     }
-    Ok(found)
+    outcome.map(|()| found)
 }
 
 /// Deletes one object. Also returns the warnings of admission.
