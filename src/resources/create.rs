@@ -114,7 +114,7 @@ fn decide_keeping(
         kept.set_status(request, &mut object, &mut errors)?;
     }
     let texts = input::texts(request, Strategy::Main, &Texts::default());
-    devices::check_texts(request, &texts, &Texts::default(), &mut errors);
+    devices::check_texts(request, &texts, &object, &[], &mut errors);
     if !errors.is_empty() {
         texts.show(&mut errors);
         return Err(request.invalid(&name, None, errors).into());

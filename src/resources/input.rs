@@ -126,6 +126,12 @@ fn sent_texts(request: &Request, old: &Texts) -> Texts {
     }
 }
 
+/// Whether the request is a server-side apply.
+pub(super) fn is_apply(request: &Request) -> bool {
+    request.info.verb == Verb::Patch
+        && matches!(PatchKind::of(content_type(&request.headers), false), Ok(PatchKind::Apply))
+}
+
 /// Returns the texts of a stored object.
 pub fn texts_of(resource: &Resource, record: &Record) -> Texts {
     match resource.rules().facts().keeps_texts {

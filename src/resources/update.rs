@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use kontiki_api::codec::encode_for_store;
 use kontiki_api::codec::excerpt::Excerpt;
+use kontiki_api::codec::{Texts, encode_for_store};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::{copy_field, drop_disabled, meta};
@@ -101,6 +101,9 @@ pub(super) fn plan(
         Some(excerpt) => excerpts::decode(request, excerpt)?,
         None => convert::from_stored(request, decode_stored(record)?)?,
     };
+    if rules.facts().keeps_texts {
+        Texts::read_again(resource.working_node(), &record.value, &mut old);
+    }
     if resource.custom().is_none() && record.modified < release::since(view) {
         // The fields and defaults of another release would look like changes by the client.
         if resource.is_stored_version() {
@@ -130,7 +133,11 @@ pub(super) fn plan(
     resource.canonicalize(&mut object);
     managed::keep_times(&old, &mut object);
     let old_texts = input::texts_of(&resource, record);
-    let texts = input::texts(request, strategy, &old_texts);
+    let mut texts = input::texts(request, strategy, &old_texts);
+    // Upstream encodes the object again only if an apply changes it.
+    if old_texts != texts && input::is_apply(request) && managed::same_content(&object, &old) {
+        texts = old_texts.updated_by(texts);
+    }
     let mut shown = Cow::Borrowed(&old);
     // An immutable part of a status may be sent again in another spelling.
     if old_texts != texts && strategy.is_whole() {
@@ -148,7 +155,7 @@ pub(super) fn plan(
     }
     strategy.validate(rules, &object, &shown, &mut errors);
     devices::check_status(request, view, strategy, &object, &old, &mut errors);
-    devices::check_texts(request, &texts, &old_texts, &mut errors);
+    devices::check_texts(request, &texts, &object, &record.value, &mut errors);
     signers::check_status(request, &object, &old, &mut errors);
     // A refusal also names the rules of a definition that unchanged values fail.
     if errors.is_empty() || resource.custom().is_some() {

@@ -319,3 +319,11 @@ def object_through_status(exchange: Exchange, difference: Difference) -> bool:
     roots = {"metadata", "spec"} if exchange.has_custom_versions else {"metadata"}
     is_custom_status = bool(exchange.subject.definition) and exchange.step.subresource == "status"
     return is_custom_status and is_about(exchange, difference, roots)
+
+
+@known
+def claim_applied_again(exchange: Exchange, difference: Difference) -> bool:
+    """Mended: an apply that changes nothing in a claim but omits defaults doesn't rewrite its opaque data."""
+    is_refused = re.match(r"422 ResourceClaim.* is invalid: spec: .*field is immutable$", str(difference.reference))
+    is_accepted = exchange.step.verb == "apply" and exchange.kontiki.status == 200 and exchange.is_unchanged
+    return bool(is_refused) and is_accepted and "'opaque'" in str(exchange.before)

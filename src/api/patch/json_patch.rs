@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use super::print::TRACE;
 use super::unprocessable;
 use kontiki_values::codec::bounds::{Extent, MAX_COPIED_BYTES, MAX_DEPTH, TooDeep};
-use kontiki_values::codec::{Validation, decode, decode_untyped, json};
+use kontiki_values::codec::{Validation, decode, json};
 use kontiki_values::error::ApiError;
 use kontiki_values::field::go_quote;
 use kontiki_values::schema::{Field, Name, Schema, Struct, Type, TypeDef, TypeId};
@@ -33,7 +33,7 @@ pub fn read(body: &[u8], validation: Validation) -> Result<(Vec<Value>, Vec<Stri
     let cannot = |what: &str, ty: &str| {
         ApiError::bad_request(format!("json: cannot unmarshal {what} into Go value of type {ty}"))
     };
-    let operations = match decode_untyped(body) {
+    let operations = match json::decode_raw(body) {
         Ok(Value::Array(operations)) => operations,
         Ok(Value::Null) => Vec::new(),
         Ok(other) => return Err(cannot(json::kind_of(&other), "jsonpatch.Patch")),

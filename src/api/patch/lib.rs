@@ -136,12 +136,14 @@ pub fn apply_to_custom(
     let mut object = current.clone();
     let mut findings = match kind {
         PatchKind::Json => {
-            let (operations, findings) = json_patch::read(body, validation)?;
+            let (mut operations, findings) = json_patch::read(body, validation)?;
+            operations.iter_mut().for_each(codec::json::float_large_integers);
             json_patch::run(&operations, &mut object, false)?;
             findings
         }
         PatchKind::Merge => {
-            let (patch, findings) = read_merge_patch(body, validation)?;
+            let (mut patch, findings) = read_merge_patch(body, validation)?;
+            codec::json::float_large_integers(&mut patch);
             merge::merge(&mut object, &patch, false);
             findings
         }
@@ -270,7 +272,7 @@ fn unknown_to_internal(node: Node<'_>, object: &Value) -> Vec<String> {
 fn read_merge_patch(body: &[u8], validation: Validation) -> Result<(Value, Vec<String>), ApiError> {
     const INVALID_PATCH: &str = "Invalid JSON Patch";
     if validation == Validation::Ignore {
-        return match decode_untyped(body) {
+        return match codec::json::decode_raw(body) {
             Ok(patch @ (Value::Object(_) | Value::Array(_))) => Ok((patch, Vec::new())),
             _ => Err(ApiError::bad_request(INVALID_PATCH)),
         };
@@ -284,7 +286,7 @@ fn read_merge_patch(body: &[u8], validation: Validation) -> Result<(Value, Vec<S
 
 /// Decodes a JSON object and reports duplicate fields. Returns None for `null`.
 fn read_map(body: &[u8]) -> Result<Option<(Value, Vec<String>)>, String> {
-    let (value, findings) = codec::decode_untyped_strict(body).map_err(|syntax| syntax.0)?;
+    let (value, findings) = codec::json::decode_raw_strict(body).map_err(|syntax| syntax.0)?;
     match value {
         Value::Null => Ok(None),
         Value::Object(_) => Ok(Some((value, findings))),

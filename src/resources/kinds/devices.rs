@@ -36,10 +36,18 @@ pub fn check_new(request: &Request, view: &View, object: &Value, errors: &mut Er
     }
 }
 
-/// Checks the size of opaque parameters and data, which are stored as the client has written them.
-pub(in crate::resources) fn check_texts(request: &Request, texts: &Texts, old: &Texts, errors: &mut Errors) {
-    if &*request.resource.group == GROUP {
-        texts.check_lengths(old, MAX_PARAMETERS_BYTES, errors);
+/// Checks the size of opaque parameters and data as they will be stored. `old` is the stored object, or empty.
+pub(in crate::resources) fn check_texts(
+    request: &Request,
+    texts: &Texts,
+    object: &Value,
+    old: &[u8],
+    errors: &mut Errors,
+) {
+    let resource = &request.resource;
+    // The client's text is not known in other versions, and may be shorter than the stored one.
+    if &*resource.group == GROUP && resource.rules().facts().keeps_texts && resource.is_stored_version() {
+        texts.check_lengths(resource.working_node(), object, old, MAX_PARAMETERS_BYTES, errors);
     }
 }
 

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http_body::{Frame, SizeHint};
-use kontiki_api::codec::{Indent, decode_untyped, to_yaml, to_yaml_item};
+use kontiki_api::codec::json::decode_raw;
+use kontiki_api::codec::{Indent, to_yaml, to_yaml_item};
 use kontiki_limits::body::{Body, BoxError};
 use kontiki_limits::compute;
 use serde_json::{Map, Value};
@@ -93,7 +94,7 @@ impl List {
             if std::mem::take(&mut is_first) {
                 out.extend_from_slice(format!("{name}:\n").as_bytes());
             }
-            let item = decode_untyped(item.strip_prefix(b",").unwrap_or(&item)).unwrap_or_default();
+            let item = decode_raw(item.strip_prefix(b",").unwrap_or(&item)).unwrap_or_default();
             out.extend_from_slice(&to_yaml_item(&item));
             true
         };
@@ -213,7 +214,7 @@ mod tests {
     fn lists_in_yaml_are_like_whole_documents() {
         let object = json!({"metadata": {"name": "a"}, "data": {"n": 1e-49, "x": "1\n2\n", "y": [], "z": [[1], {"b": {"c": 2}}]}});
         for items in [vec![], vec![object.clone()], vec![object.clone(), json!({}), object]] {
-            let whole = decode_untyped(&list(items.clone()).whole()).unwrap();
+            let whole = decode_raw(&list(items.clone()).whole()).unwrap();
             let yaml = list(items).in_yaml().unwrap().whole();
             assert_eq!(String::from_utf8(yaml).unwrap(), String::from_utf8(to_yaml(&whole)).unwrap());
         }

@@ -608,8 +608,8 @@ pub(super) fn or_skip<T>(outcome: Result<T>) -> Option<T> {
     outcome.inspect_err(|error| tracing::error!(%error, "left an unreadable object out of a response")).ok()
 }
 
-/// Converts JSON to YAML. Unlike serde_json, `decode_untyped` reads every number exactly.
+/// Converts JSON to YAML. Unlike serde_json, `decode_raw` reads every number exactly.
 fn to_yaml(json: &[u8]) -> Result<Vec<u8>> {
-    let value: Value = codec::decode_untyped(json).map_err(|error| ApiError::internal(error.to_string()))?;
+    let value: Value = codec::json::decode_raw(json).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(codec::to_yaml(&value))
 }

@@ -309,6 +309,61 @@ async fn opaque_data_of_devices_is_stored_and_measured_as_written() {
     assert_has(&server.get(&path).ok(), &[r#""parameters":{"z":1,"a":2"#, r#""data":{"y":1,"b":2}"#]);
 }
 
+/// Sends a body as it is, and returns the status code.
+async fn send_text(server: &Client, method: &str, path: &str, media: &str, text: impl Into<Bytes>) -> u16 {
+    let (client, text) = (server.with_header("content-type", &format!("application/{media}")), text.into());
+    client.send(method, path, || Body::new(Full::new(text.clone()))).await.unwrap().status().as_u16()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raw_json_keeps_its_numbers_and_can_be_written_back() {
+    const REVISIONS: &str = "/apis/apps/v1/namespaces/default/controllerrevisions";
+    const DATA: &str = r#""data":{"z":18446744073709551615,"a":[2.0,5e2,-0.0,98765432109876543210987]}"#;
+    let (_dir, _running, server) = start(&[]);
+    let metadata = r#""metadata":{"name":"a","finalizers":["a.test/b"]}"#;
+    let revision = format!(r#"{{"apiVersion":"apps/v1","kind":"ControllerRevision",{metadata},"revision":1,{DATA}}}"#);
+    assert_eq!(send_text(&server, "POST", REVISIONS, "json", revision).await, 201);
+    let path = format!("{REVISIONS}/a");
+    for media in ["json", "vnd.kubernetes.protobuf"] {
+        let read = server.with_header("accept", &format!("application/{media}")).get(&path).body;
+        assert_eq!(send_text(&server, "PUT", &path, media, read).await, 200, "{media}");
+    }
+    server.patch(&path, &json!({"metadata": {"labels": {"a": "b"}}})).ok();
+    server.delete(&path).ok();
+    assert_has(&server.get(&path).ok(), &[DATA, "deletionTimestamp"]);
+    assert_has(&server.with_header("accept", "application/yaml").get(&path).ok(), &["z: 18446744073709551615"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn patches_of_raw_json_keep_integers_and_apply_keeps_what_it_does_not_change() {
+    const CLASSES: &str = "/apis/resource.k8s.io/v1/deviceclasses";
+    let (_dir, _running, server) = start(&[]);
+    let class = |raw: &str| {
+        let spec = json!({"config": [{"opaque": {"driver": "a.test", "parameters": "RAW"}}]});
+        let object =
+            json!({"apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass", "metadata": {"name": "a"}, "spec": spec});
+        object.to_string().replace("\"RAW\"", raw)
+    };
+    let path = format!("{CLASSES}/a");
+    let applied = format!("{path}?fieldManager=m&force=true");
+    let apply = async |raw: &str| send_text(&server, "PATCH", &applied, "apply-patch+yaml", class(raw)).await;
+    let unsorted = r#"{"z":1,"a":2.0}"#;
+    assert_eq!(send_text(&server, "POST", CLASSES, "json", class(unsorted)).await, 201);
+    assert_eq!(apply(unsorted).await, 200);
+    assert_has(&server.get(&path).ok(), &[unsorted, r#""generation":1"#]);
+    assert_eq!(apply(r#"{"z":3,"a":2}"#).await, 200);
+    assert_has(&server.get(&path).ok(), &[r#"{"a":2,"z":3}"#]);
+    // It is stored with six bytes for each of these characters.
+    assert_eq!(apply(&json!({"a": "&".repeat(1706)}).to_string()).await, 422);
+    assert_eq!(apply(&json!({"a": "&".repeat(1705)}).to_string()).await, 200);
+
+    let merge = class(r#"{"a":18446744073709551615}"#);
+    assert_eq!(send_text(&server, "PATCH", &path, "merge-patch+json", merge).await, 200);
+    let add = json!([{"op": "add", "path": "/spec/config/0/opaque/parameters/b", "value": u64::MAX - 1}]);
+    assert_eq!(send_text(&server, "PATCH", &path, "json-patch+json", add.to_string()).await, 200);
+    assert_has(&server.get(&path).ok(), &[r#"{"a":18446744073709551615,"b":18446744073709551614}"#]);
+}
+
 #[test]
 fn deletion_of_a_collection_has_the_warnings_of_each_object() {
     const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolic";
@@ -328,6 +383,19 @@ fn deletion_of_a_collection_has_the_warnings_of_each_object() {
         json!({"spec": {"policyName": "p", "validationActions": ["Warn"]}}),
     );
     assert_has(&server.delete(&maps).warnings(), &["farewell to a", "farewell to b"]);
+
+    let guard = json!({"expression": "oldObject.metadata.name != 'e'"});
+    let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [guard]});
+    server.create(&format!("{ADMISSION}ies"), "q", json!({"spec": spec}));
+    let binding = json!({"spec": {"policyName": "q", "validationActions": ["Deny"]}});
+    server.create(&format!("{ADMISSION}ybindings"), "q", binding);
+    for name in ["c", "d", "e"] {
+        server.create(&maps, name, json!({}));
+    }
+    let refused = server.delete(&maps);
+    assert_eq!(refused.code, 422, "{refused}");
+    assert_has(&refused.warnings(), &["farewell to c", "farewell to d"]);
+    assert_eq!(["c", "d", "e"].map(|name| server.get(&format!("{maps}/{name}")).code), [404, 404, 200]);
 }
 
 #[test]

@@ -255,7 +255,8 @@ impl<'t> Decoder<'t> {
                 Ok(self.own(read).filter(|time| !time.as_str().is_some_and(time::is_zero)))
             }
             (Type::Time | Type::MicroTime | Type::Duration, _) => self.wrong("string", path, depth),
-            (Type::FieldsV1 | Type::RawExtension | Type::Json, _) => self.parser.untyped(depth).map(Some),
+            (Type::RawExtension, _) => self.parser.raw(depth).map(Some),
+            (Type::FieldsV1 | Type::Json, _) => self.parser.untyped(depth).map(Some),
             (Type::SchemaOrBool(id), _) => self.schema_or(id, b't', node, path, depth),
             (Type::SchemaOrArray(id) | Type::SchemaOrStrings(id), _) => self.schema_or(id, b'[', node, path, depth),
             (_, b'{' | b'[' | b'"' | b't' | b'f' | b'-' | b'0'..=b'9') => self.wrong(go, path, depth),

@@ -28,13 +28,19 @@ pub type Result<T> = std::result::Result<T, Syntax>;
 
 /// Decodes any JSON value. If a key is repeated, the last value wins.
 pub fn decode_untyped(bytes: &[u8]) -> Result<Value> {
-    decode_within(bytes, 0)
+    decode_within(bytes, 0, false)
+}
+
+/// The same for JSON that upstream keeps as text: integers from 2^63 to 2^64 don't become floats.
+#[doc(hidden)]
+pub fn decode_raw(bytes: &[u8]) -> Result<Value> {
+    decode_within(bytes, 0, true)
 }
 
 /// Decodes JSON that will be nested in a container at `depth`.
-pub(super) fn decode_within(bytes: &[u8], depth: usize) -> Result<Value> {
+pub(super) fn decode_within(bytes: &[u8], depth: usize, is_raw: bool) -> Result<Value> {
     let text = text_of(bytes);
-    let mut parser = Parser::new(&text, bytes);
+    let mut parser = Parser { is_raw, ..Parser::new(&text, bytes) };
     let value = parser.untyped(depth)?;
     parser.end()?;
     Ok(value)
@@ -51,8 +57,18 @@ pub(super) fn decode_as_yaml(text: &str) -> Option<Value> {
 
 /// Decodes any JSON value and reports `duplicate field "…"` for each duplicate key.
 pub fn decode_untyped_strict(bytes: &[u8]) -> Result<(Value, Vec<String>)> {
+    decode_strict(bytes, false)
+}
+
+/// The same with the numbers of [`decode_raw`].
+#[doc(hidden)]
+pub fn decode_raw_strict(bytes: &[u8]) -> Result<(Value, Vec<String>)> {
+    decode_strict(bytes, true)
+}
+
+fn decode_strict(bytes: &[u8], is_raw: bool) -> Result<(Value, Vec<String>)> {
     let text = text_of(bytes);
-    let mut parser = Parser::new(&text, bytes);
+    let mut parser = Parser { is_raw, ..Parser::new(&text, bytes) };
     let value = parser.untyped(0)?;
     parser.end()?;
     let mut findings = Report::of_findings();
@@ -117,6 +133,8 @@ pub(super) struct Parser<'t> {
     repeated: bool,
     /// A number was decoded as a float although it has no fraction.
     has_large_float: bool,
+    /// Numbers are read as by [`decode_raw`].
+    is_raw: bool,
     pub(super) objects: Objects,
 }
 
@@ -135,6 +153,7 @@ impl<'t> Parser<'t> {
             at: 0,
             repeated: false,
             has_large_float: false,
+            is_raw: false,
             objects: Objects::default(),
         }
     }
@@ -441,6 +460,14 @@ impl<'t> Parser<'t> {
         Ok(&self.text[start..self.at])
     }
 
+    /// Parses a value like [`decode_raw`].
+    pub(super) fn raw(&mut self, depth: usize) -> Result<Value> {
+        self.is_raw = true;
+        let value = self.untyped(depth);
+        self.is_raw = false;
+        value
+    }
+
     /// Parses a value of any type.
     pub(super) fn untyped(&mut self, depth: usize) -> Result<Value> {
         Ok(match self.peek() {
@@ -467,7 +494,8 @@ impl<'t> Parser<'t> {
             b'"' => Value::String(self.string()?.into_owned()),
             b'-' | b'0'..=b'9' => {
                 let number = self.number()?;
-                match number_of(number) {
+                let unsigned = self.is_raw.then(|| number.parse::<u64>().ok()).flatten();
+                match unsigned.map(Number::from).or_else(|| number_of(number)) {
                     Some(number) => {
                         self.has_large_float |= number.is_f64() && number.as_f64().is_some_and(|f| f.fract() == 0.0);
                         Value::Number(number)

@@ -427,7 +427,7 @@ fn itself(node: Node<'_>, ty: Type, items: Vec<(u32, Item<'_>)>, position: Posit
         }
         Type::Duration => time::print_duration(varint(1).unwrap_or_default()).into(),
         Type::FieldsV1 | Type::RawExtension | Type::Json => match bytes(1) {
-            Some(raw) if !raw.is_empty() => raw_json(raw, position)?,
+            Some(raw) if !raw.is_empty() => raw_json(raw, ty, position)?,
             _ => Value::Null,
         },
         Type::SchemaOrBool(id) => match bytes(2) {
@@ -450,9 +450,10 @@ fn itself(node: Node<'_>, ty: Type, items: Vec<(u32, Item<'_>)>, position: Posit
 }
 
 /// Decodes the content of a RawExtension: JSON, or a protobuf body of a registered kind.
-fn raw_json(raw: &[u8], position: Position<'_>) -> Result<Value, Error> {
+fn raw_json(raw: &[u8], ty: Type, position: Position<'_>) -> Result<Value, Error> {
     if !raw.starts_with(PREFIX) {
-        let value = super::json::decode_within(raw, position.depth).map_err(|error| Error::Value(error.0))?;
+        let value = super::json::decode_within(raw, position.depth, ty == Type::RawExtension)
+            .map_err(|error| Error::Value(error.0))?;
         position.count(objects_in(&value))?;
         if let Some(texts) = position.texts {
             texts.borrow_mut().push(String::from_utf8_lossy(raw).into_owned());

@@ -5,7 +5,8 @@
 //! comes without these details changes the object: its generation moves, and immutable fields are violated.
 //!
 //! In stored objects, raw fields therefore have the client's text, and a blank before the closing brace stands for the
-//! empty byte string. JSON clients ignore such whitespace, order and escapes. A raw field that came without a text has the
+//! empty byte string. JSON clients ignore such whitespace, order, escapes and spellings of numbers.
+//! A raw field that came without a text has the
 //! one that Go's encoder would write.
 
 use std::collections::BTreeMap;
@@ -13,8 +14,9 @@ use std::ops::Range;
 
 use serde_json::Value;
 
-use super::{decode_untyped, escape_html, protobuf, to_go_json};
-use crate::field::{Errors, Path};
+use super::json::decode_raw;
+use super::{encode_for_store, escape_html, protobuf, to_go_json};
+use crate::field::{Errors, Path, without_indexes};
 use crate::schema::{Node, Type};
 
 /// The remembered texts by JSON pointer (RFC 6901). Raw fields in their canonical form are not listed.
@@ -26,19 +28,30 @@ const EMPTY: &str = "\"\"";
 /// The JSON that Go's encoder writes for a raw field. The controllers of StatefulSets and DaemonSets compare it with
 /// the stored one, and take a difference for a new revision.
 ///
-/// None for a text that can't be kept: serde_json, which reads stored objects, would decode it differently from
-/// [`decode_untyped`], for example the number `1.0`.
+/// None for a text that can't be kept, because serde_json, which reads stored objects, would refuse it.
 fn canonical(text: &str) -> Option<String> {
-    let value: Value = serde_json::from_str(text).ok()?;
-    if decode_untyped(text.as_bytes()).ok()? != value {
-        return None;
-    }
-    to_go_json(&value).ok()
+    serde_json::from_str::<Value>(text).ok()?;
+    to_go_json(&decode_raw(text.as_bytes()).ok()?).ok()
+}
+
+/// The same for the value in a decoded stored object, whose floats may differ in their last digit.
+fn as_stored(text: &str) -> Option<String> {
+    to_go_json(&serde_json::from_str(text).ok()?).ok()
+}
+
+/// The raw fields of an encoded object, each with its path as messages print it.
+fn raw_fields<'j>(node: Node<'_>, json: &'j [u8]) -> Vec<(String, &'j str)> {
+    let step = |step: &str| if step.parse::<usize>().is_ok() { format!("[{step}]") } else { format!(".{step}") };
+    let field = |(pointer, range): (String, Range<usize>)| {
+        let path: String = pointer.split('/').skip(1).map(step).collect();
+        Some((path.trim_start_matches('.').to_owned(), std::str::from_utf8(&json[range]).ok()?))
+    };
+    Scan::of(node, json).raw.into_iter().filter_map(field).collect()
 }
 
 /// The JSON that messages show for a raw field.
 fn plain(text: &str) -> Option<String> {
-    serde_json::from_str::<Value>(text).ok().map(|value| value.to_string())
+    decode_raw(text.as_bytes()).ok().map(|value| value.to_string())
 }
 
 /// Replaces line breaks between tokens by blanks, because watches separate events by line breaks.
@@ -132,15 +145,37 @@ impl Texts {
         self
     }
 
-    /// Reports new texts that are too long only in the client's spelling. The rules of the kind see the compact value.
+    /// Decodes the raw fields of a stored object as those of a request are decoded. serde_json reads some numbers differently,
+    /// such as `1.0`, which would look like a change.
     #[doc(hidden)]
-    pub fn check_lengths(&self, old: &Texts, max: usize, errors: &mut Errors) {
-        for (pointer, text) in &self.0 {
-            if text.len() > max && old.0.get(pointer) != Some(text) && plain(text).is_some_and(|it| it.len() <= max) {
-                let step =
-                    |step: &str| if step.parse::<usize>().is_ok() { format!("[{step}]") } else { format!(".{step}") };
-                let path: String = pointer.split('/').skip(1).map(step).collect();
-                errors.too_long(&Path::new(path.trim_start_matches('.')), max);
+    pub fn read_again(node: Node<'_>, json: &[u8], object: &mut Value) {
+        for (path, range) in Scan::of(node, json).raw {
+            if let (Some(field), Ok(value)) = (object.pointer_mut(&path), decode_raw(&json[range])) {
+                *field = value;
+            }
+        }
+    }
+
+    /// Reports the raw fields that would be too long only as they are stored. The rules of the kind see the compact value.
+    ///
+    /// Each field of `old`, the stored object, excuses one with its value, in its own length or in the canonical form.
+    #[doc(hidden)]
+    pub fn check_lengths(&self, node: Node<'_>, object: &Value, old: &[u8], max: usize, errors: &mut Errors) {
+        let json = self.restore(node, encode_for_store(object).unwrap_or_default().0);
+        let mut long = raw_fields(node, &json);
+        long.retain(|(_, text)| text.len() > max && plain(text).is_some_and(|plain| plain.len() <= max));
+        if long.is_empty() {
+            return;
+        }
+        let fault = |path: &str, text: &str| (without_indexes(path), canonical(text));
+        let mut known: Vec<_> =
+            raw_fields(node, old).iter().map(|(path, text)| (fault(path, text), text.len())).collect();
+        for (path, text) in long {
+            let own = fault(&path, text);
+            let is_canonical = own.1.as_deref() == Some(text);
+            match known.iter().position(|(other, length)| *other == own && (is_canonical || text.len() <= *length)) {
+                Some(index) => drop(known.swap_remove(index)),
+                None => errors.too_long(&Path::new(&path), max),
             }
         }
     }
@@ -152,7 +187,10 @@ impl Texts {
         let mut edits: Vec<(Range<usize>, String)> = Vec::new();
         for (path, range) in scan.raw {
             let own = escape_html(String::from_utf8_lossy(&json[range.clone()]).into_owned());
-            let text = self.0.get(&path).filter(|text| canonical(text).as_ref() == Some(&own));
+            let text = self
+                .0
+                .get(&path)
+                .filter(|text| [canonical, as_stored].iter().any(|form| form(text).as_ref() == Some(&own)));
             edits.push((range, text.cloned().unwrap_or(own)));
         }
         let absent = scan.ends.iter().filter(|end| end.bytes == Bytes::Absent && self.0.contains_key(&end.path));
@@ -333,7 +371,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::codec::encode_for_store;
     use crate::schema::builtin;
 
     fn revision() -> Node<'static> {
@@ -385,14 +422,45 @@ mod tests {
     }
 
     #[test]
-    fn raw_fields_with_any_number_are_unchanged_when_sent_again() {
-        for number in ["1.0", "0.5", "1e-5", "1e16", "18446744073709551615"] {
-            let body = format!(r#"{{"data": {{"b": {number}, "a": 1}}}}"#);
+    fn raw_fields_keep_any_number_and_are_unchanged_when_sent_again() {
+        let digits = "0.718281828459045235360";
+        for number in ["1.0", "-0.0", "2e3", "1e16", "18446744073709551615", "-98765432109876543210987", digits] {
+            let data = format!(r#"{{"a":{number}}}"#);
+            let body = format!(r#"{{"data":{data}}}"#);
             let sent = Texts::of_body(revision(), body.as_bytes());
-            let object = decode_untyped(body.as_bytes()).unwrap();
+            let object = crate::codec::decode(revision(), body.as_bytes()).unwrap().value;
             let stored = sent.restore(revision(), encode_for_store(&object).unwrap().0);
+            assert_eq!(raw_fields(revision(), &stored), [("data".to_owned(), &*data)]);
             assert_eq!(Texts::of_stored(revision(), &stored), sent, "{number}");
+            // A deletion encodes the stored object again.
+            let mut old: Value = serde_json::from_slice(&stored).unwrap();
+            assert_eq!(sent.restore(revision(), encode_for_store(&old).unwrap().0), stored, "{number}");
+            Texts::read_again(revision(), &stored, &mut old);
+            assert_eq!(old["data"], object["data"], "{number}");
         }
+    }
+
+    #[test]
+    fn raw_fields_are_measured_as_stored_unless_they_are_stored_already() {
+        let node = builtin().kind("resource.k8s.io", "v1", "DeviceClass").expect("DeviceClass");
+        let class = |items: &[&str]| {
+            let config: Vec<_> = items.iter().map(|raw| format!(r#"{{"opaque":{{"parameters":{raw}}}}}"#)).collect();
+            format!(r#"{{"spec":{{"config":[{}]}}}}"#, config.join(",")).into_bytes()
+        };
+        let refused = |items: &[&str], has_texts: bool, old: &[&str]| {
+            let (body, mut errors) = (class(items), Errors::default());
+            let texts = if has_texts { Texts::of_body(node, &body) } else { Texts::default() };
+            texts.check_lengths(node, &decode_raw(&body).unwrap(), &class(old), 12, &mut errors);
+            errors.kept().iter().map(|error| error.field.clone()).collect::<Vec<_>>().concat()
+        };
+        let (escaped, padded) = (r#"{"a":"<"}"#, r#"{"a":       1}"#);
+        let at = |index| format!("spec.config[{index}].opaque.parameters");
+        assert_eq!(refused(&[escaped], true, &[]), "");
+        assert_eq!(refused(&[escaped], false, &[]), at(0));
+        assert_eq!(refused(&["{}", escaped], false, &[escaped]), "");
+        assert_eq!(refused(&[padded], true, &[r#"{"a":1}"#]), at(0));
+        assert_eq!(refused(&["{}", padded], true, &[padded]), "");
+        assert_eq!(refused(&[padded, padded], true, &[padded]), at(1));
     }
 
     #[test]
