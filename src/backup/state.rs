@@ -25,7 +25,7 @@ pub(crate) const TOKENS: &str = "_tokens";
 /// That of revoked keys and users.
 pub(crate) const REVOCATIONS: &str = "_revocations";
 /// That of the holders of credentials, for whom a rotation waits.
-const HOLDERS: &str = "_holders/";
+pub(crate) const HOLDERS: &str = "_holders";
 /// The CA for nodes that join with a bootstrap token.
 pub const CLUSTER_INFO: &str = "configmaps/kube-public/cluster-info";
 

@@ -18,7 +18,7 @@ use crate::Bug;
 use crate::ledger::Ledger;
 use crate::records::{Base, Position, Record, SentKeys, TABLE};
 use crate::repository::{Listing, PieceName};
-use crate::state::{REVOCATIONS, TOKENS};
+use crate::state::{HOLDERS, REVOCATIONS, TOKENS};
 
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Another replica takes over when the record has stayed as it is for this long.
@@ -82,7 +82,7 @@ impl Backup {
         // A table that has become empty is not listed.
         let has_own = view
             .tables()
-            .chain([TOKENS, REVOCATIONS])
+            .chain([TOKENS, REVOCATIONS, HOLDERS])
             .any(|table| is_own(table) && table != TABLE && view.changed(table) > position.closed);
         let has_keys = SentKeys::read(view).1 > position.closed;
         Some(!self.is_here(&position.place) || last_change > position.revision || has_own || has_keys)
