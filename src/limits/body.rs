@@ -41,8 +41,9 @@ impl Body {
         Body::Shared(parts.into_iter().filter(|part| !part.is_empty()).collect())
     }
 
+    /// Leaves out empty chunks. Clients with the crate h2 end a connection after a hundred of them.
     pub fn stream(stream: impl Stream<Item = Bytes> + Send + 'static) -> Body {
-        Body::Stream(Box::pin(stream))
+        Body::Stream(Box::pin(stream.filter(|chunk| std::future::ready(!chunk.is_empty()))))
     }
 
     /// Keeps `running` until a streamed response ends, and ends the response with it.

@@ -154,7 +154,7 @@ impl List {
             }
         }
         self.left = self.left.map(|left| left.saturating_sub(chunk.len()));
-        Some(chunk)
+        Some(chunk).filter(|chunk| !chunk.is_empty())
     }
 }
 
@@ -208,6 +208,14 @@ mod tests {
             true
         };
         List::new(br#"{"kind":"AList","apiVersion":"v1","metadata":{"a":"1"},"items":["#.to_vec(), next, b"]}\n")
+    }
+
+    #[test]
+    fn list_that_ends_with_a_full_chunk_has_no_empty_one() {
+        let mut items = 0..2;
+        let next = move |out: &mut Vec<u8>| items.next().map(|_| out.resize(CHUNK, b' ')).is_some();
+        let mut list = List::new(Vec::new(), next, b"");
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| list.chunk()).map(|chunk| chunk.len())), [CHUNK; 2]);
     }
 
     #[test]
