@@ -135,7 +135,12 @@ fn encryption_is_turned_off_as_the_manual_says() {
             && replica.metric("kontiki_raft_reencrypting") == Some(0.0)
     });
     drop(process);
-    drop(replica.start(&[&flag]));
+    let has_keys = || std::fs::read_to_string(replica.dir.join("data-keys.json")).unwrap().contains("\"id\"");
+    for _ in 0..2 {
+        if has_keys() {
+            drop(replica.start(&[&flag]));
+        }
+    }
     configure(&file, "{identity: {}}");
     let _process = replica.start(&[&flag]);
     assert_eq!(replica.client().get(&format!("{path}/a")).json()["data"]["key"], SECRETS[0].1);
