@@ -294,7 +294,10 @@ fn clock_that_is_wrong_for_a_while_leaves_no_gap() {
             }
             world.pass(40, 1);
         }
-        assert_eq!(world.command(|all| all).catalog.periods().len(), 1, "{seed} {seconds}");
+        let mut periods = world.command(|all| all).catalog.periods();
+        // The newest snapshot may be ahead of its piece.
+        periods.pop_if(|last| last.until == last.from);
+        assert_eq!(Vec::from_iter(periods.iter().map(|period| period.gap)), [None], "{seed} {seconds}");
         world.end().unwrap();
     }
 }
