@@ -18,7 +18,7 @@ use std::path::Path;
 /// Separates the parts of an input, such as requests or bodies.
 const SEPARATOR: u8 = 0x1e;
 
-pub struct FuzzTarget {
+pub struct Target {
     pub name: &'static str,
     pub run: fn(&[u8]),
     /// Inputs that get past the first checks.
@@ -27,7 +27,7 @@ pub struct FuzzTarget {
     recorded: fn() -> Vec<Vec<u8>>,
 }
 
-impl FuzzTarget {
+impl Target {
     /// The seeds, and the inputs that `tests/fuzz/run keep` has stored.
     pub fn inputs(&self) -> Vec<Vec<u8>> {
         let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(self.name);
@@ -49,8 +49,8 @@ fn unescape(line: &str) -> Vec<u8> {
     bytes
 }
 
-const fn target(name: &'static str, run: fn(&[u8]), seeds: &'static [&'static str]) -> FuzzTarget {
-    FuzzTarget { name, run, seeds, recorded: Vec::new }
+const fn target(name: &'static str, run: fn(&[u8]), seeds: &'static [&'static str]) -> Target {
+    Target { name, run, seeds, recorded: Vec::new }
 }
 
 const OBJECTS: &[&str] = &[
@@ -119,7 +119,7 @@ const ENCRYPTION: &[&str] = &[
     "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources:\n- resources: ['*.*']\n  providers:\n  - kms: {apiVersion: v2, name: a, endpoint: 'unix:///a/b', timeout: 3s}\n  - secretbox: {keys: [{name: a, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}]}\n\x1ek8s:enc:secretbox:v1:a:0123456789abcdef0123456789abcdef",
 ];
 
-pub const TARGETS: &[FuzzTarget] = &[
+pub const TARGETS: &[Target] = &[
     target("json", api::json, OBJECTS),
     target("untyped-json", api::untyped_json, OBJECTS),
     target("yaml", api::yaml, YAML),
@@ -127,8 +127,8 @@ pub const TARGETS: &[FuzzTarget] = &[
     target("protobuf", api::protobuf, &["\0\x0a\x03\x0a\x01a\x12\x06\x12\x04\x0a\x02cc"]),
     target("object", api::object, OBJECTS),
     target("etcd-value", api::etcd_value, ETCD_VALUES),
-    FuzzTarget { recorded: recorded::writes, ..target("write", api::write_request, WRITES) },
-    FuzzTarget { recorded: recorded::requests, ..target("server", server::requests, &[]) },
+    Target { recorded: recorded::writes, ..target("write", api::write_request, WRITES) },
+    Target { recorded: recorded::requests, ..target("server", server::requests, &[]) },
     target("custom-resource", api::custom_resource, CUSTOM_RESOURCES),
     target("patch", api::patch, PATCHES),
     target("generated-patch", api::generated_patch, OBJECTS),

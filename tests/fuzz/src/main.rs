@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use kontiki_fuzz::{FuzzTarget, TARGETS, dictionary, mutate};
+use kontiki_fuzz::{TARGETS, Target, dictionary, mutate};
 use libfuzzer_sys::fuzzer_mutate;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 /// The number of bytes by which one mutation can extend a JSON string.
 const MAX_GROWTH_BYTES: usize = 64;
 
-static TARGET: LazyLock<&FuzzTarget> = LazyLock::new(|| {
+static TARGET: LazyLock<&Target> = LazyLock::new(|| {
     let wanted = std::env::var("TARGET").unwrap_or_default();
     let names = || TARGETS.iter().map(|target| target.name).collect::<Vec<_>>().join(", ");
     TARGETS.iter().find(|target| target.name == wanted).unwrap_or_else(|| panic!("TARGET is one of {}", names()))

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use kontiki_fuzz::dictionary::WORDS;
-use kontiki_fuzz::{FuzzTarget, TARGETS, mutate};
+use kontiki_fuzz::{TARGETS, Target, mutate};
 use peak_alloc::PeakAlloc;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -57,7 +57,7 @@ fn cpu_time() -> Duration {
 }
 
 /// Runs the target and describes the problem, if there is one.
-fn problem(target: &FuzzTarget, bytes: &[u8]) -> Option<String> {
+fn problem(target: &Target, bytes: &[u8]) -> Option<String> {
     let (begun, before) = (cpu_time(), MEMORY.current_usage());
     MEMORY.reset_peak_usage();
     let outcome = catch_unwind(|| (target.run)(bytes));

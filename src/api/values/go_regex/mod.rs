@@ -12,7 +12,9 @@ use std::fmt::Write;
 
 use regex::{Regex, RegexBuilder};
 
-pub use self::cache::{cached, clear_cache, limit_cache};
+pub use self::cache::cached;
+#[doc(hidden)]
+pub use self::cache::{clear_cache, limit_cache};
 use self::class::{Alphabet, Class};
 use self::syntax::{Count, Piece};
 
