@@ -13,7 +13,7 @@ use crate::api::webhooks as conversion;
 use crate::support::logged::{Logged, Replica};
 use crate::support::{Answer, Client, assert_has, eventually, https, wait_until};
 
-pub const CLIENTS: usize = 6;
+const CLIENTS: usize = 6;
 
 pub fn at_once<T: Send>(work: impl Fn() -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| [(); CLIENTS].map(|()| scope.spawn(&work)).map(|it| it.join().unwrap()).into())

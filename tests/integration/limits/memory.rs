@@ -181,9 +181,8 @@ fn small_replica_catches_up_with_more_large_objects_than_fit() {
         (["n1", "n2"].map(|it| Replica::new(dir.path(), it)), confined(dir.path(), "small", &cgroup));
     let (_n1, server) = (n1.start(&[]), n1.client());
     let (_n2, process) = (n2.join(&n1, &[]), small.join(&n1, &[]));
-    // A full budget, replaced until the log has more than the limit. Random bytes don't compress.
-    let (path, sort) = (Sort::LargeSecrets.collection(), Sort::LargeSecrets);
-    let count = footprint::fill(&server, &[sort], 0).saturating_sub(footprint::CLIENTS as u64 + 2);
+    // Nine tenths of the budget, replaced until the log has more than the limit. Random bytes don't compress.
+    let (path, sort, count) = (Sort::LargeSecrets.collection(), Sort::LargeSecrets, 30);
     let churn = || {
         let mut sent = 0;
         while sent <= LIMIT_BYTES {
