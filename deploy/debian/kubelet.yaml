@@ -5,8 +5,11 @@ authentication:
   x509:
     clientCAFile: /run/kontiki-kubelet/ca.crt
 rotateCertificates: true
-# Only for a container runtime that doesn't tell its own driver, such as containerd 1.
-cgroupDriver: systemd
+# Pods use no swap, but the machine may.
+failSwapOn: false
+# There is no cgroupDriver, because the service takes that of the container runtime.
 # The address of the cluster's DNS service, if you install one:
 # clusterDNS: [10.0.0.10]
 # clusterDomain: cluster.local
+# With systemd-resolved, because pods can't reach its address:
+# resolvConf: /run/systemd/resolve/resolv.conf

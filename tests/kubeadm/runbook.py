@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import sys
+from functools import partial
 from pathlib import Path
 
 from machines import ENDPOINT, Machine, call, program, wait_for
@@ -15,7 +16,7 @@ CONTROLLERS = "kontiki-controller-manager kontiki-scheduler"
 # Debian's own units would configure the kernel, which is the host's.
 WITHOUT_DEBIANS_UNITS = "rm -rf /{etc,usr/lib}/systemd/system/*.wants; systemctl daemon-reload; systemctl stop kubelet"
 # The control groups of the host may have version 1.
-KUBELET_FLAGS = "--cgroup-driver=cgroupfs --fail-cgroupv1=false --fail-swap-on=false"
+KUBELET_FLAGS = "--fail-cgroupv1=false"
 
 
 class Runbook:
@@ -34,6 +35,7 @@ class Runbook:
         self.worker = cluster.machines["w1"]
         self.replicas = [machine for machine in cluster.machines.values() if machine != self.worker]
         set_flags(self.worker, "kontiki-kubelet", KUBELET_FLAGS)
+        self.worker.run("rm /etc/cni/net.d/*")
 
     def follow(self, section: str) -> None:
         text = re.split(r"\n##+ ", self.page.split(f"# {section}\n")[1])[0]
@@ -42,7 +44,7 @@ class Runbook:
         for names, commands in blocks:
             for name in names.split():
                 self.cluster.say(f"{section}: {name}")
-                self.commands[name] += len(commands.replace("\\\n", "").splitlines())
+                self.commands[name] += sum(not line.startswith(" ") for line in commands.splitlines())
                 output = self.cluster.machines[name].run(commands.replace("TOKEN", self.token))
                 self.token = next(iter(re.findall(r"--token (\S+)", output)), self.token)
                 if "--file bootstrap.conf" in commands:
@@ -62,18 +64,53 @@ class Runbook:
         check(max(self.commands.values()) <= MAX_COMMANDS, self.commands)
         return self.wait_for_pod("first")
 
-    def pull_plug(self) -> None:
+    def pull_plug(self) -> Machine:
         holder = next(machine for machine in self.replicas if ENDPOINT in machine.run("ip -brief address"))
         self.cluster.say(f"pulling the plug of {holder.name}")
         holder.switch_off()
         self.replicas.remove(holder)
         wait_for("a write", lambda: self.kubectl("run second --image busybox:1"))
         self.wait_for_pod("second")
+        return holder
 
 
 def set_flags(machine: Machine, service: str, flags: str) -> None:
     machine.write(f"/etc/systemd/system/{service}.service.d/flags.conf", f'[Service]\nEnvironment="FLAGS={flags}"')
     machine.run("systemctl daemon-reload")
+
+
+def boot(machine: Machine) -> None:
+    machine.switch_on()
+    machine.run("systemctl start multi-user.target")
+
+
+def check_reboots(book: Runbook, unplugged: Machine) -> None:
+    book.cluster.say(f"{unplugged.name} starts again, and the worker does so without its token")
+    boot(unplugged)
+    book.replicas.append(unplugged)
+    wait_for("the replica", lambda: unplugged.run("kontiki status --check"))
+    for service in CONTROLLERS.split():
+        wait_for(service, partial(unplugged.run, f"systemctl is-active {service}"))
+    book.worker.run("rm /etc/kubernetes/bootstrap.conf")
+    book.worker.switch_off()
+    boot(book.worker)
+    book.wait_for_pod("first")
+
+
+def check_cgroup_driver(book: Runbook) -> None:
+    """The pods so far have run with containerd's default."""
+    book.worker.run(
+        "containerd config default | sed 's/SystemdCgroup = false/SystemdCgroup = true/' >/etc/containerd/config.toml\n"
+        "systemctl restart kontiki-kubelet"
+    )
+    wait_for("the kubelet's driver", lambda: '"cgroupDriver":"systemd"' in book.kubectl("get --raw /api/v1/nodes/w1/proxy/configz"))
+
+
+def check_package(worker: Machine, replica: Machine) -> None:
+    worker.run("rm /etc/kontiki/kontiki.yaml; apt-get install -y --reinstall ./kontiki.deb")
+    replica.run("apt-get purge -y kontiki")
+    check(not replica.run("pidof kontiki kube-controller-manager kube-scheduler || true"), "the services have ended")
+    replica.run("test -s /var/lib/kontiki/pki/ca.key")
 
 
 def runbook(cluster: Cluster) -> None:
@@ -83,21 +120,23 @@ def runbook(cluster: Cluster) -> None:
     as_token = "kubectl --kubeconfig /etc/kubernetes/bootstrap.conf"
     check("Forbidden" in book.worker.run(f"! {as_token} get secrets --all-namespaces"), "the token reads no Secret")
     check("Forbidden" in book.worker.run(f"! {as_token} create --raw /kontiki/tokens -f /dev/null"), "nor gets keys")
-    book.pull_plug()
+    unplugged = book.pull_plug()
     check(book.wait_for_pod("first") == pod, "the pod has continued")
+    check_reboots(book, unplugged)
 
     cluster.say("the worker joins again, with certificates that are soon due")
     for machine in book.replicas:
         set_flags(machine, "kontiki-controller-manager", "--cluster-signing-duration=30s")
         machine.run("systemctl restart kontiki-controller-manager")
-    book.worker.run("rm /etc/kubernetes/kubelet.conf /var/lib/kubelet/pki/kubelet-client-current.pem")
-    book.worker.run("systemctl restart kontiki-kubelet")
+    book.follow("Add a worker")
 
     def has_renewed() -> bool:
         requests = json.loads(book.kubectl("get csr -o json"))["items"]
         return any(it["spec"]["username"] == "system:node:w1" and "certificate" in it["status"] for it in requests)
 
     wait_for("a renewal", has_renewed)
+    check_cgroup_driver(book)
+    check_package(book.worker, unplugged)
 
 
 def runbook_rotate(cluster: Cluster) -> None:
