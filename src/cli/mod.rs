@@ -208,10 +208,10 @@ fn usage(error: clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
 }
 
-/// An error repeats the argument that it is about, which may be a join token or a part of one.
+/// An error repeats the argument that it is about, which may be a join token, a part of one, or a mistyped one.
 fn without_secrets(text: &str) -> Cow<'_, str> {
-    let token = Regex::new(r"([[:xdigit:]]{8})\.[[:xdigit:]]{20,}").expect("a valid pattern");
-    token.replace_all(text, "$1.(hidden)")
+    let token = Regex::new(r"[[:alnum:].]*\.[[:xdigit:]]{20}[[:alnum:].]*").expect("a valid pattern");
+    token.replace_all(text, "(hidden)")
 }
 
 fn finish(result: anyhow::Result<()>) -> ExitCode {

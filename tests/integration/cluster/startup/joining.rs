@@ -206,9 +206,12 @@ fn single_replica_grows_with_the_flag_that_the_error_names_and_no_error_shows_a_
     n1.stop();
     n1.peer = peer;
     n1.start("");
-    let secret = quiet.split('.').nth(1).unwrap();
+    let secret = &quiet.split('.').nth(1).unwrap()[..16];
     for (wrong, code) in [
         (format!("{join} --token {}", &quiet[..60]), 2),
+        (format!("{join} --token {}", &quiet[1..]), 2),
+        (format!("{join} --token {}", &quiet[9..]), 2),
+        (format!("{join} --token {}x{}", &quiet[..25], &quiet[26..]), 2),
         (format!("{join} --token {}", quiet.to_uppercase()), 2),
         (quiet.to_owned(), 2),
         (format!("--join {quiet} --token {quiet}"), 1),
