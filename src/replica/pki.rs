@@ -183,7 +183,13 @@ pub fn init(dir: &Path) -> anyhow::Result<ClusterPki> {
 }
 
 fn check_shared<'a>(shared: &Path, needed: impl Iterator<Item = &'a str>) -> anyhow::Result<()> {
-    let missing: Vec<&str> = needed.filter(|name| !shared.join(name).exists()).collect();
+    let mut missing = Vec::new();
+    for name in needed {
+        let path = shared.join(name);
+        if !path.try_exists().with_context(|| format!("failed to read {}", path.display()))? {
+            missing.push(name);
+        }
+    }
     if missing.is_empty() {
         return Ok(());
     }

@@ -167,6 +167,10 @@ fn shared_keys_are_never_made_anew() {
     }
     let output = command(dir.path(), "pki init --pki-dir copy").output().unwrap();
     assert_has(&String::from_utf8_lossy(&output.stderr), &["lacks sa.key"]);
+    // A file that can't be reached is not called missing. Root can't follow this link either.
+    std::os::unix::fs::symlink("sa.key", dir.path().join("copy/sa.key")).unwrap();
+    let output = command(dir.path(), "pki init --pki-dir copy").output().unwrap();
+    assert_has(&String::from_utf8_lossy(&output.stderr), &["failed to read copy/sa.key", "symbolic links"]);
 
     // All credentials are lost, in a directory of the first release.
     n1.forget_records();
