@@ -186,6 +186,13 @@ fn runbook_works_on_fresh_machines() {
     drop(runbook.machines.remove("n4"));
     runbook.follow("Back up and restore", None);
     voters(&runbook, 3);
+    // On a replica that runs, the restore changes nothing.
+    let restore = runbook.blocks.iter().find(|block| block.commands.contains("snapshot restore")).unwrap();
+    let files = "cat /etc/kontiki/kontiki.yaml /var/lib/kontiki/pki/ca.key | sha256sum";
+    let before = runbook.machines["n2"].run(files);
+    runbook.machines["n2"]
+        .run(&format!("mkdir backup-pki; echo other >backup-pki/ca.key; ! {{ {} }}", restore.commands));
+    assert_eq!(runbook.machines["n2"].run(files), before);
     kubectl(&runbook, BALANCER, "get configmap kept");
     reaches(&runbook, VIRTUAL);
 
