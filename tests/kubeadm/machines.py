@@ -33,6 +33,7 @@ bin_dir = "/usr/lib/cni"
 [plugins."io.containerd.grpc.v1.cri".registry]
 config_path = "/etc/containerd/certs.d"
 """
+# As docs/clients.md asks, a failed check closes no connection. Those to a lost machine time out.
 HAPROXY = f"""global
   maxconn 500
 defaults
@@ -45,7 +46,11 @@ defaults
 listen api
   bind {ENDPOINT}:8443
   option httpchk GET /readyz
-  default-server check check-ssl verify none inter 1s fall 2 rise 1 on-marked-down shutdown-sessions
+  option srvtcpka
+  srvtcpka-idle 1s
+  srvtcpka-intvl 1s
+  srvtcpka-cnt 2
+  default-server check check-ssl verify none inter 1s fall 2 rise 1 tcp-ut 2s
   timeout check 10s
 """ + "".join(f"  server n{host} 192.168.10.{host}:6443\n" for host in (1, 2, 3))
 
