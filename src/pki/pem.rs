@@ -33,10 +33,11 @@ pub fn blocks(mut text: &str) -> impl Iterator<Item = Block<'_>> {
         loop {
             let (before, after) = text.split_at(text.find("\n-----END ")? + 1);
             let (last, rest) = after.split_at(after.find('\n').unwrap_or(after.len()));
-            text = rest;
             if let Some(block) = block(before, last) {
+                text = rest;
                 return Some(block);
             }
+            text = &after["-----END ".len()..];
         }
     })
 }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use kontiki_api::go::url::Url;
 use rustls::pki_types::ServerName;
 
 use super::der::{EXPLICIT, IMPLICIT, Reader, SEQUENCE};
@@ -22,7 +23,11 @@ pub enum Name {
 /// Reads the names of the four types that Go knows.
 pub fn read(mut value: Reader<'_>) -> Option<Vec<Name>> {
     let names = value.nested(SEQUENCE)?.each(|list| Name::read(list, |bytes| address(bytes).map(IpNet::from)))?;
-    Some(names.into_iter().flatten().collect())
+    let is_valid = |name: &Name| match name {
+        Name::Uri(uri) => Url::parse(uri).is_ok_and(|url| is_domain(&url.host)),
+        _ => true,
+    };
+    names.into_iter().flatten().map(|name| Some(name).filter(is_valid)).collect()
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
