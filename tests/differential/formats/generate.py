@@ -139,6 +139,9 @@ def is_known_difference(question: dict[str, str], text: str, answer: str | None)
     if question.get("format") == "byte" and "expression" in question:
         # Upstream validates with the standard alphabet of Base64, but decodes with the one for URLs.
         return "+" in text or "/" in text
+    if re.search(r"dyn\(b'[^']*'\) in \[1,2\]", question.get("expression", "")):
+        # Upstream fails to look up bytes in a list of constants.
+        return answer is None
     if question.get("field") == "quantity" and (parts := re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([kMGTPE]?)", text)):
         # Upstream has no suffix for multiples of 1000E, and stores 1 for 1000E.
         units = Fraction(parts[1]) * 1000 ** " kMGTPE".index(parts[2] or " ")
