@@ -251,31 +251,39 @@ fn small_write_writes_little_to_the_disk() {
 #[test]
 fn renewals_of_leases_share_syncs_and_survive_a_crash() {
     const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
-    const RENEWALS: usize = 20;
     let dir = tempfile::tempdir().unwrap();
     let (replica, api) = serve(dir.path(), &[]);
-    let renew = |name: &str| {
-        let api = Client::new(api.access.clone());
-        let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}});
-        let mut lease = api.post(LEASES, &lease).json();
-        for n in 1..=RENEWALS {
-            lease["spec"] = json!({"leaseTransitions": n});
-            lease = api.put(&format!("{LEASES}/{name}"), &lease).json();
-        }
+    let other = Client::new(api.access.clone());
+    for name in ["a", "b"] {
+        api.create(LEASES, name, json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease"}));
+    }
+    let renew = |api: &Client, name: &str, round: u32| {
+        let path = format!("{LEASES}/{name}");
+        let mut lease = api.get(&path).json();
+        lease["spec"] = json!({"leaseTransitions": round});
+        api.put(&path, &lease).ok();
     };
     let names = ["kontiki_raft_append_entries_count", "kontiki_raft_applied_proposals_total"];
-    let before = metrics(&api, names);
-    std::thread::scope(|scope| {
-        scope.spawn(|| renew("a"));
-        renew("b");
+    let mut round = 0;
+    // A renewal waits only briefly, so on a busy machine the other may come too late for it.
+    wait_until("a sync that two renewals share", || {
+        // On a schedule, because a client that renews in a loop is not held.
+        std::thread::sleep(Duration::from_millis(300));
+        round += 1;
+        let before = metrics(&api, names);
+        std::thread::scope(|scope| {
+            scope.spawn(|| renew(&other, "a", round));
+            // Any writes that arrive together share a sync.
+            std::thread::sleep(Duration::from_millis(15));
+            renew(&api, "b", round);
+        });
+        let after = metrics(&api, names);
+        [after[0] - before[0], after[1] - before[1]] == [1.0, 2.0]
     });
-    let after = metrics(&api, names);
-    let (syncs, writes) = (after[0] - before[0], after[1] - before[1]);
-    assert!(syncs < writes, "{syncs} syncs for {writes} writes");
     drop(replica);
     let (_replica, api) = serve(dir.path(), &[]);
     for name in ["a", "b"] {
-        assert_eq!(api.get(&format!("{LEASES}/{name}")).json()["spec"]["leaseTransitions"], RENEWALS);
+        assert_eq!(api.get(&format!("{LEASES}/{name}")).json()["spec"]["leaseTransitions"], round);
     }
 }
 
