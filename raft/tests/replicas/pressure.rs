@@ -16,7 +16,9 @@ async fn pending_proposals_are_limited_and_reads_time_out() {
     let replica = cluster.nodes[leader].replica();
     replica.propose(put("a/1", "x"), soon()).await.unwrap();
     let followers: Vec<_> = (0..3).filter(|node| *node != leader).collect();
-    followers.iter().for_each(|node| cluster.nodes[*node].crash());
+    for node in &followers {
+        cluster.nodes[*node].crash_whole().await;
+    }
     let small = (0..400).map(|n| (n, 1));
     let large = (400..420).map(|n| (n, 200_000));
     for (batch, least) in [(small.collect::<Vec<_>>(), 300), (large.collect(), 15)] {

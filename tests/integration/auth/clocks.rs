@@ -57,6 +57,11 @@ fn clock_shows(ahead_seconds: i64) -> String {
     format!("shows {}", &Time::from_unix(Time::now().seconds + ahead_seconds).to_string()[..5])
 }
 
+/// The year must not change between a message and its check.
+fn avoid_new_year(ahead_seconds: i64) {
+    wait_until("the new year", || clock_shows(ahead_seconds) == clock_shows(ahead_seconds + 90));
+}
+
 /// Checks the certificates with rustls, Go and OpenSSL, by the true clock.
 fn assert_clients_work(replica: &Replica) {
     replica.admin(&["status"]).unwrap();
@@ -125,6 +130,7 @@ fn replicas_whose_clocks_are_behind_or_weeks_ahead_join() {
 
 #[test]
 fn errors_of_a_clock_that_is_years_ahead_name_the_dates() {
+    avoid_new_year(3 * YEAR);
     let dir = tempfile::tempdir().unwrap();
     let (n1, clock) = (Replica::new(dir.path(), "n1"), Clock::new(dir.path(), "ahead", 3 * YEAR));
     let _first = n1.start(&[]);
@@ -171,6 +177,7 @@ fn errors_of_a_clock_that_is_years_ahead_name_the_dates() {
 
 #[test]
 fn ca_that_is_not_valid_is_named_and_can_get_a_new_certificate() {
+    avoid_new_year(0);
     for (begin, end, state) in [(1970, 1980, "has expired"), (2100, 2110, "is not valid yet")] {
         let dir = tempfile::tempdir().unwrap();
         let replica = Replica::new(dir.path(), "n1");
