@@ -256,11 +256,13 @@ async fn lease_reads_end_with_the_leadership() {
     let leader = cluster.leader().await;
     let rounds = |replica: &Replica| metric(replica, "kontiki_raft_read_barrier_rounds_total");
     cluster.nodes[leader].replica().transfer_leadership().await.unwrap();
-    let before = rounds(&cluster.nodes[leader].replica());
     let next = cluster.leader().await;
     assert_ne!(next, leader);
     cluster.nodes[next].replica().propose(put("a/2", "x"), soon()).await.unwrap();
     assert_eq!(cluster.nodes[leader].replica().read_barrier(soon()).await.unwrap().count("a/"), 2);
+    // Only now has it surely heard of its successor.
+    let before = rounds(&cluster.nodes[leader].replica());
+    cluster.nodes[leader].replica().read_barrier(soon()).await.unwrap();
     assert_eq!(rounds(&cluster.nodes[leader].replica()), before, "whoever leads now confirms it");
 }
 
