@@ -20,6 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const ROLE_BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const GROUP: &str = "system:bootstrappers:kontiki:nodes";
+const REFUSES: &str = "refuses the token: start all replicas with --enable-bootstrap-token-auth";
 /// The controller manager approves a request if its sender has one of the last two roles.
 const BINDINGS: [(&str, &str, &str); 3] = [
     ("kontiki:node-bootstrapper", "system:node-bootstrapper", GROUP),
@@ -34,6 +35,10 @@ const BINDINGS: [(&str, &str, &str); 3] = [
 fn send(access: &Kubeconfig, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
     let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
     block_on(ask(access, method, path, body, REQUEST_TIMEOUT))
+}
+
+fn has_code(error: &anyhow::Error, code: StatusCode) -> bool {
+    error.downcast_ref().is_some_and(|failed: &Failed| failed.code == code)
 }
 
 /// Stores a new token, and the bindings by which nodes get and renew their certificates. `deliver` gets a kubeconfig for `server`
@@ -68,15 +73,12 @@ pub(super) fn create(
 fn authorize(admin: &Kubeconfig, worker: &Kubeconfig) -> anyhow::Result<()> {
     let review = json!({"spec": {"token": worker.token}});
     let review = send(admin, Method::POST, "/apis/authentication.k8s.io/v1/tokenreviews", &review)?;
-    ensure!(
-        review["status"]["authenticated"] == true,
-        "the cluster refuses the token: start all replicas with --enable-bootstrap-token-auth"
-    );
+    ensure!(review["status"]["authenticated"] == true, "the cluster {REFUSES}");
     for (name, role, group) in BINDINGS {
         let subject = json!({"kind": "Group", "name": group});
         let binding = json!({"metadata": {"name": name}, "roleRef": {"kind": "ClusterRole", "name": role}, "subjects": [subject]});
         let stored = match send(admin, Method::POST, ROLE_BINDINGS, &binding) {
-            Err(error) if error.downcast_ref().is_some_and(|failed: &Failed| failed.code == StatusCode::CONFLICT) => {
+            Err(error) if has_code(&error, StatusCode::CONFLICT) => {
                 send(admin, Method::GET, &format!("{ROLE_BINDINGS}/{name}"), &Value::Null)?
             }
             created => created?,
@@ -87,8 +89,9 @@ fn authorize(admin: &Kubeconfig, worker: &Kubeconfig) -> anyhow::Result<()> {
             "the ClusterRoleBinding {name} doesn't grant {role} to the group {group}: delete it, and repeat this command"
         );
     }
-    // No error, because a machine behind a load balancer often can't reach it.
     if let Err(error) = block_on(ask(worker, Method::GET, "/api", Bytes::new(), PROBE_TIMEOUT)) {
+        ensure!(!has_code(&error, StatusCode::UNAUTHORIZED), "{} {REFUSES}", worker.server);
+        // No error, because a machine behind a load balancer often can't reach it.
         eprintln!("warning: from this machine, the token doesn't work at {}: {error:#}", worker.server);
     }
     Ok(())

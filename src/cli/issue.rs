@@ -65,7 +65,7 @@ enum Holder {
         #[arg(value_parser = node_name)]
         name: String,
     },
-    /// For kubelets that join: a token with which each gets a certificate, and renews it
+    /// For kubelets that join: a token with which each gets a certificate, and renews it.
     ///
     /// The replicas must run with --enable-bootstrap-token-auth.
     Bootstrap,

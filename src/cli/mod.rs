@@ -208,10 +208,13 @@ fn usage(error: clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
 }
 
-/// An error repeats the argument that it is about, which may be a join token, a part of one, or a mistyped one.
+/// An error repeats the argument that it is about, which may be a join token, a part of one, a mistyped one, or a bootstrap token.
 fn without_secrets(text: &str) -> Cow<'_, str> {
-    let token = Regex::new(r"[[:alnum:].]*\.[[:xdigit:]]{20}[[:alnum:].]*").expect("a valid pattern");
-    token.replace_all(text, "(hidden)")
+    let join = r"[[:alnum:].]*\.[[:xdigit:]]{20}[[:alnum:].]*";
+    // Only as a whole argument, because a part of a path or of a host name can have this form.
+    let bootstrap = r#"(?<before>^|[\s'"=])[a-z0-9]{6}\.[a-z0-9]{16}(?<after>$|[\s'":;,\\])"#;
+    let token = Regex::new(&format!("{join}|{bootstrap}")).expect("a valid pattern");
+    token.replace_all(text, "${before}(hidden)${after}")
 }
 
 fn finish(result: anyhow::Result<()>) -> ExitCode {

@@ -195,6 +195,36 @@ fn join_that_the_library_has_begun_is_finished_by_a_start() {
 }
 
 #[test]
+fn no_error_shows_a_bootstrap_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let said = |line: &str| String::from_utf8(command(dir.path(), line).output().unwrap().stderr).unwrap();
+    let (token, serve) = ("abc123.0123456789uvwxyz", "serve --data-dir d --join https://127.0.0.1:1");
+    fs::write(dir.path().join("config"), format!("token: {token}")).unwrap();
+    for wrong in [&format!("--token {token}"), &format!("--token={token}"), token, "--config config"] {
+        let said = said(&format!("{serve} {wrong}"));
+        assert!(said.contains("(hidden)") && !said.contains("uvwxyz"), "{said}");
+    }
+    assert_has(&said("snapshot status old/backup.2030010112000000"), &["old/backup.2030010112000000"]);
+}
+
+#[test]
+fn no_bootstrap_token_is_issued_for_a_replica_that_refuses_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1, mut n2] = machines(dir.path());
+    n1.start("--enable-bootstrap-token-auth");
+    n2.join(&n1.invitation());
+    let (pki, server) = (n1.data.join("pki"), format!("https://127.0.0.1:{}", n2.port));
+    let line = format!("kubeconfig bootstrap --pki-dir {} --server {server}", pki.display());
+    let refused = command(dir.path(), &line).output().unwrap();
+    assert_eq!((refused.status.code(), refused.stdout.len()), (Some(1), 0));
+    assert_has(&String::from_utf8_lossy(&refused.stderr), &[&server, "--enable-bootstrap-token-auth"]);
+    n2.stop();
+    n2.start("--enable-bootstrap-token-auth");
+    let issued = command(dir.path(), &line).output().unwrap();
+    assert!(issued.status.success() && issued.stderr.is_empty(), "{}", String::from_utf8_lossy(&issued.stderr));
+}
+
+#[test]
 fn single_replica_grows_with_the_flag_that_the_error_names_and_no_error_shows_a_token() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, [mut n1, mut n2]) = (dir.path(), machines(dir.path()));
