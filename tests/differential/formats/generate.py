@@ -142,6 +142,9 @@ def is_known_difference(question: dict[str, str], text: str, answer: str | None)
     if re.search(r"dyn\(b'[^']*'\) in \[1,2\]", question.get("expression", "")):
         # Upstream fails to look up bytes in a list of constants.
         return answer is None
+    if pair := re.search(r"sets\.contains\(\[dyn\(([\d.]+)\)\],\[dyn\(([\d.]+)\)\]\)", question.get("expression", "")):
+        # Upstream rounds an integer to compare it with a double.
+        return answer == "true" and Fraction(pair[1]) != Fraction(pair[2])
     if question.get("field") == "quantity" and (parts := re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([kMGTPE]?)", text)):
         # Upstream has no suffix for multiples of 1000E, and stores 1 for 1000E.
         units = Fraction(parts[1]) * 1000 ** " kMGTPE".index(parts[2] or " ")
