@@ -64,7 +64,12 @@ func idOf[T any](key T, err error) string {
 }
 
 // A file with a certificate and a key, as client-go reads it for TLS, for CAs, and for signing and verifying tokens.
-func pemCase(name string, text []byte) object {
+func pemCase(name string, file []byte) object {
+	// Kontiki also takes a carriage return at the end of the file for the end of a line.
+	text := file
+	if strings.HasSuffix(string(file), "\r") {
+		text = []byte(string(file) + "\n")
+	}
 	_, err := tls.X509KeyPair(text, text)
 	blocks, verifies, signs, authorities := []string{}, []string{}, "", 0
 	for next, rest := pem.Decode(text); next != nil; next, rest = pem.Decode(rest) {
@@ -89,7 +94,7 @@ func pemCase(name string, text []byte) object {
 			authorities++
 		}
 	}
-	return object{"kind": "pem", "name": name, "text": text, "blocks": blocks, "tls": err == nil, "signs": signs,
+	return object{"kind": "pem", "name": name, "text": file, "blocks": blocks, "tls": err == nil, "signs": signs,
 		"verifies": verifies, "authorities": authorities}
 }
 
