@@ -15,7 +15,9 @@ const CLIENT: &str = r#"
 import http.client, json, os, ssl, sys
 mode, host, port, argument = sys.argv[1:]
 def send(method, path, body=None):
-    connection = http.client.HTTPSConnection(host, int(port), context=ssl._create_unverified_context())
+    # `get` polls for a server. The other modes must see a reset, so they have no timeout.
+    timeout = 10 if mode == "get" else None
+    connection = http.client.HTTPSConnection(host, int(port), timeout=timeout, context=ssl._create_unverified_context())
     connection.request(method, path, body, {"Authorization": "Bearer secret", "Content-Type": "application/json"})
     response = connection.getresponse()
     assert response.status < 300, response.read()
