@@ -10,6 +10,7 @@ use anyhow::{Context, bail};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use h2::client::SendRequest;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -23,10 +24,13 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 /// The maximum number of attempts for a request.
 const MAX_ATTEMPTS: usize = 3;
+/// The windows of Go's HTTP/2 client, and the streams that it opens before it knows the server's limit.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+const INITIAL_STREAMS: usize = 100;
 /// The number of retried requests.
 pub static RETRIED: AtomicU64 = AtomicU64::new(0);
 
@@ -164,8 +168,14 @@ impl Access {
         Ok(Access { tls: tls.with_client_auth_cert(vec![certificate], key)?, token: None, ..self.clone() })
     }
 
-    /// Opens a connection for HTTP/2. Like Go's clients, it doesn't resume a TLS session.
-    pub async fn connect(&self) -> anyhow::Result<TlsStream<TcpStream>> {
+    /// The same server for the user of a bearer token.
+    pub fn with_token(&self, token: &str) -> Access {
+        let tls = rustls::ClientConfig::builder().with_root_certificates(self.roots.clone());
+        Access { tls: tls.with_no_client_auth(), token: Some(token.to_owned()), ..self.clone() }
+    }
+
+    /// Opens an HTTP/2 connection. Like Go's clients, it doesn't resume a TLS session.
+    pub async fn connect(&self) -> anyhow::Result<SendRequest<Bytes>> {
         let url: http::Uri = self.server.parse()?;
         let host = url.host().context("the URL has no host")?.trim_matches(['[', ']']).to_owned();
         let stream = TcpStream::connect((host.as_str(), url.port_u16().unwrap_or(443))).await?;
@@ -174,7 +184,16 @@ impl Access {
         tls.alpn_protocols = vec![b"h2".to_vec()];
         tls.resumption = rustls::client::Resumption::disabled();
         let name = self.server_name.clone().map_or_else(|| ServerName::try_from(host), Ok)?;
-        Ok(TlsConnector::from(Arc::new(tls)).connect(name, stream).await?)
+        let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await?;
+
+        let (sender, connection) = h2::client::Builder::new()
+            .initial_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_max_send_streams(INITIAL_STREAMS)
+            .handshake(stream)
+            .await?;
+        tokio::spawn(connection);
+        Ok(sender)
     }
 
     pub fn token(&self) -> Option<&str> {

@@ -109,12 +109,14 @@ pub struct Etcd {
 }
 
 impl Etcd {
+    /// In `apiserver_flags`, `{name}` stands for the machine's name.
     pub async fn start(
         binaries: &Binaries<'_>,
         size: usize,
         needs: &BTreeSet<Need>,
         conditions: Conditions,
         transport: Transport,
+        apiserver_flags: &[String],
         dir: &Path,
     ) -> anyhow::Result<Etcd> {
         std::fs::create_dir_all(dir)?;
@@ -190,6 +192,7 @@ impl Etcd {
                     format!("--etcd-cafile={pki}/ca.crt"),
                 ]);
             }
+            apiserver.extend(apiserver_flags.iter().map(|flag| flag.replace("{name}", &name)));
             machines.push(Machine {
                 etcd: Process::of(place.command(binaries.etcd), &etcd, log_of(&name, "etcd")),
                 apiserver: Process::of(place.command(binaries.kube_apiserver), &apiserver, log_of(&name, "apiserver")),

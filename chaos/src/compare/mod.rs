@@ -3,6 +3,7 @@
 mod floors;
 mod rest;
 mod servers;
+mod stress;
 mod tables;
 
 use std::path::{Path, PathBuf};
@@ -54,6 +55,9 @@ pub struct Args {
     /// The kube-apiserver for --etcd
     #[arg(long, value_name = "BINARY", requires = "etcd")]
     kube_apiserver: Option<PathBuf>,
+    /// Run only one of the servers
+    #[arg(long, value_name = "SERVER", value_parser = ["kontiki", "baseline", "kube-apiserver"])]
+    only: Option<String>,
     /// Scenarios to run. Default: those with built-in kinds that clusters use most; cluster only with --nodes
     #[arg(long = "scenario", value_enum, value_delimiter = ',')]
     scenarios: Vec<Scenario>,
@@ -72,6 +76,8 @@ pub struct Args {
     shape: cluster::Shape,
     #[command(flatten)]
     rest: rest::Args,
+    #[command(flatten)]
+    stress: stress::Args,
 }
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
@@ -85,10 +91,14 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
 async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
     let scenarios = args.shape.other_scenarios(&args.scenarios, &DEFAULT_SCENARIOS)?;
     let rests = args.scenarios.contains(&Scenario::Rest);
+    let stresses = args.scenarios.contains(&Scenario::Stress);
+    let controller_manager = args.rest.kube_controller_manager.as_deref();
+    let controller_manager_is_unused = controller_manager.is_some() && !rests && !stresses;
     ensure!(
-        rests == args.rest.kube_controller_manager.is_some(),
+        rests == args.rest.kube_scheduler.is_some() && !controller_manager_is_unused,
         "--scenario rest, --kube-controller-manager and --kube-scheduler need each other"
     );
+    args.stress.validate(stresses, controller_manager)?;
     let contenders = Contender::all(args)?;
     std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     tables::print_versions(&contenders)?;
@@ -115,6 +125,9 @@ async fn compare(args: &Args, dir: &Path) -> anyhow::Result<()> {
     }
     if rests {
         tables::print_rest(&contenders, &rest::run(&args.rest, &contenders, &dir.join("rest")).await?);
+    }
+    if stresses {
+        stress::run(&args.stress, &contenders, controller_manager, &dir.join("stress")).await?;
     }
     Ok(())
 }

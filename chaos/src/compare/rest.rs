@@ -33,26 +33,26 @@ const SECONDS_PER_DAY: f64 = 86_400.0;
 #[group(id = "rest")]
 #[command(next_help_heading = "The scenario rest")]
 pub struct Args {
-    /// The controller manager to run beside each control plane
-    #[arg(long, value_name = "BINARY", requires = "kube_scheduler")]
+    /// The controller manager to run beside each control plane, also in the scenario stress
+    #[arg(long, value_name = "BINARY")]
     pub kube_controller_manager: Option<PathBuf>,
     /// The scheduler to run beside each control plane
     #[arg(long, value_name = "BINARY", requires = "kube_controller_manager")]
-    kube_scheduler: Option<PathBuf>,
+    pub kube_scheduler: Option<PathBuf>,
     /// Additional flag for the controller manager and the scheduler, such as the times of their leases. Can be repeated
     #[arg(long = "component-flag", value_name = "FLAG", allow_hyphen_values = true)]
-    #[arg(requires = "kube_controller_manager")]
+    #[arg(requires = "kube_scheduler")]
     component_flags: Vec<String>,
     /// Time before the measurement in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 180, requires = "kube_controller_manager")]
+    #[arg(long, value_name = "SECONDS", default_value_t = 180, requires = "kube_scheduler")]
     #[arg(value_parser = value_parser!(u64).range(..=86_400))]
     warm_up: u64,
     /// Duration of the measurement in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, requires = "kube_controller_manager")]
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, requires = "kube_scheduler")]
     #[arg(value_parser = value_parser!(u64).range(1..=86_400))]
     rest_time: u64,
     /// Renewals at full speed after the measurement, which show what Kontiki's flushes and compactions cost
-    #[arg(long, value_name = "RENEWALS", default_value_t = 100_000, requires = "kube_controller_manager")]
+    #[arg(long, value_name = "RENEWALS", default_value_t = 100_000, requires = "kube_scheduler")]
     #[arg(value_parser = value_parser!(u32).range(1..))]
     replay: u32,
 }

@@ -13,14 +13,18 @@ use crate::conditions::Conditions;
 use crate::etcd::{Binaries, Etcd, Transport};
 use crate::load::TestedCluster;
 use crate::process::version;
+use crate::rig::{Need, Network};
 
 pub const REPLICAS: usize = 3;
+/// The column names of the build under test and of upstream.
+pub const KONTIKI: &str = "Kontiki";
+pub const KUBE_APISERVER: &str = "kube-apiserver";
 
 /// A column of the tables.
 pub struct Contender {
     pub name: &'static str,
     pub versions: String,
-    kontiki: PathBuf,
+    pub kontiki: PathBuf,
     /// The binaries of etcd and kube-apiserver, if they serve.
     peer: Option<(PathBuf, PathBuf)>,
 }
@@ -37,13 +41,17 @@ impl Contender {
         let build = |name, flag, binary: &Path| {
             anyhow::Ok(Contender { name, versions: version(flag, binary)?, kontiki: binary.to_owned(), peer: None })
         };
-        let mut all = vec![build("Kontiki", "--binary", &kontiki)?];
+        let mut all = vec![build(KONTIKI, "--binary", &kontiki)?];
         if let Some(baseline) = &args.baseline {
             all.push(build("baseline", "--baseline", baseline)?);
         }
         if let Some((etcd, apiserver)) = args.etcd.clone().zip(args.kube_apiserver.clone()) {
             let versions = format!("{}, {}", version("--kube-apiserver", &apiserver)?, version("--etcd", &etcd)?);
-            all.push(Contender { name: "kube-apiserver", versions, kontiki, peer: Some((etcd, apiserver)) });
+            all.push(Contender { name: KUBE_APISERVER, versions, kontiki, peer: Some((etcd, apiserver)) });
+        }
+        if let Some(only) = &args.only {
+            all.retain(|contender| contender.name.eq_ignore_ascii_case(only));
+            ensure!(!all.is_empty(), "--only {only} needs --{only}");
         }
         Ok(all)
     }
@@ -52,6 +60,15 @@ impl Contender {
 enum Processes {
     Kontiki(Box<Cluster>),
     Peer(Box<Etcd>),
+}
+
+/// How a control plane differs from the default one. In flags, `{name}` stands for the replica's name.
+#[derive(Default)]
+pub struct ServerOptions {
+    pub needs: BTreeSet<Need>,
+    /// Flags for both Kontiki and kube-apiserver.
+    pub flags: Vec<String>,
+    pub kontiki_flags: Vec<String>,
 }
 
 /// A running control plane. It is stopped on drop.
@@ -63,20 +80,26 @@ pub struct Servers {
 
 impl Servers {
     pub async fn start(contender: &Contender, dir: &Path) -> anyhow::Result<Servers> {
+        Servers::start_with(contender, &ServerOptions::default(), dir).await
+    }
+
+    pub async fn start_with(contender: &Contender, options: &ServerOptions, dir: &Path) -> anyhow::Result<Servers> {
+        let ServerOptions { needs, flags, kontiki_flags } = options;
         let dir = dir.join(contender.name);
         ensure!(!dir.exists(), "{} is left from an earlier run", dir.display());
         eprintln!("starting {}", contender.name);
         let (target, processes) = if let Some((etcd, kube_apiserver)) = &contender.peer {
             let binaries = Binaries { etcd, kube_apiserver, kontiki: &contender.kontiki };
             let mut peer =
-                Etcd::start(&binaries, REPLICAS, &BTreeSet::new(), Conditions::default(), Transport::Tls, &dir).await?;
+                Etcd::start(&binaries, REPLICAS, needs, Conditions::default(), Transport::Tls, flags, &dir).await?;
             peer.stop_balancer();
             let endpoints = peer.apiservers().into_iter().map(|(_, access)| access).collect();
             let pids = (0..REPLICAS).flat_map(|index| peer.pids(index)).collect();
             (TestedCluster::new(endpoints, pids), Processes::Peer(Box::new(peer)))
         } else {
-            let args = replicas(Some(contender.kontiki.clone()), Some(dir.clone()));
-            let mut cluster = Cluster::start(&args, &BTreeSet::new()).await?;
+            let mut args = replicas(Some(contender.kontiki.clone()), Some(dir.clone()));
+            args.serve_flags = flags.iter().chain(kontiki_flags).cloned().collect();
+            let mut cluster = Cluster::start(&args, needs).await?;
             cluster.stop_balancer();
             let endpoints = (0..REPLICAS).map(|index| cluster.replica_access(index)).collect();
             (TestedCluster::new(endpoints, cluster.pids()), Processes::Kontiki(Box::new(cluster)))
@@ -107,14 +130,27 @@ impl Servers {
         }
     }
 
+    pub fn network(&self) -> &Network {
+        match &self.processes {
+            Processes::Kontiki(cluster) => cluster.network(),
+            Processes::Peer(peer) => peer.network(),
+        }
+    }
+
+    /// The index of the machine that leads the consensus.
+    pub async fn leader_index(&mut self) -> anyhow::Result<usize> {
+        match &mut self.processes {
+            Processes::Kontiki(cluster) => cluster.leader().await,
+            Processes::Peer(peer) => peer.leader().await.map(|(index, _term)| index),
+        }
+    }
+
     /// The processes of the machine that leads the consensus.
     pub async fn leader(&mut self) -> anyhow::Result<Vec<u32>> {
-        Ok(match &mut self.processes {
-            Processes::Kontiki(cluster) => cluster.pid(cluster.leader().await?).into_iter().collect(),
-            Processes::Peer(peer) => {
-                let (leader, _) = peer.leader().await?;
-                peer.pids(leader)
-            }
+        let leader = self.leader_index().await?;
+        Ok(match &self.processes {
+            Processes::Kontiki(cluster) => cluster.pid(leader).into_iter().collect(),
+            Processes::Peer(peer) => peer.pids(leader),
         })
     }
 }

@@ -9,7 +9,7 @@ use crate::load::cluster::Report;
 use crate::load::memory;
 
 /// Rounds to three significant digits, and groups thousands.
-fn figure(value: f64) -> String {
+pub fn figure(value: f64) -> String {
     if !value.is_normal() {
         return if value == 0.0 { "0" } else { "-" }.into();
     }
@@ -24,7 +24,7 @@ fn figure(value: f64) -> String {
     count(((value / unit).round() * unit) as usize)
 }
 
-fn count(number: usize) -> String {
+pub fn count(number: usize) -> String {
     if number < 1000 { number.to_string() } else { format!("{},{:03}", count(number / 1000), number % 1000) }
 }
 

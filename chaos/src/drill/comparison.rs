@@ -61,7 +61,8 @@ pub async fn drill(
     let mut records = records.within("etcd");
     eprintln!("starting etcd and kube-apiserver; logs in {}", records.dir().display());
     let mut cluster =
-        Etcd::start(&binaries, args.cluster.replicas, &needs, args.conditions, Transport::Plain, records.dir()).await?;
+        Etcd::start(&binaries, args.cluster.replicas, &needs, args.conditions, Transport::Plain, &[], records.dir())
+            .await?;
     let (profile, admin) = (Profile { foreign: true, ..args.profile() }, cluster.access.client());
     clients::prepare(&profile, &admin).await?;
     let report = report.etcd.insert(Box::new(Report::new(report.seed)));

@@ -1,22 +1,8 @@
 //! Admission policies and a webhook that allow all ConfigMaps of a namespace.
 
-use std::convert::Infallible;
-use std::sync::Arc;
-
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
-use http::{Request, Response};
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use rcgen::{CertifiedKey, generate_simple_self_signed};
-use rustls_pki_types::PrivatePkcs8KeyDer;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
-use tokio_rustls::TlsAcceptor;
 
+use super::webhook;
 use crate::client::Client;
 
 const POLICIES: usize = 100;
@@ -61,41 +47,17 @@ pub async fn add_policies(client: &Client, namespace: &str) -> anyhow::Result<()
 
 /// Starts a webhook on this machine and registers it.
 pub async fn add_webhook(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let CertifiedKey { cert, signing_key } = generate_simple_self_signed(vec!["localhost".to_owned()])?;
-    let key = PrivatePkcs8KeyDer::from(signing_key.serialize_der());
-    let tls = rustls::ServerConfig::builder().with_no_client_auth();
-    let tls = TlsAcceptor::from(Arc::new(tls.with_single_cert(vec![cert.der().clone()], key.into())?));
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let url = format!("https://localhost:{}/", listener.local_addr()?.port());
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let tls = tls.clone();
-            tokio::spawn(async move {
-                let _ = stream.set_nodelay(true);
-                let Ok(stream) = tls.accept(stream).await else { return };
-                let server = hyper::server::conn::http1::Builder::new();
-                let _ = server.serve_connection(TokioIo::new(stream), service_fn(allow)).await;
-            });
-        }
-    });
+    let client_config = webhook::serve(webhook::allow).await?;
     let (selector, rules) = scope(namespace);
     let webhook = json!({
         "name": "load.kontiki.example.com",
-        "clientConfig": {"url": url, "caBundle": BASE64_STANDARD.encode(cert.pem())},
+        "clientConfig": client_config,
         "admissionReviewVersions": ["v1"],
         "sideEffects": "None",
         "namespaceSelector": selector,
         "rules": rules,
     });
     add(client, KINDS[2], "kontiki-load", json!({"webhooks": [webhook]})).await
-}
-
-async fn allow(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
-    let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-    let review: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let response = json!({"uid": review["request"]["uid"], "allowed": true});
-    let answer = json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response});
-    Ok(Response::new(answer.to_string().into()))
 }
 
 /// Removes the policies and the webhook.

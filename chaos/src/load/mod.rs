@@ -9,7 +9,8 @@ mod operations;
 mod report;
 mod scenario;
 mod watch;
-mod wire;
+pub mod webhook;
+pub mod wire;
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -165,6 +166,7 @@ impl TestedCluster {
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
     ensure!(!args.scenarios.contains(&Scenario::Rest), "the scenario rest needs servers of its own: use `compare`");
+    ensure!(!args.scenarios.contains(&Scenario::Stress), "the scenario stress needs servers of its own: use `compare`");
     let access = Access::read(&args.kubeconfig)?;
     let mut endpoints: Vec<Access> = args.servers.iter().map(|url| access.at(url.trim_end_matches('/'))).collect();
     if endpoints.is_empty() {

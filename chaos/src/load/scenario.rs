@@ -47,6 +47,8 @@ pub enum Scenario {
     Cluster,
     /// The bytes written by three nodes at rest, with a real controller manager and scheduler. Only for `compare`.
     Rest,
+    /// Workloads from incident reports: contended objects, many watchers, slow clients. Only for `compare`.
+    Stress,
 }
 
 /// What is measured.
@@ -95,7 +97,7 @@ impl Scenario {
             Scenario::CreateWithWebhook => ("create with webhook", Create(Kind::ConfigMap)),
             Scenario::ApplyDefinitions => ("apply definition, one writer", ApplyDefinition),
             Scenario::Discover => ("discover after a change", Discover),
-            Scenario::Memory | Scenario::Cluster | Scenario::Rest => return None,
+            Scenario::Memory | Scenario::Cluster | Scenario::Rest | Scenario::Stress => return None,
         })
     }
 

@@ -31,6 +31,8 @@ pub enum Need {
     Network,
     /// Links can also filter packets: by the kernel's firewall if possible, and otherwise by proxies.
     Firewall,
+    /// The links of a single replica can be delayed.
+    Distance,
     /// Every replica has a small disk of its own.
     Disk,
     /// The clock and the syncs of a replica can be manipulated.
@@ -45,7 +47,7 @@ impl Need {
     /// The reason why this machine can't provide it, if any.
     pub fn missing(self) -> Option<&'static str> {
         match self {
-            Need::Network | Need::Firewall | Need::LogPipe => None,
+            Need::Network | Need::Firewall | Need::Distance | Need::LogPipe => None,
             Need::Freeze => self.resolved().missing(),
             Need::Disk => volume::missing(),
             Need::Shim => (!shim::can_build()).then_some("building the preloaded shim needs a C compiler (cc)"),
@@ -135,6 +137,7 @@ impl Rig {
     pub fn new(needs: &BTreeSet<Need>, links: Option<Quality>, dir: &Path) -> anyhow::Result<Rig> {
         let needs: BTreeSet<Need> = needs.iter().map(|need| need.resolved()).collect();
         let filters = needs.contains(&Need::Firewall);
+        let links = links.or(needs.contains(&Need::Distance).then(Quality::default));
         let network = match (links, filters || needs.contains(&Need::Network)) {
             // Many kernels lack netem, so namespaces can't delay packets.
             (Some(quality), _) => Network::proxied(quality),

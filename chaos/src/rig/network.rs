@@ -4,6 +4,7 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
@@ -85,6 +86,13 @@ impl Network {
                 Ok(())
             }
         }
+    }
+
+    /// Adds `round_trip` to all links of one replica, and removes any earlier such delay.
+    pub fn set_distant(&self, replica: usize, round_trip: Duration) -> anyhow::Result<()> {
+        let Network::Proxied(proxies) = self else { bail!("only proxies can delay a link") };
+        proxies.set_distant(replica, round_trip);
+        Ok(())
     }
 
     /// Replaces the filter of the network.

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use anyhow::Context;
 use parking_lot::Mutex;
@@ -26,6 +27,13 @@ struct Obstacles {
     cut: BTreeSet<Link>,
     /// With the time since which it applies.
     filter: Option<(Filter, Instant)>,
+    distant: Option<DistantReplica>,
+}
+
+/// A replica whose links have an additional delay.
+struct DistantReplica {
+    index: usize,
+    round_trip: Duration,
 }
 
 /// One direction of a connection.
@@ -45,6 +53,14 @@ impl Obstacles {
             Some((Filter::NewConnections { .. }, _)) | None => false,
         };
         !is_dropped && !self.cut.contains(&link)
+    }
+
+    /// The additional one-way delay of a flow from or to the distant replica.
+    fn extra_delay(&self, flow: Flow) -> Duration {
+        match (&self.distant, flow.link) {
+            (Some(distant), Some((from, to))) if distant.index == from || distant.index == to => distant.round_trip / 2,
+            _ => Duration::ZERO,
+        }
     }
 
     /// If new connections to this replica are blocked: whether they are refused.
@@ -116,6 +132,10 @@ impl Proxies {
         self.cuts.send_if_modified(|cuts| cuts.cut.remove(&(from, to)));
     }
 
+    pub fn set_distant(&self, index: usize, round_trip: Duration) {
+        self.cuts.send_modify(|cuts| cuts.distant = Some(DistantReplica { index, round_trip }));
+    }
+
     pub fn filter(&self, filter: Option<Filter>) {
         self.cuts.send_modify(|cuts| cuts.filter = filter.map(|filter| (filter, Instant::now())));
     }
@@ -167,12 +187,14 @@ async fn pump(
     mut cuts: Cuts,
 ) -> anyhow::Result<()> {
     let (sender, mut wire) = Wire::new(quality);
+    let obstacles = cuts.clone();
     let send = async {
         let mut buffer = vec![0; 64 << 10];
         loop {
             // A reset travels like the end of the data.
             let length = from.read(&mut buffer).await.unwrap_or(0);
-            sender.send((Instant::now(), buffer[..length].to_vec())).await?;
+            let sent = Instant::now() + obstacles.borrow().extra_delay(flow);
+            sender.send((sent, buffer[..length].to_vec())).await?;
             if length == 0 {
                 return std::future::pending().await;
             }
@@ -197,8 +219,6 @@ async fn pump(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

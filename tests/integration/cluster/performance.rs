@@ -138,3 +138,31 @@ fn cluster_at_rest_has_a_figure_for_each_member() {
         assert!(cell.and_then(|cell| cell.replace(',', "").parse::<f64>().ok()) > Some(0.0), "{row}: {text}");
     }
 }
+
+#[test]
+fn stress_table_has_a_row_without_failures_for_each_selected_workload() {
+    let workloads = ["quota-burst", "service-rollout", "converted-watches", "distant-quota-burst"];
+    let text = compare("stress", &format!("--scale 1 --workload {}", workloads.join(",")));
+
+    let rows: Vec<&str> = text.lines().filter(|line| line.starts_with("| `")).collect();
+    assert_eq!(rows.len(), workloads.len(), "{text}");
+    for (row, workload) in rows.iter().zip(workloads) {
+        let failed = row.split(" | ").nth(3);
+        assert!(row.starts_with(&format!("| `{workload}`: ")) && failed == Some("0"), "{text}");
+    }
+    assert_has(&text, &["webhook calls", "were not checked"]);
+}
+
+#[test]
+fn stress_flags_are_not_silently_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    for (flags, message) in [
+        ("--workload evictions", "need --scenario stress"),
+        ("--scenario stress", "needs --kube-controller-manager"),
+        ("--only kube-apiserver", "needs --kube-apiserver"),
+    ] {
+        let output = documented("operations", flags, dir.path()).output().unwrap();
+        assert!(!output.status.success(), "{flags}");
+        assert_has(&String::from_utf8_lossy(&output.stderr), &[message]);
+    }
+}

@@ -30,10 +30,6 @@ const BACKOFF_MILLISECONDS: std::ops::Range<u64> = 800..1_600;
 const WATCH_SECONDS: std::ops::Range<u64> = 300..600;
 /// The part of a response that is kept. It contains the revision, and all of a lease or a new pod.
 const HEAD_BYTES: usize = 32 << 10;
-/// The windows of Go's HTTP/2 client, and the streams that it opens before it knows the server's limit.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
-const INITIAL_STREAMS: usize = 100;
 /// Writes that no watch sees, or whose response lacks their revision.
 const UNWATCHED: [&str; 3] = ["events", "pods/binding", "serviceaccounts/token"];
 
@@ -123,7 +119,8 @@ impl Client {
         for _ in 0..count {
             let server = &self.servers[link.server];
             // Boxed, because the state of a handshake would be part of every watch.
-            match timeout(CONNECT_TIMEOUT, Box::pin(self.connect(server))).await.unwrap_or_else(|e| Err(e.into())) {
+            let connect = Box::pin(async { self.access.at(server).connect().await });
+            match timeout(CONNECT_TIMEOUT, connect).await.unwrap_or_else(|e| Err(e.into())) {
                 Ok(sender) => {
                     self.state.lock().connections += 1;
                     return Ok((link.sender.insert(sender).clone(), server));
@@ -133,17 +130,6 @@ impl Client {
             link.server = (link.server + 1) % count;
         }
         Err(failure)
-    }
-
-    async fn connect(&self, server: &str) -> anyhow::Result<SendRequest<Bytes>> {
-        let (sender, connection) = h2::client::Builder::new()
-            .initial_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .initial_max_send_streams(INITIAL_STREAMS)
-            .handshake(self.access.at(server).connect().await?)
-            .await?;
-        tokio::spawn(connection);
-        Ok(sender)
     }
 
     async fn open(&self, verb: Verb, path: &str, body: Vec<u8>) -> anyhow::Result<Response<RecvStream>> {

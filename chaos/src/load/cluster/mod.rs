@@ -81,8 +81,8 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// The chosen scenarios, or else the defaults, with their names. Without `memory`, `rest` and `cluster`, which runs
-    /// if --nodes is set.
+    /// The chosen scenarios, or else the defaults, with their names. Without `memory`, `rest`, `stress` and `cluster`,
+    /// which runs if --nodes is set.
     pub fn other_scenarios(
         &self,
         chosen: &[Scenario],
