@@ -152,7 +152,7 @@ async fn prepare(
     limit: usize,
 ) -> Result<Vec<Arc<Derived>>> {
     let (mut fields, mut selected) = (Vec::new(), 0);
-    // Only built-in types have feeds by field.
+    // Only built-in types have scopes by field.
     let Scope::Keys(keys) = selection.scope(resource) else { return Ok(fields) };
     let mut start = from.map_or(Bound::Unbounded, |from| Bound::Included(from.to_owned()));
     loop {
@@ -333,7 +333,8 @@ fn initial_events(query: &Query, streams_lists: bool) -> Result<Option<bool>> {
     if errors.is_empty() { Ok(initial) } else { Err(ApiError::invalid("meta.k8s.io", "ListOptions", "", &errors)) }
 }
 
-/// Returns the view for a list or for the start of a watch.
+/// Returns the view for a list or for the start of a watch. A view of an exact revision is valid only for the table of
+/// the request.
 pub async fn view(request: &Request, version: Version) -> Result<View> {
     let store = request.context.replica.store();
     match version {
@@ -343,7 +344,7 @@ pub async fn view(request: &Request, version: Version) -> Result<View> {
         Version::Exact(revision) => {
             settled_view(request, revision).await?;
             store
-                .view_at(revision)
+                .table_view_at(&request.resource.table, revision)
                 .map_err(|Compacted { .. }| ApiError::expired("The resourceVersion for the provided list is too old."))
         }
     }
@@ -396,7 +397,7 @@ async fn continued(request: &Request, token: &str) -> Result<(View, Start)> {
     }
     let revision = token.revision as Revision;
     settled_view(request, revision).await?;
-    match request.context.replica.store().view_at(revision) {
+    match request.context.replica.store().table_view_at(&resource.table, revision) {
         Ok(view) => Ok((view, from)),
         Err(Compacted { .. }) => {
             let anyway = Token { revision: -1, ..token }.encode();

@@ -193,8 +193,11 @@ impl Feed {
     }
 
     pub(crate) fn publish(&self, history: Arc<EventLog>) {
-        self.history.store(history);
-        self.notify.notify_waiters();
+        let previous = self.history.swap(history.clone());
+        // A compaction publishes all tables, and must not wake the readers of those that it left alone.
+        if previous.last() != history.last() || previous.trimmed != history.trimmed {
+            self.notify.notify_waiters();
+        }
     }
 }
 

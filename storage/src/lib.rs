@@ -36,6 +36,7 @@ mod meter;
 mod record;
 mod released;
 mod reseal;
+mod reserve;
 mod rows;
 mod scrub;
 mod snapshot;
@@ -68,6 +69,8 @@ pub use record::Record;
 #[allow(deprecated)]
 pub use released::*;
 pub use reseal::Reseal;
+#[doc(hidden)]
+pub use reserve::ReserveLimits;
 pub use scrub::{Damage, Scrub};
 pub use snapshot::{Basis, Export, Ready, SnapshotError};
 pub use staged::Staged;

@@ -19,6 +19,7 @@ use crate::kept::Kept;
 use crate::key::{Key, Revision, table_of};
 use crate::level;
 use crate::record::Record;
+use crate::reserve::ReserveLimits;
 use crate::rows::Rows;
 
 /// Each deleted type of custom resources leaves one.
@@ -65,6 +66,8 @@ pub(crate) struct State {
     /// The events of all tables.
     pub(crate) history: Arc<EventLog>,
     pub(crate) history_bytes: u64,
+    /// The size of the compacted events that each table's history still has. It differs between replicas.
+    pub(crate) reserve: OrdMap<Key, u64>,
     pub(crate) expiry: OrdSet<(u64, Key)>,
     pub(crate) dedup: Dedup,
     /// The encoded membership of the Raft cluster.
@@ -96,6 +99,8 @@ pub(crate) struct Changes {
     pub(crate) membership: bool,
     /// Of the proposal that is being applied.
     pub(crate) origin: Option<Arc<Origin>>,
+    /// What the compactions of this apply may leave in the reserve.
+    pub(crate) reserve_limits: ReserveLimits,
 }
 
 impl State {
@@ -327,14 +332,15 @@ impl State {
         let before = self.history.clone();
         Arc::make_mut(&mut self.history).trim(revision);
         let gone = before.events.len() - self.history.events.len();
-        let mut tables = HashSet::new();
+        let mut bytes_by_table: HashMap<&str, u64> = HashMap::new();
         for event in before.events.iter().take(gone) {
-            self.history_bytes -= event.weight();
-            tables.insert(event.key.table());
+            *bytes_by_table.entry(event.key.table()).or_default() += event.weight();
         }
-        for table in tables {
-            Arc::make_mut(&mut self.table_mut(table).history).trim(revision);
+        for (table, bytes) in bytes_by_table {
+            self.history_bytes -= bytes;
+            *self.reserve.entry(table.into()).or_default() += bytes;
         }
+        self.fit_reserve(changes.reserve_limits);
         self.drop_empty_tables();
         changes.trimmed.get_or_insert(before);
     }
@@ -353,6 +359,7 @@ impl State {
     fn skip(&mut self, revisions: Revision, changes: &mut Changes) {
         self.revision = self.revision.saturating_add(revisions);
         self.compact(self.revision, changes);
+        self.fit_reserve(ReserveLimits::default());
         // Tables without events too, so that nobody continues from a skipped revision.
         self.gap = self.revision;
         Arc::make_mut(&mut self.history).trimmed = self.revision;

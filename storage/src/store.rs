@@ -18,6 +18,7 @@ use crate::fill::Fill;
 use crate::key::{Key, Revision};
 use crate::meter::DatabaseStats;
 use crate::reseal::Reseal;
+use crate::reserve::ReserveLimits;
 use crate::snapshot::{Export, Ready};
 use crate::state::{Changes, Fingerprint, HistoryBound, State};
 use crate::tap::Tap;
@@ -73,6 +74,7 @@ struct Shared {
     pasts: Mutex<Vec<Arc<Past>>>,
     fingerprints: Mutex<Fingerprints>,
     bound: HistoryBound,
+    reserve_limits: Mutex<ReserveLimits>,
     encryption: Encryption,
     /// The newest generation that was created. Held during a flush, so that the database isn't replaced meanwhile.
     generations: Mutex<u64>,
@@ -133,6 +135,7 @@ impl Store {
             feeds: RwLock::default(),
             tap: OnceLock::new(),
             recent: Mutex::default(),
+            reserve_limits: Mutex::default(),
             pasts: Mutex::default(),
             bound: options.history,
             encryption: options.encryption,
@@ -301,12 +304,50 @@ impl Store {
 
     /// A view of an earlier revision. For a revision that was not applied yet, returns the current view.
     pub fn view_at(&self, revision: Revision) -> Result<View, Compacted> {
+        self.past_view(revision, |state| state.compacted)
+    }
+
+    /// Like [`Store::view_at`], but also succeeds if only events of other tables are gone. The caller must read no other
+    /// table from the view.
+    #[doc(hidden)]
+    pub fn table_view_at(&self, table: &str, revision: Revision) -> Result<View, Compacted> {
+        let oldest_reserved = self.0.reserve_limits.lock().oldest_revision;
+        self.past_view(revision, |state| history_of(state, table).trimmed.max(oldest_reserved).min(state.compacted))
+    }
+
+    /// Sets the limits of the history reserve. The next compaction frees what exceeds them.
+    #[doc(hidden)]
+    pub fn limit_reserve(&self, limits: ReserveLimits) {
+        *self.0.reserve_limits.lock() = limits;
+    }
+
+    /// The size of the events in the history reserve.
+    #[doc(hidden)]
+    pub fn reserve_bytes(&self) -> u64 {
+        self.0.state.load().reserve.values().sum()
+    }
+
+    /// The revision after which this replica has all events of a table.
+    #[doc(hidden)]
+    pub fn compacted_revision_of(&self, table: &str) -> Revision {
+        history_of(&self.0.state.load(), table).trimmed
+    }
+
+    fn past_view(
+        &self,
+        revision: Revision,
+        oldest_readable: impl FnOnce(&State) -> Revision,
+    ) -> Result<View, Compacted> {
+        // Locked first, so that no cached view has a newer state, which could lack events that this state has.
+        let mut pasts = self.0.pasts.lock();
         let state = self.0.state.load_full();
-        check(&state, revision)?;
+        let compacted = oldest_readable(&state);
+        if revision < compacted {
+            return Err(Compacted { requested: revision, compacted });
+        }
         if revision >= state.revision {
             return Ok(View::now(state));
         }
-        let mut pasts = self.0.pasts.lock();
         if let Some(index) = pasts.iter().position(|past| past.revision == revision) {
             let past = pasts.remove(index);
             pasts.push(past.clone());
@@ -335,7 +376,7 @@ impl Store {
     /// All events of a table after a revision. A table's events are retained until one of them is compacted. So clients
     /// of a quiet table can continue even if other tables are written so often that little history is left.
     pub fn subscribe(&self, table: &str, after: Revision) -> Result<Cursor, Compacted> {
-        let compacted = history_of(&self.0.state.load(), table).trimmed;
+        let compacted = self.compacted_revision_of(table);
         if after < compacted {
             return Err(Compacted { requested: after, compacted });
         }
@@ -447,7 +488,7 @@ impl Store {
             return Err(Fatal::OutOfOrder { applied: applied.index, given: position.index });
         }
         let mut state = State::clone(&before);
-        let mut changes = Changes::default();
+        let mut changes = Changes { reserve_limits: *self.0.reserve_limits.lock(), ..Changes::default() };
         let result = change(&mut state, self.0.bound, &mut changes);
         disk.record(&changes);
         changes.events.iter().for_each(|event| self.0.recent.lock().add(event));
@@ -479,13 +520,12 @@ impl Store {
             self.publish_events(&state, &changes);
             std::mem::replace(revision, state.revision) != state.revision
         });
-        drop(before);
         if let Some(trimmed) = changes.trimmed {
             self.0.pasts.lock().retain(|past| past.revision >= state.compacted);
             self.drop_unused_feeds();
             if trimmed.events.len() > LARGE_HISTORY_EVENTS {
-                // Freeing a long history takes milliseconds.
-                std::thread::spawn(move || drop(trimmed));
+                // Freeing a long history takes milliseconds. The previous state holds the events that left the reserve.
+                std::thread::spawn(move || drop((trimmed, before)));
             }
         }
     }

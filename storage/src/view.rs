@@ -1,6 +1,6 @@
 //! An immutable view of the state at one revision: gets, ranges and counts.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
@@ -157,6 +157,20 @@ impl View {
         let history = &self.state.tables.get(table)?.history;
         let indexes = history.first_after(revision)..history.first_after(self.revision());
         (revision >= history.trimmed).then(|| indexes.map(|index| &history.events[index]))
+    }
+
+    /// The records of a table that were created or updated after `revision`, in key order. Scans the table only if the
+    /// events since then are gone or outnumber its records.
+    #[doc(hidden)]
+    pub fn modified_since(&self, table: &str, revision: Revision) -> Vec<&Kept> {
+        let Some(rows) = self.rows(table) else { return Vec::new() };
+        match self.kept_events_after(table, revision).filter(|events| events.len() <= rows.len()) {
+            Some(events) => {
+                let keys: BTreeSet<&Key> = events.map(|event| &event.key).collect();
+                keys.into_iter().filter_map(|key| rows.get(key)).collect()
+            }
+            None => rows.values().filter(|record| record.modified() > revision).collect(),
+        }
     }
 
     /// Whether the first access to a table takes long, because its earlier state has to be reconstructed.

@@ -12,16 +12,15 @@ mod endpoints;
 mod flow_schemas;
 mod identity;
 pub mod legacy_tokens;
+mod retention;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures_util::future::{join_all, select_all};
 use kontiki_api::features::Gate;
 use kontiki_api::time::unix_now;
 use kontiki_base::tasks;
-use kontiki_storage::{Condition, News, Revision, Transaction, Write};
-use kontiki_store::quota;
+use kontiki_storage::{Condition, News, Transaction, Write};
 use tokio::time::{Duration, Instant, MissedTickBehavior};
 
 pub(crate) use endpoints::VIRTUAL_HOSTNAME;
@@ -42,9 +41,6 @@ const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of expired objects that are deleted in one round.
 const MAX_EXPIRED_PER_ROUND: usize = 1024;
-/// Watches and lists can use revisions up to this age, unless the history exceeds its size limit.
-const HISTORY_RETENTION: Duration = Duration::from_secs(300);
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts the tasks. They run until the server stops or its state has diverged.
 pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Snapshots>) {
@@ -58,6 +54,7 @@ pub fn start(server: &Arc<Server>, identity: Arc<Identity>, snapshots: Option<Sn
         keep_running(server, "coordinates elections", elections::keep);
     }
     keep_running(server, "looks for a controller manager", controller_manager::warn_if_absent);
+    keep_running(server, "expires the event history", retention::enforce);
     keep_running(server, "evicts cached encodings", |_| versions::evict_idle());
     keep_running(server, "drops what deleted objects have left", derived::sweep);
     keep_running(server, "compiles admission policies", derived::compile_policies);
@@ -95,7 +92,6 @@ async fn lead(server: Arc<Server>, identity: Arc<Identity>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut endpoints = endpoints::Reconciler::default();
-    let mut compactor = Compactor::default();
     let mut bootstrapped = Instant::now();
     let mut addresses = 0;
     let ranges_changed = || server.context.replica.store().view().changed("servicecidrs.networking.k8s.io");
@@ -105,7 +101,6 @@ async fn lead(server: Arc<Server>, identity: Arc<Identity>) {
         tasks::progress(MAX_STALL);
         if !server.context.replica.is_leader() || !server.context.replica.has_quorum() {
             endpoints = endpoints::Reconciler::default();
-            compactor = Compactor::default();
             continue;
         }
         if let Err(error) = endpoints.reconcile(&server, &identity).await {
@@ -124,7 +119,6 @@ async fn lead(server: Arc<Server>, identity: Arc<Identity>) {
             }
         }
         expire(&server).await;
-        compactor.compact(&server).await;
         server.context.quota.compact(Instant::now() + WRITE_TIMEOUT).await;
     }
 }
@@ -141,26 +135,5 @@ async fn expire(server: &Server) {
     // Objects that were renewed in the meantime stay. Failed deletions are repeated in the next round.
     if let Some(Err(error)) = join_all(removals).await.into_iter().find(Result::is_err) {
         tracing::debug!(%error, "failed to delete expired objects");
-    }
-}
-
-/// Compacts the events that are older than their retention, by samples of the revision over time.
-#[derive(Default)]
-struct Compactor {
-    samples: VecDeque<(Instant, Revision)>,
-}
-
-impl Compactor {
-    async fn compact(&mut self, server: &Server) {
-        let (now, store) = (Instant::now(), server.context.replica.store());
-        if self.samples.back().is_some_and(|(at, _)| now - *at < SAMPLE_INTERVAL) {
-            return;
-        }
-        self.samples.push_back((now, store.applied_revision()));
-        let old = self.samples.iter().rposition(|(at, _)| now - *at >= HISTORY_RETENTION);
-        let Some((_, before)) = old.and_then(|index| self.samples.drain(..=index).next_back()) else { return };
-        if let Err(error) = quota::compact(&server.context.replica, before, now + SAMPLE_INTERVAL / 2).await {
-            tracing::debug!(%error, "failed to compact the history");
-        }
     }
 }
