@@ -7,7 +7,7 @@ use kontiki_store::decode_stored;
 
 use super::list::{settled_view, uint};
 use super::{Answer, Object, Request, convert};
-use crate::resources::versions::Source;
+use crate::resources::versions::{self, Source};
 
 pub async fn get(request: &mut Request) -> Result<Answer> {
     if request.query.flag("export") {
@@ -18,7 +18,11 @@ pub async fn get(request: &mut Request) -> Result<Answer> {
     let object = match request.info.subresource.as_str() {
         "scale" => {
             // The path of the replica count depends on the requested version.
-            let object = request.decide(|request| convert::from_stored(request, decode_stored(&record)?)).await?;
+            let sources = vec![Source::Record(record.clone())];
+            let object = match versions::prepare(&request.context.callouts, &request.resource, sources).await?.pop() {
+                Some(converted) => serde_json::from_slice(converted.bytes()).unwrap_or_default(),
+                None => request.decide(|request| convert::from_stored(request, decode_stored(&record)?)).await?,
+            };
             Object::Made(match request.resource.scale_paths() {
                 Some(paths) => scale::read(&paths, &object)?,
                 None => object,

@@ -7,6 +7,7 @@
 
 mod cache;
 mod listed;
+mod shared_calls;
 
 use std::fmt::Display;
 use std::ops::Range;
@@ -226,29 +227,13 @@ pub async fn prepare(callouts: &Callouts, resource: &Arc<Resource>, sources: Vec
         (ready, missing)
     };
     let (mut ready, missing) = if is_long { compute::run(find).await } else { find() };
-    let call = Call::new(callouts, configuration, version);
+    if missing.is_empty() {
+        return Ok(ready);
+    }
+
+    let webhook = Arc::new(Call::new(callouts, configuration, version));
     for batch in batches(&missing, Source::size) {
-        let (batch, known) = (batch.to_vec(), resource.clone());
-        let (batch, objects) = compute::run(move || {
-            let read = |source: Source| {
-                let mut object = source.decode().ok()?;
-                stored::restore_type(&known, &mut object);
-                known.definition()?.refresh(&mut object);
-                Some((source, object))
-            };
-            batch.into_iter().filter_map(read).unzip::<_, _, Vec<_>, Vec<_>>()
-        })
-        .await;
-        let converted = call.convert(objects).await?;
-        let resource = resource.clone();
-        let made = compute::run(move || {
-            let pairs = batch.iter().zip(converted);
-            let keep = |(source, object): (&Source, Value)| {
-                derive(&resource, source, Form::Json, || Ok(Content::Bytes(written(&object)?.into())))
-            };
-            pairs.map(keep).collect::<Result<Vec<_>>>()
-        });
-        ready.extend(made.await?);
+        ready.extend(shared_calls::convert(&webhook, resource, batch).await?);
     }
     Ok(ready)
 }
