@@ -1,23 +1,25 @@
 //! Feeds: deliver the events of a table to the watches that may need them.
 //!
 //! Thousands of kubelets each watch their own pods, secrets and config maps. If every watch filtered every event, the
-//! cost of an update would grow with the number of watches. Instead, each watch names the narrowest [`Scope`] that
-//! contains its events. One task per table reads each event once and appends it to the feeds of the matching scopes.
+//! cost of an update would grow with the number of watches. Instead, each watch has a *topic*: its namespace and the
+//! equality requirements of its selectors. All watches of a topic share one queue of events, its *feed*. One task per
+//! table reads each event once and appends it to the feeds whose topics contain the object, before or after the event.
 //! Commits wake only that task, whatever the number of watches.
 //!
-//! A scope can contain events that a watch doesn't select, so the watch still checks its whole selection.
+//! A feed can have events that a watch doesn't select, so the watch still checks its whole selection.
 
 mod backlog;
+mod router;
+mod topic;
 
-use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use kontiki_api::discovery::{Name, Resource};
-use kontiki_api::kinds::Selectable;
 use kontiki_limits::Owner;
 use kontiki_storage::{Compacted, Cursor, Event, KeptEvent, Revision, Store};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -25,7 +27,9 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, interval_at};
 
 use self::backlog::{Backlog, Blocks};
-use crate::resources::selection::{fields_of, selectable};
+use self::router::{Router, SelectedProperties};
+pub(super) use self::topic::{Property, Topic};
+use self::topic::{PropertyReader, Term};
 use crate::resources::waiters::{Waiter, Waiters};
 
 /// How often feeds drop events that the store has compacted.
@@ -53,35 +57,33 @@ pub struct Feeds {
 struct Table {
     name: Name,
     store: Store,
-    selectable: &'static [Selectable],
     runtime: Handle,
     index: Mutex<Index>,
     blocks: Blocks,
 }
 
-/// The feeds that have followers, by scope.
+/// The feeds that have followers.
 struct Index {
     /// Position after the last event appended to the feeds.
     cursor: Cursor,
-    by_key: HashMap<String, Slot>,
-    /// By field, then by value.
-    by_field: Vec<HashMap<String, Slot>>,
-}
-
-struct Slot {
-    feed: Arc<Feed>,
-    followers: usize,
+    router: Router,
 }
 
 struct Feed {
+    topic: Topic,
+    /// The index of the term under which the router has filed the feed. `None` if the topic has no terms.
+    anchor: Option<usize>,
+    reader: PropertyReader,
+    /// Changed only under the lock of the [`Index`].
+    followers: AtomicUsize,
     events: RwLock<Events>,
     waiters: Waiters,
 }
 
-/// The latest events of one scope.
+/// The latest events of one topic.
 #[derive(Default)]
 struct Events {
-    /// The feed has received every event of the scope after this revision.
+    /// The feed has received every event of the topic after this revision.
     complete_after: Revision,
     retained: VecDeque<Arc<KeptEvent>>,
     /// Number of events dropped from the front since the feed was created.
@@ -95,7 +97,6 @@ struct Events {
 /// A position in a feed.
 pub struct Follower {
     table: Arc<Table>,
-    scope: Scope,
     feed: Arc<Feed>,
     waiter: Waiter,
     /// Reads the table's events from before the feed was complete.
@@ -125,23 +126,32 @@ impl Feeds {
         scope: Scope,
         after: Revision,
     ) -> Result<Follower, Compacted> {
+        self.follow_topic(owner, &Arc::new(resource.clone()), Topic::of_scope(scope), after)
+    }
+
+    /// Follows the events of `topic` after the revision `after`.
+    pub(super) fn follow_topic(
+        &self,
+        owner: Owner,
+        resource: &Arc<Resource>,
+        topic: Topic,
+        after: Revision,
+    ) -> Result<Follower, Compacted> {
+        let reader = PropertyReader::new(resource);
         let table = self.table(resource)?;
         // Fails if events after the revision have been compacted.
         let backlog = self.store.subscribe(&resource.table, after)?;
         table.dispatch();
         let mut index = table.index.lock();
         let complete_after = index.cursor.position();
-        let new = || Slot { feed: Arc::new(Feed::new(complete_after)), followers: 0 };
-        let slot = index.entry(&scope).or_insert_with(new);
-        slot.followers += 1;
-        let feed = slot.feed.clone();
+        let feed = index.router.join(topic, reader, complete_after);
         drop(index);
         let waiter = feed.waiters.join(owner);
         let events = feed.events.read();
         let backlog = (after < events.complete_after).then(|| Box::new(Backlog::new(backlog, events.complete_after)));
         let next = events.dropped + events.retained.partition_point(|event| event.revision <= after) as u64;
         drop(events);
-        Ok(Follower { table, scope, feed, waiter, backlog, next, after })
+        Ok(Follower { table, feed, waiter, backlog, next, after })
     }
 
     /// Drops the tables without followers, such as those of deleted types.
@@ -156,13 +166,11 @@ impl Feeds {
         }
         // Tables without followers are created again when they are needed.
         tables.retain(|_, table| Arc::strong_count(table) > 1);
-        let selectable = selectable(resource);
         let cursor = from_now(&self.store, &resource.table)?;
-        let by_field = selectable.iter().map(|_| HashMap::new()).collect();
-        let index = Index { cursor, by_key: HashMap::new(), by_field };
+        let index = Index { cursor, router: Router::default() };
         let (name, store, runtime) = (resource.table.clone(), self.store.clone(), self.runtime.clone());
         let (index, blocks) = (Mutex::new(index), Blocks::default());
-        let table = Arc::new(Table { name: name.clone(), store, selectable, runtime, index, blocks });
+        let table = Arc::new(Table { name: name.clone(), store, runtime, index, blocks });
         self.runtime.spawn(kontiki_base::tasks::report_panic("passes events to watches", run(Arc::downgrade(&table))));
         tables.insert(name, table.clone());
         Ok(table)
@@ -185,10 +193,10 @@ async fn run(table: Weak<Table>) {
         let more = news.next();
         let Some(table) = table.upgrade() else { return };
         table.dispatch();
-        let compacted = table.store.compacted_revision();
+        let compacted = table.compacted_revision();
         if must_trim || compacted > trimmed.0 && trimmed.1.elapsed() >= BUSY_TRIM_INTERVAL {
             trimmed = (compacted, Instant::now());
-            table.index.lock().slots().for_each(|slot| slot.feed.events.write().trim(compacted));
+            table.index.lock().router.feeds().for_each(|feed| feed.events.write().trim(compacted));
             table.blocks.trim(compacted);
         }
         drop(table);
@@ -201,12 +209,16 @@ async fn run(table: Weak<Table>) {
 }
 
 impl Table {
+    fn compacted_revision(&self) -> Revision {
+        self.store.compacted_revision_of(&self.name)
+    }
+
     /// Appends published events to the matching feeds and wakes their followers.
     fn dispatch(&self) {
         let mut index = self.index.lock();
-        if index.by_field.iter().any(|slots| !slots.is_empty()) {
+        if let Some(properties) = index.router.properties_to_decode() {
             let position = index.cursor.position();
-            MutexGuard::unlocked(&mut index, || self.decode_fields(position));
+            MutexGuard::unlocked(&mut index, || self.decode(&properties, position));
         }
         let changed = index.append_published(self);
         drop(index);
@@ -216,13 +228,13 @@ impl Table {
         }
     }
 
-    /// Caches the fields in the records of the events after a revision, so that nobody waits for the lock meanwhile.
-    fn decode_fields(&self, after: Revision) {
+    /// Caches properties in the records of the events after a revision, so that nobody waits for the lock meanwhile.
+    fn decode(&self, properties: &SelectedProperties, after: Revision) {
         // `append_published` deals with compacted events.
         let Ok(mut cursor) = self.store.subscribe(&self.name, after) else { return };
         while let Ok(Some(event)) = cursor.try_next_kept() {
             for record in event.previous.iter().chain(&event.record) {
-                fields_of(record, self.selectable);
+                properties.decode(record);
             }
         }
     }
@@ -232,23 +244,26 @@ impl Index {
     /// Appends published events to the matching feeds, and returns the feeds whose followers have to be woken. Afterwards
     /// the cursor is between two revisions, because the events of a transaction are published together.
     fn append_published(&mut self, table: &Table) -> Vec<Arc<Feed>> {
-        let (compacted, mut changed) = (table.store.compacted_revision(), Vec::new());
+        let compacted = table.compacted_revision();
+        let mut changed = Vec::new();
         loop {
             match self.cursor.try_next_kept() {
-                Ok(Some(event)) => self.each_match(table.selectable, &event, |feed| {
-                    if feed.append(&event, compacted) {
-                        changed.push(feed.clone());
+                Ok(Some(event)) => {
+                    for record in event.previous.iter().chain(&event.record) {
+                        self.router.each_match(record, |feed| {
+                            if feed.append(&event, compacted) {
+                                changed.push(feed.clone());
+                            }
+                        });
                     }
-                }),
+                }
                 Ok(None) => return changed,
                 // A snapshot replaced the state, so events are missing.
                 Err(compacted) => {
-                    for Slot { feed, .. } in self.slots() {
+                    for feed in std::mem::take(&mut self.router).feeds() {
                         feed.events.write().broken = Some(compacted);
                         changed.push(feed.clone());
                     }
-                    self.by_key.clear();
-                    self.by_field.iter_mut().for_each(HashMap::clear);
                     match from_now(&table.store, &table.name) {
                         Ok(cursor) => self.cursor = cursor,
                         // The store was compacted again. The next event retries this.
@@ -257,34 +272,6 @@ impl Index {
                 }
             }
         }
-    }
-
-    /// Visits the feeds whose scopes contain an event.
-    fn each_match(&self, selectable: &[Selectable], event: &KeptEvent, mut visit: impl FnMut(&Arc<Feed>)) {
-        let key = event.key.as_str();
-        let prefixes = key.match_indices('/').map(|(at, _)| &key[..=at]);
-        for slot in prefixes.chain([key]).filter_map(|keys| self.by_key.get(keys)) {
-            visit(&slot.feed);
-        }
-        for (index, slots) in self.by_field.iter().enumerate().filter(|(_, slots)| !slots.is_empty()) {
-            let value = |record| fields_of(record, selectable).get(index);
-            let after = event.record.as_ref().and_then(value);
-            let before = event.previous.as_ref().and_then(value).filter(|before| Some(*before) != after);
-            for slot in [before, after].into_iter().flatten().filter_map(|value| slots.get(value)) {
-                visit(&slot.feed);
-            }
-        }
-    }
-
-    fn entry(&mut self, scope: &Scope) -> Entry<'_, String, Slot> {
-        match scope {
-            Scope::Keys(keys) => self.by_key.entry(keys.clone()),
-            Scope::Field { index, value } => self.by_field[*index].entry(value.clone()),
-        }
-    }
-
-    fn slots(&self) -> impl Iterator<Item = &Slot> {
-        self.by_key.values().chain(self.by_field.iter().flat_map(HashMap::values))
     }
 }
 
@@ -300,13 +287,23 @@ impl Events {
 }
 
 impl Feed {
-    fn new(complete_after: Revision) -> Feed {
-        Feed { events: RwLock::new(Events { complete_after, ..Events::default() }), waiters: Waiters::default() }
+    /// Creates a feed for its first follower.
+    fn new(topic: Topic, anchor: Option<usize>, reader: PropertyReader, complete_after: Revision) -> Feed {
+        let events = RwLock::new(Events { complete_after, ..Events::default() });
+        Feed { topic, anchor, reader, followers: AtomicUsize::new(1), events, waiters: Waiters::default() }
+    }
+
+    fn anchor(&self) -> Option<&Term> {
+        self.topic.terms.get(self.anchor?)
     }
 
     /// Returns false if the followers are about to be woken for an earlier event.
     fn append(&self, event: &Arc<KeptEvent>, compacted: Revision) -> bool {
         let mut events = self.events.write();
+        // An update usually matches twice: with the old object and with the new one.
+        if events.retained.back().is_some_and(|last| Arc::ptr_eq(last, event)) {
+            return false;
+        }
         events.trim(compacted);
         events.retained.push_back(event.clone());
         !std::mem::replace(&mut events.is_unannounced, true)
@@ -314,25 +311,22 @@ impl Feed {
 }
 
 impl Follower {
-    /// Returns the next event of the scope, if it has been delivered. Events from before the feed was created may lie
-    /// outside the scope. Fails if undelivered events have been compacted.
+    /// Returns the next event of the topic, if it has been delivered. Events from before the feed was created may lie
+    /// outside the topic. Fails if undelivered events have been compacted.
     pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Compacted> {
         Ok(self.try_next_kept()?.map(|event| event.open()))
     }
 
     pub(super) fn try_next_kept(&mut self) -> Result<Option<Arc<KeptEvent>>, Compacted> {
         if let Some(backlog) = &mut self.backlog {
-            match backlog.try_next(&self.table, &self.scope)? {
+            match backlog.try_next(&self.table, &self.feed)? {
                 Some(event) => return Ok(Some(event)),
                 None => self.backlog = None,
             }
         }
         let events = self.feed.events.read();
         let Some(index) = self.next.checked_sub(events.dropped) else {
-            return Err(Compacted {
-                requested: events.complete_after,
-                compacted: self.table.store.compacted_revision(),
-            });
+            return Err(Compacted { requested: events.complete_after, compacted: self.table.compacted_revision() });
         };
         for event in events.retained.range(events.retained.len().min(index as usize)..) {
             self.next += 1;
@@ -378,13 +372,9 @@ impl Drop for Follower {
     fn drop(&mut self) {
         self.feed.waiters.leave(&self.waiter);
         let mut index = self.table.index.lock();
-        if let Entry::Occupied(mut entry) = index.entry(&self.scope)
-            && Arc::ptr_eq(&entry.get().feed, &self.feed)
-        {
-            entry.get_mut().followers -= 1;
-            if entry.get().followers == 0 {
-                entry.remove();
-            }
+        // The router has already forgotten a broken feed.
+        if self.feed.events.read().broken.is_none() {
+            index.router.leave(&self.feed);
         }
     }
 }
@@ -568,8 +558,8 @@ mod tests {
         assert_eq!(seen, written);
         let table = follower.table.clone();
         drop(follower);
-        assert_eq!(table.index.lock().slots().count(), 1);
+        assert_eq!(table.index.lock().router.feeds().count(), 1);
         drop(other);
-        assert_eq!(table.index.lock().slots().count(), 0);
+        assert_eq!(table.index.lock().router.feeds().count(), 0);
     }
 }

@@ -16,7 +16,7 @@ use kontiki_storage::{Event, Kept, Record};
 use kontiki_store::split_key;
 use serde::de::IgnoredAny;
 
-use crate::resources::feeds::Scope;
+use crate::resources::feeds::{Property, Scope, Topic};
 use crate::resources::versions::{self, Derived, Slot, Source};
 
 /// Key and value. The labels of a record are sorted.
@@ -52,14 +52,18 @@ impl Cached {
         })
     }
 
-    fn label(&self, key: &str, value: impl FnOnce() -> Bytes) -> Option<&str> {
-        let labels = self.labels.get_or_init(|| {
+    fn labels(&self, value: impl FnOnce() -> Bytes) -> &[Label] {
+        self.labels.get_or_init(|| {
             let value = value();
             let labels = partial::labels(text(&value)).unwrap_or_default();
             let mut labels: Box<[Label]> = labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
             labels.sort();
             labels
-        });
+        })
+    }
+
+    fn label(&self, key: &str, value: impl FnOnce() -> Bytes) -> Option<&str> {
+        let labels = self.labels(value);
         let index = labels.binary_search_by(|(known, _)| (**known).cmp(key)).ok()?;
         Some(&labels[index].1)
     }
@@ -198,6 +202,14 @@ pub(super) fn fields_of<'r>(record: &'r Kept, selectable: &[Selectable]) -> &'r 
     record.derived::<Cached>().fields(selectable, || record.value())
 }
 
+pub(super) fn labels_of(record: &Kept) -> &[Label] {
+    record.derived::<Cached>().labels(|| record.value())
+}
+
+pub(crate) fn label_of<'r>(record: &'r Kept, key: &str) -> Option<&'r str> {
+    record.derived::<Cached>().label(key, || record.value())
+}
+
 /// The objects of a resource that a list or watch selects.
 pub struct Selection {
     /// Empty for all namespaces.
@@ -280,6 +292,28 @@ impl Selection {
         })
     }
 
+    /// Returns the topic of a watch, which contains every selected object.
+    pub(super) fn topic(&self, resource: &Resource) -> Topic {
+        let equal_fields = || self.fields.iter().filter(|wanted| wanted.equal);
+        let namespace = match equal_fields().find(|wanted| matches!(wanted.field, Field::Namespace)) {
+            Some(wanted) if self.namespace.is_empty() => &wanted.value,
+            _ => &self.namespace,
+        };
+
+        let name = self.name.iter().map(|name| (Property::Name, std::slice::from_ref(name)));
+        // The task that routes events can't wait for a conversion webhook.
+        let version = resource.custom().filter(|_| !versions::has_converter(resource));
+        let custom_fields = equal_fields().filter_map(|wanted| {
+            let Field::Custom(index) = wanted.field else { return None };
+            Some((Property::CustomField { version: version?.number, index }, std::slice::from_ref(&wanted.value)))
+        });
+        let attributes = self.equalities().map(|(attribute, values)| match attribute {
+            Attribute::Field(index) => (Property::Field(index), values),
+            Attribute::Label(key) => (Property::Label(key), values),
+        });
+        Topic::new(namespace, name.chain(custom_fields).chain(attributes))
+    }
+
     /// Returns the attributes that must have one of certain values, with these values.
     pub fn equalities(&self) -> impl Iterator<Item = (Attribute, &[String])> {
         let fields = self.fields.iter().filter_map(|wanted| match wanted.field {
@@ -344,7 +378,7 @@ impl Selection {
         if self.name.as_deref().is_some_and(|wanted| wanted != name) {
             return false;
         }
-        self.labels.matches(|key| record.derived::<Cached>().label(key, || record.value()))
+        self.labels.matches(|key| label_of(record, key))
     }
 
     fn matches_fields(&self, resource: &Arc<Resource>, record: &Kept) -> bool {

@@ -1,11 +1,11 @@
 //! Watch: streams the changes to a collection since a revision, from the state that this replica has applied.
 //!
-//! A watch is a position in a feed that all watches of the same scope share, and has no queue of its own. Revisions
+//! A watch is a position in a feed that all watches of the same topic share, and has no queue of its own. Revisions
 //! come from the log, so a client can resume a watch from the same revision on any other replica.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,9 +13,11 @@ use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_base::metrics::counter;
 use kontiki_limits::Owner;
 use kontiki_limits::woken::WhenWoken;
 use kontiki_storage::{Compacted, Event, Kept, KeptEvent, Record, Revision};
+use prometheus::IntCounter;
 use rand::Rng;
 use tokio::sync::watch as channel;
 use tokio::time::Instant;
@@ -37,6 +39,14 @@ const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The number of comparisons of events with requirements after which a watch lets other tasks run.
 const MAX_COMPARISONS: usize = 1024;
+
+static DISCARDED: LazyLock<IntCounter> = LazyLock::new(|| {
+    counter(
+        "kontiki_watch_events_discarded_total",
+        "Number of times that a watch examined an event that its selectors don't match.",
+    )
+});
+kontiki_base::catalog_metrics!(DISCARDED);
 
 /// A message to the client of a watch.
 pub enum Notice {
@@ -118,12 +128,12 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
     let revision =
         list::uint("resourceVersion", if text.is_empty() { "0" } else { text }).map_err(ApiError::bad_request)?;
     let shows_state = initial_asked.unwrap_or(revision == 0);
-    let scope = options.selection.scope(&request.resource);
-    let subscribe = |after| match context.feeds.follow_for(Owner::user(&request.user), &request.resource, scope, after)
-    {
-        Ok(follower) => Source::Feed(follower),
-        Err(compacted) => Source::Failed(too_old(compacted).into()),
-    };
+    let topic = options.selection.topic(&request.resource);
+    let subscribe =
+        |after| match context.feeds.follow_topic(Owner::user(&request.user), &request.resource, topic, after) {
+            Ok(follower) => Source::Feed(follower),
+            Err(compacted) => Source::Failed(too_old(compacted).into()),
+        };
     let mut selection = options.selection;
     let (initial, after, source) = if shows_state || revision == 0 {
         let version = match (text, revision) {
@@ -236,8 +246,11 @@ impl Watch {
         self.comparisons += 1 + self.selection.requirements();
         let is_selected =
             |record: &Option<Kept>| record.as_ref().is_some_and(|it| self.selection.contains(&self.resource, it));
-        Change::between(is_selected(&event.previous), is_selected(&event.record))
-            .map(|change| Notice::Event(event.open(), change))
+        let change = Change::between(is_selected(&event.previous), is_selected(&event.record));
+        if change.is_none() {
+            DISCARDED.inc();
+        }
+        change.map(|change| Notice::Event(event.open(), change))
     }
 
     /// Calls a webhook to convert the objects of an event, so that the selection can compare their fields.
@@ -298,8 +311,34 @@ impl Watch {
         None
     }
 
+    /// Whether the watch has to end although it may have more events. A client that is always behind never waits for the
+    /// alarm.
+    fn is_overdue(&mut self) -> bool {
+        let is_following = self.initial.is_empty() && !self.is_list() && matches!(self.source, Source::Feed(_));
+        if !is_following {
+            return false;
+        }
+        if Instant::now() >= self.ends {
+            return true;
+        }
+        if !self.dismissed.is_cancelled() {
+            return false;
+        }
+
+        // The alarm knows when it is this watch's turn to leave.
+        let arm = || WhenWoken::new(alarm(self.context.clone(), self.dismissed.clone(), None, self.ends));
+        let has_fired = self.alarm.get_or_insert_with(arm).now_or_never().is_some();
+        if has_fired {
+            self.source = Source::Over;
+        }
+        has_fired
+    }
+
     /// Waits for the next notice. Returns `None` when the watch has ended.
     pub async fn next(&mut self) -> Option<Notice> {
+        if self.is_overdue() {
+            return None;
+        }
         loop {
             if let Some(notice) = self.ready() {
                 return Some(notice);

@@ -2,7 +2,7 @@
 //!
 //! When a replica fails, its kubelets resume their watches elsewhere, each up to a minute behind. If each read all events of the
 //! table since then, the work would grow with the square of the nodes. So whoever reads a block of revisions leaves an index of
-//! it, in which the others look up their object or their value of a field.
+//! it, in which the others look up their object or their value of a field or label.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -11,27 +11,56 @@ use std::sync::Arc;
 use kontiki_storage::{Compacted, Cursor, KeptEvent, Revision};
 use parking_lot::Mutex;
 
-use super::{Scope, Table};
+use super::topic::{Property, PropertyReader, Term, namespace_and_name};
+use super::{Feed, Table};
 use crate::resources::metrics::METRICS;
-use crate::resources::selection::fields_of;
 
 /// A block is indexed without a pause. Every watch reads the newest one itself, because that is not complete.
 pub(super) const BLOCK_REVISIONS: Revision = 1024;
 
-/// The index of a selectable field, or None for the key.
-type Attribute = Option<usize>;
+/// A table with this many indexes gets no more for labels, because clients can invent any number of labels.
+const MAX_INDEXES: usize = 8;
 
-/// The blocks of one table, by their last revision. They have two entries at most for each retained event and attribute.
+/// What the entries of a block are looked up by.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct IndexedBy {
+    property: Property,
+    with_namespace: bool,
+}
+
+/// The blocks of one table's indexes, by their last revision. An index has two entries at most for each retained event.
 #[derive(Default)]
 pub(super) struct Blocks {
-    all: Mutex<HashMap<(Attribute, Revision), Arc<Block>>>,
+    all: Mutex<HashMap<IndexedBy, HashMap<Revision, Arc<Block>>>>,
     hasher: RandomState,
 }
 
 impl Blocks {
     /// Drops the blocks that have an event up to this revision.
     pub(super) fn trim(&self, revision: Revision) {
-        self.all.lock().retain(|_, block| block.first > revision);
+        self.all.lock().retain(|_, blocks| {
+            blocks.retain(|_, block| block.first > revision);
+            !blocks.is_empty()
+        });
+    }
+
+    /// Returns the index in which a feed's anchor can be looked up, or `None` if the watch has to read all events.
+    fn index_for(&self, feed: &Feed, anchor: &Term) -> Option<IndexedBy> {
+        let index = IndexedBy { property: anchor.property.clone(), with_namespace: !feed.topic.namespace.is_empty() };
+        let is_indexed = match anchor.property {
+            Property::Name | Property::Field(_) => true,
+            // Reading such a field decodes the whole object, which takes too long for a block.
+            Property::CustomField { .. } => false,
+            Property::Label(_) => {
+                let all = self.all.lock();
+                all.len() < MAX_INDEXES || all.contains_key(&index)
+            }
+        };
+        is_indexed.then_some(index)
+    }
+
+    fn hash(&self, namespace: &str, value: &str) -> u64 {
+        self.hasher.hash_one((namespace, value))
     }
 }
 
@@ -43,14 +72,18 @@ struct Block {
 }
 
 impl Block {
-    fn read(table: &Table, attribute: Attribute, first: Revision, end: Revision) -> Result<Block, Compacted> {
+    fn read(
+        table: &Table,
+        reader: &PropertyReader,
+        index: &IndexedBy,
+        first: Revision,
+        end: Revision,
+    ) -> Result<Block, Compacted> {
         let (mut cursor, mut entries) = (table.store.subscribe(&table.name, first - 1)?, Vec::new());
         while let Some(event) = cursor.try_next_kept()?.filter(|event| event.revision <= end) {
-            let hash = |record| {
-                let field = |index: usize| fields_of(record, table.selectable).get(index).map_or("", String::as_str);
-                table.blocks.hasher.hash_one(attribute.map_or(event.key.as_str(), field))
-            };
-            let [before, after] = [&event.previous, &event.record].map(|record| record.as_ref().map(hash));
+            let namespace = if index.with_namespace { namespace_and_name(event.key.as_str()).0 } else { "" };
+            let hash = |record| Some(table.blocks.hash(namespace, &reader.value(&index.property, record)?));
+            let [before, after] = [&event.previous, &event.record].map(|record| record.as_ref().and_then(hash));
             let hashes = before.filter(|before| Some(*before) != after).into_iter().chain(after);
             entries.extend(hashes.map(|hash| (hash, event.clone())));
         }
@@ -80,7 +113,7 @@ pub(super) struct Backlog {
     cursor: Cursor,
     /// The feed has the events after this revision.
     last: Revision,
-    /// The events of the scope at the cursor's revision. More would outlive their compaction if the client stopped reading.
+    /// The events of the topic at the cursor's revision. More would outlive their compaction if the client stopped reading.
     found: VecDeque<Arc<KeptEvent>>,
     /// The number of entries that it has added to blocks.
     pub(super) indexed: usize,
@@ -91,26 +124,28 @@ impl Backlog {
         Backlog { cursor, last, found: VecDeque::new(), indexed: 0 }
     }
 
-    /// Returns the next event, which may lie outside the scope. It indexes one block at most, so that the caller can yield.
-    pub(super) fn try_next(&mut self, table: &Table, scope: &Scope) -> Result<Option<Arc<KeptEvent>>, Compacted> {
+    /// Returns the next event, which may lie outside the topic. It indexes one block at most, so that the caller can yield.
+    pub(super) fn try_next(&mut self, table: &Table, feed: &Feed) -> Result<Option<Arc<KeptEvent>>, Compacted> {
         while self.found.is_empty() {
             let Some(event) = self.cursor.try_next_kept()?.filter(|event| event.revision <= self.last) else {
                 return Ok(None);
             };
             let (first, end) = (event.revision, event.revision | (BLOCK_REVISIONS - 1));
-            let (attribute, value) = match scope {
-                Scope::Field { index, value } if end <= self.last => (Some(*index), value),
-                Scope::Keys(key) if end <= self.last && !key.ends_with('/') => (None, key),
-                _ => return Ok(Some(event)),
+            let is_complete = end <= self.last;
+            let Some(anchor) = feed.anchor().filter(|anchor| is_complete && anchor.values.len() == 1) else {
+                return Ok(Some(event));
             };
-            let known = table.blocks.all.lock().get(&(attribute, end)).filter(|block| block.first <= first).cloned();
+            let Some(index) = table.blocks.index_for(feed, anchor) else { return Ok(Some(event)) };
+
+            let known = table.blocks.all.lock().get(&index).and_then(|blocks| blocks.get(&end)).cloned();
+            let known = known.filter(|block| block.first <= first);
             let is_new = known.is_none();
-            let block = known.map_or_else(|| Block::read(table, attribute, first, end).map(Arc::new), Ok)?;
-            self.found = block.next(table.blocks.hasher.hash_one(value.as_str()), first);
+            let block = known.map_or_else(|| Block::read(table, &feed.reader, &index, first, end).map(Arc::new), Ok)?;
+            self.found = block.next(table.blocks.hash(&feed.topic.namespace, &anchor.values[0]), first);
             self.cursor = table.store.subscribe(&table.name, self.found.front().map_or(end, |found| found.revision))?;
             if is_new {
                 self.indexed += block.entries.len();
-                table.blocks.all.lock().insert((attribute, end), block);
+                table.blocks.all.lock().entry(index).or_default().insert(end, block);
                 return Ok(self.found.pop_front().or(Some(event)));
             }
         }
