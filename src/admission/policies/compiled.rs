@@ -11,7 +11,7 @@ use kontiki_api::features::Gates;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::LabelSelector;
 use kontiki_base::config::ConfigError;
-use kontiki_storage::{Record, Revision, View};
+use kontiki_storage::{Kept, Revision, View};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -195,29 +195,29 @@ fn compile<R: Rules>(view: &View, known: &[Hook<R>]) -> Vec<Hook<R>> {
     let old_bindings: HashMap<&str, &Arc<Binding>> =
         known.iter().flat_map(|hook| &hook.bindings).map(|binding| (&*binding.name, binding)).collect();
     let mut by_policy: HashMap<String, Vec<Arc<Binding>>> = HashMap::new();
-    for record in view.prefix(&format!("{}/", R::BINDINGS)) {
-        let same = old_bindings.get(name_of(record)).filter(|binding| binding.modified == record.modified);
+    for record in view.scan(&format!("{}/", R::BINDINGS)) {
+        let same = old_bindings.get(name_of(record)).filter(|binding| binding.modified == record.modified());
         let Some(binding) = same.map(|binding| (*binding).clone()).or_else(|| read(record, Binding::new)) else {
             continue;
         };
         by_policy.entry(binding.policy.clone()).or_default().push(binding);
     }
-    let hooks = view.prefix(&format!("{}/", R::POLICIES)).filter_map(|record| {
+    let hooks = view.scan(&format!("{}/", R::POLICIES)).filter_map(|record| {
         let bindings = by_policy.remove(name_of(record))?;
-        let same = old.get(name_of(record)).filter(|hook| hook.policy.modified == record.modified);
+        let same = old.get(name_of(record)).filter(|hook| hook.policy.modified == record.modified());
         let policy = same.map(|hook| hook.policy.clone()).or_else(|| read(record, Policy::new))?;
         Some(Hook { policy, bindings })
     });
     hooks.collect()
 }
 
-fn name_of(record: &Record) -> &str {
-    record.key.as_str().rsplit('/').next().unwrap_or_default()
+fn name_of(record: &Kept) -> &str {
+    record.key().as_str().rsplit('/').next().unwrap_or_default()
 }
 
-fn read<T>(record: &Record, new: fn(&Value, Revision) -> Option<T>) -> Option<Arc<T>> {
+fn read<T>(record: &Kept, new: fn(&Value, Revision) -> Option<T>) -> Option<Arc<T>> {
     // Objects that can't be decoded are counted and logged. They have no effect.
-    new(&kontiki_store::decode_stored(record).ok()?, record.modified).map(Arc::new)
+    new(&kontiki_store::decode_stored(&record.open()).ok()?, record.modified()).map(Arc::new)
 }
 
 impl<R: Rules> Policy<R> {

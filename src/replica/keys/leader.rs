@@ -8,7 +8,7 @@ use kontiki_auth::revocations::is_key_revoked;
 use kontiki_pki::inventory::{Kind, first_id};
 use kontiki_pki::rotation::{Member, Phase, Report, Rotation, Slot};
 use kontiki_raft::Operation;
-use kontiki_storage::{Outcome, Transaction, View, Write};
+use kontiki_storage::{Outcome, Revision, Transaction, View, Write};
 use tokio::time::Instant;
 
 use super::witness;
@@ -27,6 +27,8 @@ pub(super) struct Leader {
     /// Since when a key in its first phase has been with nobody.
     unheld: Option<Instant>,
     tidied: Option<Instant>,
+    /// The revision up to which CertificateSigningRequests have no keys left to admit.
+    examined_requests: Revision,
     last_error: String,
 }
 
@@ -55,7 +57,11 @@ impl Leader {
         if !members.iter().any(|member| member.id == replica.id() && current.is_confirmed(member)) {
             return Ok(false);
         }
-        commit(server, revocations::admit_requested(&view)).await?;
+        let admission = revocations::admit_requested(&view, self.examined_requests);
+        if admission.writes.is_empty() {
+            self.examined_requests = view.revision();
+        }
+        commit(server, admission).await?;
         if self.tidied.get_or_insert_with(Instant::now).elapsed() >= TIDY_INTERVAL {
             self.tidied = None;
             commit(server, tidy(&view, &members)).await?;

@@ -11,7 +11,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time;
 use kontiki_base::metrics::counters;
-use kontiki_storage::{Outcome, Transaction, View};
+use kontiki_storage::{Kept, Outcome, Revision, Transaction, View};
 use kontiki_store::{decode_stored, internal};
 use prometheus::IntCounterVec;
 use serde_json::{Value, json};
@@ -20,13 +20,16 @@ use tokio::time::{Duration, Instant, sleep, sleep_until};
 
 use super::{TICK, WRITE_TIMEOUT, change_of};
 use crate::resources::registry::DEFINITIONS;
+use crate::resources::selection::label_of;
 use crate::server::Server;
 use crate::server::aggregator::Schedule;
 use crate::server::aggregator::availability::{self, Condition};
-use crate::server::aggregator::services::{AUTOMANAGED, ApiService, TABLE};
+use crate::server::aggregator::services::{AUTOMANAGED, ApiService, Remote, TABLE};
 
 /// The tables on which API services and their availability depend.
-const INPUTS: [&str; 4] = [TABLE, DEFINITIONS, "services", "endpointslices.discovery.k8s.io"];
+const INPUTS: [&str; 4] = [TABLE, DEFINITIONS, SERVICES, SLICES];
+const SERVICES: &str = "services";
+const SLICES: &str = "endpointslices.discovery.k8s.io";
 /// The interval at which available servers are checked, and the delay after the first failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const FIRST_RETRY: Duration = Duration::from_millis(250);
@@ -50,6 +53,7 @@ pub async fn keep(server: Arc<Server>) {
     let mut checks: JoinSet<(String, bool)> = JoinSet::new();
     // The registry whose definitions have their API services, and the services at that time.
     let mut registered: Option<(Arc<Registry>, u64)> = None;
+    let mut observed = ObservedServices::default();
     loop {
         // A replica can become the leader without a new revision.
         let latest = Instant::now() + TICK;
@@ -62,26 +66,82 @@ pub async fn keep(server: Arc<Server>) {
         change = change_of(&tables);
         if !server.context.replica.is_leader() || !server.context.replica.has_quorum() {
             (schedule, checks, registered) = (Schedule::new(FIRST_RETRY, CHECK_INTERVAL), JoinSet::new(), None);
+            observed = ObservedServices::default();
             continue;
         }
         let (registry, view) = (server.context.types.current(), server.context.replica.store().view());
-        let (services, generation) = server.aggregator.services();
+        observed.update(&server, &view);
+        let services = &observed.by_name;
+        let generation = observed.generation;
         let is_registered =
             registered.as_ref().is_some_and(|(known, at)| Arc::ptr_eq(known, &registry) && *at == generation);
         if !is_registered {
-            match register(&server, &registry, &view, &services).await {
+            match register(&server, &registry, &view, services).await {
                 Ok(()) => registered = Some((registry, generation)),
                 Err(error) => tracing::debug!(%error, "failed to register the API services of custom resources"),
             }
         }
-        let inputs =
-            services.values().filter_map(|service| Some((service.name.clone(), availability::inputs(&view, service)?)));
-        for name in schedule.begin(&inputs.collect(), Instant::now()) {
+        for name in schedule.begin(&observed.inputs, Instant::now()) {
             let Some(service) = services.get(&name).cloned() else { continue };
             let checked = check(server.clone(), view.clone(), service);
             checks.spawn(async move { (name, Schedule::attempt(checked).await) });
         }
     }
+}
+
+/// The APIServices at one revision. Changes to unrelated Services and EndpointSlices leave them as they are, and so cause
+/// no availability check.
+#[derive(Default)]
+struct ObservedServices {
+    revision: Option<Revision>,
+    by_name: HashMap<String, Arc<ApiService>>,
+    /// The generation of the aggregator's index.
+    generation: u64,
+    /// The [`availability::inputs`] of each APIService that another server serves.
+    inputs: HashMap<String, u64>,
+}
+
+impl ObservedServices {
+    fn update(&mut self, server: &Server, view: &View) {
+        let since = self.revision.replace(view.revision());
+        if since.is_none_or(|since| view.changed(TABLE) > since) {
+            let (current, generation) = server.aggregator.services();
+            let previous = std::mem::replace(&mut self.by_name, current);
+            self.generation = generation;
+            let inputs = self.by_name.iter().filter_map(|(name, service)| {
+                let has_same_spec = previous.get(name).is_some_and(|previous| previous.spec == service.spec);
+                let known = self.inputs.get(name).copied().filter(|_| has_same_spec);
+                let inputs = known.or_else(|| availability::inputs(view, service))?;
+                Some((name.clone(), inputs))
+            });
+            self.inputs = inputs.collect();
+        }
+
+        let Some(since) = since else { return };
+        for (name, inputs) in &mut self.inputs {
+            if let Some(service) = self.by_name.get(name)
+                && service.remote.as_ref().is_some_and(|remote| has_backend_changed(view, remote, since))
+            {
+                *inputs = availability::inputs(view, service).unwrap_or_default();
+            }
+        }
+    }
+}
+
+/// Whether a server's Service or one of its EndpointSlices may have changed after a revision.
+fn has_backend_changed(view: &View, remote: &Remote, since: Revision) -> bool {
+    let service_key = format!("{SERVICES}/{}/{}", remote.namespace, remote.service);
+    let slice_prefix = format!("{SLICES}/{}/", remote.namespace);
+    let is_backend = |record: &Kept| {
+        let key = record.key().as_str();
+        key == service_key
+            || key.starts_with(&slice_prefix)
+                && label_of(record, "kubernetes.io/service-name") == Some(remote.service.as_str())
+    };
+    [SERVICES, SLICES].into_iter().any(|table| {
+        let events = view.kept_events_after(table, since);
+        events.is_none_or(|events| events.flat_map(|event| event.previous.iter().chain(&event.record)).any(is_backend))
+    })
 }
 
 /// Creates, updates and deletes the API services of custom resources.
@@ -217,4 +277,38 @@ async fn write(server: &Server, service: &ApiService, condition: &Condition) -> 
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_base::fixtures;
+
+    use super::*;
+
+    #[test]
+    fn only_its_own_service_and_slices_change_a_backend() {
+        let (_dir, store) = fixtures::open();
+        fixtures::put(&store, [SERVICES, SLICES].map(|table| (format!("{table}/default/kubernetes"), "{}")));
+        let remote = Remote {
+            namespace: "system".into(),
+            service: "metrics".into(),
+            port: 443,
+            authorities: String::new(),
+            insecure: false,
+            is_available: true,
+        };
+        let changes_backend = |table: &str, name: &str, service: &str| {
+            let before = store.applied_revision();
+            let object = json!({"metadata": {"labels": {"kubernetes.io/service-name": service}}});
+            fixtures::put(&store, [(format!("{table}/{name}"), object.to_string())]);
+            has_backend_changed(&store.view(), &remote, before)
+        };
+
+        assert!(changes_backend(SERVICES, "system/metrics", ""));
+        assert!(!changes_backend(SERVICES, "system/dns", ""));
+        assert!(!changes_backend(SLICES, "other/a", "metrics"));
+        assert!(!changes_backend(SLICES, "system/a", "dns"));
+        assert!(changes_backend(SLICES, "system/a", "metrics"));
+        assert!(changes_backend(SLICES, "system/a", "dns"), "the slice has left the Service");
+    }
 }

@@ -1,44 +1,48 @@
 //! Maintains the status of custom resource definitions, and deletes the objects of definitions that are being deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod cleanup;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use kontiki_api::discovery::table_of;
 use kontiki_api::error::Result;
-use kontiki_api::kinds::apiextensions::status::{self, CLEANUP, Deletion};
+use kontiki_api::kinds::apiextensions::status;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
-use kontiki_limits::compute;
-use kontiki_storage::{Condition, Cursor, Kept, Key, Outcome, Record, Revision, Transaction, Write};
+use kontiki_storage::{Compacted, Cursor, Key, Outcome, Record, Revision};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde_json::{Value, json};
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, Instant, sleep, timeout};
 
-use super::{TICK, WRITE_TIMEOUT};
+use self::cleanup::Cleanup;
+use super::{TICK, WRITE_TIMEOUT, change_of};
 use crate::resources::registry::DEFINITIONS;
-use crate::resources::versions::batches;
 use crate::server::Server;
 
 /// The least time between two looks at the objects of definitions that are being deleted.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_millis(20);
 
+const WANTED_NAMES: [&str; 2] = ["spec", "names"];
+const ACCEPTED_NAMES: [&str; 2] = ["status", "acceptedNames"];
+
 /// What is kept of each definition: the names that it has, for the others of its group.
 struct Known {
     /// A definition with nothing but its group and its accepted names.
     names: Value,
-    /// Another definition has a name that this one wants.
-    in_conflict: bool,
-    is_terminating: bool,
+    created: Revision,
     /// The revision at which this loop has written the status.
     settled: Revision,
-    /// The last change of the objects that a clean-up has seen.
-    cleaned: Revision,
 }
 
 #[derive(Default)]
 struct Definitions {
     known: BTreeMap<Key, Known>,
+    /// The CRDs that have each accepted name, by [`qualified_names`].
+    name_owners: HashMap<String, BTreeSet<Key>>,
+    /// The CRDs that want a name that another CRD has.
+    in_conflict: BTreeSet<Key>,
+    cleanups: BTreeMap<Key, Cleanup>,
     /// The definitions whose status has to be looked at.
     queue: BTreeSet<Key>,
 }
@@ -48,7 +52,7 @@ struct Definitions {
 pub async fn keep(server: Arc<Server>) {
     loop {
         if !leads(&server) {
-            tokio::time::sleep(TICK).await;
+            sleep(TICK).await;
             continue;
         }
         let store = server.context.replica.store();
@@ -61,7 +65,7 @@ pub async fn keep(server: Arc<Server>) {
         drop(view);
         if let Err(error) = definitions.follow(&server, cursor).await {
             tracing::warn!(%error, "failed to update the status of custom resource definitions");
-            tokio::time::sleep(TICK).await;
+            sleep(TICK).await;
         }
     }
 }
@@ -72,42 +76,45 @@ fn leads(server: &Server) -> bool {
 
 impl Definitions {
     async fn follow(&mut self, server: &Server, mut cursor: Cursor) -> Result<()> {
-        let mut revisions = server.context.replica.store().revisions();
+        let store = server.context.replica.store();
         while leads(server) {
-            revisions.borrow_and_update();
-            while let Some(key) = self.queue.pop_first() {
+            let tables = self.cleanups.values().map(|cleanup| cleanup.table.as_str()).chain([DEFINITIONS]);
+            let news: Vec<_> = tables.map(|table| store.news(table)).collect();
+            let change = change_of(&news);
+
+            // Of two CRDs that want the same name, the older one gets it.
+            let mut queued = Vec::from_iter(std::mem::take(&mut self.queue));
+            queued.sort_by_key(|key| self.known.get(key).map(|known| known.created));
+            for key in queued {
                 let revision = self.settle(server, &key).await?;
                 if let Some(known) = self.known.get_mut(&key) {
                     known.settled = revision;
                 }
+                // The next CRD must see the names that this one has got.
+                store.wait_for(revision).await;
+                let Ok(()) = self.catch_up(&mut cursor) else { return Ok(()) };
             }
-            let mut terminating = false;
-            for (key, known) in self.known.iter_mut().filter(|(_, known)| known.is_terminating) {
-                terminating = true;
-                let changed = server.context.replica.store().view().changed(&objects_of(key)).max(1);
-                if known.cleaned != changed {
-                    known.cleaned = changed;
-                    clean_up(server, key).await?;
+            for (key, cleanup) in &mut self.cleanups {
+                cleanup.advance(server, key).await?;
+            }
+
+            let Ok(()) = self.catch_up(&mut cursor) else { return Ok(()) };
+            if self.queue.is_empty() {
+                let _ = timeout(TICK, change).await;
+                if !self.cleanups.is_empty() {
+                    sleep(CLEAN_UP_INTERVAL).await;
                 }
             }
-            let event = match cursor.try_next().transpose() {
-                Some(event) => Some(event),
-                None if !terminating => timeout(TICK, cursor.next()).await.ok(),
-                // Objects lose their finalizers in other tables.
-                None => {
-                    let _ = timeout(TICK, revisions.changed()).await;
-                    tokio::time::sleep(CLEAN_UP_INTERVAL).await;
-                    None
-                }
-            };
-            match event {
-                None => {}
-                Some(Ok(event)) => match &event.record {
-                    Some(record) => self.put(record),
-                    None => self.remove(&event.key),
-                },
-                // The store no longer has the events: start again from its state.
-                Some(Err(_)) => return Ok(()),
+        }
+        Ok(())
+    }
+
+    /// Applies the published events. If the store no longer has them, the loop has to start again from the current state.
+    fn catch_up(&mut self, cursor: &mut Cursor) -> std::result::Result<(), Compacted> {
+        while let Some(event) = cursor.try_next()? {
+            match &event.record {
+                Some(record) => self.put(record),
+                None => self.remove(&event.key),
             }
         }
         Ok(())
@@ -115,35 +122,62 @@ impl Definitions {
 
     fn put(&mut self, record: &Record) {
         let Ok(object) = decode_stored(record) else { return };
-        let accepted = object.at(&["status", "acceptedNames"]).cloned().unwrap_or_default();
+        let key = &record.key;
+        let accepted = object.at(&ACCEPTED_NAMES).cloned().unwrap_or_default();
         let names = json!({"spec": {"group": object["spec"]["group"]}, "status": {"acceptedNames": accepted}});
-        let is_false = |condition: &Value| {
-            condition.text_at(&["type"]) == "NamesAccepted" && condition.text_at(&["status"]) == "False"
-        };
-        let known = Known {
-            names,
-            in_conflict: object.list_at(&["status", "conditions"]).iter().any(is_false),
-            is_terminating: object.at(&["metadata", "deletionTimestamp"]).is_some(),
-            settled: 0,
-            cleaned: 0,
-        };
-        let before = self.known.insert(record.key.clone(), known);
-        if before.as_ref().is_some_and(|before| before.names != self.known[&record.key].names) {
+
+        let before = self.forget(key);
+        if before.as_ref().is_some_and(|before| before.names != names) {
             self.queue_conflicts();
         }
         if before.is_none_or(|before| before.settled != record.modified) {
-            self.queue.insert(record.key.clone());
+            self.queue.insert(key.clone());
+        }
+
+        for name in qualified_names(&names, ACCEPTED_NAMES) {
+            self.name_owners.entry(name).or_default().insert(key.clone());
+        }
+        self.known.insert(key.clone(), Known { names, created: record.created, settled: 0 });
+        let is_conflict = |condition: &Value| {
+            condition.text_at(&["type"]) == "NamesAccepted" && condition.text_at(&["status"]) == "False"
+        };
+        if object.list_at(&["status", "conditions"]).iter().any(is_conflict) {
+            self.in_conflict.insert(key.clone());
+            // The name may have become free while the conflict was being written.
+            self.queue.insert(key.clone());
+        }
+
+        if cleanup::is_due(&object) {
+            self.cleanups.entry(key.clone()).or_insert_with(|| Cleanup::new(record));
+        } else {
+            self.cleanups.remove(key);
         }
     }
 
     fn remove(&mut self, key: &Key) {
-        self.known.remove(key);
+        self.forget(key);
+        self.cleanups.remove(key);
         self.queue_conflicts();
+    }
+
+    /// Removes a CRD with its names and its conflict.
+    fn forget(&mut self, key: &Key) -> Option<Known> {
+        let known = self.known.remove(key)?;
+        self.in_conflict.remove(key);
+        for name in qualified_names(&known.names, ACCEPTED_NAMES) {
+            if let Some(owners) = self.name_owners.get_mut(&name) {
+                owners.remove(key);
+                if owners.is_empty() {
+                    self.name_owners.remove(&name);
+                }
+            }
+        }
+        Some(known)
     }
 
     /// A name may have become free.
     fn queue_conflicts(&mut self) {
-        self.queue.extend(self.known.iter().filter(|(_, known)| known.in_conflict).map(|(key, _)| key.clone()));
+        self.queue.extend(self.in_conflict.iter().cloned());
     }
 
     /// Writes the status if it has to change, and returns the revision of the write.
@@ -151,14 +185,27 @@ impl Definitions {
         let view = server.context.replica.store().view();
         let Some(record) = view.get(key.as_str()) else { return Ok(0) };
         let object = decode_stored(record)?;
-        let group = &object["spec"]["group"];
-        let others = self.known.iter().filter(|(other, known)| *other != key && known.names["spec"]["group"] == *group);
-        let others: Vec<&Value> = others.map(|(_, known)| &known.names).collect();
+        let wanted = qualified_names(&object, WANTED_NAMES);
+        let owners: BTreeSet<&Key> = wanted.iter().filter_map(|name| self.name_owners.get(name)).flatten().collect();
+        let others: Vec<&Value> = owners
+            .into_iter()
+            .filter(|owner| *owner != key)
+            .filter_map(|owner| Some(&self.known.get(owner)?.names))
+            .collect();
         match status::status(&object, &others, &time::now()) {
             Some(status) => write(server, record, |object| object.set(&["status"], status)).await,
             None => Ok(0),
         }
     }
+}
+
+/// Returns the names at `path` that must be unique in the CRD's group, each as `GROUP/NAME`.
+fn qualified_names(definition: &Value, path: [&str; 2]) -> Vec<String> {
+    let Some(names) = definition.at(&path) else { return Vec::new() };
+    let group = definition.text_at(&["spec", "group"]);
+    let short_names = names.list_at(&["shortNames"]).iter().filter_map(Value::as_str);
+    let all = short_names.chain(["plural", "singular", "kind", "listKind"].map(|field| names.text_at(&[field])));
+    all.filter(|name| !name.is_empty()).map(|name| format!("{group}/{name}")).collect()
 }
 
 /// Writes the status and returns the revision. After a conflict, the event of the other write queues the definition again.
@@ -168,71 +215,4 @@ async fn write(server: &Server, record: &Record, change: impl FnOnce(&mut Value)
         Outcome::Committed { revision } => Ok(revision),
         _ => Ok(0),
     }
-}
-
-/// The table of the objects of the definition with this key.
-fn objects_of(key: &Key) -> String {
-    table_of(key.as_str().split_once('/').map_or("", |(_, name)| name))
-}
-
-/// Deletes the objects of a definition, and the definition once they are gone.
-async fn clean_up(server: &Server, key: &Key) -> Result<()> {
-    let replica = &server.context.replica;
-    let view = replica.store().view();
-    let Some(record) = view.get(key.as_str()) else { return Ok(()) };
-    let object = decode_stored(record)?;
-    let finalizers = object.list_at(&["metadata", "finalizers"]);
-    if !finalizers.iter().any(|finalizer| finalizer == CLEANUP) {
-        return Ok(());
-    }
-    let prefix = format!("{}/", objects_of(key));
-    let objects: Vec<Kept> = view.scan(&prefix).cloned().collect();
-    if objects.is_empty() {
-        let others: Vec<Value> = finalizers.iter().filter(|finalizer| *finalizer != CLEANUP).cloned().collect();
-        let mut transaction = if others.is_empty() {
-            internal::delete(record)
-        } else {
-            internal::update(&server.context.registry(), record, |object| {
-                let deletion =
-                    if status::is_established(object) { Deletion::Completed } else { Deletion::NeverEstablished };
-                status::set_deletion(object, &deletion, &time::now());
-                object.set(&["metadata", "finalizers"], others);
-            })?
-        };
-        transaction.conditions.push(Condition::EmptyPrefix(prefix));
-        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
-        return Ok(());
-    }
-    let mut has_begun = false;
-    let batches: Vec<_> = batches(&objects, Kept::length).map(<[_]>::to_vec).collect();
-    for batch in batches {
-        let decided =
-            compute::run(move || batch.iter().map(|record| deletion(&record.open())).collect::<Result<Vec<_>>>());
-        let pending: Vec<(Condition, Write)> = decided.await?.into_iter().flatten().collect();
-        if pending.is_empty() {
-            continue;
-        }
-        if !std::mem::replace(&mut has_begun, true) {
-            write(server, record, |object| status::set_deletion(object, &Deletion::InProgress, &time::now())).await?;
-        }
-        let (conditions, writes) = pending.into_iter().unzip();
-        // Objects that changed meanwhile are deleted in the next round.
-        let transaction = Transaction { conditions, writes };
-        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
-    }
-    Ok(())
-}
-
-/// Deletes an object, or marks it as deleted where it has finalizers. None: it is marked already.
-fn deletion(record: &Record) -> Result<Option<(Condition, Write)>> {
-    let condition = Condition::At(record.key.clone(), record.modified);
-    let object = match decode_stored(record) {
-        Ok(object) if !object.list_at(&["metadata", "finalizers"]).is_empty() => object,
-        _ => return Ok(Some((condition, Write::Delete { key: record.key.clone() }))),
-    };
-    if object.at(&["metadata", "deletionTimestamp"]).is_some() {
-        return Ok(None);
-    }
-    let marked = internal::marked_as_deleted(record, object)?;
-    Ok(Some((condition, marked)))
 }

@@ -1,13 +1,13 @@
 //! Drops what this replica has derived from objects that are gone: series of metrics, documents, indexes and feeds.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_api::object::Fields;
 use kontiki_base::metrics::series::{self, CUSTOM_RESOURCES};
 use kontiki_limits::compute;
-use kontiki_storage::{Kept, View};
+use kontiki_storage::{Key, Revision, View};
 use kontiki_store::decode_stored;
 
 use super::{TICK, change_of};
@@ -47,11 +47,15 @@ pub async fn sweep(server: Arc<Server>) {
     let store = server.context.replica.store();
     let tables = [[DEFINITIONS, API_SERVICES], [FLOW_SCHEMAS, PRIORITY_LEVELS], WEBHOOKS, POLICIES[0].1, POLICIES[1].1];
     let news: Vec<_> = tables.as_flattened().iter().map(|table| store.news(table)).collect();
+    let mut webhooks = WebhookNames::default();
     loop {
         let (changed, own) = (change_of(&news), server.clone());
-        compute::run(move || {
+        webhooks = compute::run(move || {
             sweep_resources(&own);
-            sweep_named_series(&own.context.replica.store().view(), own.context.admission.manifest_names());
+            let view = own.context.replica.store().view();
+            webhooks.update(&view);
+            sweep_named_series(&view, &webhooks, own.context.admission.manifest_names());
+            webhooks
         })
         .await;
         let _ = tokio::time::timeout(MAX_INTERVAL, changed).await;
@@ -91,8 +95,28 @@ fn sweep_resources(server: &Server) {
     }
 }
 
+/// The names of the stored admission webhooks, so that a sweep decodes only the configurations that have changed.
+#[derive(Default)]
+struct WebhookNames {
+    revision: Revision,
+    by_configuration: HashMap<Key, Vec<String>>,
+}
+
+impl WebhookNames {
+    fn update(&mut self, view: &View) {
+        self.by_configuration.retain(|key, _| view.kept(key.as_str()).is_some());
+        for record in WEBHOOKS.iter().flat_map(|table| view.modified_since(table, self.revision)) {
+            let configuration = decode_stored(&record.open()).unwrap_or_default();
+            let names =
+                configuration.list_at(&["webhooks"]).iter().map(|webhook| webhook.text_at(&["name"]).to_owned());
+            self.by_configuration.insert(record.key().clone(), names.collect());
+        }
+        self.revision = view.revision();
+    }
+}
+
 /// The series of API services, flow schemas, admission webhooks and policies. Those with the names of `manifests` stay.
-fn sweep_named_series(view: &View, manifests: Vec<String>) {
+fn sweep_named_series(view: &View, webhooks: &WebhookNames, manifests: Vec<String>) {
     let mut kept: HashSet<String> = manifests.into_iter().collect();
     let exists = |table: &str, name: &str| view.kept(&format!("{table}/{name}")).is_some();
     series::retain("aggregator_", ["name"], |[name]| exists(API_SERVICES, name));
@@ -108,11 +132,7 @@ fn sweep_named_series(view: &View, manifests: Vec<String>) {
             has(policies, policy) && (binding.is_empty() || has(bindings, binding))
         });
     }
-    for table in WEBHOOKS {
-        for configuration in view.scan(&format!("{table}/")).map(Kept::open).flat_map(|it| decode_stored(&it)) {
-            kept.extend(configuration.list_at(&["webhooks"]).iter().map(|it| it.text_at(&["name"]).to_owned()));
-        }
-    }
+    kept.extend(webhooks.by_configuration.values().flatten().cloned());
     let has_webhook = |[name]: [&str; 1]| kept.contains(name);
     series::retain("apiserver_admission_webhook_", ["name"], has_webhook);
     series::retain("apiserver_admission_match_condition_", ["name"], |[name]| {

@@ -7,7 +7,7 @@
 //! The leader of the replicas runs the elections. Every write is conditional on the object that it replaces, so a former
 //! leader can't take a lease from a holder that has renewed it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -18,7 +18,7 @@ use kontiki_api::kinds::lease_candidates::version;
 use kontiki_api::kinds::names;
 use kontiki_api::object::Fields;
 use kontiki_api::time::{self, Time};
-use kontiki_storage::{Record, Transaction, View};
+use kontiki_storage::{Key, Record, Revision, Transaction, View};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde_json::{Value, json};
@@ -59,13 +59,16 @@ pub async fn keep(server: Arc<Server>) {
     }
     let replica = &server.context.replica;
     let news = replica.store().news(CANDIDATES);
+    let mut index = CandidateIndex::default();
     loop {
         // Created before the round, so that no answer to a ping is missed.
         let changed = news.next();
         if replica.is_leader()
             && replica.has_quorum()
-            && let Err(error) = round(&server).await
+            && let Err(error) = round(&server, &mut index).await
         {
+            // The index may be incomplete.
+            index = CandidateIndex::default();
             tracing::warn!(%error, "failed to elect the holders of leases");
         }
         // Leases expire without a write.
@@ -78,16 +81,59 @@ pub async fn keep(server: Arc<Server>) {
 /// The candidates for one lease, as stored and decoded.
 type Candidates<'v> = (Vec<&'v Record>, Vec<Value>);
 
-async fn round(server: &Server) -> Result<()> {
+/// The candidates of each lease, so that a candidate's change repeats only its own election.
+#[derive(Default)]
+struct CandidateIndex {
+    /// The candidates and their creation revisions, by the namespace and name of the lease. Deleted candidates stay until
+    /// the next full round.
+    by_lease: BTreeMap<[String; 2], BTreeMap<Key, Revision>>,
+    revision: Revision,
+    last_full_round: Option<Instant>,
+}
+
+impl CandidateIndex {
+    /// Returns the candidates of the elections that have changed. Once per tick it returns all, because leases expire.
+    fn due(&mut self, view: &View) -> Result<BTreeSet<Key>> {
+        if self.last_full_round.is_none_or(|last| last.elapsed() >= TICK) {
+            *self = CandidateIndex {
+                last_full_round: Some(Instant::now()),
+                revision: view.revision(),
+                ..Default::default()
+            };
+            return Ok(view.scan(&format!("{CANDIDATES}/")).map(|record| record.key().clone()).collect());
+        }
+
+        let mut leases = BTreeSet::new();
+        for record in view.modified_since(CANDIDATES, self.revision) {
+            let record = record.open();
+            leases.insert(self.add(&record, &decode_stored(&record)?));
+        }
+        self.revision = view.revision();
+
+        // A new candidate with the name of a deleted one may stand for another lease.
+        let exists = |key: &Key, created| view.kept(key.as_str()).is_some_and(|record| record.created() == created);
+        let candidates = leases.iter().filter_map(|lease| self.by_lease.get(lease)).flatten();
+        Ok(candidates.filter(|(key, created)| exists(key, **created)).map(|(key, _)| key.clone()).collect())
+    }
+
+    /// Adds a candidate, and returns its lease.
+    fn add(&mut self, record: &Record, candidate: &Value) -> [String; 2] {
+        let lease = [["metadata", "namespace"], ["spec", "leaseName"]].map(|path| candidate.text_at(&path).to_owned());
+        self.by_lease.entry(lease.clone()).or_default().insert(record.key.clone(), record.created);
+        lease
+    }
+}
+
+async fn round(server: &Server, index: &mut CandidateIndex) -> Result<()> {
     let (registry, view, now) = (server.context.registry(), server.context.replica.store().view(), Time::now());
     let mut writes = Vec::new();
     let mut elections: BTreeMap<(String, String), Candidates<'_>> = BTreeMap::new();
-    for record in view.prefix(&format!("{CANDIDATES}/")) {
+    for key in index.due(&view)? {
         consume_budget().await;
+        let Some(record) = view.get(key.as_str()) else { continue };
         let candidate = decode_stored(record)?;
+        let lease = index.add(record, &candidate);
         if is_within(renewed(&candidate), CANDIDATE_SECONDS, now) {
-            let lease =
-                [["metadata", "namespace"], ["spec", "leaseName"]].map(|path| candidate.text_at(&path).to_owned());
             let (records, candidates) = elections.entry(lease.into()).or_default();
             records.push(record);
             candidates.push(candidate);
@@ -258,6 +304,19 @@ mod tests {
             "leaseDurationSeconds": LEASE_SECONDS,
             "strategy": OLDEST_EMULATION_VERSION,
         })
+    }
+
+    #[test]
+    fn changed_candidate_repeats_only_its_own_election() {
+        let (_dir, store) = kontiki_base::fixtures::open();
+        // No full round becomes due during the test.
+        let mut index = CandidateIndex { last_full_round: Some(Instant::now() + 3600 * TICK), ..Default::default() };
+        let mut due_after = |name: &str, lease: &str| {
+            let candidate = json!({"metadata": {"namespace": "n"}, "spec": {"leaseName": lease}});
+            kontiki_base::fixtures::put(&store, [(format!("{CANDIDATES}/n/{name}"), candidate.to_string())]);
+            index.due(&store.view()).unwrap().len()
+        };
+        assert_eq!([due_after("a", "x"), due_after("b", "x"), due_after("c", "y"), due_after("a", "x")], [1, 2, 1, 2]);
     }
 
     #[test]

@@ -156,7 +156,8 @@ pub async fn follow(server: Arc<Server>) {
     loop {
         // Created before the index is read, so that no change is missed in between.
         let changed = news.next();
-        let (services, _) = server.aggregator.services();
+        server.aggregator.services.catch_up();
+        let services = server.aggregator.services.read().remote_by_name();
         let remote = services.values().filter_map(|service| Some((service.name.clone(), inputs(service)?))).collect();
         server.aggregator.reports.write().retain(&remote);
         for name in schedule.begin(&remote, Instant::now()) {

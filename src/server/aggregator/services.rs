@@ -131,6 +131,11 @@ impl Services {
         self.remote.get(route)
     }
 
+    /// The APIServices of other servers by name. They are few, whereas every group version of CRDs has a local one.
+    pub(super) fn remote_by_name(&self) -> HashMap<String, Arc<ApiService>> {
+        self.remote.values().map(|service| (service.name.clone(), service.clone())).collect()
+    }
+
     fn forget(&mut self, name: &str) {
         self.generation += 1;
         if let Some(service) = self.by_name.remove(name).filter(|service| service.remote.is_some()) {

@@ -179,11 +179,16 @@ fn is_key_id(text: &str) -> bool {
 
 /// Each with the key and the user that it asks for.
 fn signing_requests(view: &View) -> impl Iterator<Item = (&Key, Value, (KeyId, String))> {
-    view.prefix(&format!("{SIGNING_REQUESTS}/")).filter_map(|record| {
-        let request = decode_stored(record).ok()?;
+    signing_requests_since(view, 0)
+}
+
+/// Like [`signing_requests`], but only those that were modified after a revision.
+fn signing_requests_since(view: &View, since: Revision) -> impl Iterator<Item = (&Key, Value, (KeyId, String))> {
+    view.modified_since(SIGNING_REQUESTS, since).into_iter().filter_map(|record| {
+        let request = decode_stored(&record.open()).ok()?;
         let text = BASE64_STANDARD.decode(request.text_at(&["spec", "request"])).ok()?;
         let asked = requested(&String::from_utf8_lossy(&text))?;
-        Some((&record.key, request, asked))
+        Some((record.key(), request, asked))
     })
 }
 
@@ -282,13 +287,16 @@ fn admit(revocation: &mut Revocation, keys: impl IntoIterator<Item = KeyId>) {
 
 /// Admits the keys for which the successor of a revoked user gets certificates, by joining or by renewal. The revoked credentials can
 /// request none.
-pub(crate) fn admit_requested(view: &View) -> Transaction {
+///
+/// `examined` is a revision at which there was nothing to admit. Older requests are read again only for revocations that have changed.
+pub(crate) fn admit_requested(view: &View, examined: Revision) -> Transaction {
     let mut transaction = Transaction::default();
     for (subject, before) in revocations::list(view, "user/").filter(|(_, found)| found.admitted.is_some()) {
         let is_approved =
             |request: &Value| request.list_at(&["status", "conditions"]).iter().any(|it| it["type"] == "Approved");
-        let requests =
-            signing_requests(view).filter(|(_, request, (_, name))| *name == before.owner && is_approved(request));
+        let is_unchanged = view.kept(&subject.key()).is_some_and(|record| record.modified() <= examined);
+        let requests = signing_requests_since(view, if is_unchanged { examined } else { 0 });
+        let requests = requests.filter(|(_, request, (_, name))| *name == before.owner && is_approved(request));
         let mut after = before.clone();
         admit(&mut after, requests.map(|(.., (key, _))| key).take(MAX_ADMITTED));
         if after != before {
