@@ -8,6 +8,7 @@ mod fidelity;
 mod golden;
 mod images;
 mod manifests;
+mod proportional;
 mod releases;
 mod revisions;
 mod status;

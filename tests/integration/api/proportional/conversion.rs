@@ -1,0 +1,116 @@
+//! Concurrent readers share their calls to a conversion webhook, but not their cancellations or errors.
+
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use serde_json::json;
+use tokio::runtime::Runtime;
+
+use super::{WIDGETS, count, establish, widget};
+use crate::api::webhooks;
+use crate::support::https::Server;
+use crate::support::single::serve;
+use crate::support::{Client, assert_has, wait_until};
+
+const CONVERTED: &str = "/apis/example.com/v2/namespaces/default/widgets";
+
+/// Runs a test with a replica, a webhook, and a lock that holds back the webhook's answers.
+fn with_webhook(test: impl FnOnce(&Client, &Server, &Mutex<()>)) {
+    let gate = Arc::new(Mutex::new(()));
+    let webhook_gate = gate.clone();
+    let runtime = Runtime::new().unwrap();
+    let webhook = runtime.block_on(Server::start(move |request| {
+        tokio::task::block_in_place(|| drop(webhook_gate.lock()));
+        webhooks::respond(request)
+    }));
+    let dir = tempfile::tempdir().unwrap();
+    let (_running, server) = serve(dir.path(), &[]);
+    establish(&server, &webhooks::definition(&webhook));
+    test(&server, &webhook, &gate);
+}
+
+fn create(server: &Client, name: &str, paint: &str) {
+    server.create(WIDGETS, name, widget(json!({}), json!({"paint": paint, "replicas": 2})));
+}
+
+fn wait_for_readers(server: &Client, expected: usize) {
+    let what = format!("{expected} readers wait for the webhook");
+    wait_until(&what, || count(server, "kontiki_conversion_readers_waiting") == expected);
+}
+
+#[test]
+fn readers_share_one_call_that_outlives_the_reader_who_started_it() {
+    with_webhook(|server, webhook, gate| {
+        create(server, "a", "red");
+        thread::scope(|scope| {
+            let closed = gate.lock().unwrap();
+            let watch = || server.watch(&format!("{CONVERTED}?watch=1"));
+            let first = watch();
+            wait_until("the webhook is called", || webhook.requests() == 1);
+
+            let mut watches: Vec<_> = (0..30).map(|_| watch()).collect();
+            let reads = ["/a", "/a/scale", "", "?fieldSelector=spec.color%3Dred"];
+            let reads = reads.map(|rest| scope.spawn(move || server.get(&format!("{CONVERTED}{rest}")).json()));
+            wait_for_readers(server, 35);
+            drop(first);
+            wait_for_readers(server, 34);
+            drop(closed);
+
+            let [object, scale, list, selected] = reads.map(|read| read.join().unwrap());
+            assert_eq!(object["spec"], json!({"color": "red", "size": 2}));
+            assert_eq!(scale["spec"]["replicas"], 2);
+            assert_eq!([&list["items"][0], &selected["items"][0]], [&object; 2]);
+            for watch in &mut watches {
+                assert_eq!(watch.next().unwrap()["object"], object);
+            }
+            assert_eq!(webhook.requests(), 1);
+
+            server.delete(&format!("{WIDGETS}/a")).ok();
+            for watch in &mut watches {
+                assert_eq!(watch.next().unwrap()["type"], "DELETED");
+            }
+            assert_eq!(webhook.requests(), 2);
+        });
+    });
+}
+
+#[test]
+fn rejected_object_fails_only_the_readers_who_need_it() {
+    with_webhook(|server, webhook, gate| {
+        create(server, "good", "red");
+        create(server, "bad", "unknown");
+        thread::scope(|scope| {
+            let closed = gate.lock().unwrap();
+            let lists = [(); 3].map(|()| scope.spawn(|| server.get(CONVERTED)));
+            wait_for_readers(server, 3);
+            let gets = [(); 3].map(|()| scope.spawn(|| server.get(&format!("{CONVERTED}/good"))));
+            wait_for_readers(server, 6);
+            drop(closed);
+
+            for list in lists {
+                assert_has(&list.join().unwrap().refusal(), &["no such color"]);
+            }
+            for get in gets {
+                assert_eq!(get.join().unwrap().json()["spec"]["color"], "red");
+            }
+            assert_eq!(webhook.requests(), 2);
+        });
+    });
+}
+
+#[test]
+fn call_without_readers_is_not_joined() {
+    with_webhook(|server, webhook, gate| {
+        create(server, "a", "red");
+        let closed = gate.lock().unwrap();
+        let abandoned = server.watch(&format!("{CONVERTED}?watch=1"));
+        wait_until("the webhook is called", || webhook.requests() == 1);
+        drop(abandoned);
+        wait_for_readers(server, 0);
+
+        let mut watch = server.watch(&format!("{CONVERTED}?watch=1"));
+        wait_until("the webhook is called again", || webhook.requests() == 2);
+        drop(closed);
+        assert!(watch.sees("a"));
+    });
+}
