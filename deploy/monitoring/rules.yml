@@ -15,7 +15,7 @@ groups:
             (kontiki_finding{job="kontiki",part!~"virtual_ip|other"} or on (job, member, cause) kontiki_finding{job="kontiki",part="other"})
             unless kontiki_finding{part="raft",member!=""}
             unless kontiki_finding{part="raft",cause="stranded"}
-            unless kontiki_finding{part="process",cause="failed"}
+            unless kontiki_finding{part="process",cause=~"failed|audit_events_lost"}
             unless kontiki_finding{part="settings",cause="differ"}
             unless kontiki_finding{part="backup",cause="divided"}
             unless kontiki_finding{part="release",cause="waits"}

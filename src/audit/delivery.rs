@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::file::LogFile;
-use super::metrics::AUDITED;
+use super::losses;
 use super::webhook::Receiver;
 use crate::config::{AuditDelivery, AuditMode};
 
@@ -18,13 +18,43 @@ use crate::config::{AuditDelivery, AuditMode};
 const MAX_WRITTEN_EVENTS: usize = 1000;
 /// Maximum number of batches that are sent to a webhook at the same time.
 const MAX_CONCURRENT_BATCHES: usize = 16;
+/// A batch stops waiting for more events when it holds this fraction of the queue's memory. The rest is for the events
+/// that arrive while the batch is being sent.
+const BATCHES_PER_QUEUE: usize = 16;
 
 /// An event on its way to a receiver.
 pub struct Entry {
     pub text: Bytes,
     /// Told whether the event was written.
     written: Option<oneshot::Sender<bool>>,
+    guard: LossGuard,
     _room: OwnedSemaphorePermit,
+}
+
+impl Entry {
+    /// Tells the waiting request the outcome. If the event was not written, the caller has recorded the loss.
+    pub fn settle(mut self, is_written: bool) {
+        self.guard.is_settled = true;
+        if let Some(written) = self.written {
+            // The client may have disconnected.
+            let _ = written.send(is_written);
+        }
+    }
+}
+
+/// Counts an event as lost if it is dropped on its way: the queue was closed, or the client disconnected while its request
+/// waited for room in the queue.
+struct LossGuard {
+    plugin: &'static str,
+    is_settled: bool,
+}
+
+impl Drop for LossGuard {
+    fn drop(&mut self) {
+        if !self.is_settled {
+            losses::record(self.plugin, 1, format_args!("the audit {} did not take an event in time", self.plugin));
+        }
+    }
 }
 
 /// The sending end of the queue.
@@ -54,8 +84,13 @@ impl Queue {
         (Queue { plugin, mode: delivery.mode, entries, room, max_bytes, runtime: Handle::current() }, receiver)
     }
 
+    /// The room that an event takes. One event of any size fits beside a batch that waits for its timer.
     fn bytes(&self, text: &Bytes) -> u32 {
-        text.len().min(self.max_bytes) as u32
+        text.len().min(self.max_bytes / 4 * 3) as u32
+    }
+
+    fn guard(&self) -> LossGuard {
+        LossGuard { plugin: self.plugin, is_settled: false }
     }
 
     /// Sends an event. Returns false if the mode requires that the request fails, because the event is lost.
@@ -69,9 +104,9 @@ impl Queue {
             true => Some(oneshot::channel()).unzip(),
             false => (None, None),
         };
+        let guard = self.guard();
         let Ok(room) = self.room.clone().acquire_many_owned(self.bytes(&text)).await else { return !is_strict };
-        if self.entries.send(Entry { text, written, _room: room }).await.is_err() {
-            AUDITED.lost(self.plugin, 1);
+        if self.entries.send(Entry { text, written, guard, _room: room }).await.is_err() {
             return !is_strict;
         }
         match outcome {
@@ -85,7 +120,7 @@ impl Queue {
     pub fn send_unattended(&self, text: Bytes) {
         let Err(text) = self.try_send(text) else { return };
         if self.mode == AuditMode::Batch {
-            return AUDITED.lost("buffered", 1);
+            return losses::record("buffered", 1, format_args!("the queue of the audit {} was full", self.plugin));
         }
         let queue = self.clone();
         self.runtime.spawn(async move { queue.send(text, Wait::Queued).await });
@@ -93,13 +128,10 @@ impl Queue {
 
     /// Returns the event if the queue is full.
     fn try_send(&self, text: Bytes) -> Result<(), Bytes> {
-        match self.room.clone().try_acquire_many_owned(self.bytes(&text)) {
-            Ok(room) => {
-                let sent = self.entries.try_send(Entry { text, written: None, _room: room });
-                sent.map_err(|error| error.into_inner().text)
-            }
-            Err(_) => Err(text),
-        }
+        let Ok(room) = self.room.clone().try_acquire_many_owned(self.bytes(&text)) else { return Err(text) };
+        let Ok(slot) = self.entries.try_reserve() else { return Err(text) };
+        slot.send(Entry { text, written: None, guard: self.guard(), _room: room });
+        Ok(())
     }
 }
 
@@ -109,10 +141,11 @@ pub enum Backend {
     Webhook(Box<Receiver>),
 }
 
-/// Delivers events until `stopping` is cancelled and the queue is empty.
+/// Delivers events until `stopping` is cancelled and the queue is empty. `queue_bytes` is the queue's memory limit.
 pub async fn deliver(
     mut entries: mpsc::Receiver<Entry>,
     delivery: AuditDelivery,
+    queue_bytes: usize,
     mut target: Backend,
     stopping: CancellationToken,
 ) {
@@ -125,45 +158,36 @@ pub async fn deliver(
     };
     let mut throttle = delivery.throttle.filter(|_| is_batch).map(|(rate, burst)| Throttle::new(rate, burst));
     let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_BATCHES));
-    let mut was_lost = false;
     loop {
         let mut batch = Vec::new();
         if receive(&mut entries, &mut batch, most, &stopping).await == 0 {
             break;
         }
         let deadline = Instant::now() + delivery.max_batch_wait;
-        while batch.len() < full {
-            let room = most - batch.len();
-            match timeout_at(deadline, receive(&mut entries, &mut batch, room, &stopping)).await {
+        let mut bytes = total_bytes(&batch);
+        while batch.len() < full && bytes < queue_bytes / BATCHES_PER_QUEUE {
+            let count = batch.len();
+            match timeout_at(deadline, receive(&mut entries, &mut batch, most - count, &stopping)).await {
                 Ok(0) | Err(_) => break,
-                Ok(_) => {}
+                Ok(_) => bytes += total_bytes(&batch[count..]),
             }
         }
+
         if let Some(throttle) = &mut throttle {
-            throttle.admit().await;
+            // A stopping server has only seconds to empty the queue.
+            stopping.run_until_cancelled(throttle.admit()).await;
+            // Batches are scarce, so this one also takes the events that have arrived meanwhile.
+            let room = most.saturating_sub(batch.len());
+            batch.extend(std::iter::from_fn(|| entries.try_recv().ok()).take(room));
         }
+
         match &mut target {
-            Backend::Log(file) => {
-                let texts: Vec<&[u8]> = batch.iter().map(|entry| &*entry.text).collect();
-                let outcome = file.write(&texts);
-                let count = outcome.as_ref().map_or_else(|(count, _)| *count, |()| batch.len());
-                if let Err((_, error)) = &outcome {
-                    AUDITED.lost("log", batch.len() - count);
-                    if !was_lost {
-                        tracing::error!(%error, "audit events are lost: the audit log can't be written");
-                    }
-                } else if was_lost {
-                    tracing::info!("the audit log can be written again");
-                }
-                was_lost = outcome.is_err();
-                settle(batch, count);
-            }
+            Backend::Log(file) => write(file, batch),
             Backend::Webhook(receiver) => {
                 let Ok(slot) = slots.clone().acquire_owned().await else { break };
                 let receiver = receiver.clone();
                 tokio::spawn(async move {
-                    let count = receiver.send(&batch).await;
-                    settle(batch, count);
+                    receiver.send(batch).await;
                     drop(slot);
                 });
             }
@@ -173,13 +197,22 @@ pub async fn deliver(
     let _ = slots.acquire_many(MAX_CONCURRENT_BATCHES as u32).await;
 }
 
-/// Tells the waiting requests that the first `count` events were written.
-fn settle(batch: Vec<Entry>, count: usize) {
-    for (index, entry) in batch.into_iter().enumerate() {
-        if let Some(written) = entry.written {
-            // The client may have disconnected.
-            let _ = written.send(index < count);
+fn total_bytes(entries: &[Entry]) -> usize {
+    entries.iter().map(|entry| entry.text.len()).sum()
+}
+
+/// Writes a batch to the log, and settles its events.
+fn write(file: &mut LogFile, batch: Vec<Entry>) {
+    let texts: Vec<&[u8]> = batch.iter().map(|entry| &*entry.text).collect();
+    let written = match file.write(&texts) {
+        Ok(()) => batch.len(),
+        Err((written, error)) => {
+            losses::record("log", batch.len() - written, format_args!("the audit log could not be written: {error}"));
+            written
         }
+    };
+    for (index, entry) in batch.into_iter().enumerate() {
+        entry.settle(index < written);
     }
 }
 
@@ -259,7 +292,14 @@ pub(super) mod tests {
         }
         let stopping = CancellationToken::new();
         stopping.cancel();
-        deliver(entries, delivery.clone(), Backend::Log(log(&path, &delivery).into()), stopping).await;
+        deliver(
+            entries,
+            delivery.clone(),
+            crate::DEFAULT_QUEUE_BYTES,
+            Backend::Log(log(&path, &delivery).into()),
+            stopping,
+        )
+        .await;
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "a\nb\n");
         // The queue is closed.
         assert!(queue.send("c".into(), Wait::Written).await);
@@ -275,7 +315,13 @@ pub(super) mod tests {
             // Writing to this device fails as if the disk were full.
             let full = log(std::path::Path::new("/dev/full"), &delivery);
             let stopping = CancellationToken::new();
-            let worker = tokio::spawn(deliver(entries, delivery, Backend::Log(full.into()), stopping.clone()));
+            let worker = tokio::spawn(deliver(
+                entries,
+                delivery,
+                crate::DEFAULT_QUEUE_BYTES,
+                Backend::Log(full.into()),
+                stopping.clone(),
+            ));
             assert_eq!(queue.send("a".into(), Wait::Written).await, succeeds, "{mode:?}");
             stopping.cancel();
             worker.await.unwrap();
@@ -301,6 +347,23 @@ pub(super) mod tests {
             let received = tokio::time::timeout(Duration::from_secs(10), entries.recv()).await;
             assert_eq!(received.unwrap().unwrap().text, expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn event_of_a_canceled_request_counts_as_lost() {
+        let (queue, _entries) = Queue::new("canceled", &delivery(AuditMode::Blocking, 1), crate::DEFAULT_QUEUE_BYTES);
+        assert!(queue.send("a".into(), Wait::Queued).await);
+        assert!(tokio::time::timeout(Duration::from_secs(1), queue.send("b".into(), Wait::Queued)).await.is_err());
+        assert_eq!(losses::all().iter().find(|loss| loss.plugin == "canceled").unwrap().events, 1);
+    }
+
+    #[tokio::test]
+    async fn event_larger_than_the_queue_fits_between_small_ones() {
+        let (queue, entries) = Queue::new("log", &delivery(AuditMode::Batch, 10), 1000);
+        for size in [10, 5000, 10] {
+            queue.send_unattended(vec![0; size].into());
+        }
+        assert_eq!(entries.len(), 3);
     }
 
     #[tokio::test(start_paused = true)]

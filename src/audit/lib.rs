@@ -9,6 +9,8 @@ pub mod config;
 mod delivery;
 mod event;
 pub mod file;
+#[doc(hidden)]
+pub mod losses;
 mod metrics;
 pub mod policy;
 mod released;
@@ -24,6 +26,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use http::HeaderValue;
 use http::request::Parts;
 use kontiki_api::error::{ApiError, Result};
@@ -108,7 +111,8 @@ impl Audit {
             let file = LogFile::open(log).map_err(|error| no_log(&log.path, &error))?;
             let (sink, entries) = sink("log", &log.delivery, log.format);
             sinks.push(sink);
-            let work = deliver(entries, log.delivery.clone(), Backend::Log(file.into()), audit.stopping.clone());
+            let work =
+                deliver(entries, log.delivery.clone(), queue_bytes, Backend::Log(file.into()), audit.stopping.clone());
             let work = tasks::supervise("writes the audit log", audit.stopping.clone(), work);
             // Writing to a file can block a thread for as long as the disk is busy.
             let runtime = Handle::current();
@@ -119,8 +123,13 @@ impl Audit {
             let (sink, entries) = sink("webhook", &webhook.delivery, AuditFormat::Json);
             sinks.push(sink);
             let stopping = audit.stopping.child_token();
-            let work =
-                deliver(entries, webhook.delivery.clone(), Backend::Webhook(Box::new(receiver)), stopping.clone());
+            let work = deliver(
+                entries,
+                webhook.delivery.clone(),
+                queue_bytes,
+                Backend::Webhook(Box::new(receiver)),
+                stopping.clone(),
+            );
             let work = tasks::supervise("sends audit events", stopping.clone(), work);
             *audit.webhook.lock() = Some((stopping, tokio::spawn(work)));
         }
@@ -216,14 +225,13 @@ fn follow_policy(path: &Path, stopping: &CancellationToken) -> std::result::Resu
 /// An event in the formats of the receivers. `None`: the event is too large.
 type Texts = Vec<Option<Bytes>>;
 
+/// Sends an event to all sinks at once, so that a sink that hangs doesn't withhold the event from a healthy one.
 async fn send(sinks: &[Sink], texts: Texts, wait: Wait) -> bool {
-    let mut is_stored = true;
+    let mut sending = Vec::new();
     for (sink, text) in sinks.iter().zip(texts) {
-        if let Some(text) = text {
-            is_stored &= sink.queue.send(text, wait).await;
-        }
+        sending.extend(text.map(|text| sink.queue.send(text, wait)));
     }
-    is_stored
+    !join_all(sending).await.contains(&false)
 }
 
 /// Sends the last events of a request in order, and waits until they are written. They are sent even if the client

@@ -12,7 +12,7 @@ kontiki_base::catalog_metrics!(AUDITED);
 
 pub struct Audited {
     pub events: IntCounter,
-    errors: IntCounterVec,
+    pub errors: IntCounterVec,
     /// In the order of [`LEVELS`].
     pub levels: [IntCounter; LEVELS.len()],
     pub rejected: IntCounter,
@@ -40,9 +40,5 @@ impl Audited {
                 "Number of requests that were refused because their first audit event could not be written.",
             ),
         }
-    }
-
-    pub fn lost(&self, plugin: &str, count: usize) {
-        self.errors.with_label_values(&[plugin]).inc_by(count as u64);
     }
 }

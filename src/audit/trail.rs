@@ -25,7 +25,7 @@ use super::event::{
 };
 use super::metrics::AUDITED;
 use super::policy::{Level, Stage, Verdict, is_confidential};
-use super::{Received, Sink, Texts, send, send_last, send_unattended};
+use super::{Received, Sink, Texts, losses, send, send_last, send_unattended};
 use crate::config::{AuditFormat, AuditTruncation};
 
 const MAX_USER_AGENT_BYTES: usize = 1024;
@@ -353,7 +353,7 @@ impl Record {
                 shorter.into_iter().map(|extent| self.encode(state, stage, extent, |event| event.to_json()));
             let fitting = shorter.find(|json| json.len() <= max_event_bytes);
             if fitting.is_none() {
-                AUDITED.lost("truncate", 1);
+                losses::record("truncate", 1, "an event exceeded the size limit even after truncation");
                 tracing::error!(audit_id = self.audit_id, bytes = json.len(), "an audit event is too large, and lost");
             }
             fitting.map(Bytes::from)

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::delivery::Entry;
 use super::event::ITEM_START;
-use super::metrics::AUDITED;
+use super::losses;
 use crate::config::AuditWebhook;
 
 /// The timeout of a call, as in kube-apiserver.
@@ -43,28 +43,23 @@ impl Receiver {
         Ok(Receiver { webhook, backoff: Backoff::of_webhooks(config.initial_backoff), max_batch_bytes })
     }
 
-    /// Sends the events in lists of limited size. Returns the number of events before the first error.
-    pub async fn send(&self, events: &[Entry]) -> usize {
-        let mut bytes = events.first().map_or(0, |event| event.text.len());
-        let fits = |_: &Entry, next: &Entry| {
-            bytes += next.text.len();
-            let fits = bytes <= self.max_batch_bytes;
-            if !fits {
-                bytes = next.text.len();
+    /// Sends the events in lists of limited size. A list that fails doesn't affect the others.
+    pub async fn send(&self, mut events: Vec<Entry>) {
+        while !events.is_empty() {
+            let mut bytes = 0;
+            let fitting = events.iter().take_while(|event| {
+                bytes += event.text.len();
+                bytes <= self.max_batch_bytes
+            });
+            let count = fitting.count().max(1);
+
+            let outcome = self.post(&events[..count]).await;
+            if let Err(error) = &outcome {
+                losses::record("webhook", count, format_args!("the audit webhook failed: {error}"));
+                tracing::error!(%error, lost = count, "audit events are lost: the audit webhook failed");
             }
-            fits
-        };
-        let mut sent = 0;
-        for list in events.chunk_by(fits) {
-            if let Err(error) = self.post(list).await {
-                let lost = events.len() - sent;
-                AUDITED.lost("webhook", lost);
-                tracing::error!(%error, lost, "audit events are lost: the audit webhook failed");
-                break;
-            }
-            sent += list.len();
+            events.drain(..count).for_each(|event| event.settle(outcome.is_ok()));
         }
-        sent
     }
 
     /// Retries after any error, because the events would be lost.

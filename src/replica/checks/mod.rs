@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use kontiki_api::time::Time;
+use kontiki_audit::losses::{self, Loss};
 use kontiki_base::tasks::{self, Trouble};
 use kontiki_limits::footprint::Level;
 use kontiki_raft::Replica;
@@ -38,6 +39,8 @@ use crate::server::status::reports::Report;
 /// The gravest ones are kept. Hundreds of kubelets may expire on one day.
 const MAX_FINDINGS: usize = 100;
 const MAX_MESSAGE_CHARS: usize = 1000;
+/// How long lost audit events are reported, so that a daily check sees them.
+const AUDIT_LOSS_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// What a member with data has started without, because its cluster may need it. Each has a flag, and what follows the
 /// member's name in the message.
@@ -153,6 +156,14 @@ impl Checks {
         if reading.level > Level::Ample {
             let kind = if reading.level == Level::Exhausted { AT_LIMIT } else { NEAR_LIMIT };
             all.push(kind.at(name, format!("{name} {reading}")));
+        }
+        for Loss { plugin, events, last_time, last_reason } in losses::all() {
+            if last_time.elapsed() < AUDIT_LOSS_RETENTION {
+                let noun = if events == 1 { "event" } else { "events" };
+                let time = Time::from_unix(Time::now().seconds - last_time.elapsed().as_secs() as i64);
+                let message = format!("{name} has lost {events} audit {noun}, most recently at {time}: {last_reason}");
+                all.push(AUDIT_EVENTS_LOST.at(name, message).about(plugin));
+            }
         }
         all.extend(expiry::of_clients(name, &server.context.authenticator));
         for held in server.context.held_up_leases() {

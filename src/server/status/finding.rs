@@ -121,6 +121,7 @@ kinds! {
     PART_MISSING: Process "part_missing", Warning, [], "Mend the file, and restart it.";
     FAILED: Process "failed", Warning, [],
         "Read its log. If data was damaged, replace its memory or its disk. Deleting last-failure.json ends this finding.";
+    AUDIT_EVENTS_LOST: Process "audit_events_lost", Warning, [], "See \"Lost events\" in docs/audit.md.";
     TASK_ENDED: Process "task_ended", Critical, [MachineLoss, Next60Days], "Keep its log for a bug report, and restart it.";
     TASK_RESTARTED: Process "task_restarted", Warning, [], "Keep its log for a bug report.";
     TASK_OVERDUE: Process "task_overdue", Unknown, [MachineLoss, Next60Days], "Look for a mount that hangs, and restart it.";
