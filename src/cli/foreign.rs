@@ -42,7 +42,7 @@ const IGNORED: &[(&str, Syntax, &str)] = &[
     ("kubelet-https", Switch, "kubelets are always reached over TLS"),
     ("kubelet-read-only-port", Value, "kubelets are always reached over TLS"),
     ("lease-reuse-duration-seconds", Value, "objects expire individually"),
-    ("livez-grace-period", Value, "/livez succeeds from the start"),
+    ("livez-grace-period", Value, "/livez succeeds while a replica waits for its cluster"),
     ("log-flush-frequency", Value, "logs are not buffered"),
     ("log-json-info-buffer-size", Value, "logs are not buffered"),
     ("log-json-split-stream", Switch, "logs go to stderr"),

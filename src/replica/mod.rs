@@ -78,7 +78,7 @@ use crate::server::browsers::BrowserHeaders;
 use crate::server::clients::Clients;
 use crate::server::config::{Config, ConfigError};
 use crate::server::fairness::Fairness;
-use crate::server::health::Health;
+use crate::server::health::{Health, Startup};
 use crate::server::history::Archive;
 use crate::server::keys::holders;
 use crate::server::status::finding::PART_MISSING;
@@ -146,6 +146,10 @@ pub(crate) async fn run_with(config: Config, threads: Threads, read_flags: Optio
     if let Some(keys) = &data_keys {
         server.health.data_keys.get_or_init(|| keys.clone());
     }
+    // After a crash, a young replica's data may be only in its log. The notes then tell that it has served before.
+    let has_served = notes.release.is_some() || replica.store().view().get("namespaces/default").is_some();
+    let has_peers = joining.is_some() || replica.members().len() != 1;
+    server.health.set_startup(Startup { has_data: has_served && !is_new, has_peers });
     backup::prepare(&server, &config, &pki.cluster, at_rest);
     let reloader = Reloader::new(&server, &config, &pki, tls)?;
     holders::open(&server, &config.data_dir).await;

@@ -1,4 +1,7 @@
 //! The health checks `/livez`, `/readyz` and `/healthz`, with the names of kube-apiserver's checks.
+//!
+//! A check that is requested by name, and all of `/readyz`, mean what they mean in kube-apiserver. `/livez` and `/healthz` as
+//! a whole also serve as liveness probes, so they tolerate a replica that waits for a quorum: a restart would not help it.
 
 use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,11 +22,20 @@ pub struct Health {
     /// The bootstrap objects exist.
     bootstrapped: AtomicBool,
     terminating: AtomicBool,
+    startup: OnceLock<Startup>,
     pub(crate) status: super::status::Status,
     /// It is here because programs construct a `Server`.
     pub(crate) keys: super::keys::Keys,
     /// Set if there is a configuration of encryption.
     pub(crate) data_keys: OnceLock<Arc<DataKeys>>,
+}
+
+/// The situation in which a replica has started.
+pub(crate) struct Startup {
+    /// The replica has served its cluster before.
+    pub(crate) has_data: bool,
+    /// The cluster has other members, for which the replica may have to wait indefinitely.
+    pub(crate) has_peers: bool,
 }
 
 /// The condition that a check tests.
@@ -60,39 +72,41 @@ const CHECKS: &[(&str, Condition, In)] = &[
     ("etcd", Leader, Ready),
     ("etcd-readiness", Leader, Ready),
     ("informer-sync", Leader, Ready),
-    ("poststarthook/start-apiserver-admission-initializer", Nothing, Both),
-    ("poststarthook/generic-apiserver-start-informers", Nothing, Both),
-    ("poststarthook/priority-and-fairness-config-consumer", Nothing, Both),
-    ("poststarthook/priority-and-fairness-filter", Nothing, Both),
-    ("poststarthook/storage-object-count-tracker-hook", Nothing, Both),
-    ("poststarthook/start-apiextensions-informers", Nothing, Both),
-    ("poststarthook/start-apiextensions-controllers", Nothing, Both),
-    ("poststarthook/crd-informer-synced", Nothing, Both),
+    ("poststarthook/start-apiserver-admission-initializer", Bootstrapped, Both),
+    ("poststarthook/generic-apiserver-start-informers", Bootstrapped, Both),
+    ("poststarthook/priority-and-fairness-config-consumer", Bootstrapped, Both),
+    ("poststarthook/priority-and-fairness-filter", Bootstrapped, Both),
+    ("poststarthook/storage-object-count-tracker-hook", Bootstrapped, Both),
+    ("poststarthook/start-apiextensions-informers", Bootstrapped, Both),
+    ("poststarthook/start-apiextensions-controllers", Bootstrapped, Both),
+    ("poststarthook/crd-informer-synced", Bootstrapped, Both),
     ("poststarthook/start-system-namespaces-controller", Bootstrapped, Both),
-    ("poststarthook/peer-endpoint-reconciler-controller", Nothing, Both),
-    ("poststarthook/start-cluster-authentication-info-controller", Nothing, Both),
-    ("poststarthook/start-kube-apiserver-identity-lease-controller", Nothing, Both),
-    ("poststarthook/start-kube-apiserver-identity-lease-garbage-collector", Nothing, Both),
-    ("poststarthook/storage-readiness", Nothing, Both),
+    ("poststarthook/peer-endpoint-reconciler-controller", Bootstrapped, Both),
+    ("poststarthook/start-cluster-authentication-info-controller", Bootstrapped, Both),
+    ("poststarthook/start-kube-apiserver-identity-lease-controller", Bootstrapped, Both),
+    ("poststarthook/start-kube-apiserver-identity-lease-garbage-collector", Bootstrapped, Both),
+    ("poststarthook/storage-readiness", Bootstrapped, Both),
     ("poststarthook/start-legacy-token-tracking-controller", Bootstrapped, Both),
-    ("poststarthook/start-service-ip-repair-controllers", Nothing, Both),
+    ("poststarthook/start-service-ip-repair-controllers", Bootstrapped, Both),
     ("poststarthook/rbac/bootstrap-roles", Bootstrapped, Both),
     ("poststarthook/scheduling/bootstrap-system-priority-classes", Bootstrapped, Both),
     ("poststarthook/priority-and-fairness-config-producer", Bootstrapped, Both),
     ("poststarthook/bootstrap-controller", Bootstrapped, Both),
     ("poststarthook/start-kubernetes-service-cidr-controller", Bootstrapped, Both),
-    ("poststarthook/start-kube-aggregator-informers", Nothing, Both),
-    ("poststarthook/apiservice-status-local-available-controller", Nothing, Both),
-    ("poststarthook/apiservice-status-remote-available-controller", Nothing, Both),
-    ("poststarthook/apiservice-registration-controller", Nothing, Both),
-    ("poststarthook/apiservice-wait-for-first-sync", Nothing, Both),
-    ("poststarthook/apiservice-discovery-controller", Nothing, Both),
-    ("poststarthook/kube-apiserver-autoregistration", Nothing, Both),
+    ("poststarthook/start-kube-aggregator-informers", Bootstrapped, Both),
+    ("poststarthook/apiservice-status-local-available-controller", Bootstrapped, Both),
+    ("poststarthook/apiservice-status-remote-available-controller", Bootstrapped, Both),
+    ("poststarthook/apiservice-registration-controller", Bootstrapped, Both),
+    ("poststarthook/apiservice-discovery-controller", Bootstrapped, Both),
+    ("poststarthook/kube-apiserver-autoregistration", Bootstrapped, Both),
     ("autoregister-completion", Bootstrapped, Both),
-    ("poststarthook/apiservice-openapi-controller", Nothing, Both),
-    ("poststarthook/apiservice-openapiv3-controller", Nothing, Both),
+    ("poststarthook/apiservice-openapi-controller", Bootstrapped, Both),
+    ("poststarthook/apiservice-openapiv3-controller", Bootstrapped, Both),
     ("shutdown", NotStopping, Ready),
 ];
+
+/// A check that only OpenShift has. Earlier releases listed it, so its path still answers.
+const UNLISTED_CHECK: (&str, Condition, In) = ("poststarthook/apiservice-wait-for-first-sync", Bootstrapped, Both);
 
 /// As in kube-apiserver, only `/metrics/slis` has this metric.
 static RESULTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -113,6 +127,11 @@ pub fn paths() -> impl Iterator<Item = String> {
 /// Whether a path belongs to the health endpoints, even if there is no such check.
 pub fn is_check(path: &str) -> bool {
     matches!(path.split('/').nth(1), Some("healthz" | "livez" | "readyz"))
+}
+
+/// Whether a health endpoint needs proof that the replica is up to date.
+pub(super) fn needs_quorum(path: &str) -> bool {
+    path.starts_with("/readyz") || matches!(path, "/healthz/etcd" | "/livez/etcd")
 }
 
 /// The header of `/readyz` with the id of the replica's cluster, in 16 hex digits. Load balancers use it to tell apart
@@ -144,6 +163,10 @@ impl PlainResponse {
 }
 
 impl Health {
+    pub(crate) fn set_startup(&self, startup: Startup) {
+        let _ = self.startup.set(startup);
+    }
+
     pub fn set_caught_up(&self) {
         let _ = self.caught_up.set(());
     }
@@ -177,10 +200,9 @@ impl Health {
             _ => return None,
         };
         let checks = || CHECKS.iter().filter(|(.., place)| *place != others);
-        let failure = |condition: Condition| self.failure(condition, endpoint == "readyz", obstacle);
         if let Some(single) = single {
-            let (_, condition, _) = checks().find(|(name, ..)| *name == single)?;
-            return Some(PlainResponse::of_check(failure(*condition)));
+            let (_, condition, _) = checks().chain([&UNLISTED_CHECK]).find(|(name, ..)| *name == single)?;
+            return Some(PlainResponse::of_check(self.failure(*condition, obstacle)));
         }
         let mut excluded: Vec<&str> = query.all("exclude").collect();
         excluded.sort_unstable();
@@ -193,7 +215,7 @@ impl Health {
                 let _ = writeln!(text, "[+]{name} excluded: ok");
                 continue;
             }
-            let failure = failure(*condition);
+            let failure = self.failure_in(endpoint, *condition, obstacle);
             RESULTS.with_label_values(&[*name, endpoint, if failure.is_some() { "error" } else { "success" }]).inc();
             if let Some(why) = failure {
                 tracing::debug!(check = name, why, "{endpoint} failed");
@@ -231,7 +253,7 @@ impl Health {
         for (endpoint, others, obstacle) in [("healthz", Ready, live), ("livez", Ready, live), ("readyz", Live, ready)]
         {
             for (name, condition, _) in CHECKS.iter().filter(|(.., place)| *place != others) {
-                let passes = u8::from(self.failure(*condition, endpoint == "readyz", obstacle).is_none());
+                let passes = u8::from(self.failure_in(endpoint, *condition, obstacle).is_none());
                 // Writing to a string can't fail.
                 let _ = writeln!(text, "kubernetes_healthcheck{{name=\"{name}\",type=\"{endpoint}\"}} {passes}");
             }
@@ -240,11 +262,29 @@ impl Health {
         text + &TextEncoder::new().encode_to_string(&RESULTS.collect()).unwrap_or_default()
     }
 
-    fn failure(&self, condition: Condition, ready: bool, obstacle: Option<&'static str>) -> Option<&'static str> {
+    /// Whether an endpoint as a whole passes before this process has checked the bootstrap objects.
+    fn tolerates_startup(&self, endpoint: &str) -> bool {
+        let startup = self.startup.get();
+        match endpoint {
+            // Scripts wait for this path, and then expect the default roles.
+            "healthz" => startup.is_none_or(|startup| startup.has_data && startup.has_peers),
+            // A probe must not interrupt a replica that downloads its first snapshot, either.
+            "livez" => startup.is_none_or(|startup| startup.has_data || startup.has_peers),
+            _ => false,
+        }
+    }
+
+    /// The reason why a check fails as a part of this endpoint.
+    fn failure_in(&self, endpoint: &str, condition: Condition, obstacle: Option<&'static str>) -> Option<&'static str> {
+        if condition == Bootstrapped && self.tolerates_startup(endpoint) {
+            return None;
+        }
+        self.failure(condition, obstacle)
+    }
+
+    fn failure(&self, condition: Condition, obstacle: Option<&'static str>) -> Option<&'static str> {
         match condition {
             Nothing => None,
-            // A restart would not help a replica that waits for the others, so liveness ignores this check.
-            Bootstrapped if !ready => None,
             Bootstrapped => (!self.bootstrapped.load(Ordering::Relaxed)).then_some("not finished"),
             NotStopping => self.terminating.load(Ordering::Relaxed).then_some("process is shutting down"),
             Leader if !self.is_caught_up() => Some("this replica has not caught up yet"),
@@ -279,6 +319,18 @@ mod tests {
         assert_eq!(ask(&health, "/readyz", "exclude=shutdown").0, 200);
         assert_eq!(ask(&health, "/livez/etcd", ""), (200, "ok".into()));
         assert_eq!(ask(&health, "/readyz/etcd", ""), (200, "ok".into()));
+    }
+
+    #[test]
+    fn replica_without_peers_is_healthy_only_after_bootstrapping() {
+        for (has_data, livez) in [(false, 500), (true, 200)] {
+            let health = Health::default();
+            health.set_startup(Startup { has_data, has_peers: false });
+            let codes = || ["/healthz", "/livez"].map(|path| ask(&health, path, "").0);
+            assert_eq!(codes(), [500, livez]);
+            health.set_bootstrapped();
+            assert_eq!(codes(), [200, 200]);
+        }
     }
 
     #[test]

@@ -165,7 +165,7 @@ fn only_get(head: &Parts) -> Result<()> {
 /// Returns the reason why this replica can't serve, if any. Readiness needs a linearizable read as proof, because
 /// a partitioned replica still knows its last leader.
 pub(crate) async fn obstacle(server: &Server, path: &str) -> Option<&'static str> {
-    if !path.starts_with("/readyz") {
+    if !super::health::needs_quorum(path) {
         return (!server.context.replica.is_alive()).then_some("the replicated store has failed or does not respond");
     }
     if let Some(divergence) = server.divergence() {
