@@ -8,7 +8,7 @@ use kontiki_base::metrics::Counted;
 use kontiki_base::tasks::report_panic;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Token;
 use super::keys::Key;
@@ -47,8 +47,8 @@ struct State {
     keys: Option<Arc<Vec<Key>>>,
     /// The reason why the last fetch failed.
     error: Option<Arc<str>>,
-    /// The number of finished fetches.
-    fetches: u64,
+    started_fetches: u64,
+    finished_fetches: u64,
     /// The time of the next regular fetch.
     next: Option<Instant>,
 }
@@ -97,28 +97,39 @@ impl KeyCache {
         self.find(|keys| is_signed(token, keys)).await.map(drop)
     }
 
-    /// Returns the keys if they fit. If the known ones don't, they are fetched again.
+    /// Returns the keys if they fit. If the known ones don't, they are fetched again, even if the last fetch failed: the
+    /// issuer may be back, and clients discard a token that is rejected.
     pub(crate) async fn find(&self, fit: impl Fn(&[Key]) -> bool) -> Result<Arc<Vec<Key>>, Unverified> {
-        let known = self.state.borrow().clone();
-        let keys = known.keys.ok_or(Unverified::NoKeys)?;
-        if fit(&keys) {
+        let mut known = self.state.borrow().clone();
+        let fitting = |state: &State| state.keys.clone().filter(|keys| fit(keys));
+        if let Some(keys) = fitting(&known) {
             return Ok(keys);
         }
-        if let Some(error) = known.error {
-            return Err(Unverified::Unavailable(error));
-        }
+
         let _waiting =
             self.waiting.try_acquire().map_err(|_| Unverified::Unavailable("too many tokens wait".into()))?;
         let _counted = Counted::new(METRICS.tokens_waiting.clone());
-        self.wanted.notify_one();
-        let mut state = self.state.clone();
-        let newer = timeout(REFRESH_TIMEOUT, state.wait_for(|state| state.fetches > known.fetches)).await;
-        let Ok(Ok(newer)) = newer.map(|state| state.map(|state| state.clone())) else {
-            return Err(Unverified::Unavailable("timed out".into()));
-        };
-        match newer.keys {
-            Some(keys) if fit(&keys) => Ok(keys),
-            _ => Err(newer.error.map_or(Unverified::Wrong, Unverified::Unavailable)),
+        let deadline = Instant::now() + REFRESH_TIMEOUT;
+        let mut states = self.state.clone();
+        // A running fetch can accept the token. It can't reject the token, because it may predate the key.
+        let decisive_fetch = known.started_fetches + 1;
+        while known.finished_fetches < decisive_fetch {
+            if known.started_fetches == known.finished_fetches {
+                self.wanted.notify_one();
+            }
+            let finished = known.finished_fetches;
+            known = match timeout_at(deadline, states.wait_for(|state| state.finished_fetches > finished)).await {
+                Ok(Ok(state)) => state.clone(),
+                _ => return Err(Unverified::Unavailable("timed out".into())),
+            };
+            if let Some(keys) = fitting(&known) {
+                return Ok(keys);
+            }
+        }
+
+        match known.keys {
+            Some(_) => Err(known.error.map_or(Unverified::Wrong, Unverified::Unavailable)),
+            None => Err(Unverified::NoKeys),
         }
     }
 }
@@ -131,12 +142,13 @@ pub fn is_signed(token: &Token<'_>, keys: &[Key]) -> bool {
 async fn fetch_repeatedly(source: impl Source, states: watch::Sender<State>, wanted: Arc<Notify>) {
     let mut failures = 0;
     loop {
+        states.send_modify(|state| state.started_fetches += 1);
         let fetched = source.fetch().await;
         let failed = fetched.is_err();
         failures = if failed { failures + 1 } else { 0 };
         let mut pause = (MIN_FETCH_INTERVAL * failures).min(MAX_RETRY_INTERVAL);
         states.send_modify(|state| {
-            state.fetches += 1;
+            state.finished_fetches += 1;
             match fetched {
                 Ok((keys, lifetime)) => {
                     (state.keys, state.error) = (Some(Arc::new(keys)), None);
@@ -148,10 +160,9 @@ async fn fetch_repeatedly(source: impl Source, states: watch::Sender<State>, wan
         });
         sleep(MIN_FETCH_INTERVAL).await;
         let rest = sleep(pause.saturating_sub(MIN_FETCH_INTERVAL));
-        // While the issuer can't be reached, tokens don't wait for it.
         tokio::select! {
             () = rest => {}
-            () = wanted.notified(), if !failed => {}
+            () = wanted.notified() => {}
         }
     }
 }
@@ -172,6 +183,32 @@ mod tests {
         async fn fetch(&self) -> Result<(Vec<Key>, Duration), String> {
             let pems = self.0.lock().clone().ok_or("unreachable")?;
             Ok((pems.iter().map(|pem| Key::of_pem(pem).unwrap()).collect(), Duration::from_secs(600)))
+        }
+    }
+
+    /// An issuer whose response takes two seconds to arrive.
+    struct SlowIssuer(Issuer);
+
+    impl Source for SlowIssuer {
+        async fn fetch(&self) -> Result<(Vec<Key>, Duration), String> {
+            let fetched = self.0.fetch().await;
+            sleep(Duration::from_secs(2)).await;
+            fetched
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn token_is_accepted_whenever_its_key_was_published_before_it_arrived() {
+        let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let token = PrivateKey::of_pem(&key).unwrap().sign(&json!({})).unwrap();
+        for before in [None, Some(Vec::new())] {
+            for millis in (0..20_000).step_by(700) {
+                let issuer = Issuer(Arc::new(Mutex::new(before.clone())));
+                let cache = KeyCache::follow(SlowIssuer(issuer.clone()));
+                sleep(Duration::from_millis(millis)).await;
+                *issuer.0.lock() = Some(vec![key.clone()]);
+                assert_eq!(cache.verify(&Token::parse(&token).unwrap()).await, Ok(()), "{before:?} for {millis} ms");
+            }
         }
     }
 

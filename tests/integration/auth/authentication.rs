@@ -240,6 +240,25 @@ async fn tokens_of_issuers_and_the_webhook_are_accepted_by_every_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn first_token_is_accepted_after_an_issuer_outage_during_startup() {
+    let issuer = Issuer::start().await;
+    tokio::task::spawn_blocking(move || {
+        let keys = issuer.documents.lock().unwrap().remove("/keys").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("authentication.json");
+        std::fs::write(&file, configuration(&[issuer.authenticator("oidc:")])).unwrap();
+        let cluster = Cluster::start(1, &[&format!("--authentication-config={}", file.display())]);
+        let jane = cluster.client(0).with_token(&issuer.token(json!({})));
+        assert_eq!(jane.get("/api").code, 401);
+
+        issuer.serve("/keys", keys);
+        assert_eq!(jane.get("/api").code, 200);
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn fetches_of_keys_have_no_metrics_without_their_gate() {
     let issuer = Issuer::start().await;
     tokio::task::spawn_blocking(move || {
