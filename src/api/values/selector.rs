@@ -304,7 +304,10 @@ impl FieldSelector {
 
     pub fn parse(text: &str) -> Result<FieldSelector, String> {
         let mut selector = FieldSelector::default();
-        for term in split_terms(text) {
+        // As upstream, so that authorizers and error messages don't depend on the order of the terms.
+        let mut terms = split_terms(text);
+        terms.sort_unstable();
+        for term in terms {
             if term.is_empty() {
                 continue;
             }
@@ -422,7 +425,7 @@ mod tests {
 
     #[test]
     fn field_selectors_match() {
-        let selector = FieldSelector::parse(r"spec.nodeName=n1,status.phase!=Failed,x==a\,b").expect("well-formed");
+        let selector = FieldSelector::parse(r"status.phase!=Failed,spec.nodeName=n1,x==a\,b").expect("well-formed");
         let found: Vec<_> = selector.0.iter().map(|r| (&*r.field, r.equal, &*r.value)).collect();
         assert_eq!(found, [("spec.nodeName", true, "n1"), ("status.phase", false, "Failed"), ("x", true, "a,b")]);
         assert!(FieldSelector::parse("nothing").is_err());
