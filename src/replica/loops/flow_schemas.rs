@@ -1,13 +1,13 @@
 //! Maintains the status of flow schemas: whether their priority level exists.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use kontiki_api::error::Result;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
-use kontiki_storage::{Revision, View};
+use kontiki_storage::{Outcome, Revision, View};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde_json::{Value, json};
@@ -23,6 +23,32 @@ const MANAGER: &str = "api-priority-and-fairness-config-consumer-v1";
 /// Changes within this time are processed together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The rate limit for the status of one flow schema, as in kube-apiserver. Without it, a controller that disagrees about
+/// the status would fill the store with revisions.
+const MAX_UPDATES_PER_WINDOW: usize = 6;
+const UPDATE_WINDOW: Duration = Duration::from_secs(60);
+
+/// The times of the status updates within the last [`UPDATE_WINDOW`], by the UID of the flow schema.
+#[derive(Default)]
+struct RecentUpdates(HashMap<String, Vec<Instant>>);
+
+impl RecentUpdates {
+    fn expire(&mut self) {
+        self.0.retain(|_, times| {
+            times.retain(|time| time.elapsed() < UPDATE_WINDOW);
+            !times.is_empty()
+        });
+    }
+
+    fn is_at_limit(&self, uid: &str) -> bool {
+        self.0.get(uid).is_some_and(|times| times.len() >= MAX_UPDATES_PER_WINDOW)
+    }
+
+    fn record(&mut self, uid: &str) {
+        self.0.entry(uid.to_owned()).or_default().push(Instant::now());
+    }
+}
+
 /// The number of objects and the newest revision among them. Any write or deletion changes one of the two.
 type Version = (usize, Revision);
 
@@ -32,11 +58,13 @@ pub async fn keep(server: Arc<Server>) {
     let tables = [SCHEMAS, LEVELS].map(|prefix| server.context.replica.store().news(prefix.trim_end_matches('/')));
     let mut change = change_of(&tables);
     let mut settled = None;
+    let mut updates = RecentUpdates::default();
     loop {
         // A replica can become the leader without a new revision.
         let _ = tokio::time::timeout(TICK, change).await;
         tokio::time::sleep(BATCH_INTERVAL).await;
         change = change_of(&tables);
+        updates.expire();
         if !server.context.replica.is_leader() || !server.context.replica.has_quorum() {
             settled = None;
             continue;
@@ -46,8 +74,8 @@ pub async fn keep(server: Arc<Server>) {
         if settled == Some(version) {
             continue;
         }
-        match settle(&server, &view).await {
-            Ok(()) => settled = Some(version),
+        match settle(&server, &view, &mut updates).await {
+            Ok(is_complete) => settled = is_complete.then_some(version),
             Err(error) => tracing::debug!(%error, "failed to update the status of flow schemas"),
         }
     }
@@ -58,7 +86,9 @@ fn version(view: &View) -> Version {
     records.fold((0, 0), |(count, last), record| (count + 1, last.max(record.modified)))
 }
 
-async fn settle(server: &Server, view: &View) -> Result<()> {
+/// Corrects the status of all flow schemas. Returns false if the rate limit has postponed an update.
+async fn settle(server: &Server, view: &View, updates: &mut RecentUpdates) -> Result<bool> {
+    let mut is_complete = true;
     let registry = server.context.registry();
     let levels: HashSet<&str> = view.prefix(LEVELS).map(|level| &level.key.as_str()[LEVELS.len()..]).collect();
     for record in view.prefix(SCHEMAS) {
@@ -67,14 +97,23 @@ async fn settle(server: &Server, view: &View) -> Result<()> {
         let wanted = condition(level, levels.contains(level));
         let there = schema.list_at(&["status", "conditions"]).iter().find(|c| c.text_at(&["type"]) == "Dangling");
         let same = |field: &str| there.is_some_and(|there| there.at(&[field]) == wanted.at(&[field]));
-        if same("status") && same("message") {
+        if same("status") && same("reason") && same("message") {
             continue;
         }
+        let uid = schema.text_at(&["metadata", "uid"]);
+        if updates.is_at_limit(uid) {
+            is_complete = false;
+            continue;
+        }
+
         let transaction = internal::update(&registry, record, |object| set(object, wanted))?;
         // After a conflict, the next round continues with the new state.
-        server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        let outcome = server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?;
+        if matches!(outcome, Outcome::Committed { .. }) {
+            updates.record(uid);
+        }
     }
-    Ok(())
+    Ok(is_complete)
 }
 
 /// The `Dangling` condition of a flow schema that refers to this priority level.
