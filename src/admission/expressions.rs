@@ -75,6 +75,7 @@ pub struct Inputs<'d> {
     object: Option<Cow<'d, Value>>,
     old: Option<Cow<'d, Value>>,
     request: OnceCell<Value>,
+    request_in_conditions: OnceCell<Value>,
     authorizer: Asker<'d>,
 }
 
@@ -88,6 +89,7 @@ impl<'d> Inputs<'d> {
             object: object.map(|object| subject.show(object, form)).transpose()?,
             old: subject.old.map(|old| subject.show(old, form)).transpose()?,
             request: OnceCell::new(),
+            request_in_conditions: OnceCell::new(),
             authorizer: Asker(request),
         })
     }
@@ -101,10 +103,18 @@ impl<'d> Inputs<'d> {
         self.object.as_deref()
     }
 
-    fn request(&self) -> &Value {
-        match self.form.kind == self.subject.form().kind {
-            true => self.subject.description(),
-            false => self.request.get_or_init(|| self.subject.describe(self.form)),
+    /// The `request` variable, with the matched kind and resource. As in kube-apiserver, match conditions instead see the
+    /// resource that the client used.
+    fn request(&self, is_match_condition: bool) -> &Value {
+        let requested = self.subject.form();
+        // The kinds alone don't tell: all versions of a resource share the kind `Scale`.
+        if self.form.kind == requested.kind && self.form.resource == requested.resource {
+            self.subject.description()
+        } else if is_match_condition {
+            let form = || Form { resource: requested.resource.clone(), kind: self.form.kind.clone() };
+            self.request_in_conditions.get_or_init(|| self.subject.describe(&form()))
+        } else {
+            self.request.get_or_init(|| self.subject.describe(self.form))
         }
     }
 
@@ -122,8 +132,8 @@ impl<'d> Inputs<'d> {
 pub struct Bindings<'d> {
     pub inputs: &'d Inputs<'d>,
     pub params: Option<&'d Value>,
-    /// Whether `namespaceObject` is set. It is null in match conditions.
-    pub namespace: bool,
+    /// Match conditions have no `namespaceObject`, and their own `request`.
+    pub is_match_condition: bool,
 }
 
 impl<'d> Variables<'d> for Bindings<'d> {
@@ -134,8 +144,8 @@ impl<'d> Variables<'d> for Bindings<'d> {
             "object" => json(inputs.object()),
             "oldObject" => json(inputs.old.as_deref()),
             "params" => json(self.params),
-            "request" => json(Some(inputs.request())),
-            "namespaceObject" => json(if self.namespace { inputs.namespace()? } else { None }),
+            "request" => json(Some(inputs.request(self.is_match_condition))),
+            "namespaceObject" => json(if self.is_match_condition { None } else { inputs.namespace()? }),
             "authorizer" => cel::Value::authorizer(&inputs.authorizer),
             "authorizer.requestResource" => {
                 let subject = inputs.subject;

@@ -147,7 +147,7 @@ fn conditions_hold<'d, R>(
         return Ok(true);
     }
     let begun = Instant::now();
-    let base = Bindings { inputs, params, namespace: false };
+    let base = Bindings { inputs, params, is_match_condition: true };
     let held = policy.conditions.hold(&Composed::new(&base, &policy.variables));
     policy_conditions_evaluated(&policy.name, inputs.operation(), &held, begun.elapsed());
     held

@@ -157,7 +157,7 @@ fn invoke(
         let begun = Instant::now();
         let outcome = {
             let inputs = Inputs::new(subject, &invocation.form, Some(object))?;
-            let base = Bindings { inputs: &inputs, params: values, namespace: true };
+            let base = Bindings { inputs: &inputs, params: values, is_match_condition: false };
             apply(subject, policy, change, invocation, &base)
         };
         let observe = |error_type: &str| {

@@ -207,7 +207,7 @@ fn evaluate<'p: 'd, 'd>(
         Ok(false) => return Vec::new(),
         Err(why) => return vec![Objection::of_fault(why, begun.elapsed())],
     }
-    let base = Bindings { inputs, params, namespace: true };
+    let base = Bindings { inputs, params, is_match_condition: false };
     let mut budget = RUNTIME_BUDGET;
     let variables = Composed::new(&base, &policy.variables);
     let mut objections = Vec::new();

@@ -245,7 +245,7 @@ impl Hook {
         let begun = Instant::now();
         let held = {
             let inputs = Inputs::new(subject, &form, object)?;
-            let base = Bindings { inputs: &inputs, params: None, namespace: false };
+            let base = Bindings { inputs: &inputs, params: None, is_match_condition: true };
             self.conditions.hold(&Composed::new(&base, &[]))
         };
         metrics::conditions_evaluated(self, subject.operation, &held, begun.elapsed());
