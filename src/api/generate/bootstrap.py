@@ -17,8 +17,6 @@ FILES = [
 AGGREGATE = "rbac.authorization.k8s.io/"
 # What the copy of Kubernetes in OpenShift adds: the beginnings of names, and the ends of rules.
 DOWNSTREAM = ("system:openshift:", "system:controller:service-ca-cert-publisher", " endpointslices/restricted")
-# The server that tests/release records has all of them but the first, and so have existing clusters.
-RECORDED = 36
 
 
 def join(values: Iterable[str]) -> str:
@@ -47,13 +45,12 @@ def lines_of(item: dict[str, Any]) -> Iterator[str]:
             yield f" {join(rule['verbs'])} {join(rule['apiGroups'])} {join(rule['resources'])}{names}"
 
 
-def generate(checkout: Path, minor: int, present: list[str]) -> list[str]:
-    left_out = DOWNSTREAM[:1] if minor == RECORDED else DOWNSTREAM
+def generate(checkout: Path, present: list[str]) -> list[str]:
     lines: list[str] = []
     for names in FILES:
         texts = ((checkout / TESTDATA / f"{name}.yaml").read_text() for name in names)
         items = [item for text in texts for item in yaml.safe_load(text)["items"]]
-        items = [item for item in items if not item["metadata"]["name"].startswith(left_out)]
+        items = [item for item in items if not item["metadata"]["name"].startswith(DOWNSTREAM)]
         lines += [line for item in sorted(items, key=lambda item: place(item["metadata"])) for line in lines_of(item)]
-    lines = [line for line in lines if not line.endswith(left_out)]
+    lines = [line for line in lines if not line.endswith(DOWNSTREAM)]
     return lines + present[next(at for at, line in enumerate(present) if line.startswith("prioritylevel ")):]
