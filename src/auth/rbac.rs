@@ -21,7 +21,7 @@ const CLUSTER_BINDINGS: &str = "clusterrolebindings.rbac.authorization.k8s.io";
 const BINDINGS: &str = "rolebindings.rbac.authorization.k8s.io";
 
 /// A `PolicyRule` of a role.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Rule {
     pub verbs: Vec<String>,
@@ -109,9 +109,10 @@ impl fmt::Display for Grant {
 /// Namespace and name. The namespace of cluster-scoped objects is empty.
 type NamespacedName = (String, String);
 
-/// The maximum number of texts in the rules that are returned for a user. Each of their bindings adds its whole role.
-/// A text counts once more for each 64 bytes.
-const MAX_TEXTS: usize = 100_000;
+/// The maximum number of strings in the rules that are returned for a user. A string counts once more for each 64 bytes.
+const MAX_TEXTS: usize = 250_000;
+/// kube-apiserver returns a role once for each binding. Repetitions grant nothing, so they are left out beyond this many strings.
+const MAX_TEXTS_WITH_REPETITIONS: usize = 10_000;
 pub(crate) const TOO_MANY_RULES: &str = "there are too many rules";
 /// The maximum number of broken bindings that an error names.
 const MAX_ERRORS: usize = 100;
@@ -162,8 +163,15 @@ impl Rbac {
 
     /// Returns all rules that apply to a user in a namespace, and the errors of broken bindings.
     pub fn rules(&self, user: &User, namespace: &str) -> (Vec<Rule>, Vec<String>) {
-        let (mut all, mut errors, mut texts) = (Vec::new(), Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut errors = Vec::new();
+        let mut texts = 0;
+        let mut seen = HashSet::new();
         let stopped = self.visit(user, namespace, &mut errors, |rules| {
+            let is_repeated = !seen.insert(rules.as_ptr());
+            if is_repeated && texts > MAX_TEXTS_WITH_REPETITIONS {
+                return false;
+            }
             texts += rules.iter().map(Rule::texts).sum::<usize>();
             let is_full = texts > MAX_TEXTS;
             if !is_full {
@@ -421,7 +429,8 @@ mod tests {
         let user = User { groups: vec!["devs".into()], ..User::default() };
 
         let (rules, errors) = rbac.rules(&user, "x");
-        assert_eq!((rules.len(), errors.len()), (MAX_TEXTS / 1003, 1));
+        assert_eq!((rules.len(), errors.len()), (MAX_TEXTS_WITH_REPETITIONS.div_ceil(1003), MAX_ERRORS));
+        assert!(errors.iter().all(|error| error != TOO_MANY_RULES));
         assert!(rbac.rules(&user, "y").0.is_empty());
         let get = |namespace, name| {
             let what = ResourceOrPath::Resource { group: "", resource: "pods", subresource: "", namespace, name };

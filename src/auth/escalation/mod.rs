@@ -1,13 +1,16 @@
 //! Privilege escalation checks of RBAC: nobody may grant permissions that they don't have.
 
+mod rule_index;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use kontiki_api::field::{abridged, go_quote};
 
+use self::rule_index::{Field, RuleIndex, RuleSet};
 use super::rbac::Rule;
 
-/// The maximum number of comparisons between wanted items and held rules. Beyond it, the check fails.
-const MAX_COMPARISONS: usize = 5_000_000;
+/// The maximum work of one check, beyond which it fails. A step compares a wanted value with up to 64 held rules.
+const MAX_STEPS: usize = 5_000_000;
 /// The maximum number of missing permissions (a verb on a resource) in the error. Others are counted.
 const MAX_DESCRIBED: usize = 10_000;
 
@@ -16,10 +19,16 @@ const MAX_DESCRIBED: usize = 10_000;
 /// A rule grants every combination of its verbs, groups, resources and names. Instead of enumerating the combinations,
 /// items that the same held rules accept are decided together.
 pub fn missing(held: &[Rule], wanted: &[Rule]) -> Vec<String> {
-    let held: Vec<Held<'_>> = held.iter().map(Held::new).collect();
-    let held: Vec<&Held<'_>> = held.iter().collect();
-    let (mut comparisons, mut missing) = (Comparisons::default(), Missing::default());
-    let all_compared = wanted.iter().try_for_each(|rule| compare(rule, &held, &mut comparisons, &mut missing));
+    // Most grants pass on a role that the user holds, or one that is aggregated into it.
+    let identical: HashSet<&Rule> = held.iter().collect();
+    let wanted: Vec<&Rule> = wanted.iter().filter(|rule| !identical.contains(rule)).collect();
+    if wanted.is_empty() {
+        return Vec::new();
+    }
+
+    let mut comparison = Comparison { held: &RuleIndex::new(held), steps: 0 };
+    let mut missing = Missing::default();
+    let all_compared = wanted.into_iter().try_for_each(|rule| comparison.find_missing(rule, &mut missing));
     let mut lines: Vec<String> = missing.describe().into_iter().collect();
     if missing.omitted > 0 {
         lines.push(format!("and {} more permissions", missing.omitted));
@@ -30,113 +39,56 @@ pub fn missing(held: &[Rule], wanted: &[Rule]) -> Vec<String> {
     lines
 }
 
-/// Finds the permissions of one wanted rule that are not held. Returns `None` if that takes too many comparisons.
-fn compare<'w>(
-    rule: &'w Rule,
-    held: &[&Held<'_>],
-    comparisons: &mut Comparisons,
-    missing: &mut Missing<'w>,
-) -> Option<()> {
-    for (rules, groups) in comparisons.split(&rule.api_groups, held, Held::has_group)? {
-        for (rules, resources) in comparisons.split(&rule.resources, &rules, Held::has_resource)? {
-            let by_name = match rule.resource_names.as_slice() {
-                [] => vec![(rules.into_iter().filter(|rule| rule.names.is_empty()).collect(), Vec::new())],
-                names => comparisons.split(names, &rules, Held::has_name)?,
-            };
-            for (rules, names) in by_name {
-                let verbs = comparisons.lacking(&rule.verbs, &rules)?;
-                missing.add_resources(&groups, &resources, &names, &verbs);
+/// Compares wanted rules with the held ones. Its methods return `None` once the work exceeds [`MAX_STEPS`].
+struct Comparison<'h> {
+    held: &'h RuleIndex<'h>,
+    steps: usize,
+}
+
+impl Comparison<'_> {
+    /// Finds the permissions of one wanted rule that are not held.
+    fn find_missing<'w>(&mut self, rule: &'w Rule, missing: &mut Missing<'w>) -> Option<()> {
+        let held = self.held;
+        for (rules, groups) in self.split(Field::Group, &rule.api_groups, &held.all)? {
+            for (rules, resources) in self.split(Field::Resource, &rule.resources, &rules)? {
+                let by_name = match rule.resource_names.as_slice() {
+                    [] => BTreeMap::from([(rules.intersect_any(&[&held.unnamed], &mut self.steps), Vec::new())]),
+                    names => self.split(Field::Name, names, &rules)?,
+                };
+                for (rules, names) in by_name {
+                    let verbs = self.lacking(&rule.verbs, &rules)?;
+                    missing.add_resources(&groups, &resources, &names, &verbs);
+                }
             }
         }
-    }
-    for (rules, urls) in comparisons.split(&rule.non_resource_urls, held, Held::has_url)? {
-        let verbs = comparisons.lacking(&rule.verbs, &rules)?;
-        missing.add_urls(&urls, &verbs);
-    }
-    Some(())
-}
-
-/// A held rule with its lists as sets.
-struct Held<'r> {
-    verbs: HashSet<&'r str>,
-    groups: HashSet<&'r str>,
-    resources: HashSet<&'r str>,
-    /// Empty: all names.
-    names: HashSet<&'r str>,
-    urls: HashSet<&'r str>,
-    /// The part of URLs before a final `*`.
-    url_prefixes: Vec<&'r str>,
-}
-
-impl<'r> Held<'r> {
-    fn new(rule: &'r Rule) -> Held<'r> {
-        fn set(list: &[String]) -> HashSet<&str> {
-            list.iter().map(String::as_str).collect()
+        for (rules, urls) in self.split(Field::Url, &rule.non_resource_urls, &held.all)? {
+            let verbs = self.lacking(&rule.verbs, &rules)?;
+            missing.add_urls(&urls, &verbs);
         }
-        let prefixes = rule.non_resource_urls.iter().filter(|url| url.ends_with('*'));
-        Held {
-            verbs: set(&rule.verbs),
-            groups: set(&rule.api_groups),
-            resources: set(&rule.resources),
-            names: set(&rule.resource_names),
-            urls: set(&rule.non_resource_urls),
-            url_prefixes: prefixes.map(|url| url.trim_end_matches('*')).collect(),
-        }
+        Some(())
     }
 
-    fn has_verb(&self, verb: &str) -> bool {
-        self.verbs.contains("*") || self.verbs.contains(verb)
-    }
-
-    fn has_group(&self, group: &str) -> bool {
-        self.groups.contains("*") || self.groups.contains(group)
-    }
-
-    fn has_resource(&self, resource: &str) -> bool {
-        let of_any = || resource.split_once('/').map(|(_, subresource)| format!("*/{subresource}"));
-        self.resources.contains("*")
-            || self.resources.contains(resource)
-            || of_any().is_some_and(|any| self.resources.contains(&*any))
-    }
-
-    fn has_name(&self, name: &str) -> bool {
-        self.names.is_empty() || self.names.contains(name)
-    }
-
-    fn has_url(&self, url: &str) -> bool {
-        self.urls.contains(url) || self.url_prefixes.iter().any(|prefix| url.starts_with(prefix))
-    }
-}
-
-/// A counter that enforces [`MAX_COMPARISONS`].
-#[derive(Default)]
-struct Comparisons(usize);
-
-impl Comparisons {
-    /// Groups the items by the rules that accept them.
-    fn split<'i, 'h>(
+    /// Groups the values by which of the rules accept them.
+    fn split<'w>(
         &mut self,
-        items: &'i [String],
-        rules: &[&'h Held<'h>],
-        accepts: fn(&Held<'h>, &str) -> bool,
-    ) -> Option<Vec<(Vec<&'h Held<'h>>, Vec<&'i str>)>> {
-        let cost: usize = 1 + rules.iter().map(|rule| 1 + rule.url_prefixes.len()).sum::<usize>();
-        let mut classes: BTreeMap<Vec<usize>, Vec<&str>> = BTreeMap::new();
-        for item in items {
-            self.0 = self.0.saturating_add(cost.saturating_mul(1 + item.len() / 64));
-            if self.0 > MAX_COMPARISONS {
+        field: Field,
+        values: &'w [String],
+        rules: &RuleSet,
+    ) -> Option<BTreeMap<RuleSet, Vec<&'w str>>> {
+        let mut classes: BTreeMap<RuleSet, Vec<&str>> = BTreeMap::new();
+        for value in values {
+            let accepting = self.held.accepting(rules, field, value, &mut self.steps);
+            if self.steps > MAX_STEPS {
                 return None;
             }
-            let accepting = rules.iter().enumerate().filter(|(_, rule)| accepts(rule, item)).map(|(i, _)| i);
-            classes.entry(accepting.collect()).or_default().push(item);
+            classes.entry(accepting).or_default().push(value);
         }
-        let rules_of = |indexes: Vec<usize>| indexes.into_iter().map(|i| rules[i]).collect();
-        Some(classes.into_iter().map(|(indexes, items)| (rules_of(indexes), items)).collect())
+        Some(classes)
     }
 
     /// The verbs that none of the rules has.
-    fn lacking<'i>(&mut self, verbs: &'i [String], rules: &[&Held<'_>]) -> Option<Vec<&'i str>> {
-        let classes = self.split(verbs, rules, Held::has_verb)?;
+    fn lacking<'w>(&mut self, verbs: &'w [String], rules: &RuleSet) -> Option<Vec<&'w str>> {
+        let classes = self.split(Field::Verb, verbs, rules)?;
         let lacking = classes.into_iter().find(|(rules, _)| rules.is_empty());
         Some(lacking.map(|(_, verbs)| verbs).unwrap_or_default())
     }
@@ -254,15 +206,76 @@ mod tests {
 
     #[test]
     fn too_many_comparisons_are_refused() {
-        let rule = |i: usize| Rule {
-            verbs: vec!["get".into()],
-            api_groups: vec!["".into()],
-            resources: vec![format!("r{i}")],
+        let rule = |non_resource_urls| Rule { verbs: vec!["get".into()], non_resource_urls, ..Rule::default() };
+        let held = rule((0..3000).map(|n| format!("/{n}*")).collect());
+        assert!(missing(&[held], &[rule(numbered("/", 3000))])[0].contains("too many rules to compare"));
+    }
+
+    #[test]
+    fn subset_of_a_role_for_thousands_of_kinds_is_covered() {
+        let role = |verb: &str| -> Vec<Rule> {
+            let rules_of_kind = |n: usize| {
+                let objects =
+                    json!({"verbs": [verb], "apiGroups": [format!("g{}", n / 10)], "resources": [format!("k{n}")]});
+                let crd = json!({"verbs": [verb], "apiGroups": ["e"], "resources": ["crds"], "resourceNames": [format!("k{n}")]});
+                [objects.clone(), objects.clone(), objects, crd]
+            };
+            serde_json::from_value((0..4000).flat_map(rules_of_kind).collect()).unwrap()
+        };
+        assert_eq!(missing(&role("*"), &role("get")), Vec::<String>::new());
+    }
+
+    /// An oracle that tries every single permission against every held rule.
+    fn covers(held: &[Rule], wanted: &Rule) -> bool {
+        let has = |list: &[String], value: &str| list.iter().any(|item| item == value || item == "*");
+        let mut names: Vec<_> = wanted.resource_names.iter().map(Some).collect();
+        if names.is_empty() {
+            names.push(None);
+        }
+        let is_held = |verb: &str, group: &str, resource: &str, name: Option<&String>| {
+            held.iter().any(|rule| {
+                has(&rule.verbs, verb)
+                    && has(&rule.api_groups, group)
+                    && (has(&rule.resources, resource) || resource.ends_with("/s") && has(&rule.resources, "*/s"))
+                    && (rule.resource_names.is_empty() || name.is_some_and(|name| rule.resource_names.contains(name)))
+            })
+        };
+        wanted.verbs.iter().all(|verb| {
+            wanted.api_groups.iter().all(|group| {
+                wanted.resources.iter().all(|resource| names.iter().all(|name| is_held(verb, group, resource, *name)))
+            })
+        })
+    }
+
+    /// A permission that the user lacks must never pass.
+    #[test]
+    fn index_agrees_with_enumerating_all_permissions() {
+        const VALUES: [&str; 8] = ["*", "*/s", "a/s", "b/s", "a", "b", "c", "d"];
+        let mut state = 1_u64;
+        let mut random = |bound: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 33) as usize % bound
+        };
+        let mut list = |least: usize| -> Vec<String> {
+            (0..least + random(2)).map(|_| VALUES[random(VALUES.len())].to_owned()).collect()
+        };
+        let mut rule = || Rule {
+            verbs: list(1),
+            api_groups: list(1),
+            resources: list(1),
+            resource_names: list(0),
             ..Rule::default()
         };
-        let rules: Vec<Rule> = (0..4000).map(rule).collect();
-        assert_eq!(missing(&rules[..1000], &rules[..1000]), Vec::<String>::new());
-        assert!(missing(&rules, &rules)[0].contains("too many rules to compare"));
+
+        let mut covered = 0;
+        for round in 0..1000 {
+            let held: Vec<Rule> = (0..round % 200).map(|_| rule()).collect();
+            let wanted = rule();
+            let expected = covers(&held, &wanted);
+            assert_eq!(missing(&held, &[wanted]).is_empty(), expected, "round {round}");
+            covered += usize::from(expected);
+        }
+        assert!((100..900).contains(&covered), "{covered}");
     }
 
     #[test]
