@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared, ready};
 use kontiki_api::cache::Cache;
+use kontiki_limits::scheduler;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 const MAX_ENTRIES: usize = 16_384;
@@ -53,10 +54,14 @@ impl<A: Clone + Send + Sync + 'static> Answers<A> {
         if let Some(call) = running.get(&key).and_then(WeakShared::upgrade).filter(|it| it.peek().is_none()) {
             return call;
         }
-        running.retain(|_, call| call.upgrade().is_some());
-        // A task, because the request that begins it may be slow or may leave. Dropping the set cancels it.
-        let (call, state, mut task) = (ask(), self.0.clone(), JoinSet::new());
-        task.spawn(async move {
+        // Sweeping out abandoned calls every time would be quadratic when thousands of clients reconnect.
+        if running.len().is_power_of_two() {
+            running.retain(|_, call| call.upgrade().is_some());
+        }
+
+        let call = ask();
+        let state = self.0.clone();
+        let call_and_cache = async move {
             let (answer, lifetime) = call.await;
             let mut running = state.running.lock();
             running.remove(&key);
@@ -64,8 +69,16 @@ impl<A: Clone + Send + Sync + 'static> Answers<A> {
                 state.finished.insert(key, (answer.clone(), Instant::now() + lifetime));
             }
             answer
+        };
+        // A task, because the request that begins it may be slow or may leave. It uses that client's share of the webhook.
+        let (mut sender, receiver) = oneshot::channel();
+        scheduler::spawn(async move {
+            tokio::select! {
+                answer = call_and_cache => drop(sender.send(answer)),
+                () = sender.closed() => {}
+            }
         });
-        let answer = async move { task.join_next().await?.ok() }.boxed().shared();
+        let answer = receiver.map(Result::ok).boxed().shared();
         running.extend(answer.downgrade().map(|call| (key, call)));
         answer
     }

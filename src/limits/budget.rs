@@ -1,14 +1,22 @@
-//! A limit on how much of a resource each owner holds at a time. An owner that wants more waits behind its own requests.
+//! A limit on how much of a resource each tenant holds at a time. A tenant that wants more waits behind its own requests, and
+//! its accounts take turns.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::owner::{ByOwner, Owner};
+use crate::owner::Owner;
+
+/// The number of owners up to which unused limits are kept for reuse.
+const MIN_KEPT_OWNERS: usize = 64;
 
 /// The caller chooses the unit. An amount above a limit counts as the limit, so it waits until it is alone.
 pub struct Budget {
-    by_owner: ByOwner<Limit>,
+    by_tenant: Limits,
+    /// Lets one request per account queue for its tenant's limit, so that an account's backlog doesn't delay its siblings.
+    turnstiles: Limits,
     total: Option<Limit>,
 }
 
@@ -18,6 +26,13 @@ pub struct Permit {
     _total: Option<OwnedSemaphorePermit>,
 }
 
+/// A separate limit for each active owner.
+struct Limits {
+    size: usize,
+    active: Mutex<HashMap<Owner, Limit>>,
+}
+
+#[derive(Clone)]
 struct Limit {
     size: u32,
     free: Arc<Semaphore>,
@@ -25,7 +40,7 @@ struct Limit {
 
 impl Budget {
     pub fn per_owner(limit: usize) -> Budget {
-        Budget { by_owner: ByOwner::new(|| Limit::new(limit)), total: None }
+        Budget { by_tenant: Limits::new(limit), turnstiles: Limits::new(1), total: None }
     }
 
     /// Also limits the sum of all owners.
@@ -36,7 +51,12 @@ impl Budget {
     /// Waits until the amount is free.
     pub async fn acquire(&self, owner: Owner, amount: usize) -> Permit {
         // In this order, an owner queues for the total with no more than its own limit.
-        let own = self.by_owner.of(owner).acquire(amount).await;
+        let tenant = self.by_tenant.of(owner.tenant());
+        let mut own = tenant.try_acquire(amount);
+        if own.is_none() {
+            let _turn = self.turnstiles.of(owner).acquire(1).await;
+            own = tenant.acquire(amount).await;
+        }
         let total = match &self.total {
             Some(total) => total.acquire(amount).await,
             None => None,
@@ -46,7 +66,7 @@ impl Budget {
 
     /// Returns `None` if the amount is not free.
     pub fn try_acquire(&self, owner: Owner, amount: usize) -> Option<Permit> {
-        let own = self.by_owner.of(owner).try_acquire(amount)?;
+        let own = self.by_tenant.of(owner.tenant()).try_acquire(amount)?;
         let total = match &self.total {
             Some(total) => Some(total.try_acquire(amount)?),
             None => None,
@@ -59,6 +79,23 @@ impl Permit {
     /// What it takes of the owner's limit.
     pub fn amount(&self) -> usize {
         self.own.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+    }
+}
+
+impl Limits {
+    fn new(size: usize) -> Limits {
+        Limits { size, active: Mutex::default() }
+    }
+
+    fn of(&self, owner: Owner) -> Limit {
+        let mut active = self.active.lock();
+        if active.len() >= active.capacity().max(MIN_KEPT_OWNERS) {
+            // Every permit and waiter has a reference. The spare room spreads the cost of a sweep over as many insertions.
+            active.retain(|_, limit| Arc::strong_count(&limit.free) > 1);
+            let in_use = active.len();
+            active.reserve(in_use);
+        }
+        active.entry(owner).or_insert_with(|| Limit::new(self.size)).clone()
     }
 }
 
@@ -99,5 +136,31 @@ mod tests {
         assert!(acquire(3, 1).is_none() && budget.try_acquire(Owner(3), 1).is_none());
         drop(large);
         assert!(budget.try_acquire(Owner(3), 2).is_some());
+    }
+
+    #[tokio::test]
+    async fn accounts_of_a_tenant_share_its_limit_in_turns() {
+        let budget = Budget::per_owner(1);
+        let held = budget.acquire(Owner(1), 1).await;
+        let order = Mutex::new(Vec::new());
+        let request = async |account: &'static str| {
+            let _permit = budget.acquire(Owner(1).with_account(account), 1).await;
+            order.lock().push(account);
+        };
+        let mut requests = futures_util::future::join_all(["agent", "agent", "agent", "operator"].map(request));
+        assert!((&mut requests).now_or_never().is_none() && order.lock().is_empty());
+
+        drop(held);
+        requests.await;
+        assert_eq!(*order.lock(), ["agent", "operator", "agent", "agent"]);
+    }
+
+    #[test]
+    fn tenants_never_share_a_limit_and_idle_ones_are_forgotten() {
+        let budget = Budget::per_owner(1);
+        let _held = budget.try_acquire(Owner(0), 1).unwrap();
+        assert!((1..10_000).all(|tenant| budget.try_acquire(Owner(tenant), 1).is_some()));
+        assert!(budget.try_acquire(Owner(0), 1).is_none());
+        assert!(budget.by_tenant.active.lock().len() < 1000);
     }
 }

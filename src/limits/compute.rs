@@ -119,7 +119,7 @@ pub async fn request<T: Send + 'static>(
 ) -> T {
     // A part of a request that is on the pool already stays there: requests that held memory and waited for more could deadlock.
     let Some(pool) = Pool::current().filter(|_| !is_in_request()) else { return Box::pin(request).await };
-    let owner = Owner::user(user);
+    let owner = Owner::account(user);
     let memory = pool.reserve(owner, memory >> 10).await;
     on_pool(owner, MEMORY.scope(RefCell::new(Some(memory)), request)).await
 }

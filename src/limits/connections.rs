@@ -5,9 +5,13 @@
 //! after authentication to its user. The CPU time of its tasks (`scheduler`) and its buffers (`memory`) are charged to the
 //! same owner.
 //!
+//! New connections may use most of the free slots, because after a restart all clients arrive at once, often through one load
+//! balancer. They are cheap: one that sends more than a handshake and a request without authenticating counts as anonymous.
+//!
 //! A connection begins on the listener threads, and stays there while it only asks for health checks, one at a time. Anything
 //! else moves it to the serving threads for good.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -37,8 +41,11 @@ pub use {
 
 /// Reserved for connections from this machine, so that a kubelet can always probe its server.
 const RESERVED_LOCAL: usize = 64;
-/// At most 1/N of the connections may be unauthenticated.
+/// At most 1/N of the connections may be anonymous. Unauthenticated connections displace authenticated ones only up to that
+/// fraction, and always leave the same fraction to them.
 const UNAUTHENTICATED_DIVISOR: usize = 4;
+/// The maximum number of anonymous connections, however large the replica is.
+const MAX_ANONYMOUS: usize = 4096;
 /// At least 1/N of the connections are closed at a time, since selecting many costs as much as selecting one.
 const BATCH_DIVISOR: usize = 64;
 /// The minimum interval between two log messages about closed connections.
@@ -75,7 +82,7 @@ struct Open {
     all: HashMap<u64, Entry>,
     next: u64,
     /// Indexed by [`State`].
-    counts: [usize; 4],
+    counts: [usize; 5],
     warned: Option<Instant>,
 }
 
@@ -91,8 +98,10 @@ struct Entry {
 enum State {
     /// Uses a connection of [`RESERVED_LOCAL`].
     Local,
-    /// Not authenticated.
-    Unauthenticated,
+    /// Has had no chance to authenticate yet, or only asks for health checks.
+    New,
+    /// Has been used without valid credentials.
+    Anonymous,
     Authenticated,
     /// Was told to close.
     Closing,
@@ -191,11 +200,14 @@ impl Connections {
             leave: CancellationToken::new(),
         });
         let has_local_slot = is_local && open.counts[State::Local as usize] < RESERVED_LOCAL;
-        let state = if has_local_slot { State::Local } else { State::Unauthenticated };
+        let state = if has_local_slot { State::Local } else { State::New };
         open.counts[state as usize] += 1;
         open.all.insert(id, Entry { connection: connection.clone(), state, read: 0, missed: 0 });
-        open.make_room(&[State::Unauthenticated], shared.limit / UNAUTHENTICATED_DIVISOR);
-        open.make_room(&[State::Unauthenticated, State::Authenticated], shared.limit);
+
+        let reserved = shared.limit / UNAUTHENTICATED_DIVISOR;
+        let unclaimed = shared.limit.saturating_sub(open.counts[State::Authenticated as usize]);
+        open.make_room(&[State::New, State::Anonymous], unclaimed.clamp(reserved, shared.limit - reserved));
+        open.make_room(&[State::New, State::Anonymous, State::Authenticated], shared.limit);
         drop(open);
         Slot { connection, _socket: socket }
     }
@@ -218,6 +230,16 @@ impl Shared {
 }
 
 impl Open {
+    /// Records whether a connection has authenticated. Local, authenticated and closing connections keep their state.
+    fn classify(&mut self, id: u64, state: State) {
+        if let Some(entry) = self.all.get_mut(&id).filter(|entry| matches!(entry.state, State::New | State::Anonymous))
+        {
+            self.counts[entry.state as usize] -= 1;
+            self.counts[state as usize] += 1;
+            entry.state = state;
+        }
+    }
+
     /// Closes connections until at most `limit` have one of these states.
     fn make_room(&mut self, states: &[State], limit: usize) {
         let count: usize = states.iter().map(|state| self.counts[*state as usize]).sum();
@@ -280,41 +302,45 @@ struct Candidate {
     used: u64,
 }
 
-/// Selects `excess` connections to close: the idlest ones of the owners with most connections.
+/// Selects `excess` connections to close: from the tenants with most connections, then from their accounts with most
+/// connections, and of those the idlest.
 fn to_end(mut all: Vec<Candidate>, excess: usize) -> Vec<u64> {
     // Many connections can arrive within one millisecond of `used`. The newest of them must not be closed first.
-    all.sort_unstable_by_key(|one| (one.owner, !one.is_busy, u64::MAX - one.used, u64::MAX - one.id));
-    // The number of connections that the owner would have left if this one were closed last.
-    let mut rank = 0;
-    let mut owner = None;
-    let mut ranked: Vec<_> = Vec::with_capacity(all.len());
-    for one in &all {
-        rank = if owner == Some(one.owner) { rank + 1 } else { 1 };
-        owner = Some(one.owner);
-        ranked.push((usize::MAX - rank, one.is_busy, one.used, one.id));
+    all.sort_unstable_by_key(|one| Reverse((one.is_busy, one.used, one.id)));
+    let all = interleave(all, |one| Owner(one.owner));
+    let all = interleave(all, |one| Owner(one.owner).tenant());
+    all.iter().rev().take(excess).map(|one| one.id).collect()
+}
+
+/// Puts the first connection of every group first, then the second of every group, and so on. Otherwise keeps the order.
+fn interleave(all: Vec<Candidate>, group: fn(&Candidate) -> Owner) -> Vec<Candidate> {
+    let mut counts: HashMap<Owner, usize> = HashMap::new();
+    let mut ranked = Vec::with_capacity(all.len());
+    for one in all {
+        let count = counts.entry(group(&one)).or_default();
+        *count += 1;
+        ranked.push((*count, one));
     }
-    ranked.sort_unstable();
-    ranked.into_iter().take(excess).map(|(.., id)| id).collect()
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, one)| one).collect()
 }
 
 impl Connection {
     /// Assigns the connection to a user, unless it already has one. `None`: the client has shown no valid credentials.
     pub fn belongs_to(&self, user: Option<&User>) {
         let Some(user) = user.filter(|user| user.name != ANONYMOUS) else {
-            let _ = self.owner.compare_exchange(self.address.0, self.anonymous.0, Relaxed, Relaxed);
+            if self.owner.compare_exchange(self.address.0, self.anonymous.0, Relaxed, Relaxed).is_ok() {
+                let mut open = self.shared.open.lock();
+                open.classify(self.id, State::Anonymous);
+                open.make_room(&[State::Anonymous], (self.shared.limit / UNAUTHENTICATED_DIVISOR).min(MAX_ANONYMOUS));
+            }
             return;
         };
         if self.is_known.swap(true, Relaxed) {
             return;
         }
-        self.owner.store(Owner::user(user).0, Relaxed);
-        let mut open = self.shared.open.lock();
-        let Open { all, counts, .. } = &mut *open;
-        if let Some(entry) = all.get_mut(&self.id).filter(|entry| entry.state == State::Unauthenticated) {
-            entry.state = State::Authenticated;
-            counts[State::Unauthenticated as usize] -= 1;
-            counts[State::Authenticated as usize] += 1;
-        }
+        self.owner.store(Owner::account(user).0, Relaxed);
+        self.shared.open.lock().classify(self.id, State::Authenticated);
     }
 
     /// Starts a task of this connection. Each time it is woken, it joins the connection's current queue.
@@ -474,6 +500,41 @@ mod tests {
     }
 
     #[test]
+    fn largest_account_of_the_largest_tenant_loses_connections() {
+        let namespace = ["operator", "agent", "agent", "agent", "job"].map(|name| Owner(1).with_account(name));
+        let owners = [Owner(2); 3].into_iter().chain(namespace);
+        let all = (0..).zip(owners).map(|(id, owner)| Candidate { id, owner: owner.0, is_busy: false, used: id });
+        assert_eq!(to_end(all.collect(), 2), [4, 5]);
+    }
+
+    #[test]
+    fn new_connections_use_free_slots_until_they_turn_out_anonymous() {
+        let connections = connections();
+        let limit = connections.0.limit;
+        let storm: Vec<Slot> = (0..limit * 3 / 4).map(|_| enter(&connections, "10.0.0.1")).collect();
+        let open = || storm.iter().filter(|slot| !slot.connection.leave.is_cancelled()).count();
+        assert_eq!(open(), storm.len());
+
+        storm.iter().for_each(|slot| slot.connection.belongs_to(None));
+        assert!(open() <= limit / UNAUTHENTICATED_DIVISOR);
+    }
+
+    #[test]
+    fn flood_from_many_addresses_displaces_no_authenticated_connection() {
+        let connections = connections();
+        let limit = connections.0.limit;
+        let agents: Vec<Slot> = (0..limit * 3 / 4).map(|_| enter(&connections, "10.0.0.1")).collect();
+        agents.iter().for_each(|slot| slot.connection.belongs_to(Some(&user("agent"))));
+
+        let mut flood = Vec::new();
+        for n in 0..2 * limit {
+            flood.push(enter(&connections, &format!("10.1.{}.{}", n / 256, n % 256)));
+            flood.retain(|slot| !slot.connection.leave.is_cancelled());
+        }
+        assert!(agents.iter().all(|slot| !slot.connection.leave.is_cancelled()));
+    }
+
+    #[test]
     fn greedy_clients_do_not_displace_others() {
         let connections = connections();
         let limit = connections.0.limit;
@@ -491,7 +552,7 @@ mod tests {
         }
         assert!(others.iter().all(|slot| !slot.connection.leave.is_cancelled()));
         let open = connections.0.open.lock();
-        assert!(open.counts[State::Unauthenticated as usize] <= limit / UNAUTHENTICATED_DIVISOR);
+        assert!(open.counts[State::New as usize] <= limit / UNAUTHENTICATED_DIVISOR);
         assert!(open.all.len() <= limit && open.all.len() > limit / 2);
     }
 

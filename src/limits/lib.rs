@@ -1,8 +1,7 @@
 //! Divides CPU time, memory, connections and the Raft log among clients, so that one client's flood slows that client.
 //!
 //! Work is charged to an [`Owner`]. A [`Budget`] limits how much of a resource an owner holds, and makes it wait for more.
-//! Two limits are no budgets: `memory` counts bytes that are allocated already, and `long_running` refuses requests, which
-//! must never happen because two users share a bucket.
+//! `usage` is for limits that reject instead, and `memory` counts bytes that are allocated already.
 //!
 //! The sizes of all budgets follow from the [`MemoryLimit`] of the process. `footprint` holds what the process really uses to it.
 
@@ -19,8 +18,11 @@ pub mod long_running;
 pub mod memory;
 pub mod metrics;
 pub mod owner;
+mod round_robin;
 pub mod scheduler;
 pub mod sizing;
+#[doc(hidden)]
+pub mod usage;
 pub mod window;
 pub mod woken;
 

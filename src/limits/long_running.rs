@@ -1,10 +1,9 @@
 //! Limits on the long-running requests of each user: watches, and connections to nodes, pods and services.
 //!
 //! Priority and fairness doesn't limit them, but each takes memory until it ends. A user may have a fixed number, and more
-//! for each node that has such a request, because a DaemonSet is the same user on all nodes. See also [`User::tenant`].
-//! Administrators have no limit.
+//! for each node that has such a request, because a DaemonSet is the same user on all nodes. The service accounts of a
+//! namespace share the limit, as `usage` describes. Administrators have no limit.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,10 @@ use kontiki_base::user::{MASTERS, NODE_PREFIX, User};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// The number of watches that a user may have if there are no nodes.
+use crate::owner::Owner;
+use crate::usage::Usage;
+
+/// A watch limit for callers that have no [`MemoryLimit`](crate::MemoryLimit) to derive one from.
 pub const MAX_WATCHES_OF_SINGLE_USER: usize = 16_384;
 /// The number of requests by which each node raises the limit.
 const REQUESTS_PER_NODE: usize = 128;
@@ -30,8 +32,8 @@ pub struct LongRunning(Arc<Mutex<Requests>>);
 
 struct Requests {
     max_of_single_user: usize,
-    by_user: HashMap<String, usize>,
-    /// The number of nodes in `by_user`.
+    usage: Usage,
+    /// The number of nodes in `usage`.
     nodes: usize,
     warned: Option<Instant>,
 }
@@ -39,7 +41,8 @@ struct Requests {
 /// A long-running request. It ends when this is dropped.
 pub struct Running {
     requests: LongRunning,
-    user: String,
+    owner: Owner,
+    is_node: bool,
     weight: usize,
     _counted: Counted,
     /// Delays the last audit event.
@@ -55,6 +58,10 @@ impl Running {
         self
     }
 
+    pub fn owner(&self) -> Owner {
+        self.owner
+    }
+
     pub fn end(&self) -> Option<&CancellationToken> {
         self.end.as_ref()
     }
@@ -64,7 +71,7 @@ impl LongRunning {
     pub fn new(max_of_single_user: usize) -> LongRunning {
         LongRunning(Arc::new(Mutex::new(Requests {
             max_of_single_user,
-            by_user: HashMap::new(),
+            usage: Usage::default(),
             nodes: 0,
             warned: None,
         })))
@@ -78,26 +85,28 @@ impl LongRunning {
         counted: Counted,
         open: impl Send + Sync + 'static,
     ) -> Option<Running> {
-        let name = user.tenant().to_owned();
+        let owner = Owner::account(user);
+        let is_node = user.name.starts_with(NODE_PREFIX);
         let weight = 1 + selectors / SELECTOR_BYTES;
         let mut requests = self.0.lock();
-        let own = requests.by_user.get(&name).copied().unwrap_or_default();
+        let own = requests.usage.load(owner);
         if own >= requests.max_of_single_user + requests.nodes * REQUESTS_PER_NODE && !user.in_group(MASTERS) {
             if requests.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL) {
                 requests.warned = Some(Instant::now());
                 tracing::warn!(
-                    user = name,
+                    user = user.name,
                     requests = own,
                     "refused a request: the user has too many long-running ones"
                 );
             }
             return None;
         }
-        requests.by_user.insert(name.clone(), own + weight);
-        requests.nodes += usize::from(own == 0 && name.starts_with(NODE_PREFIX));
+        requests.nodes += usize::from(is_node && requests.usage.of_account(owner) == 0);
+        requests.usage.add(owner, weight);
         Some(Running {
             requests: self.clone(),
-            user: name,
+            owner,
+            is_node,
             weight,
             _counted: counted,
             _open: Box::new(open),
@@ -109,13 +118,8 @@ impl LongRunning {
 impl Drop for Running {
     fn drop(&mut self) {
         let mut requests = self.requests.0.lock();
-        if let Some(own) = requests.by_user.get_mut(&self.user) {
-            *own -= self.weight;
-            if *own == 0 {
-                requests.by_user.remove(&self.user);
-                requests.nodes -= usize::from(self.user.starts_with(NODE_PREFIX));
-            }
-        }
+        requests.usage.remove(self.owner, self.weight);
+        requests.nodes -= usize::from(self.is_node && requests.usage.of_account(self.owner) == 0);
     }
 }
 
@@ -134,7 +138,8 @@ mod tests {
         let greedy = User::of_account("a", "first");
         let first = fill(&greedy);
         assert_eq!(first.len(), 100);
-        assert!(begin(&User::of_account("a", "second"), 0).is_none());
+        // Its siblings have only the reserve of an eighth.
+        assert_eq!(fill(&User::of_account("a", "second")).len(), 12);
         let (node, other) = (user("system:node:a", "system:nodes"), User::of_account("b", "first"));
         let others = [begin(&node, 0), begin(&node, 0), begin(&other, SELECTOR_BYTES)];
         assert_eq!(fill(&greedy).len(), REQUESTS_PER_NODE);
@@ -143,6 +148,6 @@ mod tests {
         assert_eq!(fill(&user("admin", MASTERS)).len(), 1000);
         drop((first, others));
         let requests = requests.0.lock();
-        assert_eq!((requests.nodes, requests.by_user.len(), gauge.get()), (0, 0, 0));
+        assert_eq!((requests.nodes, requests.usage.total(), gauge.get()), (0, 0, 0));
     }
 }

@@ -1,6 +1,9 @@
 //! Who is charged for work, and a table with a value for each owner.
 //!
-//! Owners are hashed to a fixed number of buckets (stochastic fairness queuing), so no client can make a table grow.
+//! Capacity is shared on two levels. A *tenant* is a user, an address, or all service accounts of a namespace. An *account* is
+//! one user within a tenant. Tenants share first, so creating service accounts doesn't enlarge a namespace's share.
+//!
+//! [`ByOwner`] hashes tenants to a fixed number of buckets (stochastic fairness queuing), so no client can make it grow.
 
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
@@ -10,9 +13,11 @@ use kontiki_base::user::User;
 
 /// The number of values in a [`ByOwner`], by default.
 const BUCKETS: usize = 1024;
+/// The bits of an [`Owner`] that identify its tenant. The others identify the account.
+const TENANT_MASK: u64 = u32::MAX as u64;
 
 /// A hash of the user or the address that work is charged to. Clients can't predict it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Owner(pub u64);
 
 impl Owner {
@@ -22,6 +27,24 @@ impl Owner {
     /// A user. Those of one [tenant](User::tenant) are one owner, so that more service accounts get no larger share.
     pub fn user(user: &User) -> Owner {
         Owner::new(user.tenant())
+    }
+
+    /// Like [`Owner::user`], but tells the service accounts of a namespace apart.
+    #[doc(hidden)]
+    pub fn account(user: &User) -> Owner {
+        Owner::user(user).with_account(&user.name)
+    }
+
+    /// The account with this identity in the same tenant.
+    #[doc(hidden)]
+    pub fn with_account(self, identity: impl Hash) -> Owner {
+        Owner(self.tenant().0 | (Owner::new(identity).0 & !TENANT_MASK))
+    }
+
+    /// A key that is the same for all accounts of a tenant.
+    #[doc(hidden)]
+    pub fn tenant(self) -> Owner {
+        Owner(self.0 & TENANT_MASK)
     }
 
     /// The connections from an address that have sent no request yet.
@@ -52,7 +75,7 @@ impl Owner {
     }
 }
 
-/// A value for each owner. Owners whose hashes fall into the same bucket share theirs.
+/// A value for each tenant. Tenants whose hashes fall into the same bucket share theirs.
 pub struct ByOwner<T>(Box<[T]>);
 
 impl<T> ByOwner<T> {

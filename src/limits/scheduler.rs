@@ -1,13 +1,12 @@
 //! Lets clients take turns on a set of threads.
 //!
 //! Tokio runs tasks in the order in which they become ready. A client with a thousand ready tasks would delay each step of
-//! another client's request by a thousand polls. Here, the ready tasks of each [`Owner`] wait in a queue of their own. Tokio
+//! another client's request by a thousand polls. Here, the ready tasks of each tenant wait in a queue of their own. Tokio
 //! sees only the runners of the queues. A runner polls tasks for one [`TURN`], then yields to the other runners. A woken task
-//! thus waits for one turn of each busy owner, however many tasks and connections these have. A poll is never interrupted, so
-//! long work belongs on the threads of `compute`.
+//! thus waits for one turn of each busy tenant, however many tasks and connections these have. Within a queue, the tenant's
+//! accounts alternate after each poll. A poll is never interrupted, so long work belongs on the threads of `compute`.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -19,6 +18,8 @@ use prometheus::PullingGauge;
 use tokio::runtime::Handle;
 use tokio::task::coop::has_budget_remaining;
 
+use crate::round_robin::RoundRobin;
+
 // Public here since the first release.
 #[doc(hidden)]
 pub use crate::owner::{ByOwner, Owner};
@@ -29,7 +30,7 @@ const TURN: Duration = Duration::from_micros(500);
 const IDLE_CAPACITY: usize = 64;
 
 impl Owner {
-    /// The owner of the calling task, or another one in the same bucket.
+    /// The owner of the calling task.
     pub fn current() -> Owner {
         CURRENT.with_borrow(|current| current.as_ref().map_or(Owner::SERVER, |current| current.owner))
     }
@@ -47,7 +48,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Queue {
-    ready: VecDeque<Runnable>,
+    ready: RoundRobin<Runnable>,
     /// At least one if a task is ready.
     runners: usize,
 }
@@ -91,7 +92,7 @@ impl Scheduler {
     /// Adds a ready task to the queue of an owner.
     pub fn push(&self, owner: Owner, task: Runnable) {
         let mut queue = self.queue(owner).lock();
-        queue.ready.push_back(task);
+        queue.ready.push(owner, task);
         // A connection and its request wake each other. Waking another thread would cost more than the next step.
         let is_next_here = queue.ready.len() == 1 && self.runs(owner);
         if queue.runners < self.0.max_runners && !is_next_here {
@@ -124,8 +125,8 @@ impl Scheduler {
     /// Drops the ready tasks, after the runtime has been shut down. Returns whether there were any.
     pub fn clear(&self) -> bool {
         // Dropping a task may wake others, so no queue is locked meanwhile.
-        let tasks: Vec<_> = self.0.queues.values().flat_map(|queue| std::mem::take(&mut queue.lock().ready)).collect();
-        !tasks.is_empty()
+        let queues: Vec<_> = self.0.queues.values().map(|queue| std::mem::take(&mut queue.lock().ready)).collect();
+        queues.iter().any(|tasks| !tasks.is_empty())
     }
 
     fn queue(&self, owner: Owner) -> &Mutex<Queue> {
@@ -143,15 +144,20 @@ impl Scheduler {
             if !queue.ready.is_empty() && (now - began >= TURN || !has_budget_remaining()) {
                 break true;
             }
-            let Some(task) = queue.ready.pop_front() else {
+            let Some((account, task)) = queue.ready.pop() else {
                 queue.runners -= 1;
                 queue.ready.shrink_to(IDLE_CAPACITY);
                 break false;
             };
             drop(queue);
+            CURRENT.with_borrow_mut(|current| {
+                if let Some(current) = current {
+                    current.owner = account;
+                    current.poll_began = now;
+                }
+            });
             task.run();
             now = Instant::now();
-            CURRENT.with_borrow_mut(|current| current.iter_mut().for_each(|current| current.poll_began = now));
         };
         CURRENT.set(None);
         has_more
@@ -287,5 +293,15 @@ mod tests {
         runtime.shutdown_timeout(Duration::from_secs(10));
         while scheduler.clear() {}
         assert_eq!(Arc::strong_count(&held), 1);
+    }
+
+    #[tokio::test]
+    async fn task_does_not_wait_for_the_backlog_of_a_sibling_account() {
+        let scheduler = Scheduler::new(Handle::current(), 1);
+        let done = Arc::new(AtomicUsize::new(0));
+        let work = |done: Arc<AtomicUsize>| async move { (done.fetch_add(1, Relaxed), Owner::current()) };
+        let _backlog: Vec<_> = (0..1_000).map(|_| scheduler.spawn(GREEDY, work(done.clone()))).collect();
+        let sibling = GREEDY.with_account("sibling");
+        assert_eq!(scheduler.spawn(sibling, work(done)).await, (1, sibling));
     }
 }

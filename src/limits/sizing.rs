@@ -4,7 +4,6 @@
 //! whole, because the buffers for clients are never all full at once. docs/design/memory.md has the table.
 
 use crate::cgroup::memory_limit;
-use crate::long_running::MAX_WATCHES_OF_SINGLE_USER;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -112,11 +111,11 @@ impl MemoryLimit {
     }
 
     pub fn connections(self) -> usize {
-        self.share(8 * CONNECTION_BYTES, 256, 16_384)
+        self.share(8 * CONNECTION_BYTES, 256, 65_536)
     }
 
     pub fn watches_of_a_user(self) -> usize {
-        self.share(8 * WATCH_BYTES, 1024, MAX_WATCHES_OF_SINGLE_USER as u64)
+        self.share(8 * WATCH_BYTES, 1024, 262_144)
     }
 
     /// The number of cores for which threads are started.

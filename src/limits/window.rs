@@ -12,6 +12,7 @@ use crate::budget::{Budget, Permit};
 use crate::metrics::METRICS;
 use crate::owner::Owner;
 use crate::sizing::MemoryLimit;
+use crate::usage::Allowance;
 
 /// Enough for 250 pods. A larger transaction takes the whole window.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -21,7 +22,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// The windows of all owners, in bytes.
 pub struct Windows {
     proposed: Budget,
-    waiting: Budget,
+    waiting: Allowance,
 }
 
 /// The part of a window that a transaction takes. It is released after a drop and a pause.
@@ -40,7 +41,7 @@ impl Default for Windows {
 
 impl Windows {
     pub fn within(memory: MemoryLimit) -> Windows {
-        Windows { proposed: Budget::per_owner(WINDOW_BYTES), waiting: Budget::per_owner(memory.waiting_writes()) }
+        Windows { proposed: Budget::per_owner(WINDOW_BYTES), waiting: Allowance::per_tenant(memory.waiting_writes()) }
     }
 
     /// Waits until the transaction fits into the window of its owner. Returns `None` if too many bytes are waiting.
@@ -50,7 +51,7 @@ impl Windows {
             Write::Delete { key } => key.as_str().len(),
         });
         let bytes: usize = sizes.sum();
-        let _waiting = self.waiting.try_acquire(owner, bytes)?;
+        let _waiting = self.waiting.try_claim(owner, bytes)?;
         let _counted = Counted::new(METRICS.writes_waiting.clone());
         let bytes = Some(self.proposed.acquire(owner, bytes).await);
         Some(Reservation { bytes, since: Instant::now(), pause: MAX_PAUSE })
@@ -110,6 +111,8 @@ mod tests {
         let mut waiting = Box::pin(windows.reserve(owner, &half));
         assert!((&mut waiting).now_or_never().is_none());
         assert!(windows.reserve(owner, &half).now_or_never().is_some_and(|taken| taken.is_none()));
+        // Another service account of the namespace still gets in line.
+        assert!(windows.reserve(owner.with_account("sibling"), &half).now_or_never().is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,8 +11,10 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_auth::relayed;
 use kontiki_base::config::ConfigError;
 use kontiki_base::metrics::Counted;
+use kontiki_limits::Owner;
 use kontiki_limits::long_running::{LongRunning, Running};
 use kontiki_limits::scheduler;
+use kontiki_limits::usage::{Allowance, Claim};
 use kontiki_outgoing::client::{Outgoing, PooledClient, Route, SendError};
 use kontiki_outgoing::egress::{Egress, Network};
 use kontiki_pki::tls::{Trust, client_config};
@@ -49,7 +51,9 @@ pub struct Backends {
     pub egress: Egress,
     pub config: KubeletClient,
     permits: Arc<Semaphore>,
-    /// The requests of clients. One user alone can have half of [`MAX_REQUESTS`].
+    /// Keeps the last permits from the clients that hold the most.
+    shares: Allowance,
+    /// The long-running requests of clients.
     pub requests: LongRunning,
     /// The number of permits in `permits`.
     max_requests: u32,
@@ -70,6 +74,7 @@ pub(super) struct Clients {
 /// A permit for one of the [`MAX_REQUESTS`] concurrent requests. It is held until the response or the tunnel has ended.
 pub struct Permit {
     _permit: OwnedSemaphorePermit,
+    _share: Claim,
     _requests: Counted,
     _long_running: Option<Running>,
     /// Cancelled when the replica stops, or the client's access ends.
@@ -93,7 +98,8 @@ impl Backends {
             egress: egress.clone(),
             config: config.clone(),
             permits: Arc::new(Semaphore::new(max_requests as usize)),
-            requests: LongRunning::new(max_requests as usize / 2),
+            shares: Allowance::shared(max_requests as usize),
+            requests: LongRunning::new(max_requests as usize),
             max_requests,
             stopping,
         })
@@ -130,11 +136,14 @@ impl Backends {
 
     /// Fails with 429 if too many requests are in progress.
     pub fn permit(&self, long_running: Option<Running>) -> Result<Permit> {
+        let owner = long_running.as_ref().map_or_else(Owner::current, Running::owner);
+        let share = self.shares.try_claim(owner, 1).ok_or_else(|| ApiError::too_many_requests(TOO_MANY))?;
         let permit = self.permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| ApiError::too_many_requests(TOO_MANY))?;
         let end = long_running.as_ref().and_then(Running::end).unwrap_or(&self.stopping).clone();
         Ok(Permit {
             _permit: permit,
+            _share: share,
             _requests: Counted::new(BACKENDS.requests.clone()),
             _long_running: long_running,
             end,
