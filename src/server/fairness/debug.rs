@@ -124,7 +124,7 @@ impl Fairness {
             let Call { schema, user, info } = &request.label;
             let level = levels.level(request.level);
             let queue = level.spec.queuing.and_then(|_| level.queues.get(request.queue));
-            let place = queue.and_then(|queue| queue.waiting.iter().position(|other| *other == id));
+            let place = queue.and_then(|queue| queue.waiting.iter().position(|other| other.id == id));
             let mut row = vec![
                 level.spec.name.clone(),
                 schema.name.clone(),

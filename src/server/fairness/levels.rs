@@ -14,9 +14,10 @@
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
+use kontiki_limits::Owner;
 use tokio::sync::oneshot;
 
-use super::queues::{Queues, Queuing};
+use super::queues::{Demand, Flow, Queues, Queuing};
 use super::utilization::Utilization;
 
 /// The maximum number of seats of one request.
@@ -85,9 +86,9 @@ pub struct Level {
     /// The running requests that have been answered, and keep their seats until [`MIN_SEAT_TIME`] is over.
     answered: usize,
     pub queues: Queues,
-    /// The maximum number of seats of a queue. A flow that fills all queues of its hand still leaves half of the seats
-    /// to others, so they don't have to wait for its requests. It may always take those that the level doesn't lend.
-    queue_limit: u32,
+    /// The maximum number of seats of a flow: the level's nominal seats, or two thirds of all that the level can reach if that is
+    /// more. Seats can't be taken back from requests that hang, so the rest stays free for other flows.
+    flow_limit: u32,
     pub dispatched: u64,
     pub rejected: u64,
     /// Rejected because they waited too long.
@@ -109,7 +110,7 @@ impl Level {
             waiting: 0,
             answered: 0,
             queues: Queues::default(),
-            queue_limit: u32::MAX,
+            flow_limit: u32::MAX,
             dispatched: 0,
             rejected: 0,
             timed_out: 0,
@@ -169,8 +170,15 @@ pub struct Request<L> {
     /// `None` while the request waits.
     pub started: Option<Instant>,
     pub label: L,
+    account: Owner,
     is_answered: bool,
     wake: Option<oneshot::Sender<()>>,
+}
+
+impl<L> Request<L> {
+    fn demand(&self) -> Demand {
+        Demand { account: self.account, seats: self.width }
+    }
 }
 
 /// The result of a new request. Unless it is rejected, `leave` must be called for it.
@@ -249,10 +257,9 @@ impl<L> Levels<L> {
         let pool = self.total - self.levels.iter().map(|level| level.limits.lower).sum::<u32>();
         for level in &mut self.levels {
             let most = level.limits.upper.min(level.limits.lower + pool);
-            level.queue_limit = level.spec.queuing.map_or(u32::MAX, |Queuing { queues, hand_size, .. }| {
-                // The queues together must be able to use all seats.
-                ((most / 2).max(level.limits.lower) / hand_size.max(1)).max(most.div_ceil(queues.max(1))).max(1)
-            });
+            // A level that deals all its queues to every flow is not meant to isolate flows.
+            let isolates_flows = level.spec.queuing.is_some_and(|queuing| queuing.hand_size < queuing.queues);
+            level.flow_limit = if isolates_flows { (most * 2 / 3).max(level.limits.nominal).max(1) } else { u32::MAX };
             level.utilization.set(level.load(), now);
         }
         self.dispatch(now);
@@ -286,36 +293,47 @@ impl<L> Levels<L> {
         self.total.saturating_sub(self.claimed)
     }
 
-    /// Adds a request. `flow` is the hash of its flow.
-    pub fn enter(&mut self, index: usize, flow: u64, width: u32, label: L, now: Instant) -> Entry {
+    /// Adds a request.
+    pub fn enter(&mut self, index: usize, flow: Flow, width: u32, label: L, now: Instant) -> Entry {
         let free = self.free();
         self.last_id += 1;
         let id = self.last_id;
         let level = &self.levels[index];
         let queue = match level.spec.queuing {
-            Some(queuing) => level.queues.choose(queuing, flow),
+            Some(queuing) => level.queues.choose(queuing, flow.hash),
             // Without queues, each request is a flow of its own.
             None => id as u32,
         };
-        let mut request =
-            Request { level: index, queue, width, arrived: now, started: None, label, is_answered: false, wake: None };
-        let (seats, length) = level.queues.get(queue).map_or((0, 0), |queue| (queue.seats, queue.waiting.len()));
+        let mut request = Request {
+            level: index,
+            queue,
+            width,
+            arrived: now,
+            started: None,
+            label,
+            account: flow.account,
+            is_answered: false,
+            wake: None,
+        };
+        let demand = request.demand();
         // Free seats are those that no waiting request may take, because its flow or its level has enough.
-        let starts = level.room(free) > 0 && seats < level.queue_limit;
+        let starts = level.room(free) > 0 && level.queues.may_start(demand, level.flow_limit);
         if starts || level.spec.exempt {
             request.started = Some(now);
             self.requests.insert(id, request);
-            self.occupy(index, queue, width, now);
+            self.occupy(index, queue, demand, now);
             return Entry::Running(id);
         }
         // A client that has its answer sends the next request, which must not be rejected for the seat of the last one.
-        if length >= level.spec.queuing.map_or(0, |queuing| queuing.length_limit + level.answered) {
+        let length_limit = level.spec.queuing.map_or(0, |queuing| queuing.length_limit + level.answered);
+        if !level.queues.has_place(queue, flow.account, length_limit) {
             return Entry::Rejected(self.reject(index, now));
         }
+        let length = level.queues.get(queue).map_or(0, |queue| queue.waiting.len());
         let (wake, woken) = oneshot::channel();
         request.wake = Some(wake);
         self.requests.insert(id, request);
-        self.levels[index].queues.push(queue, id, now);
+        self.levels[index].queues.push(queue, id, demand, now);
         self.levels[index].waiting += 1;
         self.waiting += 1;
         self.dispatch(now);
@@ -344,7 +362,7 @@ impl<L> Levels<L> {
             level.running -= 1;
             level.answered -= usize::from(request.is_answered);
             level.utilization.set(level.load(), now);
-            level.queues.release(request.queue, request.width, now);
+            level.queues.release(request.queue, request.demand(), now);
         } else {
             level.queues.remove(request.queue, id);
             level.waiting -= 1;
@@ -378,7 +396,7 @@ impl<L> Levels<L> {
             let free = self.free();
             let ready = self.levels.iter().enumerate().filter(|(_, level)| level.waiting > 0 && level.room(free) > 0);
             let next = ready.filter_map(|(index, level)| {
-                let (queue, id) = level.queues.next(level.queue_limit, now)?;
+                let (queue, id) = level.queues.next(level.flow_limit, now)?;
                 Some((level.load(), index, queue, id))
             });
             let Some((_, index, queue, id)) = next.min_by(|a, b| a.0.total_cmp(&b.0)) else { return };
@@ -388,23 +406,23 @@ impl<L> Levels<L> {
                 // A cancelled request is removed by its own task.
                 let _ = wake.send(());
             }
-            let width = request.width;
-            self.occupy(index, queue, width, now);
+            let demand = request.demand();
+            self.occupy(index, queue, demand, now);
             self.levels[index].queues.remove(queue, id);
             self.levels[index].waiting -= 1;
             self.waiting -= 1;
         }
     }
 
-    fn occupy(&mut self, index: usize, queue: u32, width: u32, now: Instant) {
+    fn occupy(&mut self, index: usize, queue: u32, demand: Demand, now: Instant) {
         let level = &mut self.levels[index];
         self.claimed -= level.claim();
-        level.seats += width;
+        level.seats += demand.seats;
         self.claimed += level.claim();
         level.running += 1;
         level.dispatched += 1;
         level.utilization.set(level.load(), now);
-        level.queues.occupy(queue, width, now);
+        level.queues.occupy(queue, demand, now);
     }
 }
 
@@ -449,7 +467,7 @@ impl<L> Levels<L> {
             assert_eq!(level.seats, running(index).map(|request| request.width).sum::<u32>());
             assert_eq!(level.seats, level.queues.busy().map(|(_, queue)| queue.seats).sum::<u32>());
             assert_eq!(level.waiting, level.queues.busy().map(|(_, queue)| queue.waiting.len()).sum::<usize>());
-            let next = level.queues.next(level.queue_limit, now);
+            let next = level.queues.next(level.flow_limit, now);
             assert!(next.is_none() || level.room(self.free()) == 0, "{level:?}");
         }
         assert_eq!(self.claimed, self.levels.iter().map(Level::claim).sum::<u32>());

@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use levels::{Entry, Levels, Spec};
 use metrics::Running;
+use queues::Flow;
 use schemas::Schemas;
 
 pub use objects::{FLOW_SCHEMAS, Objects, PRIORITY_LEVELS};
@@ -126,7 +127,7 @@ impl Fairness {
         let arrived = Instant::now();
         let schema = call.schema.clone();
         let width = width.clamp(1, schema.max_width);
-        let flow = schema.flow(&call.user, &call.info, &self.hasher);
+        let flow = Flow::new(schema.flow(&call.user, &call.info, &self.hasher), schema.account(&call.user));
         let kind = metrics::kind(&call.info);
         let entry = self.levels.lock().enter(schema.level, flow, width, call, arrived);
         let seat = |id| Seat { fairness: self.clone(), id, running: None };

@@ -4,14 +4,52 @@
 //! and every other flow almost certainly has an empty queue in its hand. The next free seat goes to the queue with the
 //! least seat time, which is the number of occupied seats multiplied by their duration so far, including running
 //! requests.
+//!
+//! The service accounts of a namespace are one flow. They take turns within its queues, and one of them can't take the last
+//! seats or queue places from the others.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
+use kontiki_limits::Owner;
+use kontiki_limits::usage::Usage;
 
 /// The largest hand that can be dealt from the 60 bits of the hash that priority levels can use.
 const MAX_HAND: usize = 15;
+
+/// A flow may exceed its seat limit and the queue length limit by 1/N, for accounts that would otherwise get nothing.
+const RESERVE_DIVISOR: usize = 4;
+
+/// The flow of a request, and its account within the flow.
+#[derive(Debug, Clone, Copy)]
+pub struct Flow {
+    /// Selects the hand.
+    pub hash: u64,
+    /// Its tenant stands for the whole flow.
+    pub account: Owner,
+}
+
+impl Flow {
+    pub fn new(hash: u64, account: &str) -> Flow {
+        Flow { hash, account: Owner(hash).with_account(account) }
+    }
+}
+
+/// The seats that a request needs, and who needs them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Demand {
+    pub account: Owner,
+    pub seats: u32,
+}
+
+#[derive(Debug)]
+pub struct Waiter {
+    pub id: u64,
+    demand: Demand,
+    /// Each account has at most one request per round in a queue.
+    round: u64,
+}
 
 /// `limitResponse.queuing` of a priority level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,12 +69,14 @@ pub struct Queues {
     /// The seat time of the last queue that was served. An idle queue restarts from this value, so that it earns no
     /// credit.
     virtual_time: Duration,
+    /// The seats of running requests, by flow and account.
+    seats: Usage,
 }
 
 #[derive(Debug)]
 pub struct Queue {
-    /// In order of arrival.
-    pub waiting: VecDeque<u64>,
+    /// Sorted by round, then by arrival.
+    pub waiting: VecDeque<Waiter>,
     /// The seats of running requests.
     pub seats: u32,
     /// The seat time until `counted`.
@@ -72,38 +112,80 @@ impl Queues {
         self.busy.get(&queue)
     }
 
+    /// Whether a flow that is limited to `flow_limit` seats may start this request.
+    pub fn may_start(&self, Demand { account, seats }: Demand, flow_limit: u32) -> bool {
+        let limit = flow_limit as usize;
+        if self.seats.load(account) < limit {
+            return true;
+        }
+        // Such as a lease renewal, while several other accounts of the namespace wait for a hung webhook.
+        let is_first_seat = seats == 1 && self.seats.of_account(account) == 0;
+        is_first_seat && self.seats.of_tenant(account) < limit + limit.div_ceil(RESERVE_DIVISOR)
+    }
+
+    /// Whether a request of this account may wait in the queue.
+    pub fn has_place(&self, queue: u32, account: Owner, length_limit: usize) -> bool {
+        let Some(Queue { waiting, .. }) = self.get(queue) else { return length_limit > 0 };
+        if waiting.len() < length_limit {
+            return true;
+        }
+        // In kube-apiserver, the account would have queues of its own.
+        let accounts = || waiting.iter().map(|waiter| waiter.demand.account);
+        let is_crowded_out =
+            accounts().all(|other| other != account) && accounts().any(|other| other.tenant() == account.tenant());
+        is_crowded_out && waiting.len() < length_limit + length_limit.div_ceil(RESERVE_DIVISOR)
+    }
+
     /// Gives seats to a request of the queue.
-    pub fn occupy(&mut self, queue: u32, seats: u32, now: Instant) {
+    pub fn occupy(&mut self, queue: u32, Demand { account, seats }: Demand, now: Instant) {
+        self.seats.add(account, seats as usize);
         let queue = busy(&mut self.busy, queue, self.virtual_time, now);
         queue.set_seats(queue.seats + seats, now);
         self.virtual_time = self.virtual_time.max(queue.used);
     }
 
     /// Releases the seats of a request that has ended.
-    pub fn release(&mut self, queue: u32, seats: u32, now: Instant) {
+    pub fn release(&mut self, queue: u32, Demand { account, seats }: Demand, now: Instant) {
+        self.seats.remove(account, seats as usize);
         self.change(queue, |queue| queue.set_seats(queue.seats.saturating_sub(seats), now));
     }
 
     /// Adds a waiting request.
-    pub fn push(&mut self, queue: u32, request: u64, now: Instant) {
+    pub fn push(&mut self, queue: u32, id: u64, demand: Demand, now: Instant) {
         let queue = busy(&mut self.busy, queue, self.virtual_time, now);
         if queue.waiting.is_empty() {
             // A queue earns no credit for the time without waiting requests either.
             queue.set_seats(queue.seats, now);
             queue.used = queue.used.max(self.virtual_time);
         }
-        queue.waiting.push_back(request);
+
+        // A newcomer joins the next round, so that the current round ends however many accounts arrive.
+        let own_last = queue.waiting.iter().rfind(|waiter| waiter.demand.account == demand.account);
+        let round = own_last.or(queue.waiting.front()).map_or(0, |waiter| waiter.round + 1);
+        let position = queue.waiting.partition_point(|waiter| waiter.round <= round);
+        queue.waiting.insert(position, Waiter { id, demand, round });
     }
 
     /// Removes a waiting request.
     pub fn remove(&mut self, queue: u32, request: u64) {
-        self.change(queue, |queue| queue.waiting.retain(|other| *other != request));
+        self.change(queue, |queue| queue.waiting.retain(|other| other.id != request));
     }
 
-    /// Returns the next queue and its first request. Queues that have reached `seat_limit` are skipped.
-    pub fn next(&self, seat_limit: u32, now: Instant) -> Option<(u32, u64)> {
-        let ready = self.busy.iter().filter(|(_, queue)| queue.seats < seat_limit);
-        let first = ready.filter_map(|(index, queue)| Some((queue.seat_time(now), *queue.waiting.front()?, *index)));
+    /// Returns the next queue and its first request that [may start](Queues::may_start).
+    pub fn next(&self, flow_limit: u32, now: Instant) -> Option<(u32, u64)> {
+        // A flood fills its queues with equal demands, which need only one lookup.
+        let mut blocked = None;
+        let mut may_start = |demand| {
+            let allowed = blocked != Some(demand) && self.may_start(demand, flow_limit);
+            if !allowed {
+                blocked = Some(demand);
+            }
+            allowed
+        };
+        let first = self.busy.iter().filter_map(|(index, queue)| {
+            let waiter = queue.waiting.iter().find(|waiter| may_start(waiter.demand))?;
+            Some((queue.seat_time(now), waiter.id, *index))
+        });
         first.min().map(|(_, request, index)| (index, request))
     }
 
@@ -164,6 +246,10 @@ mod tests {
 
     const MILLISECOND: Duration = Duration::from_millis(1);
 
+    fn demand(flow: u64, seats: u32) -> Demand {
+        Demand { account: Owner(flow), seats }
+    }
+
     proptest! {
         #[test]
         fn a_hand_has_different_queues(flow: u64, queues in 1..200_u32, hand_size in 1..16_u32) {
@@ -190,15 +276,15 @@ mod tests {
     fn queue_that_used_less_seat_time_is_next() {
         let start = Instant::now();
         let mut queues = Queues::default();
-        queues.occupy(1, 2, start);
-        queues.occupy(2, 1, start);
-        queues.push(1, 10, start);
-        queues.push(2, 20, start);
+        queues.occupy(1, demand(1, 2), start);
+        queues.occupy(2, demand(2, 1), start);
+        queues.push(1, 10, demand(1, 1), start);
+        queues.push(2, 20, demand(2, 1), start);
         let later = start + MILLISECOND;
         assert_eq!(queues.next(u32::MAX, later), Some((2, 20)));
-        // A queue that has reached its seat limit is skipped.
+        // A flow that has reached its seat limit is skipped.
         assert_eq!(queues.next(1, later), None);
-        queues.release(1, 2, later);
+        queues.release(1, demand(1, 2), later);
         assert_eq!(queues.next(1, later), Some((1, 10)));
         // One queue had two seats for 1 ms, the other one seat for 3 ms.
         assert_eq!(queues.next(u32::MAX, later + 2 * MILLISECOND), Some((1, 10)));
@@ -209,12 +295,12 @@ mod tests {
         let start = Instant::now();
         let mut queues = Queues::default();
         for round in 0..100 {
-            queues.occupy(1, 1, start + round * MILLISECOND);
-            queues.release(1, 1, start + (round + 1) * MILLISECOND);
-            queues.push(1, u64::from(round), start + (round + 1) * MILLISECOND);
+            queues.occupy(1, demand(1, 1), start + round * MILLISECOND);
+            queues.release(1, demand(1, 1), start + (round + 1) * MILLISECOND);
+            queues.push(1, u64::from(round), demand(1, 1), start + (round + 1) * MILLISECOND);
         }
         let now = start + 100 * MILLISECOND;
-        queues.push(2, 1000, now);
+        queues.push(2, 1000, demand(2, 1), now);
         let gap = queues.busy[&1].seat_time(now) - queues.busy[&2].seat_time(now);
         assert!(gap <= MILLISECOND, "{gap:?}");
     }

@@ -168,6 +168,14 @@ impl Schema {
         };
         hasher.hash_one((&*self.name, distinguisher))
     }
+
+    /// Tells the service accounts of a flow apart where kube-apiserver would give each a flow of its own.
+    pub(super) fn account<'u>(&self, user: &'u User) -> &'u str {
+        match self.distinguisher {
+            Distinguisher::User => &user.name,
+            _ => "",
+        }
+    }
 }
 
 impl Rule {

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use tokio::sync::oneshot;
 
 use super::levels::{Entry, Levels, Spec};
-use super::queues::Queuing;
+use super::queues::{Flow, Queuing};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ fn levels(seats: u32, specs: Vec<Spec>) -> Levels<()> {
 #[derive(Clone, Copy)]
 struct Client {
     level: usize,
-    flow: u64,
+    flow: Flow,
     width: u32,
     /// The duration of a request.
     takes: Duration,
@@ -93,8 +93,12 @@ fn simulate(levels: &mut Levels<()>, clients: &[Client], lasts: Duration) -> Vec
 }
 
 /// Distributes flow numbers evenly over the hash space.
-fn flow(number: u64) -> u64 {
-    number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+fn flow(number: u64) -> Flow {
+    account(number, 0)
+}
+
+fn account(flow: u64, account: u64) -> Flow {
+    Flow::new(flow.wrapping_mul(0x9e37_79b9_7f4a_7c15), &account.to_string())
 }
 
 #[test]
@@ -179,7 +183,7 @@ fn free_seats_are_available_while_a_flow_waits_that_has_enough() {
     let now = Instant::now();
     while let Entry::Running(_) = levels.enter(0, flow(1), 1, (), now) {}
     let occupied = levels.level(0).seats as usize;
-    assert!(occupied < 50 && levels.level(0).waiting == 1);
+    assert!(occupied == 50 && levels.level(0).waiting == 1);
     assert_eq!(fill(&mut levels, 1, now).len(), 100 - occupied);
     levels.check(now);
 }
@@ -190,7 +194,7 @@ fn exempt_requests_never_wait() {
     let mut levels = levels(10, vec![exempt, level("others", 10, 50)]);
     let now = Instant::now();
     assert_eq!(fill(&mut levels, 1, now).len(), 10);
-    let exempt: Vec<Entry> = (0..1000).map(|_| levels.enter(0, 0, 1, (), now)).collect();
+    let exempt: Vec<Entry> = (0..1000).map(|_| levels.enter(0, flow(0), 1, (), now)).collect();
     assert!(exempt.iter().all(|entry| matches!(entry, Entry::Running(_))));
 }
 
@@ -199,7 +203,7 @@ fn repeated_rejections_increase_retry_after() {
     let mut levels = levels(5, vec![Spec { queuing: None, ..level("catch-all", 5, 0) }]);
     let start = Instant::now();
     assert_eq!(fill(&mut levels, 0, start).len(), 5);
-    let mut reject = |after: Duration| match levels.enter(0, 0, 1, (), start + after) {
+    let mut reject = |after: Duration| match levels.enter(0, flow(0), 1, (), start + after) {
         Entry::Rejected(seconds) => seconds,
         entry => panic!("{entry:?}"),
     };
@@ -212,9 +216,9 @@ fn repeated_rejections_increase_retry_after() {
 fn timed_out_request_is_rejected_unless_it_has_started() {
     let mut levels = levels(1, vec![level("one", 1, 0)]);
     let now = Instant::now();
-    let Entry::Running(running) = levels.enter(0, 0, 1, (), now) else { panic!("no seat") };
-    let Entry::Waiting(first, ..) = levels.enter(0, 0, 1, (), now) else { panic!("a seat too many") };
-    let Entry::Waiting(second, ..) = levels.enter(0, 0, 1, (), now) else { panic!("a seat too many") };
+    let Entry::Running(running) = levels.enter(0, flow(0), 1, (), now) else { panic!("no seat") };
+    let Entry::Waiting(first, ..) = levels.enter(0, flow(0), 1, (), now) else { panic!("a seat too many") };
+    let Entry::Waiting(second, ..) = levels.enter(0, flow(0), 1, (), now) else { panic!("a seat too many") };
     assert_eq!(levels.time_out(first, now), Some(1));
     levels.leave(running, now);
     assert_eq!(levels.time_out(second, now), None);
@@ -228,7 +232,7 @@ fn timed_out_request_is_rejected_unless_it_has_started() {
 enum Step {
     Enter {
         level: usize,
-        flow: u64,
+        flow: Flow,
         width: u32,
     },
     /// Any running or waiting request.
@@ -243,8 +247,8 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        6 => (0..4_usize, 0..6_u64, 1..11_u32)
-            .prop_map(|(level, number, width)| Step::Enter { level, flow: flow(number), width }),
+        6 => (0..4_usize, 0..18_u64, 1..11_u32)
+            .prop_map(|(level, number, width)| Step::Enter { level, flow: account(number / 3, number), width }),
         4 => any::<usize>().prop_map(Step::Leave),
         1 => any::<usize>().prop_map(Step::TimeOut),
         2 => (0..100_u32).prop_map(Step::Wait),
@@ -307,7 +311,7 @@ fn quick_request_keeps_the_seat_of_a_full_level_for_a_moment() {
     let mut levels = levels(4, vec![level("narrow", 1, 0), level("wide", 2, 0), rejecting]);
     let now = Instant::now();
     for (level, expected) in [(0, Some(now + MILLISECOND)), (1, None), (2, None)] {
-        let Entry::Running(id) = levels.enter(level, 0, 1, (), now) else { panic!("a seat is free") };
+        let Entry::Running(id) = levels.enter(level, flow(0), 1, (), now) else { panic!("a seat is free") };
         assert_eq!(levels.end(id, now + MILLISECOND), None);
         assert_eq!(levels.end(id, now), expected);
     }
@@ -318,7 +322,7 @@ fn seat_of_an_answered_request_costs_no_place_in_the_queue() {
     let queuing = Some(Queuing { queues: 1, hand_size: 1, length_limit: 1 });
     let mut levels = levels(1, vec![Spec { queuing, ..level("narrow", 1, 0) }]);
     let now = Instant::now();
-    let enter = |levels: &mut Levels<()>| levels.enter(0, 0, 1, (), now);
+    let enter = |levels: &mut Levels<()>| levels.enter(0, flow(0), 1, (), now);
     let Entry::Running(answered) = enter(&mut levels) else { panic!("a seat is free") };
     assert!(matches!([(); 2].map(|()| enter(&mut levels)), [Entry::Waiting(..), Entry::Rejected(_)]));
     let until = levels.end(answered, now).unwrap();
@@ -339,7 +343,7 @@ fn one_flow_can_use_the_seats_that_its_level_does_not_lend() {
 fn utilization_is_weighted_by_time() {
     let (mut levels, start) = (Levels::new(4), Instant::now());
     levels.configure(vec![level("one", 1, 0)], start);
-    let Entry::Running(id) = levels.enter(0, 0, 1, (), start + SECOND) else { panic!("a seat is free") };
+    let Entry::Running(id) = levels.enter(0, flow(0), 1, (), start + SECOND) else { panic!("a seat is free") };
     levels.leave(id, start + 3 * SECOND);
     let mut text = String::new();
     levels.level(0).utilization(start + 5 * SECOND).write(&mut text, "u", "l").unwrap();
@@ -351,4 +355,46 @@ fn utilization_is_weighted_by_time() {
     ] {
         assert!(text.lines().any(|found| found == line), "{text}");
     }
+}
+
+#[test]
+fn hung_accounts_leave_seats_to_their_siblings_and_to_other_namespaces() {
+    // Beyond the flows that `fill` uses.
+    const STUCK: u64 = 1000;
+    let now = Instant::now();
+    for (accounts, width) in [(1, 1), (1, 10), (5, 1), (5, 10), (200, 10)] {
+        let mut levels = levels(600, vec![level("workloads", 100, 90), level("others", 145, 35)]);
+        for number in 1..=accounts {
+            while !matches!(levels.enter(0, account(STUCK, number), width, (), now), Entry::Rejected(_)) {}
+        }
+        let level = levels.level(0);
+        assert!((level.limits.nominal..level.limits.nominal * 5 / 4).contains(&level.seats), "{}", level.seats);
+        assert!(matches!(levels.enter(0, account(STUCK, 0), 1, (), now), Entry::Running(_)), "{accounts} x {width}");
+        assert!(fill(&mut levels, 0, now).len() > 60);
+        levels.check(now);
+    }
+}
+
+#[test]
+fn account_overtakes_the_backlog_of_a_sibling_in_a_full_level() {
+    let mut levels = levels(10, vec![level("one", 1, 0)]);
+    let takes = 100 * MILLISECOND;
+    let mut clients = vec![Client { level: 0, flow: account(1, 1), width: 1, takes }; 400];
+    clients.push(Client { level: 0, flow: account(1, 2), width: 1, takes });
+    let operator = simulate(&mut levels, &clients, 10 * SECOND)[400];
+    assert_eq!(operator.rejected, 0);
+    // The backlog takes 30 times as long as a request. The operator waits for at most two turns of the hand's six queues.
+    assert!(operator.requests > 0 && operator.longest_wait <= 2 * 6 * takes, "{operator:?}");
+}
+
+#[test]
+fn more_accounts_get_a_namespace_no_more_of_a_full_level() {
+    let served_with = |accounts: u64| -> u32 {
+        let client = |flow| Client { level: 0, flow, width: 1, takes: 100 * MILLISECOND };
+        let mut clients = vec![client(flow(2)); 50];
+        clients.extend((0..50).map(|number| client(account(1, number % accounts))));
+        let served = simulate(&mut levels(10, vec![level("one", 1, 0)]), &clients, 20 * SECOND);
+        served[50..].iter().map(|client| client.requests).sum()
+    };
+    assert!(served_with(50) <= served_with(1) * 21 / 20);
 }

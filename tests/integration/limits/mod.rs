@@ -7,4 +7,5 @@ mod footprint;
 mod full_store;
 mod memory;
 mod promise;
+mod sharing;
 mod tunnels;
