@@ -14,7 +14,7 @@ use kontiki_store::{check_growth, key};
 use serde_json::Value;
 
 use super::admission::{self, Operation};
-use super::commit::{Plan, Reply, commit};
+use super::commit::{Plan, Reply, commit_builtin, crd_key};
 use super::options::WriteOptions;
 use super::restore::{self, Kept};
 use super::subresource::Strategy;
@@ -28,7 +28,7 @@ pub use kontiki_base::request::seed::{generate_name as generated, new_uid};
 pub async fn create(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
     let mut first = Some(read(request, &options)?);
-    commit(request, options.dry_run, |request, view| {
+    commit_builtin(request, options.dry_run, |request, view| {
         let (mut object, kept) = match first.take() {
             Some(read) => read,
             None => again(request, |request| read(request, &options))?,
@@ -135,12 +135,9 @@ fn decide_keeping(
         text if parse_version(text)? == 0 || request.info.verb == Verb::Update => None,
         _ => return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created").into()),
     };
-    if resource.custom().is_some() {
-        let state = request.context.types.state(&resource).ok_or_else(ApiError::unknown_path)?;
-        if state.is_terminating {
-            let why = "create not allowed while custom resource definition is terminating";
-            return Err(ApiError::forbidden(&resource.group, &resource.plural, &name, why).into());
-        }
+    if resource.custom().is_some() && is_crd_terminating(request, view)? {
+        let why = "create not allowed while custom resource definition is terminating";
+        return Err(ApiError::forbidden(&resource.group, &resource.plural, &name, why).into());
     }
     let key = key(&resource, object.text_at(&["metadata", "namespace"]), &name);
     let (value, revision_at) = encode_for_store(&*convert::to_stored(request, &object)?)?;
@@ -156,6 +153,15 @@ fn decide_keeping(
     plan.put(key, value, revision_at, expiry(request));
     claims.enter(&mut plan, &object)?;
     Ok(plan)
+}
+
+fn is_crd_terminating(request: &Request, view: &View) -> Result<bool> {
+    if let Some(state) = request.context.types.state(&request.resource) {
+        return Ok(state.is_terminating);
+    }
+    // The CRD has been updated or deleted during the request.
+    let crd = view.kept(&crd_key(request)).ok_or_else(ApiError::unknown_path)?;
+    Ok(kontiki_store::rules::is_terminating(&crd.value()))
 }
 
 /// Generates a name for an object that has only `generateName`.

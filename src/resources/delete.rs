@@ -15,7 +15,7 @@ use kontiki_store::decode_stored;
 use serde_json::{Value, json};
 
 use super::admission::{self, Operation};
-use super::commit::{Plan, Reply, commit};
+use super::commit::{Plan, Reply, commit_builtin};
 use super::options::{DeleteOptions, Propagation};
 use super::{Answer, Request, convert, input, stored};
 use crate::resources::kinds::services;
@@ -39,7 +39,7 @@ pub async fn delete(request: &mut Request) -> Result<Answer> {
 /// Deletes the object at the requested path.
 pub async fn delete_object(request: &mut Request, mut options: DeleteOptions) -> Result<Answer> {
     let mut next = Next::Nothing;
-    let answer = commit(request, options.dry_run, |request, view| {
+    let answer = commit_builtin(request, options.dry_run, |request, view| {
         let (plan, then) = decide(request, view, &options)?;
         next = then;
         Ok(plan)
@@ -51,7 +51,7 @@ pub async fn delete_object(request: &mut Request, mut options: DeleteOptions) ->
     // The grace period is zero, so delete the object now. The mark is a write of its own, so that watchers see the
     // reason for the deletion.
     options.version = None;
-    match commit(request, false, |request, view| Ok(decide(request, view, &options)?.0)).await {
+    match commit_builtin(request, false, |request, view| Ok(decide(request, view, &options)?.0)).await {
         Err(error) if error.code == 404 => Ok(answer),
         other => other,
     }

@@ -10,7 +10,7 @@ use kontiki_api::patch::{self, PatchKind};
 use kontiki_outgoing::external::Decided;
 use serde_json::Value;
 
-use super::commit::commit;
+use super::commit::commit_builtin;
 use super::options::WriteOptions;
 use super::subresource::Strategy;
 use super::update::{self, Update};
@@ -26,7 +26,7 @@ pub async fn patch(request: &mut Request) -> Result<Answer> {
         true => from_yaml(&request.body).map(|yaml| yaml.value.to_string().into()).unwrap_or_default(),
         false => request.body.clone(),
     });
-    commit(request, options.dry_run, |request, view| {
+    commit_builtin(request, options.dry_run, |request, view| {
         // Only apply can create an object, and not through a subresource.
         let create = applies && request.info.subresource.is_empty();
         excerpts::plan(request, view, |request, excerpt| {

@@ -15,7 +15,7 @@ use kontiki_store::{check_growth, decode_stored};
 use serde_json::Value;
 
 use super::admission::{self, Operation};
-use super::commit::{Plan, commit};
+use super::commit::{Plan, commit_builtin};
 use super::create::{self, again, expiry, parse_version};
 use super::options::WriteOptions;
 use super::release;
@@ -32,7 +32,7 @@ pub async fn update(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "UpdateOptions", None)?;
     let strategy = Strategy::of(request)?;
     let mut first = Some(read(request, &options)?);
-    commit(request, options.dry_run, |request, view| {
+    commit_builtin(request, options.dry_run, |request, view| {
         excerpts::plan(request, view, |request, excerpt| {
             let sent = match first.take() {
                 Some(object) => object,

@@ -1,7 +1,9 @@
 //! The replicated store as requests use it: the keys of objects, linearizable views, transactions, and errors as API
 //! errors. `informer` keeps decoded objects current, and `internal` plans the server's own writes. `encryption` has the
-//! keys for data at rest. `quota` keeps the state within memory.
+//! keys for data at rest. `quota` keeps the state within memory. `contention` queues the writes to one key.
 
+#[doc(hidden)]
+pub mod contention;
 mod deferral;
 pub mod encryption;
 pub mod informer;
@@ -22,11 +24,13 @@ use kontiki_base::user::User;
 use kontiki_limits::window::Windows;
 use kontiki_limits::{Owner, compute};
 use kontiki_raft::{BarrierError, ProposeError, Replica};
-use kontiki_storage::{Key, Origin, Outcome, Transaction, View};
+use kontiki_storage::{Key, Origin, Outcome, Revision, Transaction, View};
 use prometheus::IntCounterVec;
 use tokio::time::{Instant, timeout_at};
 
+use self::contention::{Log, Proposal, Queues};
 use self::deferral::Deferrals;
+use self::rules::Churn;
 
 #[doc(hidden)]
 pub use kontiki_backup::location as backup;
@@ -82,11 +86,18 @@ pub struct Proposer {
     pub replica: Replica,
     windows: Arc<Windows>,
     deferrals: Arc<Deferrals>,
+    queues: Arc<Queues>,
+    churn: Arc<Churn>,
 }
 
 impl Proposer {
     pub fn new(replica: Replica, windows: Arc<Windows>) -> Proposer {
-        Proposer { replica, windows, deferrals: Arc::default() }
+        Proposer { replica, windows, deferrals: Arc::default(), queues: Arc::default(), churn: Arc::default() }
+    }
+
+    #[doc(hidden)]
+    pub fn admission_churn(&self) -> &Churn {
+        &self.churn
     }
 
     /// Proposes a transaction. If the transaction was certainly not applied, the error asks clients to retry.
@@ -154,10 +165,8 @@ impl Proposer {
             Err(_) => Err(ProposeError::NotTaken),
         };
         proposed.map_err(|error| match error {
-            ProposeError::Unknown => {
-                ApiError::timeout(format!("{TIMED_OUT}, and may have been carried out or may be yet"))
-            }
-            ProposeError::NotTaken => ApiError::timeout(format!("{TIMED_OUT}, and was not carried out")).retry_after(1),
+            ProposeError::Unknown => contention::outcome_unknown(),
+            ProposeError::NotTaken => contention::not_carried_out(),
             ProposeError::Overloaded => ApiError::too_many_requests(TOO_MANY),
             ProposeError::NoQuorum
             | ProposeError::NoSpace
@@ -165,6 +174,36 @@ impl Proposer {
             | ProposeError::ShuttingDown => ApiError::unavailable(error.to_string()).retry_after(1),
             ProposeError::TooLarge { limit, .. } => too_large(limit),
         })
+    }
+}
+
+impl Log for Proposer {
+    fn queues(&self) -> &Queues {
+        &self.queues
+    }
+
+    fn replica_id(&self) -> u64 {
+        self.replica.id()
+    }
+
+    fn round_timeout(&self) -> Duration {
+        round_timeout(&self.replica)
+    }
+
+    fn view(&self) -> View {
+        self.replica.store().view()
+    }
+
+    async fn applied(&self, revision: Revision) {
+        self.replica.store().wait_for(revision).await;
+    }
+
+    async fn read_barrier(&self, deadline: Instant) -> Result<View> {
+        fresh_view(&self.replica, deadline).await
+    }
+
+    async fn append(&self, proposal: Proposal, deadline: Instant) -> Result<Outcome> {
+        self.propose_as(proposal.owner, proposal.origin, proposal.transaction, deadline, proposal.trace).await
     }
 }
 

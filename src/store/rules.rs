@@ -1,18 +1,29 @@
-//! Makes writes depend on the rules that decided on them: policies, webhook configurations, classes, limits, service
-//! ranges, revocations and the release of Kubernetes.
+//! Markers: internal records that let a write depend on the rules under which it was admitted.
 //!
-//! A replica that lags decides by old rules, so its transactions must fail if the rules have changed. A rule that is
-//! new has no revision to depend on. Therefore each write to a rule also rewrites one internal record, and all other
-//! writes have a condition on the revision of that record. Limit ranges have such a record in each namespace, so that
-//! the users of one namespace can't make all other writes fail.
+//! A rule that a lagging replica hasn't seen yet has no revision to put a condition on. So a write to a rule also rewrites a
+//! marker, and other writes have a condition on the marker's revision.
+//!
+//! | marker | rewritten when |
+//! |---|---|
+//! | admission | a policy, webhook configuration, class or ServiceCIDR changes, or the authority marker does |
+//! | LimitRanges, per namespace | a LimitRange in the namespace changes |
+//! | authority | a credential is revoked, or the Kubernetes version changes |
+//! | lifecycle, per namespace, CRD or ServiceCIDR | the object is created or is terminating |
+//!
+//! Only from [`level::CONTENTION`] on do all members write the last two. This replica writes them at every level, because the
+//! level may rise while its proposal is in flight.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_storage::{Condition, Key, Transaction, View, Write};
+use kontiki_storage::{Condition, Kept, Key, Revision, Transaction, View, Write, level};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use tokio::time::Instant;
 
-/// Tables whose objects decide on the writes of others. They change rarely, because each change makes
-/// concurrent writes try again.
+/// The tables that the admission marker covers.
 const TABLES: &[&str] = &[
     "ingressclasses.networking.k8s.io",
     "mutatingadmissionpolicies.admissionregistration.k8s.io",
@@ -35,45 +46,145 @@ pub const RELEASE: &str = "_release/current";
 #[doc(hidden)]
 pub const REVOCATIONS: &str = "_revocations";
 
-/// The record that changes with every rule. No resource has a table of this name.
-const MARK: &str = "_rules/changed";
+/// The tables whose objects have lifecycle markers.
+const CONTAINER_TABLES: &[&str] =
+    &["namespaces", "customresourcedefinitions.apiextensions.k8s.io", "servicecidrs.networking.k8s.io"];
 
-/// The record that changes with every limit range of a namespace.
-fn mark_of(namespace: &str) -> Key {
+const ADMISSION_MARKER: &str = "_rules/changed";
+const AUTHORITY_MARKER: &str = "_authority/changed";
+
+/// How long the admission configuration must stay unchanged before writes rely on its marker again.
+const CHURN_QUIET_PERIOD: Duration = Duration::from_secs(1);
+
+fn limit_ranges_marker(namespace: &str) -> Key {
     format!("_rules/limitranges/{namespace}").into()
+}
+
+fn lifecycle_marker(container: &Key) -> Key {
+    format!("_lifecycle/{container}").into()
+}
+
+fn marker_unchanged(view: &View, marker: &str) -> Condition {
+    match view.kept(marker) {
+        Some(record) => Condition::At(record.key().clone(), record.modified()),
+        None => Condition::Absent(marker.into()),
+    }
 }
 
 /// Returns conditions that fail if a rule for the objects of a table has changed since `view`.
 pub fn unchanged(view: &View, table: &str, namespace: &str) -> impl Iterator<Item = Condition> + use<> {
-    let condition = |key: &str| match view.get(key) {
-        Some(mark) => Condition::At(mark.key.clone(), mark.modified),
-        None => Condition::Absent(key.into()),
-    };
     let has_limits = matches!(table, "pods" | "persistentvolumeclaims");
-    std::iter::once(condition(MARK)).chain(has_limits.then(|| condition(mark_of(namespace).as_str())))
+    let limit_ranges = has_limits.then(|| marker_unchanged(view, limit_ranges_marker(namespace).as_str()));
+    std::iter::once(marker_unchanged(view, ADMISSION_MARKER)).chain(limit_ranges)
 }
 
-/// Rewrites the marks of the rules that the transaction writes. The mark of a namespace is deleted with it.
+/// Returns a condition that fails if the revocations or the Kubernetes version have changed since `view`.
+#[doc(hidden)]
+pub fn authority_unchanged(view: &View) -> Condition {
+    marker_unchanged(view, if view.level() >= level::CONTENTION { AUTHORITY_MARKER } else { ADMISSION_MARKER })
+}
+
+/// Returns conditions that fail if a namespace, CRD or ServiceCIDR has started terminating, or was deleted or recreated since
+/// `view`. They need [`level::CONTENTION`].
+#[doc(hidden)]
+pub fn lifecycle_unchanged(view: &View, container: Key) -> [Condition; 2] {
+    [marker_unchanged(view, lifecycle_marker(&container).as_str()), Condition::Exists(container)]
+}
+
+/// Whether a stored object has a `deletionTimestamp`. An object that can't be decoded counts as terminating.
+#[doc(hidden)]
+pub fn is_terminating(json: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Object {
+        metadata: Metadata,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Metadata {
+        deletion_timestamp: Option<IgnoredAny>,
+    }
+    !serde_json::from_slice::<Object>(json).is_ok_and(|object| object.metadata.deletion_timestamp.is_none())
+}
+
+/// Adds the marker updates for everything that the transaction writes. An object's markers are deleted with it.
 pub(super) fn mark(transaction: &mut Transaction) {
-    let put = |key| Write::Put { key, value: Bytes::from_static(b"{}"), revision_at: None, expires_at: None };
-    let mark = |write: &Write| {
-        let namespace = || write.key().as_str().split('/').nth(1).map(mark_of);
-        match (write.key().table(), write) {
-            ("limitranges", _) => namespace().map(put),
-            ("namespaces", Write::Delete { .. }) => namespace().map(|key| Write::Delete { key }),
-            (REVOCATIONS, _) => Some(put(MARK.into())),
-            _ if write.key().as_str() == RELEASE => Some(put(MARK.into())),
-            (table, _) => TABLES.contains(&table).then(|| put(MARK.into())),
+    let rewrite = |key| Write::Put { key, value: Bytes::from_static(b"{}"), revision_at: None, expires_at: None };
+    let mut markers = BTreeMap::new();
+    let mut add = |marker: Write| drop(markers.insert(marker.key().clone(), marker));
+
+    for write in &transaction.writes {
+        let key = write.key();
+        let table = key.table();
+
+        let changes_authority = table == REVOCATIONS || key.as_str() == RELEASE;
+        if changes_authority {
+            add(rewrite(AUTHORITY_MARKER.into()));
         }
-    };
-    let marks = transaction.writes.iter().filter_map(mark).map(|mark| (mark.key().clone(), mark));
-    transaction.writes.extend(marks.collect::<BTreeMap<_, _>>().into_values());
+        if changes_authority || TABLES.contains(&table) {
+            add(rewrite(ADMISSION_MARKER.into()));
+        }
+
+        let namespace = key.as_str().split('/').nth(1).unwrap_or_default();
+        match (table, write) {
+            ("limitranges", _) => add(rewrite(limit_ranges_marker(namespace))),
+            ("namespaces", Write::Delete { .. }) => add(Write::Delete { key: limit_ranges_marker(namespace) }),
+            _ => {}
+        }
+
+        if CONTAINER_TABLES.contains(&table) {
+            let is_new = transaction.conditions.contains(&Condition::Absent(key.clone()));
+            match write {
+                Write::Put { value, .. } if is_new || is_terminating(value) => add(rewrite(lifecycle_marker(key))),
+                Write::Put { .. } => {}
+                Write::Delete { .. } => add(Write::Delete { key: lifecycle_marker(key) }),
+            }
+        }
+    }
+    transaction.writes.extend(markers.into_values());
+}
+
+/// Detects that the admission configuration keeps changing, for example because controllers fight over a webhook. A condition
+/// on the admission marker would then fail most writes, so they start with a read barrier instead.
+#[doc(hidden)]
+#[derive(Default)]
+pub struct Churn(Mutex<Option<LastChange>>);
+
+struct LastChange {
+    revision: Revision,
+    noticed: Instant,
+}
+
+impl Churn {
+    /// Starts a period of churn if the configuration has changed between two attempts of a write.
+    pub fn observe_retry(&self, before: &View, after: &View) {
+        let revision = admission_revision(after);
+        if revision != admission_revision(before) {
+            *self.0.lock() = Some(LastChange { revision, noticed: Instant::now() });
+        }
+    }
+
+    pub fn is_ongoing(&self, view: &View) -> bool {
+        let mut state = self.0.lock();
+        let Some(last_change) = &mut *state else { return false };
+
+        let revision = admission_revision(view);
+        if revision > last_change.revision {
+            *last_change = LastChange { revision, noticed: Instant::now() };
+        } else if last_change.noticed.elapsed() >= CHURN_QUIET_PERIOD {
+            *state = None;
+        }
+        state.is_some()
+    }
+}
+
+fn admission_revision(view: &View) -> Revision {
+    view.kept(ADMISSION_MARKER).map_or(0, Kept::modified)
 }
 
 #[cfg(test)]
 mod tests {
     use kontiki_api::discovery::BUILTIN;
-    use kontiki_storage::{Command, LogPosition, Options, Outcome, Proposal, Store};
+    use kontiki_storage::{Command, LogPosition, Options, Outcome, Proposal, Store, Volatile};
 
     use super::*;
 
@@ -109,9 +220,56 @@ mod tests {
         }
     }
 
+    fn put(key: &str, value: &'static str) -> Transaction {
+        let put = Write::Put { key: key.into(), value: value.into(), revision_at: None, expires_at: None };
+        Transaction { conditions: Vec::new(), writes: vec![put] }
+    }
+
+    /// Whether conditions from before the changes still hold after them.
+    fn survives(level: u32, changes: Vec<Transaction>, conditions: impl Fn(&View) -> Vec<Condition>) -> bool {
+        let mut state = Volatile::default();
+        state.apply(Command::Raise { level });
+        // Without a marker, like a namespace that an earlier release has created.
+        state.apply(Command::Transact(put("namespaces/a", ACTIVE)));
+        let conditions = conditions(&state.view());
+        for mut change in changes {
+            mark(&mut change);
+            state.apply(Command::Transact(change));
+        }
+        let outcome = state.apply(Command::Transact(Transaction { conditions, writes: Vec::new() }));
+        matches!(outcome, Some(Outcome::Committed { .. }))
+    }
+
+    const ACTIVE: &str = r#"{"metadata":{"labels":{"deletionTimestamp":"only a label"}}}"#;
+    const TERMINATING: &str = r#"{"metadata":{"deletionTimestamp":"2020-01-01T00:00:00Z"}}"#;
+
+    #[test]
+    fn lifecycle_conditions_fail_only_when_the_container_ends() {
+        let key = Key::from("namespaces/a");
+        let survives =
+            |changes| survives(level::CONTENTION, changes, |view| lifecycle_unchanged(view, key.clone()).into());
+        let delete = Transaction { conditions: Vec::new(), writes: vec![Write::Delete { key: key.clone() }] };
+        let recreate = Transaction { conditions: vec![Condition::Absent(key.clone())], ..put("namespaces/a", ACTIVE) };
+
+        assert!(survives(vec![put("namespaces/a", ACTIVE), put("namespaces/b", TERMINATING)]));
+        assert!(!survives(vec![put("namespaces/a", TERMINATING)]));
+        assert!(!survives(vec![delete.clone()]));
+        assert!(!survives(vec![delete, recreate]));
+    }
+
+    #[test]
+    fn authority_condition_ignores_admission_changes_once_all_members_write_its_marker() {
+        for level in [level::KEYS, level::CONTENTION] {
+            let survives = |key| survives(level, vec![put(key, "{}")], |view| vec![authority_unchanged(view)]);
+            assert!(!survives("_revocations/user/a"));
+            assert!(!survives(RELEASE));
+            assert_eq!(survives("runtimeclasses.node.k8s.io/a"), level == level::CONTENTION);
+        }
+    }
+
     #[test]
     fn tables_of_rules_exist() {
-        for table in TABLES {
+        for table in TABLES.iter().chain(CONTAINER_TABLES) {
             assert!(BUILTIN.resources().any(|resource| &*resource.table == *table), "{table}");
         }
     }

@@ -27,6 +27,9 @@ pub const RANGES: u32 = 6;
 /// Replicas refuse revoked credentials, and follow the rotation of keys. A new witness has a key of its own.
 #[doc(hidden)]
 pub const KEYS: u32 = 7;
+/// Replicas take turns on contended keys, and write the markers that let a write ignore concurrent admission changes.
+#[doc(hidden)]
+pub const CONTENTION: u32 = 8;
 
 /// The level in the record with [`KEY`].
 pub(crate) fn of(record: Option<&Kept>) -> u32 {

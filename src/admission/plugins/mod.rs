@@ -16,7 +16,7 @@ mod pod_groups;
 mod pod_security;
 mod pods;
 mod priority;
-mod quota;
+pub(super) mod quota;
 mod resize;
 mod storage;
 

@@ -20,7 +20,7 @@ use kontiki_store::{checked_key, decode_stored};
 use serde_json::{Value, json};
 
 use crate::resources::admission::{self, Operation};
-use crate::resources::commit::{Plan, Reply, commit};
+use crate::resources::commit::{Plan, Reply, commit_builtin};
 use crate::resources::create::again;
 use crate::resources::delete::{self, Next};
 use crate::resources::options::{DeleteOptions, IGNORE_READ_ERROR, WriteOptions};
@@ -32,7 +32,7 @@ use crate::resources::{Answer, Request, fields, input, target};
 pub async fn binding(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
     let mut first = Some(read(request, &options)?);
-    commit(request, options.dry_run, |request, view| {
+    commit_builtin(request, options.dry_run, |request, view| {
         let mut binding = match first.take() {
             Some(binding) => binding,
             None => again(request, |request| read(request, &options))?,
@@ -124,25 +124,28 @@ pub async fn eviction(request: &mut Request) -> Result<Answer> {
     // disruption controller restores the budget when it sees no deletion. Whether a budget applies depends on the state
     // of the pod. If none does, the pod is deleted at once, on condition that it hasn't changed.
     let (mut spent, mut next) = (false, Next::Nothing);
-    let mut answer = commit(request, dry_run, |request, view| {
+    let mut answer = commit_builtin(request, dry_run, |request, view| {
         let write = admission::Write { operation: Operation::Create, old: None };
         let mut eviction = eviction.clone();
-        admission::mutate(request, view, write, &mut eviction)?;
-        admission::validate(request, view, write, &eviction)?;
+        let admitted = admission::mutate(request, view, write, &mut eviction)?;
+        let validated = admission::validate(request, view, write, &eviction)?;
         let (record, pod) = found(request, view)?;
         let budget = if policy::disrupts_nothing(&pod) { None } else { spend_budget(request, view, &pod)? };
         let delete = delete.as_ref().map_err(ApiError::clone)?;
         delete.check("", "Pod", &pod)?;
         spent = budget.is_some();
-        match budget {
-            Some(plan) => Ok(plan),
-            None => Ok(evict(request, &record, pod, delete, &mut next)?),
-        }
+        let mut plan = match budget {
+            Some(plan) => plan,
+            None => evict(request, &record, pod, delete, &mut next)?,
+        };
+        plan.join(admitted);
+        plan.join(validated);
+        Ok(plan)
     })
     .await?;
     let mut delete = delete?;
     if spent {
-        answer = commit(request, dry_run, |request, view| {
+        answer = commit_builtin(request, dry_run, |request, view| {
             let (record, pod) = found(request, view)?;
             delete.check("", "Pod", &pod)?;
             Ok(evict(request, &record, pod, &delete, &mut next)?)

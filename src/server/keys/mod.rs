@@ -141,7 +141,7 @@ pub(crate) async fn transact<T>(
         if transaction.writes.is_empty() {
             return Ok((view.revision(), result));
         }
-        transaction.conditions.extend(rules::unchanged(&view, "", ""));
+        transaction.conditions.push(rules::authority_unchanged(&view));
         if let Outcome::Committed { revision } = server.context.proposer.propose(transaction, deadline).await? {
             server.context.replica.store().wait_for(revision).await;
             return Ok((revision, result));

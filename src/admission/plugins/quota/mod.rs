@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kontiki_api::codec::encode_for_store;
-use kontiki_api::discovery::BUILTIN;
+use kontiki_api::discovery::{BUILTIN, Resource};
 use kontiki_api::error::{ApiError, Result, qualified};
 use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
@@ -68,13 +68,17 @@ impl Limited {
 }
 
 fn handles(admission: &Admission<'_>) -> bool {
+    may_charge_quota(admission.request.resource, &admission.request.info.subresource, admission.operation)
+}
+
+/// Whether an operation can increase the usage that quotas limit.
+pub(crate) fn may_charge_quota(resource: &Resource, subresource: &str, operation: Operation) -> bool {
     use Operation::{Create, Update};
-    let resource = admission.request.resource;
-    if !resource.namespaced || resource.stored.is_none() || admission.table() == "events" {
+    if !resource.namespaced || resource.stored.is_none() || &*resource.table == "events" {
         return false;
     }
     matches!(
-        (admission.operation, admission.table(), admission.request.info.subresource.as_str()),
+        (operation, &*resource.table, subresource),
         (Create, _, "")
             | (Update, "services" | "persistentvolumeclaims" | "pods" | DEVICE_CLAIMS, "")
             | (Update, "persistentvolumeclaims", "status")

@@ -1,0 +1,165 @@
+//! A seeded test that kills leaders and makes replicas lag, while clients try to exceed quotas and to bypass new policies.
+//! `CONTENTION_SEEDS=10..20` selects other seeds.
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::support::eventually;
+
+const WRITES: usize = 60;
+
+/// A way to forbid pods in a namespace.
+#[derive(Debug, Clone, Copy)]
+enum Restriction {
+    Policy,
+    Webhook,
+    NamespaceLabel,
+    LimitRange,
+    Quota,
+}
+
+impl Restriction {
+    const ALL: [Restriction; 5] = [
+        Restriction::Policy,
+        Restriction::Webhook,
+        Restriction::NamespaceLabel,
+        Restriction::LimitRange,
+        Restriction::Quota,
+    ];
+
+    /// Returns once the change is acknowledged, with a part of the message that rejects pods from then on.
+    fn impose(self, client: &Client, namespace: &str) -> &'static str {
+        const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
+        let path = format!("{NAMESPACES}/{namespace}");
+        let rules =
+            json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]);
+        let selector = json!({"matchLabels": {"kubernetes.io/metadata.name": namespace}});
+        match self {
+            Restriction::Policy => {
+                let constraints = json!({"resourceRules": rules, "namespaceSelector": selector});
+                let policy = json!({"matchConstraints": constraints, "validations": [{"expression": "false"}]});
+                client.create(&format!("{ADMISSION}/validatingadmissionpolicies"), namespace, json!({"spec": policy}));
+                let binding = json!({"policyName": namespace, "validationActions": ["Deny"]});
+                client.create(
+                    &format!("{ADMISSION}/validatingadmissionpolicybindings"),
+                    namespace,
+                    json!({"spec": binding}),
+                );
+                "ValidatingAdmissionPolicy"
+            }
+            Restriction::Webhook => {
+                let webhook = json!({
+                    "name": "absent.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"], "rules": rules,
+                    "clientConfig": {"service": {"namespace": namespace, "name": "absent"}}, "namespaceSelector": selector,
+                });
+                client.create(WEBHOOKS, namespace, json!({"webhooks": [webhook]}));
+                "failed calling webhook"
+            }
+            Restriction::NamespaceLabel => {
+                client
+                    .patch(
+                        &path,
+                        &json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}}),
+                    )
+                    .ok();
+                "violates PodSecurity"
+            }
+            Restriction::LimitRange => {
+                let limits = json!([{"type": "Pod", "min": {"cpu": "1"}}]);
+                client.create(&format!("{path}/limitranges"), "minimum", json!({"spec": {"limits": limits}}));
+                "minimum cpu usage"
+            }
+            Restriction::Quota => {
+                let none = json!({"pods": "0"});
+                client.create(&format!("{path}/resourcequotas"), "none", json!({"spec": {"hard": none}}));
+                client
+                    .patch(
+                        &format!("{path}/resourcequotas/none/status"),
+                        &json!({"status": {"hard": none, "used": none}}),
+                    )
+                    .ok();
+                "exceeded quota"
+            }
+        }
+    }
+}
+
+#[test]
+fn failovers_exceed_no_quota_and_bypass_no_policy() {
+    let range = std::env::var("CONTENTION_SEEDS").unwrap_or_else(|_| "0..2".to_owned());
+    let (first, end) = range.split_once("..").unwrap();
+    let (mut cluster, clients) = launch(Cluster::new(3, &["--disable-admission-plugins=ServiceAccount"]).proxied());
+
+    for seed in first.parse().unwrap()..end.parse().unwrap() {
+        println!("seed {seed}");
+        let mut random = StdRng::seed_from_u64(seed);
+        for (number, restriction) in Restriction::ALL.into_iter().enumerate() {
+            lagging_replica_obeys(restriction, &cluster, &clients, &format!("policy-{seed}-{number}"), &mut random);
+        }
+        quota_holds_when_the_leader_dies(&mut cluster, &clients, &format!("quota-{seed}"), &mut random);
+    }
+}
+
+/// Cuts off a replica, which may be the leader, imposes a restriction through the others, and sends that replica a pod.
+fn lagging_replica_obeys(
+    restriction: Restriction,
+    cluster: &Cluster,
+    clients: &[Client],
+    namespace: &str,
+    random: &mut StdRng,
+) {
+    let lagging = random.random_range(0..3);
+    let connected = &clients[(lagging + 1) % 3];
+    let pods = format!("{NAMESPACES}/{namespace}/pods");
+    let pod = json!({"metadata": {"generateName": "p"}, "spec": {"containers": [{"name": "main", "image": "app"}]}});
+    clients[lagging].create(NAMESPACES, namespace, json!({}));
+    clients[lagging].post(&pods, &pod).ok();
+
+    cluster.network().isolate(Some(lagging));
+    eventually(|| connected.get(&pods).result());
+    let message = restriction.impose(connected, namespace);
+
+    let answer = thread::scope(|scope| {
+        let request = scope.spawn(|| clients[lagging].post(&pods, &pod));
+        // Any order is correct. The pause only makes it likely that the pod is planned on the old state.
+        thread::sleep(std::time::Duration::from_millis(random.random_range(20..100)));
+        cluster.network().isolate(None);
+        request.join().unwrap()
+    });
+
+    assert!(answer.text().contains(message) || answer.code == 503, "{restriction:?}: {answer}");
+    let stored = eventually(|| clients[lagging].get(&pods).result()).json();
+    assert_eq!(stored["items"].as_array().unwrap().len(), 1, "{restriction:?} was bypassed");
+}
+
+fn quota_holds_when_the_leader_dies(cluster: &mut Cluster, clients: &[Client], namespace: &str, random: &mut StdRng) {
+    let limit = random.random_range(WRITES..2 * WRITES);
+    let killer = random.random_range(0..WRITES);
+    let config_maps = format!("{NAMESPACES}/{namespace}/configmaps");
+    clients[0].create(NAMESPACES, namespace, json!({}));
+    let quota = limit_config_maps(&clients[0], namespace, limit);
+    let leader = cluster.leader();
+    let leader_pid = cluster.pids[leader];
+
+    let acknowledged = at_once(clients, WRITES, |client, number| {
+        let create = |round: usize| {
+            if number == killer && round == 1 {
+                crate::support::signal(leader_pid, "-KILL");
+            }
+            let answer = client.try_ask("POST", &config_maps, &named(&format!("c{number}-{round}")));
+            answer.ok().filter(Answer::is_ok).map(|answer| answer.json()["metadata"].clone())
+        };
+        (0..4).filter_map(create).collect::<Vec<_>>()
+    });
+    cluster.spawn(leader);
+    cluster.wait_until_ready(leader);
+
+    let list = clients[leader].get(&config_maps).json();
+    let stored: Vec<&Value> = list["items"].as_array().unwrap().iter().map(|item| &item["metadata"]).collect();
+    assert!(stored.len() <= limit, "{} objects exceed the quota of {limit}", stored.len());
+    assert_eq!(clients[leader].get(&quota).json()["status"]["used"]["configmaps"], stored.len().to_string());
+    for metadata in acknowledged.iter().flatten() {
+        assert!(stored.contains(&metadata), "an acknowledged object is lost: {metadata}");
+    }
+}
