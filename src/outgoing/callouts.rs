@@ -40,6 +40,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::client::{Outgoing, PooledClient, Route, SendError};
 use super::egress::{Egress, Network};
 use super::session::Session;
+use super::urls::{self, RequestTarget};
 
 /// Maximum number of concurrent reviews by one webhook, including those that wait for a retry. Each may have a connection.
 /// Further reviews fail at once.
@@ -218,6 +219,7 @@ impl Callouts {
             }
             None => (Network::ControlPlane, config.text_at(&["url"]).to_owned()),
         };
+        let url = urls::for_client_config(&url);
         let certificate_authority = match config.text_at(&["caBundle"]) {
             "" => None,
             bundle => Some(text::decode(&pem::base64(bundle).map_err(|_| CallError::new(500, UNREADABLE_BUNDLE))?)),
@@ -288,11 +290,14 @@ impl Client {
         let (mut url, mut redirects) = (url.to_owned(), 0);
         loop {
             let failed = |why: &dyn std::fmt::Display| CallError::sending(&method, &url, why);
-            let uri: Uri = url.parse().map_err(|why| failed(&why))?;
+            let RequestTarget { uri, authorization } = RequestTarget::parse(&url).map_err(|why| failed(&why))?;
             let authority = uri.authority().map(|authority| authority.as_str()).unwrap_or_default();
             let host = HeaderValue::from_str(authority).map_err(|why| failed(&why))?;
             let mut request = Request::new(Either::Right(Full::new(body.clone())));
             request.headers_mut().clone_from(&headers);
+            if let Some(authorization) = authorization {
+                request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
+            }
             request.headers_mut().insert(HOST, host);
             request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json, */*"));
             if method == Method::POST {
@@ -343,12 +348,9 @@ impl Webhook {
         let (proxy, server_name) = (kubeconfig.options.proxy.clone(), kubeconfig.options.server_name.clone());
         let route = Route { proxy, server_name, ..Route::to(egress, Network::ControlPlane) };
         let session = Session::new(kubeconfig.clone(), route).map_err(|why| CallError::new(500, why))?;
-        // client-go cleans the path.
-        let server = kubeconfig.server.trim_end_matches('/');
-        let has_path = server.matches('/').count() > 2;
         Ok(Webhook {
             access: Access::Session(Arc::new(session)),
-            url: if has_path { server } else { &kubeconfig.server }.into(),
+            url: urls::for_kubeconfig(&kubeconfig.server).into(),
             permits: Permits::new(),
             headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver"))]),
             runtime: Handle::current(),
@@ -471,15 +473,11 @@ fn redirection<B>(response: &Response<B>, from: &Uri) -> Option<String> {
     if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
         return None;
     }
-    let to = response.headers().get(LOCATION)?.to_str().ok()?;
-    if to.contains("://") {
-        // Without TLS, anybody on the way could answer, for instance with keys for tokens.
-        return (to.starts_with("https://") || from.scheme_str() != Some("https")).then(|| to.to_owned());
-    }
-    let (scheme, authority) = (from.scheme_str()?, from.authority()?);
-    let folder = if to.starts_with('/') { "" } else { from.path().rsplit_once('/').map_or("", |(folder, _)| folder) };
-    let slash = if to.starts_with('/') { "" } else { "/" };
-    Some(format!("{scheme}://{authority}{folder}{slash}{to}"))
+    let location = response.headers().get(LOCATION)?.to_str().ok()?;
+    let to = urls::resolve_location(from, location)?;
+    // Without TLS, anybody on the way could answer, for instance with keys for tokens.
+    let leaves_tls = from.scheme_str() == Some("https") && to.scheme != "https";
+    (!leaves_tls).then(|| to.to_string())
 }
 
 /// Formats a duration in whole seconds like Go, rounded up.

@@ -18,6 +18,7 @@ pub mod grpc;
 pub mod released;
 pub mod services;
 mod session;
+mod urls;
 
 /// The paths of earlier releases.
 #[doc(hidden)]
