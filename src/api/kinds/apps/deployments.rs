@@ -324,6 +324,12 @@ impl Kind for ReplicationController {
         prepare_workload_update(object, old);
     }
 
+    /// kube-apiserver applies defaults on each read, so missing labels come back from the stored template.
+    fn prepare_status_update(&self, object: &mut Value, old: &Value) {
+        copy_field(object, old, "spec");
+        self.default(object);
+    }
+
     fn validate(&self, object: &Value, errors: &mut Errors) {
         Self::check(object, None, errors);
     }

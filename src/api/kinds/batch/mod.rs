@@ -553,6 +553,13 @@ impl Kind for Job {
         Self::take_labels(object);
     }
 
+    /// kube-apiserver defaults the labels twice: from the template in the request, and from the stored template on each read.
+    fn prepare_status_update(&self, object: &mut Value, old: &Value) {
+        Self::take_labels(object);
+        copy_field(object, old, "spec");
+        Self::take_labels(object);
+    }
+
     fn validate(&self, object: &Value, errors: &mut Errors) {
         Self::check(object, None, errors);
     }
