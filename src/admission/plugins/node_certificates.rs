@@ -5,6 +5,9 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::field::go_quote;
 use kontiki_api::kinds::core::pods::admission::is_mirror;
 use kontiki_api::object::Fields;
+use kontiki_api::release::Release;
+use kontiki_auth::Decision;
+use kontiki_auth::authorize::ResourceOrPath;
 use serde_json::Value;
 
 use super::node_restriction::find;
@@ -80,5 +83,34 @@ pub(super) fn check(admission: &Admission<'_>, node: &str, request: &Value) -> R
             "names service account UID {named}, which differs from the running service account ({actual})"
         ));
     }
+    let checks_signer = admission.request.services.gates.release() >= Release::V1_37;
+    if checks_signer && !may_request_from_signer(admission, &pod, text("signerName")) {
+        let signer = quoted("signerName");
+        return forbidden(format!(
+            "pod {pod_name} does not mount a podCertificate projected volume for signer {signer}"
+        ));
+    }
     Ok(())
+}
+
+/// Whether the pod mounts a certificate from the signer, or the node is explicitly authorized to request one.
+fn may_request_from_signer(admission: &Admission<'_>, pod: &Value, signer: &str) -> bool {
+    let volumes = pod.list_at(&["spec", "volumes"]);
+    let sources = volumes.iter().flat_map(|volume| volume.list_at(&["projected", "sources"]));
+    let mut certificates = sources.filter_map(|source| source.at(&["podCertificate"]));
+    if certificates.any(|certificate| certificate.text_at(&["signerName"]) == signer) {
+        return true;
+    }
+
+    // RBAC would read a slash as the start of a subresource.
+    let resource = signer.replace('/', ":");
+    let target = ResourceOrPath::Resource {
+        group: "certificates.k8s.io",
+        resource: &resource,
+        subresource: "",
+        namespace: admission.request.namespace(),
+        name: pod.text_at(&["spec", "serviceAccountName"]),
+    };
+    let decision = admission.request.authorize_user("request-serviceaccounts-podcertificate-signer", target);
+    matches!(decision, Decision::Allow(_))
 }

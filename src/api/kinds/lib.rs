@@ -48,6 +48,7 @@ use kontiki_patch::conform::conform;
 use kontiki_values::features::Gates;
 pub use kontiki_values::go_regex;
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
 pub use kontiki_values::rules::{
     Facts, Kind, NameForm, PLAIN, PartialUpdate, Plain, Requester, Selectable, copy_field, diff, meta, names,
     reset_status, texts_of,
@@ -203,4 +204,10 @@ static TABLE: LazyLock<HashMap<(&'static str, &'static str), &'static dyn Kind>>
 /// Returns the rules of a built-in kind.
 pub fn find(group: &str, kind: &str) -> Option<&'static dyn Kind> {
     TABLE.get(&(group, kind)).copied()
+}
+
+/// Whether a field in [`Kind::selectable`] became selectable only after this Kubernetes version.
+#[doc(hidden)]
+pub fn is_selectable_only_after(release: Release, group: &str, kind: &str, field: &str) -> bool {
+    release < Release::V1_37 && (group, kind, field) == ("resource.k8s.io", "ResourceSlice", "spec.pool.name")
 }

@@ -111,6 +111,7 @@ impl Kind for ResourceSlice {
         &[
             ("spec.nodeName", |object| object.text_at(&["spec", "nodeName"]).to_owned()),
             ("spec.driver", |object| object.text_at(&["spec", "driver"]).to_owned()),
+            ("spec.pool.name", |object| object.text_at(&["spec", "pool", "name"]).to_owned()),
         ]
     }
 }

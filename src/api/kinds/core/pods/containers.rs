@@ -183,7 +183,7 @@ fn check_common(container: &Value, pod: &Pod<'_>, path: &Path<'_>, errors: &mut 
     pull_policy(text("imagePullPolicy"), &path.child("imagePullPolicy"), errors);
     check_resources(container, pod, false, &path.child("resources"), errors);
     check_resize_policy(container, pod, &path.child("resizePolicy"), errors);
-    check_security_context(container, pod.spec, &path.child("securityContext"), errors);
+    check_security_context(container, pod.spec, &path.child("securityContext"), pod.options, errors);
 }
 
 pub fn pull_policy(policy: &str, path: &Path<'_>, errors: &mut Errors) {

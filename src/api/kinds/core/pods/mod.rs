@@ -9,6 +9,7 @@ use serde_json::Value;
 use kontiki_values::features::{Gate, Gates, fields};
 use kontiki_values::field::{Errors, Path};
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
 
 pub mod admission;
 mod certificates;
@@ -63,6 +64,8 @@ pub struct ValidationOptions {
     /// Whether the selectors of topology spread constraints may have the keys of `matchLabelKeys`, which are merged.
     merged_spread_keys: bool,
     any_spread_selector: bool,
+    /// Whether containers may add `CAP_SYS_ADMIN` although they forbid privilege escalation.
+    any_sys_admin: bool,
     any_token_path: bool,
     any_user_devices: bool,
     any_annotated_tolerations: bool,
@@ -92,6 +95,8 @@ impl ValidationOptions {
             any_pod_values: scheduling::has_odd_pod_values(spec),
             any_resize_restart: spec.list_at(&["initContainers"]).iter().any(restarts_to_resize),
             any_spread_selector: scheduling::has_odd_spread(spec),
+            any_sys_admin: gates.release() >= Release::V1_37
+                && security::containers(spec).any(|(_, _, own)| security::adds_sys_admin_without_escalation(own)),
             any_token_path: has_odd_token_path(spec),
             any_user_devices: spec.bool_at(&["hostUsers"]) == Some(false)
                 && security::containers(spec).any(|(_, _, own)| !own.list_at(&["volumeDevices"]).is_empty()),

@@ -52,7 +52,20 @@ fn one_of(context: &Value, field: &str, known: &[&str], path: &Path<'_>, errors:
     }
 }
 
-pub fn check_security_context(container: &Value, spec: &Value, path: &Path<'_>, errors: &mut Errors) {
+/// Whether a container adds `CAP_SYS_ADMIN`, and `allowPrivilegeEscalation` is false or unset.
+pub fn adds_sys_admin_without_escalation(container: &Value) -> bool {
+    let allows_escalation = container.bool_at(&["securityContext", "allowPrivilegeEscalation"]) == Some(true);
+    let added = container.list_at(&["securityContext", "capabilities", "add"]);
+    !allows_escalation && added.iter().any(|name| name == "CAP_SYS_ADMIN")
+}
+
+pub fn check_security_context(
+    container: &Value,
+    spec: &Value,
+    path: &Path<'_>,
+    options: &ValidationOptions,
+    errors: &mut Errors,
+) {
     let Some(context) = container.at(&["securityContext"]) else { return };
     if context.bool_at(&["privileged"]) == Some(true) && !allows_privileged(errors) {
         errors.forbidden(&path.child("privileged"), "disallowed by cluster policy");
@@ -70,7 +83,8 @@ pub fn check_security_context(container: &Value, spec: &Value, path: &Path<'_>, 
             let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
             errors.invalid(path, Lazy(shown), detail);
         }
-        for _ in context.list_at(&["capabilities", "add"]).iter().filter(|name| *name == "CAP_SYS_ADMIN") {
+        let is_forbidden = |name: &&Value| *name == "CAP_SYS_ADMIN" && !options.any_sys_admin;
+        for _ in context.list_at(&["capabilities", "add"]).iter().filter(is_forbidden) {
             let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
             errors.invalid(path, Lazy(shown), detail);
         }

@@ -12,6 +12,7 @@ use crate::{Excuses, changed, copy_field, meta, names, texts_of};
 use kontiki_values::features::Gate;
 use kontiki_values::field::{ErrorKind, Errors, Path, Raw};
 use kontiki_values::object::Fields;
+use kontiki_values::release::Release;
 
 const STATUS: Path<'static> = Path::new("status");
 const MAX_HEALTH_MESSAGE_BYTES: usize = 1024;
@@ -270,9 +271,13 @@ fn check_users(pod: &Value, list: &str, errors: &mut Errors) {
             errors.forbidden(&at, "cannot be set for a windows pod");
             continue;
         }
-        for field in ["uid", "gid"] {
-            check_id(errors, &at.child(field), user.int_at(&[field]).unwrap_or_default());
+        let uid = user.int_at(&["uid"]).unwrap_or_default();
+        if errors.gates().release() < Release::V1_37 {
+            check_id(errors, &at.child("uid"), uid);
+        } else if u32::try_from(uid).is_err() {
+            errors.invalid(&at.child("uid"), uid, "must be between 0 and 4294967295, inclusive");
         }
+        check_id(errors, &at.child("gid"), user.int_at(&["gid"]).unwrap_or_default());
         let groups = at.child("supplementalGroups");
         for (j, group) in user.list_at(&["supplementalGroups"]).iter().enumerate() {
             check_id(errors, &groups.index(j), group.as_i64().unwrap_or_default());

@@ -1,0 +1,112 @@
+//! Rules of Kubernetes 1.37 that need more than one request to observe. `releases` has the rules for creating an object.
+
+use serde_json::{Value, json};
+
+use crate::support::single::serve;
+use crate::support::{Client, assert_has};
+
+const CORE: &str = "/api/v1/namespaces/default";
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+
+#[test]
+fn ungated_rules_change_in_1_37() {
+    for version in ["1.36", "1.37"] {
+        let dir = tempfile::tempdir().unwrap();
+        let version_flag = format!("--emulated-version={version}");
+        let flags = [&version_flag, "--enable-admission-plugins=NodeRestriction", "--authorization-mode=Node,RBAC"];
+        let (_replica, client) = serve(dir.path(), &flags);
+        let account = client.create(&format!("{CORE}/serviceaccounts"), "default", json!({}));
+
+        let is_1_37 = version == "1.37";
+        assert_eq!(selects_slices_by_pool(&client), is_1_37);
+        assert_eq!(update_accepts_sys_admin_without_escalation(&client), is_1_37);
+        assert_eq!(status_accepts_unsigned_uid(&client), is_1_37);
+        if is_1_37 {
+            check_signer_restriction(&client, &account);
+        }
+    }
+}
+
+fn selects_slices_by_pool(client: &Client) -> bool {
+    let slices = "/apis/resource.k8s.io/v1/resourceslices";
+    for pool in ["east", "west"] {
+        let spec = json!({"driver": "example.com", "allNodes": true, "pool": {"name": pool, "resourceSliceCount": 1}});
+        client.create(slices, pool, json!({"spec": spec}));
+    }
+
+    let answer = client.get(&format!("{slices}?fieldSelector=spec.pool.name%3Dwest"));
+    if answer.is_ok() {
+        assert!(answer.text().contains("west") && !answer.text().contains("east"), "{answer}");
+    } else {
+        assert_has(&answer.text(), &["field label not supported"]);
+    }
+    answer.is_ok()
+}
+
+fn update_accepts_sys_admin_without_escalation(client: &Client) -> bool {
+    let templates = format!("{CORE}/podtemplates");
+    let template = |name: &str, escalation: Option<bool>| {
+        let context = json!({"capabilities": {"add": ["CAP_SYS_ADMIN"]}, "allowPrivilegeEscalation": escalation});
+        let container = json!({"name": "main", "image": "web", "securityContext": context});
+        json!({"metadata": {"name": name}, "template": {"spec": {"containers": [container]}}})
+    };
+    let forbid_escalation = |name: &str| client.put(&format!("{templates}/{name}"), &template(name, Some(false)));
+
+    assert_eq!(client.post(&templates, &template("new", Some(false))).code, 422);
+    client.post(&templates, &template("allowed", Some(true))).ok();
+    assert_eq!(forbid_escalation("allowed").code, 422);
+    client.post(&templates, &template("unset", None)).ok();
+    forbid_escalation("unset").is_ok()
+}
+
+fn status_accepts_unsigned_uid(client: &Client) -> bool {
+    client.create(&format!("{CORE}/pods"), "web", json!({"spec": {"containers": [{"name": "main", "image": "web"}]}}));
+    let report = |uid: u64, gid: u64| {
+        let status = json!({"name": "main", "user": {"linux": {"uid": uid, "gid": gid}}});
+        client.patch(&format!("{CORE}/pods/web/status"), &json!({"status": {"containerStatuses": [status]}}))
+    };
+
+    let max = u64::from(u32::MAX);
+    assert_eq!(report(max + 1, 0).code, 422);
+    assert_eq!(report(0, max).code, 422);
+    report(max, 0).is_ok()
+}
+
+fn check_signer_restriction(client: &Client, account: &Value) {
+    let node = client.create("/api/v1/nodes", "worker", json!({}));
+    let certificate = json!({"signerName": "example.com/mounted", "keyType": "ED25519", "credentialBundlePath": "tls"});
+    let spec = json!({
+        "nodeName": "worker",
+        "containers": [{"name": "main", "image": "web"}],
+        "volumes": [{"name": "identity", "projected": {"sources": [{"podCertificate": certificate}]}}],
+    });
+    let pod = client.create(&format!("{CORE}/pods"), "signed", json!({"spec": spec}));
+    let kubelet =
+        client.with_header("impersonate-user", "system:node:worker").with_header("impersonate-group", "system:nodes");
+    let request = |signer: &str| {
+        let spec = json!({
+            "signerName": signer,
+            "nodeName": "worker", "nodeUID": node["metadata"]["uid"],
+            "podName": "signed", "podUID": pod["metadata"]["uid"],
+            "serviceAccountName": "default", "serviceAccountUID": account["metadata"]["uid"],
+        });
+        let path = "/apis/certificates.k8s.io/v1/namespaces/default/podcertificaterequests";
+        kubelet.post(path, &json!({"metadata": {"name": "request"}, "spec": spec}))
+    };
+
+    // The requests have no key, so those that pass NodeRestriction fail validation.
+    assert_eq!(request("example.com/mounted").code, 422);
+    assert_has(&request("example.com/other").text(), &["Forbidden", "does not mount a podCertificate"]);
+
+    let rule = json!({
+        "verbs": ["request-serviceaccounts-podcertificate-signer"],
+        "apiGroups": ["certificates.k8s.io"], "resources": ["example.com:other"], "resourceNames": ["default"],
+    });
+    client.create(&format!("{RBAC}/clusterroles"), "signer", json!({"rules": [rule]}));
+    let binding = json!({
+        "roleRef": {"kind": "ClusterRole", "name": "signer"},
+        "subjects": [{"kind": "Group", "name": "system:nodes"}],
+    });
+    client.create(&format!("{RBAC}/clusterrolebindings"), "signer", binding);
+    assert_eq!(request("example.com/other").code, 422);
+}
