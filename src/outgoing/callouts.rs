@@ -37,8 +37,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::client::{Outgoing, PooledClient, Route, SendError};
+use super::client::{Outgoing, PooledClient, Route, SendError, is_loopback};
 use super::egress::{Egress, Network};
+use super::resend;
 use super::session::Session;
 use super::urls::{self, RequestTarget};
 
@@ -268,7 +269,7 @@ impl Client {
     pub async fn send(&self, mut request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
         let (pool, route) = &*self.0;
         route.authorize(&mut request);
-        pool.request(request).await.map_err(|error| SendError::from(&error))
+        resend::send(pool, request).await.map_err(|error| SendError::from(&error))
     }
 
     /// Fetches a document of at most `max_bytes`. The status code is not checked.
@@ -298,7 +299,10 @@ impl Client {
             if let Some(authorization) = authorization {
                 request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
             }
-            request.headers_mut().insert(HOST, host);
+            // Unlike Go, hyper would omit `:443`. Loopback servers may speak HTTP/2, where Go sends no such header.
+            if !is_loopback(Origin::of(&uri).host) {
+                request.headers_mut().insert(HOST, host);
+            }
             request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json, */*"));
             if method == Method::POST {
                 request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -30,6 +30,7 @@ use tokio_rustls::TlsConnector;
 
 pub use super::egress::ConnectError;
 use super::egress::{Egress, Network, Stream, io_words};
+use super::resend::HasResponded;
 use super::services::resolve;
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -38,6 +39,10 @@ pub use crate::released::pooled;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of bytes that are buffered ahead of the reader.
 const READ_BUFFER_BYTES: usize = 64 << 10;
+/// The same limit for one HTTP/2 stream. It also caps what the stream transfers per round trip.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// Far above the sum of a connection's stream windows, so that responses that nobody reads yet can't stall the others.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
 /// The body of a request: streamed from the client, or created by this server.
 pub type Outgoing = Either<Incoming, Full<Bytes>>;
@@ -147,6 +152,10 @@ impl Route {
     }
 }
 
+pub(crate) fn is_loopback(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
 /// Opens connections for the pool.
 #[derive(Clone)]
 pub struct Connector {
@@ -173,6 +182,8 @@ impl Connector {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(idle)
             .http1_max_buf_size(READ_BUFFER_BYTES)
+            .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .build(self)
     }
 
@@ -190,9 +201,7 @@ impl Connector {
         let host = self.route.server_name.as_deref().unwrap_or(server.host);
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|_| format!("tls: {host} is not a valid server name"))?;
-        let is_local = server.host.eq_ignore_ascii_case("localhost")
-            || server.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let tls = if is_local { &self.local_tls } else { &self.tls };
+        let tls = if is_loopback(server.host) { &self.local_tls } else { &self.tls };
         match timeout(self.timeout, tls.connect(name, stream)).await {
             Ok(Ok(stream)) => {
                 let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
@@ -229,7 +238,7 @@ pub struct BackendStream {
 
 impl Connection for BackendStream {
     fn connected(&self) -> Connected {
-        let connected = Connected::new().proxy(self.is_forwarded);
+        let connected = Connected::new().proxy(self.is_forwarded).extra(HasResponded::default());
         if self.is_http2 { connected.negotiated_h2() } else { connected }
     }
 }

@@ -16,6 +16,8 @@ pub mod external;
 pub mod grpc;
 #[doc(hidden)]
 pub mod released;
+#[doc(hidden)]
+pub mod resend;
 pub mod services;
 mod session;
 mod urls;
