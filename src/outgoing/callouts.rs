@@ -37,9 +37,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::client::{Outgoing, PooledClient, Route, SendError, is_loopback};
+use super::client::{Outgoing, Route, SendError, is_loopback};
 use super::egress::{Egress, Network};
-use super::resend;
+use super::pools::Pools;
 use super::session::Session;
 use super::urls::{self, RequestTarget};
 
@@ -51,10 +51,6 @@ pub const ATTEMPTS: u32 = 5;
 const BACKOFF: Backoff = Backoff::of_webhooks(Duration::from_millis(500));
 /// Maximum number of cached clients.
 const MAX_CLIENTS: usize = 200;
-/// Maximum number of idle connections per host.
-const MAX_IDLE_CONNECTIONS: usize = 25;
-/// Applies to the TCP and the TLS handshake separately. The timeout of the call usually expires earlier.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a response body, in bytes, and how many times the size of the review is added. A patch can contain a
 /// whole object, and a conversion makes all objects of its review larger.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -128,7 +124,11 @@ impl Permits {
 
 /// A pool of connections. Cheap to clone.
 #[derive(Clone)]
-pub struct Client(Arc<(PooledClient, Route)>);
+pub struct Client {
+    pools: Arc<Pools>,
+    /// The service endpoint that gets all requests, if the caller has chosen one.
+    endpoint: Option<Arc<str>>,
+}
 
 /// The reason for a failed call.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -261,15 +261,22 @@ impl Client {
     /// Fails if the certificates can't be parsed.
     pub(super) fn new(route: Route, trust: &Trust, identity: Option<&Pair>) -> Result<Client, String> {
         let tls = client_config(trust, identity)?;
-        let pool = route.clone().pooled_for_webhooks(tls, CONNECT_TIMEOUT, MAX_IDLE_CONNECTIONS);
-        Ok(Client(Arc::new((pool, route))))
+        Ok(Client { pools: Arc::new(Pools::new(route, tls)), endpoint: None })
     }
 
-    /// Sends a request to the server in its URI.
-    pub async fn send(&self, mut request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
-        let (pool, route) = &*self.0;
-        route.authorize(&mut request);
-        resend::send(pool, request).await.map_err(|error| SendError::from(&error))
+    /// Returns a client that sends to this `host:port` of a service, for callers that name the endpoint in their request.
+    #[doc(hidden)]
+    pub fn pinned_to(self, endpoint: &str) -> Client {
+        Client { endpoint: Some(endpoint.into()), ..self }
+    }
+
+    /// Sends a request to the server in its URI. For a service, that is one of the endpoints that are ready now.
+    pub async fn send(&self, request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
+        // Boxed, because these futures hold several copies of the request, and would enlarge the future of every API request.
+        match &self.endpoint {
+            Some(endpoint) => Box::pin(self.pools.send_to(endpoint, request)).await,
+            None => Box::pin(self.pools.send(request)).await,
+        }
     }
 
     /// Fetches a document of at most `max_bytes`. The status code is not checked.

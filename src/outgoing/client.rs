@@ -87,15 +87,6 @@ impl Route {
         Connector::new(self, tls, timeout).pool(executor, idle)
     }
 
-    /// The same, but a server on the loopback address is offered HTTP/2, as in kube-apiserver. For others, one shared
-    /// connection would defeat load balancing.
-    pub(crate) fn pooled_for_webhooks(self, tls: ClientConfig, timeout: Duration, idle: usize) -> PooledClient {
-        let mut local = tls.clone();
-        local.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Connector { local_tls: Arc::new(local).into(), ..Connector::new(self, tls, timeout) }
-            .pool(TokioExecutor::new(), idle)
-    }
-
     /// A client for HTTP/2, which gRPC needs.
     pub fn pooled_http2(self, mut tls: ClientConfig, timeout: Duration) -> GrpcClient {
         tls.alpn_protocols = vec![b"h2".to_vec()];
@@ -112,7 +103,7 @@ impl Route {
     }
 
     /// The store, and the name and namespace of the service that a host names.
-    fn service<'h>(&self, host: &'h str) -> Option<(&Store, (&'h str, &'h str))> {
+    pub(crate) fn service<'h>(&self, host: &'h str) -> Option<(&Store, (&'h str, &'h str))> {
         self.services.as_ref().zip(host.strip_suffix(".svc")?.split_once('.'))
     }
 
@@ -164,15 +155,30 @@ pub struct Connector {
     /// For servers on the loopback address.
     local_tls: TlsConnector,
     timeout: Duration,
+    /// The `host:port` that is dialed instead of the service in the URI.
+    endpoint: Option<String>,
 }
 
 impl Connector {
-    fn new(route: Route, tls: ClientConfig, timeout: Duration) -> Connector {
+    pub(crate) fn new(route: Route, tls: ClientConfig, timeout: Duration) -> Connector {
         let tls = TlsConnector::from(Arc::new(tls));
-        Connector { route, local_tls: tls.clone(), tls, timeout }
+        Connector { route, local_tls: tls.clone(), tls, timeout, endpoint: None }
     }
 
-    fn pool(
+    /// Offers HTTP/2 to servers on the loopback address, as kube-apiserver does. For others, one shared connection would
+    /// defeat load balancing.
+    pub(crate) fn for_webhooks(route: Route, tls: ClientConfig, timeout: Duration) -> Connector {
+        let mut local = tls.clone();
+        local.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Connector { local_tls: Arc::new(local).into(), ..Connector::new(route, tls, timeout) }
+    }
+
+    /// Returns a connector that dials only this endpoint.
+    pub(crate) fn pinned_to(&self, endpoint: &str) -> Connector {
+        Connector { endpoint: Some(endpoint.to_owned()), ..self.clone() }
+    }
+
+    pub(crate) fn pool(
         self,
         executor: impl Executor<Pin<Box<dyn Future<Output = ()> + Send>>> + Clone + Send + Sync + 'static,
         idle: usize,
@@ -193,7 +199,10 @@ impl Connector {
             return Err(format!("unsupported scheme {scheme}").into());
         }
         let server = Origin::of(uri);
-        let stream = self.route.dial(server, &self.tls, self.timeout).await?;
+        let stream = match &self.endpoint {
+            Some(endpoint) => self.route.egress.dial(self.route.network, endpoint, self.timeout).await?,
+            None => self.route.dial(server, &self.tls, self.timeout).await?,
+        };
         if !server.is_secure || self.route.network == Network::InProcess {
             let is_forwarded = self.route.proxy(server)?.is_some_and(|proxy| proxy.forwards(server));
             return Ok(BackendStream { io: TokioIo::new(stream), is_forwarded, is_http2: false });
@@ -296,8 +305,19 @@ pub struct SendError {
 
 impl From<&hyper_util::client::legacy::Error> for SendError {
     fn from(error: &hyper_util::client::legacy::Error) -> SendError {
-        let mut sent =
-            SendError { connecting: error.is_connect(), tls: false, closed: false, message: error.to_string() };
+        SendError::new(error, error.is_connect())
+    }
+}
+
+impl SendError {
+    /// There is no address to connect to.
+    pub(crate) fn unreachable(message: String) -> SendError {
+        SendError { connecting: true, tls: false, closed: false, message }
+    }
+
+    /// Describes an error by its underlying cause.
+    pub(crate) fn new(error: &(dyn Error + 'static), connecting: bool) -> SendError {
+        let mut sent = SendError { connecting, tls: false, closed: false, message: error.to_string() };
         let mut cause: Option<&(dyn Error + 'static)> = error.source();
         while let Some(error) = cause {
             sent.message = error.to_string();

@@ -3,6 +3,7 @@
 //! `egress` opens sockets, directly or through the proxies of a replica's configuration. `client` is the HTTP client on top of
 //! it, and `cluster` that of commands. `services` finds the endpoints of services in the store. `callouts` sends reviews to
 //! webhooks, `session` keeps their credentials current, and `grpc` calls plugins on this machine.
+//! `urls` reads URLs as Go does, `pools` picks a ready endpoint for each request, and `resend` repeats lost requests.
 //!
 //! `external` repeats a decision until it has the answers of webhooks, and `conversion` converts objects between versions.
 
@@ -14,6 +15,7 @@ pub mod conversion;
 pub mod egress;
 pub mod external;
 pub mod grpc;
+mod pools;
 #[doc(hidden)]
 pub mod released;
 #[doc(hidden)]

@@ -6,17 +6,28 @@ use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_base::records::decode_stored;
 pub use kontiki_pki::proxy::join;
-use kontiki_storage::View;
+use kontiki_storage::{Revision, View};
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
 /// Returns the `host:port` of an endpoint for a service port, as referenced by webhooks and API services. Ready
 /// endpoints of the service's first address family are preferred; the choice among them is random.
 pub fn resolve(view: &View, namespace: &str, name: &str, port: u16) -> Result<String> {
+    let endpoints = ready_endpoints(view, namespace, name, port)?;
+    endpoints.choose(&mut rand::rng()).cloned().ok_or_else(|| no_endpoints(name))
+}
+
+/// The revision of the last write that may have changed any service's [`ready_endpoints`].
+pub(crate) fn last_change(view: &View) -> Revision {
+    view.changed("services").max(view.changed("endpointslices.discovery.k8s.io"))
+}
+
+/// Returns all endpoints that [`resolve`] chooses from.
+pub(crate) fn ready_endpoints(view: &View, namespace: &str, name: &str, port: u16) -> Result<Vec<String>> {
     let record = view.get(&format!("services/{namespace}/{name}"));
     let service = decode_stored(record.ok_or_else(|| ApiError::not_found("", "service", name))?)?;
     if service.text_at(&["spec", "type"]) == "ExternalName" {
-        return Ok(format!("{}:{port}", service.text_at(&["spec", "externalName"])));
+        return Ok(vec![format!("{}:{port}", service.text_at(&["spec", "externalName"]))]);
     }
     let port_name = port_name(&service, name, i64::from(port))?;
     let family = service.list_at(&["spec", "ipFamilies"]).first().and_then(Value::as_str).unwrap_or_default();
@@ -29,8 +40,7 @@ pub fn resolve(view: &View, namespace: &str, name: &str, port: u16) -> Result<St
         let found = slice.list_at(&["endpoints"]).iter().filter(ready).filter_map(address);
         if slice.text_at(&["addressType"]) == family { preferred.extend(found) } else { others.extend(found) }
     }
-    let choice = preferred.choose(&mut rand::rng()).or_else(|| others.choose(&mut rand::rng()));
-    choice.cloned().ok_or_else(|| no_endpoints(name))
+    Ok(if preferred.is_empty() { others } else { preferred })
 }
 
 /// The endpoint slices of a service. Only those are decoded that contain its label, because a namespace can have

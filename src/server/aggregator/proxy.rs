@@ -77,7 +77,8 @@ impl Aggregator {
         if !self.context.gates().is_on(Gate::RemoteRequestHeaderUID) {
             headers.remove(REMOTE_UID);
         }
-        let server = ApiServer { client: self.client(remote, &mut headers)?, host: remote.host(), endpoint };
+        let pinned = self.client(remote, &mut headers)?.pinned_to(&endpoint);
+        let server = ApiServer { client: pinned, host: remote.host(), endpoint };
         let query = encode_query(query.pairs().map(|(name, value)| (name, value.to_owned())).collect());
         let answered = self.context.backends.delegate(client, &server, info.path.clone(), query, headers);
         if info.is_resource {
@@ -118,7 +119,7 @@ impl Aggregator {
         let mut request = request.body(Either::Right(Full::default())).map_err(|error| error.to_string())?;
         *request.headers_mut() = headers;
         let url = go_quote(&format!("https://{endpoint}{path}"));
-        client.send(request).await.map_err(|error| format!("Get {url}: {error}"))
+        client.pinned_to(&endpoint).send(request).await.map_err(|error| format!("Get {url}: {error}"))
     }
 
     /// Reads a document within a time.

@@ -1,0 +1,117 @@
+//! Chooses the connection pool for a request, so that requests to a service go only to endpoints that are ready now.
+//!
+//! A pod that becomes unready keeps its connections open. Each endpoint therefore has its own pool, and each request first
+//! picks an endpoint. Requests in flight are unaffected, and connections that are no longer picked close at their idle timeout.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioExecutor;
+use kontiki_api::cache::Cache;
+use kontiki_api::error::ApiError;
+use kontiki_pki::proxy::Origin;
+use kontiki_storage::Revision;
+use rand::seq::SliceRandom;
+use rustls::ClientConfig;
+
+use crate::client::{Connector, Outgoing, PooledClient, Route, SendError};
+use crate::egress::Network;
+use crate::{resend, services};
+
+/// Maximum number of idle connections per host or endpoint.
+const MAX_IDLE_CONNECTIONS: usize = 25;
+/// Applies to the TCP and the TLS handshake separately. The timeout of the call usually expires earlier.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_ENDPOINT_POOLS: usize = 256;
+const MAX_CACHED_SERVICES: usize = 64;
+/// Maximum number of endpoints that one request tries to connect to. A crashed pod stays ready until its kubelet reports it.
+const MAX_ENDPOINT_ATTEMPTS: usize = 3;
+
+/// All connections that share a route and TLS settings.
+pub(crate) struct Pools {
+    route: Route,
+    connector: Connector,
+    /// For hosts that aren't services.
+    by_host: PooledClient,
+    /// By the endpoint's `host:port`. Each pool still separates service names, against which certificates are verified.
+    by_endpoint: Cache<String, PooledClient>,
+    /// By the service's `host:port`. Saves reading all EndpointSlices of a namespace for each request.
+    ready_endpoints: Cache<String, Arc<ReadyEndpoints>>,
+}
+
+struct ReadyEndpoints {
+    /// The [`services::last_change`] for which `addresses` is valid.
+    revision: Revision,
+    addresses: Vec<String>,
+}
+
+impl Pools {
+    pub fn new(route: Route, tls: ClientConfig) -> Pools {
+        let connector = Connector::for_webhooks(route.clone(), tls, CONNECT_TIMEOUT);
+        Pools {
+            route,
+            by_host: connector.clone().pool(TokioExecutor::new(), MAX_IDLE_CONNECTIONS),
+            connector,
+            by_endpoint: Cache::new("endpoint_pools", MAX_ENDPOINT_POOLS),
+            ready_endpoints: Cache::new("ready_endpoints", MAX_CACHED_SERVICES),
+        }
+    }
+
+    /// Sends a request to the server in its URI.
+    pub async fn send(&self, mut request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
+        let endpoints = self.pick_endpoints(Origin::of(request.uri()));
+        let endpoints = endpoints.map_err(|error| SendError::unreachable(error.message))?;
+        let Some((last, earlier)) = endpoints.split_last() else {
+            self.route.authorize(&mut request);
+            return resend::send(&self.by_host, request).await.map_err(|error| SendError::from(&error));
+        };
+
+        for endpoint in earlier {
+            let Some(copy) = resend::try_clone(&request) else { break };
+            match self.send_to(endpoint, copy).await {
+                Err(error) if error.connecting => {}
+                outcome => return outcome,
+            }
+        }
+        self.send_to(last, request).await
+    }
+
+    /// Sends a request to one endpoint of the service in its URI.
+    pub async fn send_to(&self, endpoint: &str, request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
+        let pool = self.by_endpoint.get(endpoint).unwrap_or_else(|| {
+            let pool = self.connector.pinned_to(endpoint).pool(TokioExecutor::new(), MAX_IDLE_CONNECTIONS);
+            self.by_endpoint.insert(endpoint.to_owned(), pool.clone());
+            pool
+        });
+        resend::send(&pool, request).await.map_err(|error| SendError::from(&error))
+    }
+
+    /// Returns a few ready endpoints in random order, or none if the server isn't reached through endpoints.
+    /// Fails for a service without ready endpoints.
+    fn pick_endpoints(&self, server: Origin<'_>) -> Result<Vec<String>, ApiError> {
+        let service = self.route.service(server.host).filter(|_| self.route.network != Network::InProcess);
+        let Some((store, (name, namespace))) = service else { return Ok(Vec::new()) };
+
+        let view = store.view();
+        let revision = services::last_change(&view);
+        let key = server.authority();
+        let ready = match self.ready_endpoints.get(&key) {
+            Some(cached) if cached.revision == revision => cached,
+            _ => {
+                let addresses = services::ready_endpoints(&view, namespace, name, server.port)?;
+                let ready = Arc::new(ReadyEndpoints { revision, addresses });
+                self.ready_endpoints.insert(key, ready.clone());
+                ready
+            }
+        };
+        if ready.addresses.is_empty() {
+            return Err(services::no_endpoints(name));
+        }
+
+        let mut addresses: Vec<&String> = ready.addresses.iter().collect();
+        addresses.shuffle(&mut rand::rng());
+        Ok(addresses.into_iter().take(MAX_ENDPOINT_ATTEMPTS).cloned().collect())
+    }
+}
