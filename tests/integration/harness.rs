@@ -35,6 +35,8 @@ fn faults_of_new_scripts_are_found() {
         ("deploy/untyped.py", 0o644, UNTYPED),
         ("deploy/unquoted", 0o755, "#!/bin/sh\nls $1\n"),
         ("deploy/sourced.sh", 0o644, "ls $1\n"),
+        ("go/unformatted.go", 0o644, "package main\nfunc main( ) {}\n"),
+        ("go/pointless.go", 0o644, "package main\n\nfunc keep(x int) { x = x }\n"),
         // Exempt.
         ("deploy/env.sh", 0o644, "ls $1\n"),
     ] {
@@ -48,6 +50,8 @@ fn faults_of_new_scripts_are_found() {
     let mut failed: Vec<_> = errors.lines().filter_map(|line| line.strip_prefix("tests/lint: FAILED ")).collect();
     failed.sort_unstable();
     let expected = [
+        "go_vet: go",
+        "gofmt_accepts: go/unformatted.go",
         "mypy: deploy/untyped.py",
         "mypy: tests/tool",
         "ruff: tests/unused.py",

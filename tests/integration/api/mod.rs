@@ -2,12 +2,15 @@
 
 mod admission;
 mod aggregation;
+mod defaults;
 mod differential;
 mod egress;
 mod fidelity;
 mod golden;
 mod images;
 mod manifests;
+mod outbound;
+mod preview;
 mod proportional;
 mod releases;
 mod revisions;

@@ -1,0 +1,21 @@
+//! Outbound HTTP calls against a server written with Go's standard library. The tables are in `tests/outbound/run`.
+
+use std::net::TcpListener;
+use std::process::Command;
+
+use crate::support::{KONTIKI, repository, skip};
+
+#[test]
+#[ignore = "tests/system: needs Go"]
+fn calls_work_against_a_go_server() {
+    let mut tables = vec!["urls", "faults", "concurrency", "endpoints"];
+    match TcpListener::bind("[::1]:0") {
+        Ok(_) => tables.push("ipv6"),
+        Err(_) => skip::skip("this machine has no IPv6 loopback address"),
+    }
+
+    let script = repository().join("tests/outbound/run");
+    let output = Command::new("python3").arg("-B").arg(script).arg(KONTIKI).args(tables).output().expect("python3");
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{text}");
+}
