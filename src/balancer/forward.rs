@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use kontiki_base::metrics::Counted;
 use prometheus::IntCounter;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +29,9 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// A machine that has booted again answers with a reset, however short its absence was. Only the health checks judge a silent one.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(5)).with_interval(Duration::from_secs(5)).with_retries(127);
+/// The time that one side gets to read what the kernel has buffered for it, after the other side is gone. That takes half a minute
+/// at 32 kbit/s.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a connection is moved to another replica.
 const MAX_REPLAYS: usize = 3;
 
@@ -63,7 +68,7 @@ pub async fn forward(mut client: TcpStream, pool: &Pool, stopping: &Cancellation
         let Err(error) = opened else {
             drop(opening);
             return tokio::select! {
-                () = exchange(client, server, pool, stopping) => {}
+                () = exchange(client, server, &replica, pool, stopping) => {}
                 () = cut => {}
             };
         };
@@ -142,14 +147,29 @@ async fn connect(
     }
 }
 
-/// Copies in both directions until the replica closes the connection or either side fails.
-async fn exchange(mut client: TcpStream, mut server: TcpStream, pool: &Pool, stopping: &CancellationToken) {
+/// Copies in both directions until both sides have closed the connection, or the response can no longer be delivered.
+async fn exchange(
+    mut client: TcpStream,
+    mut server: TcpStream,
+    replica: &Replica,
+    pool: &Pool,
+    stopping: &CancellationToken,
+) {
     let moved = AtomicU64::new(0);
     let ((client_read, client_write), (server_read, server_write)) = (client.split(), server.split());
+    let requests_ended = CancellationToken::new();
     let requests = async {
         // The replica may still respond after the client has sent everything.
-        if copy(client_read, server_write, &moved, &pool.metrics.sent).await.is_ok() {
+        if copy(client_read, server_write, &moved, &pool.metrics.sent, || {}).await.is_ok() {
+            requests_ended.cancel();
             std::future::pending::<()>().await;
+        }
+    };
+    let responses = async {
+        let on_arrival = || replica.congestion.record_arrival();
+        if copy(server_read, client_write, &moved, &pool.metrics.received, on_arrival).await.is_ok() {
+            // The kernel would answer a window update to a closed socket with a reset, and discard the end of the response.
+            let _ = timeout(LINGER_TIMEOUT, requests_ended.cancelled()).await;
         }
     };
     let quiet = async {
@@ -163,25 +183,41 @@ async fn exchange(mut client: TcpStream, mut server: TcpStream, pool: &Pool, sto
         }
     };
     tokio::select! {
-        _ = copy(server_read, client_write, &moved, &pool.metrics.received) => {}
+        () = responses => {}
         () = requests => {}
         () = quiet => {}
     }
 }
 
+/// Copies until the end of the stream. Calls `on_arrival` for data that has just arrived, and was not waiting in the kernel.
 async fn copy(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
     moved: &AtomicU64,
     total: &IntCounter,
+    on_arrival: impl Fn(),
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        let read = from.read(&mut buffer).await?;
+        let buffered = from.read(&mut buffer).now_or_never();
+        let read = match buffered {
+            Some(read) => read?,
+            None => from.read(&mut buffer).await.inspect(|_| on_arrival())?,
+        };
         if read == 0 {
             return to.shutdown().await;
         }
-        to.write_all(&buffer[..read]).await?;
+
+        // A receiver that never reads would otherwise keep the connection after the sender has given up.
+        let abandoned = async {
+            let _ = from.ready(Interest::ERROR).await;
+            sleep(LINGER_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            written = to.write_all(&buffer[..read]) => written?,
+            () = abandoned => return Err(io::ErrorKind::TimedOut.into()),
+        }
         moved.fetch_add(read as u64, Ordering::Relaxed);
         total.inc_by(read as u64);
     }

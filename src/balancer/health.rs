@@ -49,7 +49,9 @@ const REPLICAS: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
 enum Unready {
     /// The process has ended, and its connections with it.
     Stopped(String),
-    /// It hangs, or its certificate is refused. If this lasts, its connections have to be closed.
+    /// Its process doesn't respond. If this lasts, its connections have to be closed.
+    Silent(String),
+    /// Its certificate is refused. If this lasts, its connections have to be closed.
     Unverified(String),
     /// Its machine doesn't respond, so its connections have to be closed at once.
     Dead(String),
@@ -67,10 +69,15 @@ pub async fn follow(pool: Arc<Pool>, replica: Weak<Replica>) {
             }
             Err(Unready::Dead(reason)) => {
                 checks.not_ready(&replica, Status::Gone, None, &reason);
-                checks.dead_since.get_or_insert(began);
-                pool.cut(&replica, Duration::ZERO);
+                if !replica.congestion.explains_timeout() {
+                    checks.dead_since.get_or_insert(began);
+                    pool.cut(&replica, Duration::ZERO);
+                }
             }
-            Err(Unready::Unverified(reason)) => {
+            Err(Unready::Silent(reason)) if replica.congestion.explains_timeout() => {
+                checks.not_ready(&replica, Status::Unverified, None, &reason);
+            }
+            Err(Unready::Silent(reason) | Unready::Unverified(reason)) => {
                 if checks.not_ready(&replica, Status::Unverified, None, &reason) >= READINESS_TIMEOUT {
                     pool.cut(&replica, READINESS_TIMEOUT);
                 }
@@ -192,7 +199,7 @@ impl Checks<'_> {
 }
 
 fn silent(time: Duration) -> Unready {
-    Unready::Unverified(format!("no response in {} seconds", time.as_secs()))
+    Unready::Silent(format!("no response in {} seconds", time.as_secs()))
 }
 
 fn unready(error: &io::Error) -> Unready {

@@ -3,9 +3,10 @@
 //! replicas authenticate each other as without it.
 //!
 //! `pool` knows the replicas and selects one, `health` checks each of them, `choice` keeps to one cluster, and `forward`
-//! copies the bytes.
+//! copies the bytes. `congestion` tells a saturated link from a dead replica.
 
 mod choice;
+mod congestion;
 mod forward;
 mod health;
 pub(crate) mod metrics;
@@ -30,7 +31,7 @@ use crate::server::{listen, monitor, service};
 use pool::Pool;
 
 /// The maximum number of forwarded connections. Each needs two file descriptors.
-const MAX_CONNECTIONS: usize = 16_384;
+const MAX_CONNECTIONS: usize = 65_536;
 /// File descriptors for the listeners, the health checks and the metrics.
 const RESERVED_DESCRIPTORS: usize = 256;
 /// The time that connections have after SIGTERM to become quiet.

@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::choice::{Choice, ClusterId, Seen, Status};
+use super::congestion::Congestion;
 use super::metrics::Metrics;
 use super::{Access, Config, health};
 
@@ -36,6 +37,7 @@ pub struct Replica {
     pub cut: Notify,
     /// Notified while this replica doesn't answer its health check, and another one does.
     pub hangs: Notify,
+    pub congestion: Congestion,
 }
 
 impl Replica {
@@ -241,6 +243,7 @@ impl Pool {
             connections: self.metrics.connections.with_label_values(&[&address]),
             cut: Notify::new(),
             hangs: Notify::new(),
+            congestion: Congestion::default(),
             seen: Mutex::new(Seen { status: Status::Unchecked, cluster }),
             round_trip: Mutex::default(),
             is_spare,
