@@ -22,7 +22,7 @@ pub enum Body {
     Full(Option<Bytes>),
     /// Bytes that are already in memory: stored objects and documents.
     Shared(VecDeque<Bytes>),
-    /// A list of known length that is encoded as the client reads it.
+    /// A list or download that is encoded as the client reads it.
     List(Frames),
     Watch(Chunks),
     Stream(Chunks),
@@ -62,6 +62,12 @@ impl Body {
         }
     }
 
+    /// Keeps `guard` until the body has been sent or dropped.
+    #[doc(hidden)]
+    pub fn holding(self, guard: impl Send + Unpin + 'static) -> Body {
+        Body::List(Box::pin(Guarded { body: self, _guard: guard }))
+    }
+
     /// Returns how much a chunk of this length counts towards the client's memory limit.
     pub fn weight(&self, length: usize) -> usize {
         match self {
@@ -70,6 +76,28 @@ impl Body {
             Body::Watch(_) if length > WATCH_CHUNK => SHARED_WEIGHT,
             _ => length,
         }
+    }
+}
+
+struct Guarded<G> {
+    body: Body,
+    _guard: G,
+}
+
+impl<G: Unpin> http_body::Body for Guarded<G> {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        Pin::new(&mut self.get_mut().body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }
 

@@ -26,6 +26,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use crate::eviction::SlowReader;
+use crate::lists::{AdmittedList, ListBudgets, ListSize};
+use crate::liveness::{CHECK_INTERVAL, Monitor, Traffic};
 use crate::memory::{Account, Charge, Memory};
 use crate::metrics::METRICS;
 use crate::owner::Owner;
@@ -54,9 +57,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of long request lines of HTTP/1 at a time. All clients share them, because they are not authenticated yet.
 const MAX_LONG_LINES: usize = 64;
 
-/// The interval at which slow readers are checked while memory is short, and the number of checks without progress
-/// after which a connection is closed.
-const READ_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of checks without progress after which a connection can be closed, if other users need its memory.
 const MAX_MISSED_CHECKS: u8 = 3;
 
 /// All connections. Clones share the same state.
@@ -74,6 +75,7 @@ struct Shared {
     serving: Scheduler,
     began: Instant,
     memory: Arc<Memory>,
+    lists: ListBudgets,
     long_lines: Arc<Semaphore>,
 }
 
@@ -92,6 +94,7 @@ struct Entry {
     /// [`Account::read`] at the last check, and the number of checks since it has changed.
     read: usize,
     missed: u8,
+    monitor: Monitor,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -121,6 +124,7 @@ pub struct Connection {
     /// The time of the last start or end of a request, in milliseconds since the start of the server.
     used: AtomicU64,
     account: Arc<Account>,
+    traffic: Arc<Traffic>,
     /// Cancelled when the connection has to close.
     pub leave: CancellationToken,
 }
@@ -154,6 +158,7 @@ impl Connections {
             serving,
             began: Instant::now(),
             memory: Arc::new(Memory::new(memory.clients())),
+            lists: ListBudgets::new(memory.clients()),
             long_lines: Arc::new(Semaphore::new(MAX_LONG_LINES)),
         }))
     }
@@ -197,12 +202,16 @@ impl Connections {
             requests: AtomicUsize::new(0),
             used: AtomicU64::new(shared.now()),
             account: Arc::new(Account::new(shared.memory.clone())),
+            traffic: Arc::default(),
             leave: CancellationToken::new(),
         });
         let has_local_slot = is_local && open.counts[State::Local as usize] < RESERVED_LOCAL;
         let state = if has_local_slot { State::Local } else { State::New };
         open.counts[state as usize] += 1;
-        open.all.insert(id, Entry { connection: connection.clone(), state, read: 0, missed: 0 });
+        open.all.insert(
+            id,
+            Entry { connection: connection.clone(), state, read: 0, missed: 0, monitor: Monitor::default() },
+        );
 
         let reserved = shared.limit / UNAUTHENTICATED_DIVISOR;
         let unclaimed = shared.limit.saturating_sub(open.counts[State::Authenticated as usize]);
@@ -212,12 +221,11 @@ impl Connections {
         Slot { connection, _socket: socket }
     }
 
-    /// While memory is short, closes connections whose clients don't read their responses.
+    /// Closes the connections of dead and stalled clients, and those whose unread responses take memory that others need.
     pub async fn end_unread(self) {
         loop {
-            tokio::time::sleep(READ_CHECK_INTERVAL).await;
-            let excess = self.0.memory.excess();
-            self.0.open.lock().end_unread(excess);
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.0.open.lock().check(&self.0.memory);
         }
     }
 }
@@ -263,24 +271,33 @@ impl Open {
         ended.iter().for_each(|id| self.end(*id, "places"));
     }
 
-    fn end_unread(&mut self, mut excess: usize) {
-        let mut unread = Vec::new();
-        for entry in self.all.values_mut().filter(|entry| entry.state != State::Closing) {
+    fn check(&mut self, memory: &Memory) {
+        let mut failed = Vec::new();
+        let mut slow_readers = Vec::new();
+        for (&id, entry) in self.all.iter_mut().filter(|(_, entry)| entry.state != State::Closing) {
             let read = entry.connection.account.read();
-            let bytes = entry.connection.account.unread();
-            entry.missed = if bytes > 0 && read == entry.read { entry.missed.saturating_add(1) } else { 0 };
+            let unread_bytes = entry.connection.account.unread();
+            let is_blocked = unread_bytes > 0 && read == entry.read;
+            entry.missed = if is_blocked { entry.missed.saturating_add(1) } else { 0 };
             entry.read = read;
-            if excess > 0 && entry.missed >= MAX_MISSED_CHECKS {
-                unread.push((bytes, entry.connection.id));
+
+            if let Some(failure) = entry.monitor.check(&entry.connection.traffic, is_blocked) {
+                failed.push((id, failure));
+            } else if entry.missed >= MAX_MISSED_CHECKS {
+                let owner = entry.connection.owner();
+                let account_bytes = memory.of_account(owner);
+                let tenant_bytes = memory.of_tenant(owner);
+                slow_readers.push(SlowReader { id, owner, unread_bytes, account_bytes, tenant_bytes });
             }
         }
-        unread.sort_unstable();
-        while excess > 0
-            && let Some((bytes, id)) = unread.pop()
-        {
-            excess = excess.saturating_sub(bytes);
+
+        for (id, failure) in failed {
+            self.end(id, failure.label());
+        }
+        for reader in memory.take_pressure().choose(slow_readers) {
+            let bytes = reader.unread_bytes;
             tracing::warn!(bytes, "memory is short: closed a connection whose client does not read responses");
-            self.end(id, "unread");
+            self.end(reader.id, "unread");
         }
     }
 
@@ -418,6 +435,17 @@ impl Connection {
     /// Waits until the client has read enough responses for more memory.
     pub async fn room(&self) {
         self.account.room(|| self.owner()).await;
+    }
+
+    /// Waits until the client has memory for a long list. Returns `None` if too many of its lists are waiting.
+    #[doc(hidden)]
+    pub async fn admit_list(&self, size: ListSize, before_waiting: impl FnOnce()) -> Option<AdmittedList> {
+        self.shared.lists.admit(self, self.owner(), size, before_waiting).await
+    }
+
+    #[doc(hidden)]
+    pub fn traffic(&self) -> &Arc<Traffic> {
+        &self.traffic
     }
 
     /// Counts bytes as memory of the client.
@@ -594,17 +622,22 @@ mod tests {
     }
 
     #[test]
-    fn slow_readers_are_closed_when_memory_is_short() {
+    fn slow_readers_are_closed_when_another_client_needs_their_memory() {
         let connections = connections();
         let [stuck, slow, idle] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map(|address| enter(&connections, address));
-        let _unread = stuck.connection.charge(Kind::Response, 10);
+        // Fixed owners, because random ones could share a counter.
+        stuck.connection.owner.store(1, Relaxed);
+        slow.connection.owner.store(2, Relaxed);
+        let _unread = stuck.connection.charge(Kind::Response, MemoryLimit::NONE.clients());
         let mut reading = slow.connection.charge(Kind::Response, 1_000);
         for _ in 0..=MAX_MISSED_CHECKS {
             reading = slow.connection.charge(Kind::Response, 1_000);
-            connections.0.open.lock().end_unread(0);
+            assert!(!stuck.connection.has_room());
+            connections.0.open.lock().check(&connections.0.memory);
         }
         assert!(!stuck.connection.leave.is_cancelled());
-        connections.0.open.lock().end_unread(1);
+        assert!(!slow.connection.has_room());
+        connections.0.open.lock().check(&connections.0.memory);
         let left = [&stuck, &slow, &idle].map(|slot| slot.connection.leave.is_cancelled());
         assert_eq!(left, [true, false, false]);
         drop(reading);

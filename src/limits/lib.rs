@@ -12,8 +12,13 @@ pub mod cgroup;
 pub mod compute;
 pub mod connections;
 pub mod descriptors;
+mod eviction;
 #[doc(hidden)]
 pub mod footprint;
+#[doc(hidden)]
+pub mod lists;
+#[doc(hidden)]
+pub mod liveness;
 pub mod long_running;
 pub mod memory;
 pub mod metrics;

@@ -2,16 +2,23 @@
 //!
 //! A client may hold as much as is free for others. Bytes are charged when they are allocated already, so a charge never
 //! fails. Callers ask for room before they produce more.
+//!
+//! A service account's *load* is what it holds, plus half of what the other accounts of its namespace hold. So one account can't
+//! lock out its siblings, and no number of accounts gets more than two thirds of the memory.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_base::backoff::Backoff;
+use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::Notify;
 
+use crate::eviction::{Denial, Pressure};
+use crate::liveness::CHECK_INTERVAL;
 use crate::metrics::METRICS;
 use crate::owner::{ByOwner, Owner};
 
@@ -31,7 +38,10 @@ pub(crate) struct Memory {
     /// In bytes. A single client gets half of it. Above that half, memory is short: an owner may be out of room.
     limit: usize,
     used: AtomicUsize,
-    by_owner: ByOwner<AtomicUsize>,
+    by_tenant: ByOwner<AtomicUsize>,
+    by_account: ByOwner<AtomicUsize>,
+    /// See [`Pressure::denials`]. Emptied at every check of the connections.
+    denials: Mutex<HashMap<Owner, Denial>>,
     freed: Notify,
     /// Indexed by [`Kind`].
     gauges: [IntGauge; 2],
@@ -60,7 +70,9 @@ impl Memory {
         Memory {
             limit,
             used: AtomicUsize::new(0),
-            by_owner: ByOwner::with_buckets(BUCKETS, AtomicUsize::default),
+            by_tenant: ByOwner::with_buckets(BUCKETS, AtomicUsize::default),
+            by_account: ByOwner::with_buckets(BUCKETS, AtomicUsize::default),
+            denials: Mutex::default(),
             freed: Notify::new(),
             gauges: ["request", "response"].map(|kind| METRICS.client_bytes.with_label_values(&[kind])),
         }
@@ -70,9 +82,37 @@ impl Memory {
         self.used.load(Relaxed)
     }
 
-    /// The bytes that have to be freed until memory is no longer short.
-    pub fn excess(&self) -> usize {
-        self.used().saturating_sub(self.limit / 2)
+    pub fn of_tenant(&self, owner: Owner) -> usize {
+        self.by_tenant.of(owner).load(Relaxed)
+    }
+
+    pub fn of_account(&self, owner: Owner) -> usize {
+        // The counter may be shared with an account of another tenant.
+        self.account_counter(owner).load(Relaxed).min(self.of_tenant(owner))
+    }
+
+    fn account_counter(&self, owner: Owner) -> &AtomicUsize {
+        // The low half of an owner selects the bucket, and the high half identifies the account.
+        self.by_account.of(Owner(owner.0 ^ (owner.0 >> u32::BITS)))
+    }
+
+    /// Whether the owner may hold more. Remembers a denial, which may evict larger consumers.
+    fn has_room(&self, owner: Owner) -> bool {
+        let load = self.of_account(owner).midpoint(self.of_tenant(owner));
+        if load <= self.limit.saturating_sub(self.used()) {
+            return true;
+        }
+
+        let mut denials = self.denials.lock();
+        if denials.get(&owner.tenant()).is_none_or(|earlier| load < earlier.load) {
+            denials.insert(owner.tenant(), Denial { owner, load });
+        }
+        false
+    }
+
+    /// Returns the current use, and the denials since the last call.
+    pub fn take_pressure(&self) -> Pressure {
+        Pressure { limit: self.limit, used: self.used(), denials: std::mem::take(&mut *self.denials.lock()) }
     }
 }
 
@@ -90,7 +130,7 @@ impl Account {
     }
 
     pub fn has_room(&self, owner: Owner) -> bool {
-        self.memory.by_owner.of(owner).load(Relaxed) <= self.memory.limit.saturating_sub(self.memory.used())
+        self.memory.has_room(owner)
     }
 
     /// Waits for room. The owner of a connection can change meanwhile.
@@ -105,7 +145,8 @@ impl Account {
             if self.has_room(owner()) {
                 return;
             }
-            freed.await;
+            // Asking again renews the denial.
+            let _ = tokio::time::timeout(CHECK_INTERVAL, freed).await;
             // Every response frees memory, and thousands of connections may wait.
             if !self.has_room(owner()) {
                 tokio::time::sleep(BACKOFF.pause(earlier)).await;
@@ -125,7 +166,8 @@ impl Charge {
     pub fn add(&mut self, more: usize) {
         let Account { memory, unread, .. } = &*self.account;
         memory.used.fetch_add(more, Relaxed);
-        memory.by_owner.of(self.owner).fetch_add(more, Relaxed);
+        memory.by_tenant.of(self.owner).fetch_add(more, Relaxed);
+        memory.account_counter(self.owner).fetch_add(more, Relaxed);
         memory.gauges[self.kind as usize].add(more as i64);
         if self.kind == Kind::Response {
             unread.fetch_add(more, Relaxed);
@@ -147,7 +189,8 @@ impl Drop for Charge {
             read.fetch_add(self.bytes, Relaxed);
         }
         let was_short = memory.used.fetch_sub(self.bytes, Relaxed) > memory.limit / 2;
-        memory.by_owner.of(self.owner).fetch_sub(self.bytes, Relaxed);
+        memory.by_tenant.of(self.owner).fetch_sub(self.bytes, Relaxed);
+        memory.account_counter(self.owner).fetch_sub(self.bytes, Relaxed);
         memory.gauges[self.kind as usize].sub(self.bytes as i64);
         if was_short {
             memory.freed.notify_waiters();
@@ -178,6 +221,8 @@ mod tests {
         assert!(account.has_room(greedy));
         let more = account.charge(greedy, Kind::Request, 1);
         assert!(!account.has_room(greedy) && account.has_room(other));
+        let sibling = Owner(greedy.0 | (8 << u32::BITS));
+        assert!(account.has_room(sibling));
         let waits = tokio::spawn(async move { account.room(|| greedy).await });
         tokio::task::yield_now().await;
         assert!(!waits.is_finished());

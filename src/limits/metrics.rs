@@ -27,8 +27,9 @@ impl Metrics {
             ),
             connections_ended: counters(
                 "kontiki_connections_ended_total",
-                "Number of client connections that the server closed, by reason: places (too many connections) or \
-                 unread (memory was short, and the client did not read its responses).",
+                "Number of client connections that the server closed, by reason: places (too many connections), \
+                 dead (no answer to a ping), stalled (the client read no response) or unread (other users needed the \
+                 memory of its unread responses).",
                 &["reason"],
             ),
             client_bytes: gauges(

@@ -7,11 +7,15 @@
 //!
 //! This wrapper hides the first PING answer from h2 and sends the same PING again. A client that answers the second
 //! PING has processed the GOAWAY before, however long it was stalled.
+//!
+//! Because the wrapper sees all frames, it also reports pings and their answers for the detection of dead clients.
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use kontiki_limits::liveness::Traffic;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const HEADER: usize = 9;
@@ -98,12 +102,18 @@ pub struct ConfirmedGoaway<S> {
     state: State,
     /// Bytes that were read while looking for the answer.
     read: Vec<u8>,
+    traffic: Arc<Traffic>,
 }
 
 impl<S> ConfirmedGoaway<S> {
     pub fn new(stream: S) -> ConfirmedGoaway<S> {
+        ConfirmedGoaway::reporting_pings(stream, Arc::default())
+    }
+
+    pub(super) fn reporting_pings(stream: S, traffic: Arc<Traffic>) -> ConfirmedGoaway<S> {
         ConfirmedGoaway {
             stream,
+            traffic,
             incoming: Frames::behind_preface(),
             outgoing: Frames::new(),
             state: State::Open,
@@ -116,8 +126,11 @@ impl<S> ConfirmedGoaway<S> {
             (State::Open, [_, _, _, GOAWAY, _, _, _, _, _, last @ ..]) if last.starts_with(&NO_LAST_STREAM) => {
                 self.state = State::GoawayWritten;
             }
-            (State::GoawayWritten, &[_, _, _, PING, flags, ..]) if flags & ACK == 0 => {
-                if let Ok(mut answer) = <[u8; PING_FRAME]>::try_from(frame) {
+            (state, &[_, _, _, PING, flags, ..]) if flags & ACK == 0 => {
+                self.traffic.record_ping();
+                if matches!(state, State::GoawayWritten)
+                    && let Ok(mut answer) = <[u8; PING_FRAME]>::try_from(frame)
+                {
                     answer[4] = ACK;
                     self.state = State::AwaitingAnswer { answer, read: 0 };
                 }
@@ -126,16 +139,26 @@ impl<S> ConfirmedGoaway<S> {
         });
     }
 
+    fn received(&mut self, bytes: &[u8]) {
+        self.incoming.pass(bytes, |frame| {
+            if matches!(frame, &[_, _, _, PING, flags, ..] if flags & ACK != 0) {
+                self.traffic.record_ping_answer();
+            }
+        });
+    }
+
     /// Buffers received bytes, without the answer to the PING.
     fn take(&mut self, bytes: &[u8]) {
         for (n, byte) in bytes.iter().enumerate() {
+            let position = self.incoming.at;
+            self.received(&[*byte]);
             let State::AwaitingAnswer { answer, read } = &mut self.state else {
+                self.received(&bytes[n + 1..]);
                 self.read.extend_from_slice(&bytes[n..]);
                 return;
             };
             // If the frame has more bytes than were matched, it is not the answer.
-            let likely = *read == self.incoming.at && answer.get(*read) == Some(byte);
-            self.incoming.pass(&[*byte], |_| {});
+            let likely = *read == position && answer.get(*read) == Some(byte);
             if likely {
                 *read += 1;
             } else {
@@ -164,6 +187,7 @@ impl<S: AsyncWrite + Unpin> ConfirmedGoaway<S> {
             }
             if *written == PING_FRAME {
                 self.state = State::Done;
+                self.traffic.record_ping();
                 // h2 flushes at the end of each turn, so a pending flush needs no waiting here.
                 let _ = Pin::new(&mut self.stream).poll_flush(cx)?;
             }
@@ -195,9 +219,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ConfirmedGoaway<S> {
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
-        if matches!(this.state, State::Open | State::GoawayWritten) {
-            this.incoming.pass(&buffer.filled()[before..], |_| {});
-        }
+        this.received(&buffer.filled()[before..]);
         Poll::Ready(Ok(()))
     }
 }
@@ -210,9 +232,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ConfirmedGoaway<S> {
             bytes = &bytes[..this.outgoing.rest().min(bytes.len())];
         }
         let written = ready!(Pin::new(&mut this.stream).poll_write(cx, bytes))?;
-        if !matches!(this.state, State::Done) {
-            this.written(&bytes[..written]);
-        }
+        this.written(&bytes[..written]);
         Poll::Ready(Ok(written))
     }
 
@@ -227,13 +247,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ConfirmedGoaway<S> {
         }
         let this = self.as_mut().get_mut();
         let written = ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, parts))?;
-        if !matches!(this.state, State::Done) {
-            let mut left = written;
-            for part in parts {
-                let now = left.min(part.len());
-                this.written(&part[..now]);
-                left -= now;
-            }
+        let mut left = written;
+        for part in parts {
+            let now = left.min(part.len());
+            this.written(&part[..now]);
+            left -= now;
         }
         Poll::Ready(Ok(written))
     }

@@ -17,6 +17,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kontiki_auth::Peer;
 use kontiki_limits::connections::{Connection, Connections, Slot};
+use kontiki_limits::liveness::MAX_PAUSE_SECONDS;
 use kontiki_limits::scheduler;
 use kontiki_limits::woken::WhenWoken;
 use rustls::ServerConfig;
@@ -47,6 +48,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Keepalive timeout, after which a vanished client is detected.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(180);
+/// An HTTP/2 client gets a ping after this time without a request.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// hyper's own timeout ignores the data ahead of the ping, so it is set beyond all timeouts of `limits::liveness`.
+const PING_TIMEOUT: Duration = Duration::from_secs(2 * MAX_PAUSE_SECONDS);
 /// The time that a connection has for noticing that it has to close.
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that clients have to send a request that they may have begun before the shutdown: the first one on a
@@ -269,10 +274,10 @@ async fn serve_http2(
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buf_size(SEND_BUFFER)
         .max_header_list_size(HEADER_BYTES as u32)
-        .keep_alive_interval(Duration::from_secs(30))
-        .keep_alive_timeout(Duration::from_secs(15));
-    let io = TokioIo::new(ConfirmedGoaway::new(stream.clone()));
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT);
     let own = &slot.connection;
+    let io = TokioIo::new(ConfirmedGoaway::reporting_pings(stream.clone(), own.traffic().clone()));
     let answers = service(server.clone(), peer, own.clone());
     let answers = service_fn(|request| {
         // As in kube-apiserver, any request counts. Those in progress continue, including watches.
@@ -303,9 +308,31 @@ async fn serve_http2(
     };
     tokio::select! {
         biased;
-        result = connection.as_mut() => result,
-        _ = stream.send() => Ok(()),
-        () = has_left => Ok(()),
+        result = connection.as_mut() => result?,
+        _ = stream.send() => return Ok(()),
+        () = has_left => return Ok(()),
+    }
+    Box::pin(server.stopping.run_until_cancelled(linger(stream.clone(), own))).await;
+    Ok(())
+}
+
+/// Keeps the socket open until the client closes it, or has had the time to read the last response. The kernel would answer a
+/// window update to a closed socket with a reset, and discard the data that it has not sent yet.
+async fn linger(mut stream: Coalesced<Tls>, own: &Connection) {
+    let mut discarded = tokio::io::sink();
+    let closed = timeout(own.traffic().backlog(), tokio::io::copy(&mut stream, &mut discarded));
+    own.leave.run_until_cancelled(closed).await;
+}
+
+/// Resolves when an HTTP/1 connection has had no request for [`IDLE_TIMEOUT`], and its last response has had the time to arrive.
+async fn until_idle(own: &Connection) {
+    loop {
+        own.is_unused(IDLE_TIMEOUT).await;
+        let backlog = own.traffic().backlog();
+        if backlog.is_zero() {
+            return;
+        }
+        tokio::time::sleep(backlog).await;
     }
 }
 
@@ -317,7 +344,8 @@ async fn serve_http1(
     ending: Ending,
 ) -> hyper::Result<()> {
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+    // This timeout would begin while the end of the previous response is still buffered. `until_idle` replaces it.
+    builder.header_read_timeout(None);
     // Scripts search responses for headers as Go spells them, such as `Audit-Id`.
     builder.max_buf_size(HEADER_BYTES).max_headers(MAX_HEADERS).title_case_headers(true);
     let own = slot.connection.clone();
@@ -338,7 +366,9 @@ async fn serve_http1(
     });
     let io = TokioIo::new(Targets::new(SlottedStream::new(stream, slot), tickets.clone(), own.long_lines()));
     let mut connection = std::pin::pin!(builder.serve_connection(io, last).with_upgrades());
+    let mut idle = WhenWoken::new(until_idle(&own));
     tokio::select! {
+        () = &mut idle => return Ok(()),
         result = connection.as_mut() => return result,
         () = ending.is_due() => {}
     }
@@ -346,7 +376,10 @@ async fn serve_http1(
         result = connection.as_mut() => return result,
         () = tokio::time::sleep(LAST_REQUEST_TIMEOUT) => connection.as_mut().graceful_shutdown(),
     }
-    connection.await
+    tokio::select! {
+        result = connection => result,
+        () = idle => Ok(()),
+    }
 }
 
 /// The graceful end of a connection: at the shutdown, on an isolated replica, or by `--goaway-chance`.

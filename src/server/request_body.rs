@@ -1,4 +1,6 @@
-//! Reads request bodies within limits on size, memory and time.
+//! Reads request bodies within limits on size and memory.
+//!
+//! Only the request timeout limits the time. On a slow link, a body can wait long behind other streams of its connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +15,8 @@ use kontiki_limits::scheduler;
 use kontiki_store::TOO_MANY;
 use tokio::time::timeout;
 
-/// The maximum time between two chunks of a body, and for discarding one.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The maximum time for discarding a body: enough for the largest one over the slowest supported link.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(90);
 /// The maximum size of a discarded body. It is that of Go's HTTP server.
 const MAX_DISCARDED: usize = 256 << 10;
 
@@ -28,7 +30,7 @@ pub async fn read(body: &mut Incoming, limit: usize, connection: &Arc<Connection
     let mut pieces = BytesMut::new();
     let mut charge = None;
     let mut length = 0;
-    while let Some(frame) = timeout(IDLE_TIMEOUT, body.frame()).await.map_err(|_| idle())? {
+    while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|e| ApiError::bad_request(format!("failed to read the request body: {e}")))?;
         let Ok(data) = frame.into_data() else { continue };
         length += data.len();
@@ -71,7 +73,7 @@ pub fn discard(mut body: Incoming) -> bool {
     if body.size_hint().lower() > MAX_DISCARDED as u64 {
         return false;
     }
-    scheduler::spawn(timeout(IDLE_TIMEOUT, async move {
+    scheduler::spawn(timeout(DISCARD_TIMEOUT, async move {
         let mut length = 0;
         while length <= MAX_DISCARDED
             && let Some(Ok(frame)) = body.frame().await
@@ -80,9 +82,4 @@ pub fn discard(mut body: Incoming) -> bool {
         }
     }));
     true
-}
-
-fn idle() -> ApiError {
-    let seconds = IDLE_TIMEOUT.as_secs();
-    ApiError::new(408, "Timeout", format!("failed to read the request body: no data for {seconds} s"))
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use kontiki_limits::connections::Connection;
+use kontiki_limits::liveness::Traffic;
 use kontiki_limits::scheduler;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -22,6 +23,7 @@ pub struct Socket {
     stream: Option<TcpStream>,
     /// `None` once the serving threads poll the socket.
     new: Option<New>,
+    traffic: Arc<Traffic>,
     /// Present if the replica has a virtual IP.
     _entry: Option<Entry>,
 }
@@ -37,7 +39,15 @@ impl Socket {
     }
 
     pub(super) fn listed(stream: TcpStream, connection: Arc<Connection>, entry: Option<Entry>) -> Socket {
-        Socket { stream: Some(stream), new: Some(New { connection, read: 0 }), _entry: entry }
+        let traffic = connection.traffic().clone();
+        Socket { stream: Some(stream), traffic, new: Some(New { connection, read: 0 }), _entry: entry }
+    }
+
+    fn record_write(&self, written: Poll<usize>) {
+        match written {
+            Poll::Ready(bytes) => self.traffic.record_sent(bytes),
+            Poll::Pending => self.traffic.record_full_socket(),
+        }
     }
 
     fn stream(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
@@ -57,6 +67,7 @@ impl AsyncRead for Socket {
         ready!(scheduler::poll_proceed(cx));
         let before = buffer.filled().len();
         ready!(self.stream(cx)?.poll_read(cx, buffer))?;
+        self.traffic.record_received();
         if let Some(new) = &mut self.new {
             new.read += buffer.filled().len() - before;
             if new.read > MAX_LISTENER_BYTES {
@@ -70,7 +81,9 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.stream(cx)?.poll_write(cx, bytes)
+        let written = self.stream(cx)?.poll_write(cx, bytes)?;
+        self.record_write(written);
+        written.map(Ok)
     }
 
     fn poll_write_vectored(
@@ -78,7 +91,9 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.stream(cx)?.poll_write_vectored(cx, parts)
+        let written = self.stream(cx)?.poll_write_vectored(cx, parts)?;
+        self.record_write(written);
+        written.map(Ok)
     }
 
     fn is_write_vectored(&self) -> bool {
