@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http::header::{
     ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, DATE, EXPECT, HeaderName, HeaderValue,
-    RETRY_AFTER, USER_AGENT,
+    RETRY_AFTER, UPGRADE, USER_AGENT,
 };
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode, Version};
@@ -311,6 +311,11 @@ impl Exchange {
         in_time(end, self.authorize(&user, provisional, began, &calls, &trail)).await?;
         self.server.health.status.controllers.note(&self.info, &user, &self.head.headers, peer.address);
         let connects = connects(&self.info);
+        let is_tunnel =
+            self.info.is_resource && self.info.verb != Verb::Watch && self.head.headers.contains_key(UPGRADE);
+        if connects || is_tunnel {
+            self.connection.traffic().allow_pauses();
+        }
         // Boxed, because this future is large and would be copied several times.
         let served = Box::pin(self.serve(user, peer, body, deadline, queue_timeout));
         // The backends of proxied requests have their own timeouts.
@@ -520,11 +525,11 @@ impl Exchange {
         let watch = (self.info.verb == Verb::Watch).then(|| self.begin_long_running(&user)).transpose()?;
         let width = fairness::width(&self.server.context.replica.store().view(), &resource, &self.info, &self.query);
         let is_costly = |view: &View| work::is_costly(view, &resource, &self.info, body.len(), width);
-        let _turn = match self.turn(&user, is_costly, queue_timeout).await {
+        let mut turn = match self.turn(&user, is_costly, queue_timeout).await {
             Ok(turn) => turn,
             Err(rejected) => return Ok(self.reject(rejected)),
         };
-        let _seat = match self.seat(&user, width, queue_timeout).await {
+        let mut seat = match self.seat(&user, width, queue_timeout).await {
             Ok(seat) => seat,
             Err(rejected) => return Ok(self.reject(rejected)),
         };
@@ -552,7 +557,11 @@ impl Exchange {
             trail: self.trail.clone().unwrap_or_default(),
             trace: self.span.trace(),
         };
-        let (request, response) = work::run(request, width, &self.connection).await;
+        let release_seats = || {
+            drop(seat.take());
+            drop(turn.take());
+        };
+        let (request, response) = work::run_seated(request, width, &self.connection, release_seats).await;
         self.query = request.query;
         self.head.headers = request.headers;
         self.elsewhere += request.calls.waited();
@@ -619,7 +628,7 @@ impl Exchange {
         if !quota.footprint().is_short() || !is_costly(&replica.store().view()) {
             return Ok(None);
         }
-        let turn = Box::pin(tokio::time::timeout(queue_timeout, quota.footprint().turn(Owner::user(user))));
+        let turn = Box::pin(tokio::time::timeout(queue_timeout, quota.footprint().turn(Owner::account(user))));
         turn.await.map(Some).map_err(|_| Rejected(1))
     }
 

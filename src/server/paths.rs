@@ -22,7 +22,7 @@ use super::keys::{revocations, rotation};
 use super::members::{self, LEADER, MEMBERS, TOKENS};
 use super::release::{self, RELEASE, WAY_BACK, report};
 use super::{discovery, openapi, settings, status};
-use crate::resources::respond::{Body, accepts_gzip, streamed};
+use crate::resources::respond::{Body, abortable, accepts_gzip, streamed};
 use crate::resources::settings::Settings;
 use crate::server::Server;
 use crate::server::members::{AUTHORITY, JOIN};
@@ -273,19 +273,17 @@ async fn snapshot(server: &Server, query: &Query) -> Result<Response<Body>> {
     Ok(download(SNAPSHOT_TYPE, pieces_of(archive)))
 }
 
-fn pieces_of(mut archive: kontiki_storage::Archive) -> impl Iterator<Item = Bytes> + Send {
-    std::iter::from_fn(move || {
-        let piece = archive.next_piece().inspect_err(|error| tracing::error!(%error, "failed to write a snapshot"));
-        piece.ok().flatten().map(Bytes::from)
-    })
+fn pieces_of(mut archive: kontiki_storage::Archive) -> impl Iterator<Item = Result<Vec<u8>>> + Send {
+    let failure = |error| ApiError::internal(format!("failed to write a snapshot: {error}"));
+    std::iter::from_fn(move || archive.next_piece().map_err(failure).transpose())
 }
 
 /// A response whose pieces are made as the client reads them.
 pub(super) fn download(
     content_type: &'static str,
-    pieces: impl Iterator<Item = Bytes> + Send + 'static,
+    pieces: impl Iterator<Item = Result<Vec<u8>>> + Send + 'static,
 ) -> Response<Body> {
-    let mut response = Response::new(Body::stream(futures_util::stream::iter(pieces)));
+    let mut response = Response::new(abortable(futures_util::stream::iter(pieces)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

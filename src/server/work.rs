@@ -12,12 +12,23 @@ use kontiki_limits::compute;
 use kontiki_limits::connections::Connection;
 use kontiki_storage::{Kept, Key, View};
 use kontiki_store::TOO_MANY;
+use tokio::time::{Instant, timeout};
 
 use crate::resources::respond::{self, Body};
 use crate::resources::{self, Request, input};
 
 /// Runs a request. `width` is its number of seats: more than one if it reads many objects.
-pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>) -> (Request, Response<Body>) {
+pub async fn run(request: Request, width: u32, connection: &Arc<Connection>) -> (Request, Response<Body>) {
+    run_seated(request, width, connection, || {}).await
+}
+
+/// Like [`run`]. Calls `release_seats` if the request has to wait for its client to read other responses.
+pub(super) async fn run_seated(
+    mut request: Request,
+    width: u32,
+    connection: &Arc<Connection>,
+    release_seats: impl FnOnce(),
+) -> (Request, Response<Body>) {
     let (user, connection) = (request.user.clone(), connection.clone());
     // Memory may have run out while the request was queued, if the client doesn't read its other responses.
     let has_room = |connection: &Connection| match connection.has_room() {
@@ -49,17 +60,33 @@ pub async fn run(mut request: Request, width: u32, connection: &Arc<Connection>)
         };
         return compute::request(&user, sent + stored, Box::pin(work)).await;
     }
-    let answer = resources::handle(&mut request).await;
+    let mut answer = resources::handle(&mut request).await;
+    let mut admitted = None;
+    if request.info.verb == Verb::List
+        && let Some(size) = respond::long_list_size(&request, &answer)
+    {
+        // The client should get a 429, which it retries, well before a timeout.
+        let max_wait = request.deadline.saturating_duration_since(Instant::now()) / 2;
+        admitted = Box::pin(timeout(max_wait, connection.admit_list(size, release_seats))).await.ok().flatten();
+        if admitted.is_none() {
+            answer = Err(ApiError::too_many_requests(TOO_MANY));
+        }
+    }
+
+    // A completed write must be reported, even if memory is short.
+    let needs_room = matches!(request.info.verb, Verb::Get | Verb::List) && admitted.is_none();
+    let hold_admission = |body: Body| match admitted {
+        Some(admitted) => body.holding(admitted),
+        None => body,
+    };
     if !respond::is_long(&request, &answer, Kept::length) {
         let response = respond::encode(&request, answer, &connection);
-        return (request, response);
+        return (request, response.map(hold_admission));
     }
-    let reads = matches!(request.info.verb, Verb::Get | Verb::List);
     let work = async move {
-        // A completed write must be reported, even if memory is short.
-        let answer = if reads { has_room(&connection).and(answer) } else { answer };
+        let answer = if needs_room { has_room(&connection).and(answer) } else { answer };
         let response = respond::encode(&request, answer, &connection);
-        (request, response)
+        (request, response.map(hold_admission))
     };
     compute::request(&user, 0, Box::pin(work)).await
 }

@@ -1,27 +1,31 @@
 //! Lists that are encoded and compressed as they are sent.
+//!
+//! A failure after the response has begun aborts the stream, so that no client takes a part of the list for all of it.
 
-use std::io::Write;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use flate2::Compression;
-use flate2::write::GzEncoder;
+use futures_util::stream::try_unfold;
+use futures_util::{Stream, TryStreamExt};
 use http_body::{Frame, SizeHint};
+use http_body_util::StreamBody;
 use kontiki_api::codec::json::decode_raw;
 use kontiki_api::codec::{Indent, to_yaml, to_yaml_item};
+use kontiki_api::error::{ApiError, Result};
 use kontiki_limits::body::{Body, BoxError};
 use kontiki_limits::compute;
 use serde_json::{Map, Value};
 
+use super::gzip::Encoder;
 use crate::resources::versions::Derived;
 
 /// Target size of a list chunk, in bytes.
-const CHUNK: usize = 128 << 10;
+pub(super) const CHUNK: usize = 128 << 10;
 
 /// Appends the next item of a list. Returns false after the last one.
-type Next = Box<dyn FnMut(&mut Vec<u8>) -> bool + Send>;
+type Next = Box<dyn FnMut(&mut Vec<u8>) -> Result<bool> + Send>;
 
 /// A list that is encoded as the client reads it.
 pub struct List {
@@ -39,7 +43,7 @@ pub struct List {
 impl List {
     pub(super) fn new(
         head: Vec<u8>,
-        next: impl FnMut(&mut Vec<u8>) -> bool + Send + 'static,
+        next: impl FnMut(&mut Vec<u8>) -> Result<bool> + Send + 'static,
         tail: &'static [u8],
     ) -> List {
         List { ready: head, next: Box::new(next), tail, ended: false, left: None, kept: Vec::new() }
@@ -62,12 +66,12 @@ impl List {
         let mut compact = Vec::new();
         let next = move |out: &mut Vec<u8>| {
             compact.clear();
-            let more = next(&mut compact);
+            let more = next(&mut compact)?;
             if !more {
                 compact.extend_from_slice(tail);
             }
             indent.push(&compact, out);
-            more
+            Ok(more)
         };
         List::new(head, next, b"").keeping(kept)
     }
@@ -86,75 +90,74 @@ impl List {
         let (mut item, mut is_first) = (Vec::new(), true);
         let next = move |out: &mut Vec<u8>| {
             item.clear();
-            if !next(&mut item) {
+            if !next(&mut item)? {
                 out.extend_from_slice(if is_first { &none[..] } else { b"" });
                 out.extend_from_slice(&after);
-                return false;
+                return Ok(false);
             }
             if std::mem::take(&mut is_first) {
                 out.extend_from_slice(format!("{name}:\n").as_bytes());
             }
-            let item = decode_raw(item.strip_prefix(b",").unwrap_or(&item)).unwrap_or_default();
+            let item = decode_raw(item.strip_prefix(b",").unwrap_or(&item));
+            let item = item.map_err(|error| ApiError::internal(error.to_string()))?;
             out.extend_from_slice(&to_yaml_item(&item));
-            true
+            Ok(true)
         };
         Ok(List::new(before, next, b"").keeping(kept))
     }
 
     /// Whether the list is longer than a chunk. Encodes the first chunk if the length is unknown.
-    pub(super) fn is_long(&mut self) -> bool {
-        match self.left {
-            Some(left) => left >= CHUNK,
-            None => {
-                self.ready = self.chunk().unwrap_or_default();
-                !self.ended
-            }
+    pub(super) fn is_long(&mut self) -> Result<bool> {
+        if let Some(left) = self.left {
+            return Ok(left >= CHUNK);
         }
+        self.ready = self.chunk()?.unwrap_or_default();
+        Ok(!self.ended)
     }
 
     /// Encodes the whole list.
-    pub(super) fn whole(mut self) -> Vec<u8> {
+    pub(super) fn whole(mut self) -> Result<Vec<u8>> {
         let mut whole = Vec::with_capacity(self.left.unwrap_or_default());
-        while let Some(chunk) = self.chunk() {
+        while let Some(chunk) = self.chunk()? {
             whole.extend_from_slice(&chunk);
         }
-        whole
+        Ok(whole)
     }
 
     pub(super) fn into_body(self) -> Body {
         if self.left.is_some() {
             return Body::List(Box::pin(self));
         }
-        Body::stream(futures_util::stream::unfold(self, |mut list| async {
-            let (chunk, list) = compute::run(move || (list.chunk(), list)).await;
-            Some((chunk?.into(), list))
-        }))
+        abortable(try_unfold(self, |mut list| compute::run(move || Ok(list.chunk()?.map(|chunk| (chunk, list))))))
     }
 
     pub(super) fn compressed(self) -> Body {
-        let encoder = GzEncoder::new(Vec::with_capacity(CHUNK / 4), Compression::fast());
-        Body::stream(futures_util::stream::unfold(Some((self, encoder)), |state| async {
-            let (list, encoder) = state?;
-            Some(compute::run(move || compress(list, encoder)).await)
+        abortable(try_unfold(Some((self, Encoder::new())), |state| async {
+            let Some((mut list, mut encoder)) = state else { return Ok(None) };
+            let compress_next = move || match list.chunk()? {
+                Some(chunk) => encoder.write(&chunk).map(|()| (encoder.take_output(), Some((list, encoder)))),
+                None => Ok((encoder.finish(), None)),
+            };
+            compute::run(compress_next).await.map(Some)
         }))
     }
 
-    fn chunk(&mut self) -> Option<Vec<u8>> {
+    fn chunk(&mut self) -> Result<Option<Vec<u8>>> {
         if self.ended && self.ready.is_empty() {
-            return None;
+            return Ok(None);
         }
         let mut chunk = std::mem::take(&mut self.ready);
         if chunk.len() < CHUNK && !self.ended {
             chunk.reserve(self.left.unwrap_or(CHUNK).min(CHUNK + (CHUNK >> 1)).saturating_sub(chunk.len()));
         }
         while chunk.len() < CHUNK && !self.ended {
-            if !(self.next)(&mut chunk) {
+            if !(self.next)(&mut chunk)? {
                 chunk.extend_from_slice(self.tail);
                 self.ended = true;
             }
         }
         self.left = self.left.map(|left| left.saturating_sub(chunk.len()));
-        Some(chunk).filter(|chunk| !chunk.is_empty())
+        Ok(Some(chunk).filter(|chunk| !chunk.is_empty()))
     }
 }
 
@@ -162,8 +165,12 @@ impl http_body::Body for List {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        Poll::Ready(self.get_mut().chunk().map(|chunk| Ok(Frame::data(chunk.into()))))
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        _cx: &mut Context<'_>,
+    ) -> Poll<Option<std::result::Result<Frame<Bytes>, BoxError>>> {
+        let chunk = self.get_mut().chunk().map_err(log_abort)?;
+        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -171,30 +178,22 @@ impl http_body::Body for List {
     }
 }
 
-type Encoder = GzEncoder<Vec<u8>>;
-
-/// Compresses the next part of the list. Returns no state after the last part.
-fn compress(mut list: List, mut encoder: Encoder) -> (Bytes, Option<(List, Encoder)>) {
-    while let Some(chunk) = list.chunk() {
-        // Writing into memory can't fail.
-        let _ = encoder.write_all(&chunk);
-        let ready = encoder.get_mut();
-        if !ready.is_empty() {
-            return (std::mem::take(ready).into(), Some((list, encoder)));
-        }
-    }
-    (encoder.finish().unwrap_or_default().into(), None)
+/// A streamed body whose first error resets the HTTP/2 stream, or closes the HTTP/1 connection before the last chunk.
+pub(crate) fn abortable(chunks: impl Stream<Item = Result<Vec<u8>>> + Send + 'static) -> Body {
+    // Clients with the crate h2 end a connection after a hundred empty frames.
+    let chunks = chunks.try_filter(|chunk| std::future::ready(!chunk.is_empty()));
+    let frames = chunks.map_ok(|chunk| Frame::data(Bytes::from(chunk))).map_err(log_abort);
+    Body::List(Box::pin(StreamBody::new(frames)))
 }
 
-pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
-    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::fast());
-    // Writing into memory can't fail.
-    let _ = encoder.write_all(bytes);
-    encoder.finish().unwrap_or_default()
+fn log_abort(error: ApiError) -> BoxError {
+    tracing::error!(%error, "aborted a response that had already begun");
+    error.to_string().into()
 }
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::BodyExt;
     use serde_json::json;
 
     use super::*;
@@ -202,10 +201,10 @@ mod tests {
     fn list(items: Vec<Value>) -> List {
         let mut items = items.into_iter().enumerate();
         let next = move |out: &mut Vec<u8>| {
-            let Some((at, item)) = items.next() else { return false };
+            let Some((at, item)) = items.next() else { return Ok(false) };
             out.extend_from_slice(if at > 0 { "," } else { "" }.as_bytes());
             out.extend_from_slice(item.to_string().as_bytes());
-            true
+            Ok(true)
         };
         List::new(br#"{"kind":"AList","apiVersion":"v1","metadata":{"a":"1"},"items":["#.to_vec(), next, b"]}\n")
     }
@@ -213,17 +212,38 @@ mod tests {
     #[test]
     fn list_that_ends_with_a_full_chunk_has_no_empty_one() {
         let mut items = 0..2;
-        let next = move |out: &mut Vec<u8>| items.next().map(|_| out.resize(CHUNK, b' ')).is_some();
+        let next = move |out: &mut Vec<u8>| Ok(items.next().map(|_| out.resize(CHUNK, b' ')).is_some());
         let mut list = List::new(Vec::new(), next, b"");
-        assert_eq!(Vec::from_iter(std::iter::from_fn(|| list.chunk()).map(|chunk| chunk.len())), [CHUNK; 2]);
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| list.chunk().unwrap()).map(|chunk| chunk.len())), [CHUNK; 2]);
+    }
+
+    #[tokio::test]
+    async fn list_that_fails_midway_is_aborted_in_every_form() {
+        let failing = || {
+            let List { ready, mut next, tail, .. } = list(vec![json!({"a": "x".repeat(CHUNK)})]);
+            let fail_at_end =
+                move |out: &mut Vec<u8>| if next(out)? { Ok(true) } else { Err(ApiError::internal("planted")) };
+            List::new(ready, fail_at_end, tail)
+        };
+        for mut body in [
+            failing().into_body(),
+            failing().of_length(2 * CHUNK).into_body(),
+            failing().compressed(),
+            failing().indented().into_body(),
+            failing().in_yaml().unwrap().into_body(),
+        ] {
+            assert!(body.frame().await.unwrap().is_ok());
+            assert!(body.frame().await.unwrap().is_err());
+        }
+        assert!(failing().whole().is_err());
     }
 
     #[test]
     fn lists_in_yaml_are_like_whole_documents() {
         let object = json!({"metadata": {"name": "a"}, "data": {"n": 1e-49, "x": "1\n2\n", "y": [], "z": [[1], {"b": {"c": 2}}]}});
         for items in [vec![], vec![object.clone()], vec![object.clone(), json!({}), object]] {
-            let whole = decode_raw(&list(items.clone()).whole()).unwrap();
-            let yaml = list(items).in_yaml().unwrap().whole();
+            let whole = decode_raw(&list(items.clone()).whole().unwrap()).unwrap();
+            let yaml = list(items).in_yaml().unwrap().whole().unwrap();
             assert_eq!(String::from_utf8(yaml).unwrap(), String::from_utf8(to_yaml(&whole)).unwrap());
         }
     }

@@ -3,22 +3,20 @@
 //! The data of a member is followed by an empty block, as a flush writes it. Without that, Go's reader would keep the data
 //! until the next member arrives.
 
-use std::io::Write;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flate2::write::GzEncoder;
-use flate2::{Compression, Crc};
+use flate2::Crc;
 use futures_util::{Stream, StreamExt};
 use kontiki_limits::body::WATCH_CHUNK;
 use kontiki_limits::compute;
 use kontiki_limits::connections::Connection;
 use kontiki_limits::memory::Kind;
 
+use super::gzip::{self, HEADER};
+
 /// Shorter chunks are mostly single events, for which each of their watches would have to set up a compressor.
 const MIN_COMPRESSED_BYTES: u16 = 16 << 10;
-/// Deflate, without a name or a time.
-const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 /// An empty block, and an empty last one.
 const END: [u8; 10] = [0, 0, 0, 0xff, 0xff, 1, 0, 0, 0xff, 0xff];
 
@@ -49,11 +47,9 @@ async fn compress(chunk: Bytes, connection: Arc<Connection>) -> Bytes {
     }
 }
 
-fn compressed(chunk: &[u8]) -> Box<[u8]> {
-    let mut encoder = GzEncoder::new(Vec::with_capacity(chunk.len() / 4), Compression::fast());
-    // Writing into memory can't fail.
-    let _ = encoder.write_all(chunk).and_then(|()| encoder.flush());
-    encoder.finish().unwrap_or_default().into()
+fn compressed(chunk: &[u8]) -> Vec<u8> {
+    let uncompressed = |_| chunk.chunks(u16::MAX.into()).flat_map(|part| stored(part, part.len() as u16)).collect();
+    gzip::compress(chunk).unwrap_or_else(uncompressed)
 }
 
 /// A member whose block is not compressed.
@@ -73,7 +69,7 @@ mod tests {
     #[test]
     fn members_are_flushed_and_form_one_stream() {
         let long = "event\n".repeat(10_000);
-        let members = [stored(b"first\n", 6), compressed(long.as_bytes()).into(), stored(b"last\n", 5)];
+        let members = [stored(b"first\n", 6), compressed(long.as_bytes()), stored(b"last\n", 5)];
         for member in &members {
             // Before the last block and the sums.
             assert!(member[..member.len() - 10].windows(4).any(|bytes| bytes == [0, 0, 0xff, 0xff]));

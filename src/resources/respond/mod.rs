@@ -4,6 +4,7 @@
 //! ([`super::versions`]), so lists and watches in protobuf and tables are copies, too.
 
 mod body;
+mod gzip;
 mod members;
 mod messages;
 mod represent;
@@ -24,6 +25,7 @@ use kontiki_api::features::Gate;
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
+pub(crate) use body::abortable;
 pub use kontiki_limits::body::{Body, BoxError};
 pub use messages::in_messages;
 pub use represent::Representation;
@@ -34,6 +36,7 @@ use kontiki_base::request::negotiate::Offer;
 use kontiki_base::request::{Accept, Query, Shape};
 use kontiki_limits::compute;
 use kontiki_limits::connections::Connection;
+use kontiki_limits::lists::ListSize;
 use kontiki_storage::Kept;
 
 #[allow(deprecated)]
@@ -109,6 +112,18 @@ pub(crate) fn is_long<R>(request: &Request, answer: &Result<Answer<R>>, length: 
             || request.trail.wants_response_object())
 }
 
+/// Estimates the memory for sending a list of several chunks. Returns `None` for all other answers.
+pub(crate) fn long_list_size(request: &Request, answer: &Result<Answer<Kept>>) -> Option<ListSize> {
+    let Ok(Answer::List(list)) = answer else { return None };
+    let total: usize = list.records.iter().map(Kept::length).sum();
+    (total >= body::CHUNK).then(|| ListSize {
+        reference_bytes: size_of_val(&list.records[..]),
+        encoder_bytes: if accepts_gzip(&request.headers) { gzip::ENCODER_BYTES } else { 0 },
+        // One chunk is encoded while the previous one is sent. A chunk ends with a whole object.
+        chunk_bytes: total.min(2 * (body::CHUNK + total / list.records.len())),
+    })
+}
+
 /// Records the object that the client receives for the audit log, which contains only JSON.
 fn audit(request: &Request, answer: &Answer<Kept>) -> Result<()> {
     let trail = &request.trail;
@@ -129,7 +144,7 @@ fn audit(request: &Request, answer: &Answer<Kept>) -> Result<()> {
         Answer::List(list) => {
             let size: usize = list.records.iter().map(Kept::length).sum();
             let json = match size <= MAX_OBJECT_BYTES {
-                true => Some(Arc::new(Representation::json(request)?).list(list.clone())?.whole().into()),
+                true => Some(Arc::new(Representation::json(request)?).list(list.clone())?.whole()?.into()),
                 false => None,
             };
             trail.response_object(json);
@@ -162,11 +177,11 @@ fn respond(request: &Request, answer: Answer<Kept>, connection: &Arc<Connection>
             if is_yaml {
                 list = list.in_yaml().map_err(|error| ApiError::internal(error.to_string()))?;
             }
-            let is_long = list.is_long();
+            let is_long = list.is_long()?;
             let mut response = match is_long && gzip {
                 true => in_gzip(with_type(200, content_type, list.compressed())),
                 false if is_long => with_type(200, content_type, list.into_body()),
-                false => with_type(200, content_type, Body::full(list.whole())),
+                false => with_type(200, content_type, Body::full(list.whole()?)),
             };
             if !is_yaml && gzip_offered(&request.headers) {
                 response.headers_mut().insert(VARY, HeaderValue::from_static("Accept-Encoding"));
@@ -221,8 +236,11 @@ pub fn document(code: u16, value: &Value, accept: Accept, query: &Query, headers
 
 /// Builds a response with a complete body.
 pub fn whole(code: u16, content_type: &'static str, bytes: Bytes, gzip: bool) -> Response<Body> {
-    if gzip && bytes.len() >= MIN_COMPRESSED_BYTES {
-        return in_gzip(with_type(code, content_type, Body::full(body::gzip(&bytes))));
+    if gzip
+        && bytes.len() >= MIN_COMPRESSED_BYTES
+        && let Ok(compressed) = gzip::compress(&bytes)
+    {
+        return in_gzip(with_type(code, content_type, Body::full(compressed)));
     }
     with_type(code, content_type, Body::full(bytes))
 }
@@ -234,7 +252,7 @@ pub(crate) fn streamed(
     gzip: bool,
 ) -> Response<Body> {
     let next =
-        move |out: &mut Vec<u8>| pieces.next().inspect(|piece| out.extend_from_slice(piece.as_bytes())).is_some();
+        move |out: &mut Vec<u8>| Ok(pieces.next().inspect(|piece| out.extend_from_slice(piece.as_bytes())).is_some());
     let text = body::List::new(Vec::new(), next, b"");
     match gzip {
         true => in_gzip(with_type(200, content_type, text.compressed())),
@@ -257,7 +275,10 @@ pub fn compressed_once(
     if !accepts_gzip(headers) || plain.len() < MIN_COMPRESSED_BYTES {
         return shared(200, content_type, [plain.clone()]);
     }
-    let compressed = gzip.get_or_init(|| body::gzip(plain).into());
+    let compressed = gzip.get_or_init(|| gzip::compress(plain).unwrap_or_default().into());
+    if compressed.is_empty() {
+        return shared(200, content_type, [plain.clone()]);
+    }
     in_gzip(shared(200, content_type, [compressed.clone()]))
 }
 

@@ -396,7 +396,7 @@ impl Representation {
         let head = format!("{{\"kind\":\"{kind}\",\"apiVersion\":\"{version}\",\"metadata\":{metadata},\"items\":");
         if list.records.is_empty() && self.accept.shape == Shape::PartialList {
             // Go encodes a nil slice as null.
-            return Ok(List::new(format!("{head}null").into_bytes(), |_| false, b"}\n"));
+            return Ok(List::new(format!("{head}null").into_bytes(), |_| Ok(false), b"}\n"));
         }
         let head = format!("{head}[").into_bytes();
         if self.is_plain() && list.records.iter().all(|record| is_listed_as_stored(&self.resource, record)) {
@@ -443,13 +443,13 @@ impl Representation {
         let mut records = records.into_iter();
         let mut first = true;
         let next = move |out: &mut Vec<u8>| {
-            let Some(record) = records.next() else { return false };
+            let Some(record) = records.next() else { return Ok(false) };
             if !std::mem::take(&mut first) {
                 out.push(b',');
             }
             out.push(b'{');
             record.append_value(skip, out);
-            true
+            Ok(true)
         };
         List::new(head, next, TAIL).of_length(length)
     }
@@ -476,13 +476,17 @@ impl Representation {
                     }),
                     _ => this.write_partial(&source(), out),
                 };
-                if or_skip(written).is_some() {
+                let Err(error) = written else {
                     first = false;
-                    return true;
+                    return Ok(true);
+                };
+                // Only corrupt objects are left out. A client would take the absence of a healthy one for its deletion.
+                if or_skip(source().check()).is_some() {
+                    return Err(error);
                 }
                 out.truncate(before);
             }
-            false
+            Ok(false)
         };
         List::new(head, next, TAIL)
     }
@@ -510,12 +514,13 @@ impl Representation {
         });
         let mut messages = messages.into_iter();
         let next = move |out: &mut Vec<u8>| {
-            let message = messages.next().and_then(|message| match message {
-                Item::Ready(message) => Some(message),
-                // It was encoded before. If it failed now, the list would be short of its length, and no client would take it.
-                Item::Later(record, _) => listed.message(&record.open()).ok(),
-            });
-            message.map(|message| protobuf::write_bytes(out, number, &message)).is_some()
+            let message = match messages.next() {
+                Some(Item::Ready(message)) => message,
+                Some(Item::Later(record, _)) => listed.message(&record.open())?,
+                None => return Ok(false),
+            };
+            protobuf::write_bytes(out, number, &message);
+            Ok(true)
         };
         let list = List::new(opening, next, ENVELOPE_END);
         if is_cheap { list.of_length(length) } else { list }

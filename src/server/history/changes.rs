@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use http::Response;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::time::unix_micros;
@@ -73,7 +72,10 @@ pub async fn answer(question: Question<'_>) -> Result<Response<Body>> {
         format!("{}\n{}", if index == 0 { "" } else { "," }, show(&entry, has_objects, shows_secrets))
     });
     let head = format!("{},\"changes\":[", head.trim_end_matches('}'));
-    Ok(download("application/json", [head].into_iter().chain(changes).chain(["\n]}\n".to_owned()]).map(Bytes::from)))
+    Ok(download(
+        "application/json",
+        [head].into_iter().chain(changes).chain(["\n]}\n".to_owned()]).map(|text| Ok(text.into_bytes())),
+    ))
 }
 
 /// The kinds in which a team misses changes, and nothing else about these. Without that, it couldn't tell whether an undo is complete.

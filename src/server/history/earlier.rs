@@ -1,7 +1,6 @@
 //! Earlier states: selected objects as lines of JSON, and all records as a snapshot file. Both are read from the archive batch
 //! by batch, as the client takes them.
 
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
@@ -16,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use super::versions::{Outline, condense, hide_values, is_secret, parse};
 use super::{Question, gone, refuse_future, show_place};
-use crate::resources::respond::Body;
+use crate::resources::respond::{Body, abortable};
 use crate::server::paths::SNAPSHOT_TYPE;
 
 const REVISION: &str = "kontiki-revision";
@@ -72,7 +71,7 @@ pub async fn objects(question: Question<'_>) -> Result<Response<Body>> {
     let (revision, first, download) = begun.await?;
     // Clients take a last line without its end for a failure.
     let mut response =
-        download.respond("application/jsonl", first, |error| json!({ "error": error.message }).to_string());
+        download.respond("application/jsonl", first, |error| Ok(json!({ "error": error.message }).to_string()));
     response.headers_mut().insert(REVISION, revision.into());
     if question.team.is_some() {
         response.headers_mut().insert(RESTRICTED, HeaderValue::from_static("true"));
@@ -137,7 +136,7 @@ pub async fn snapshot(question: Question<'_>) -> Result<Response<Body>> {
     });
     let (first, download) = begun.await?;
     // Clients notice that the last chunk is missing.
-    Ok(download.respond(SNAPSHOT_TYPE, first, |_| String::new()))
+    Ok(download.respond(SNAPSHOT_TYPE, first, Err))
 }
 
 /// An object whose version of that time was purged stays as it is now.
@@ -162,19 +161,23 @@ impl Download {
         (self.next)(&self.reader, &mut self.scan)
     }
 
-    /// After an error, the body ends with the text of `failure`.
-    fn respond(self, content_type: &'static str, first: Vec<u8>, failure: fn(&ApiError) -> String) -> Response<Body> {
+    /// After an error, the body ends with the text that `failure` returns, or is aborted if the format has no place for errors.
+    fn respond(
+        self,
+        content_type: &'static str,
+        first: Vec<u8>,
+        failure: fn(ApiError) -> Result<String>,
+    ) -> Response<Body> {
         let unfinished = |download: Download| (!download.scan.is_done()).then_some(download);
         let rest = stream::unfold(unfinished(self), move |download| async move {
             let mut download = download?;
-            let step = spawn_blocking(move || download.next().map(|piece| (piece, unfinished(download)))).await;
+            let step = spawn_blocking(move || download.next().map(|piece| (Ok(piece), unfinished(download)))).await;
             Some(step.map_err(ApiError::internal).flatten().unwrap_or_else(|error| {
                 tracing::error!(error = error.message, "failed to read an earlier state");
-                (failure(&error).into_bytes(), None)
+                (failure(error).map(String::into_bytes), None)
             }))
         });
-        let pieces = stream::iter([first]).chain(rest).filter(|piece| std::future::ready(!piece.is_empty()));
-        let mut response = Response::new(Body::stream(pieces.map(Bytes::from)));
+        let mut response = Response::new(abortable(stream::iter([Ok(first)]).chain(rest)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         response
     }
