@@ -28,7 +28,7 @@ use super::Request;
 use crate::resources::feeds::Scope;
 use crate::resources::index::{Indexes, Range};
 use crate::resources::metrics::METRICS;
-use crate::resources::selection::Selection;
+use crate::resources::selection::{Selection, reject_newer_fields};
 use crate::resources::versions::Derived;
 
 #[allow(deprecated)]
@@ -241,6 +241,7 @@ impl Options {
         let labels = LabelSelector::parse(query.text("labelSelector")).map_err(ApiError::bad_request)?;
         let fields = FieldSelector::parse(query.text("fieldSelector")).map_err(ApiError::bad_request)?;
         let initial_events = initial_events(query, request.gates().is_on(Gate::WatchList))?;
+        reject_newer_fields(&request.resource, &fields, request.gates().release())?;
         let namespace = if request.resource.namespaced { request.namespace() } else { "" };
         Ok(Options {
             selection: Selection::new(&request.resource, namespace, request.name(), labels, fields)?,

@@ -10,6 +10,7 @@ use kontiki_api::custom::Version;
 use kontiki_api::discovery::Resource;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::kinds::{self, Selectable};
+use kontiki_api::release::Release;
 use kontiki_api::selector::{FieldSelector, LabelSelector, Operator};
 use kontiki_outgoing::callouts::Callouts;
 use kontiki_storage::{Event, Kept, Record};
@@ -43,11 +44,16 @@ impl Cached {
         record.derived(|_| Cached::default())
     }
 
-    /// Returns the values of the stored kind's selectable fields. All are scalars on the first two levels of an object.
+    /// Returns the values of the stored kind's selectable fields. All are scalars.
     fn fields(&self, stored: &[Selectable], value: impl FnOnce() -> Bytes) -> &[String] {
         self.fields.get_or_init(|| {
             let is_read = |member: &str| stored.iter().any(|(name, _)| name.split('.').next() == Some(member));
-            let object = partial::shallow(text(&value()), is_read).unwrap_or_default();
+            // The fast parser reads only the first two levels of an object.
+            let has_deep_field = stored.iter().any(|(name, _)| name.split('.').count() > 2);
+            let object = match has_deep_field {
+                true => serde_json::from_slice(&value()).unwrap_or_default(),
+                false => partial::shallow(text(&value()), is_read).unwrap_or_default(),
+            };
             stored.iter().map(|(_, get)| get(&object)).collect()
         })
     }
@@ -399,6 +405,16 @@ impl Selection {
             equal == wanted.equal
         })
     }
+}
+
+/// Rejects a selector with a field that only later Kubernetes versions can select by.
+pub(super) fn reject_newer_fields(resource: &Resource, selector: &FieldSelector, release: Release) -> Result<()> {
+    for requirement in &selector.0 {
+        if kinds::is_selectable_only_after(release, &resource.group, &resource.kind, &requirement.field) {
+            return Err(unsupported(resource, &requirement.field, false));
+        }
+    }
+    Ok(())
 }
 
 /// Builds the error for an unsupported field selector. As in upstream, the message depends on the group.
