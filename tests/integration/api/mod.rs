@@ -5,6 +5,7 @@ mod aggregation;
 mod defaults;
 mod differential;
 mod egress;
+mod equivalent_versions;
 mod fidelity;
 mod golden;
 mod images;

@@ -1,6 +1,7 @@
 //! Who may do what: credentials, certificates, authentication, authorization and the audit log.
 
 mod audit;
+mod audit_sinks;
 mod authentication;
 mod authorization;
 pub mod clocks;
