@@ -39,6 +39,11 @@ pub use objects::{FLOW_SCHEMAS, Objects, PRIORITY_LEVELS};
 pub use schemas::Schema;
 pub use width::width;
 
+/// After reloading the configuration, the next reload waits this many times as long as that took. A stream of changes then
+/// costs a fixed fraction of a core.
+const RELOAD_PAUSE_FACTOR: u32 = 20;
+const MAX_RELOAD_PAUSE: Duration = Duration::from_secs(1);
+
 pub struct Fairness {
     schemas: ArcSwap<Schemas>,
     levels: Mutex<Levels<Call>>,
@@ -94,11 +99,13 @@ impl Fairness {
 
     async fn follow_changes(self: Arc<Fairness>, store: Store) {
         loop {
+            let began = Instant::now();
             let view = store.view();
             self.configure(&Objects::read(&view));
             let cursors = [FLOW_SCHEMAS, PRIORITY_LEVELS].map(|table| store.subscribe(table, view.revision()));
             // Release the old objects.
             drop(view);
+            tokio::time::sleep((began.elapsed() * RELOAD_PAUSE_FACTOR).min(MAX_RELOAD_PAUSE)).await;
             if let [Ok(mut schemas), Ok(mut levels)] = cursors {
                 // There are few objects, so all are read again after any change.
                 tokio::select! {
