@@ -440,13 +440,12 @@ mod tests {
             conditions: Vec::new(),
             answers: Answers::default(),
         });
-        // Two requests with the same question need one review.
-        let flood = (0..2 * MAX_REVIEWS).map(|n| (n / 2).to_string()).chain(["one more".to_owned()]);
+        let flood = (0..13 * MAX_REVIEWS).map(|n| n.to_string());
         let flood = flood.map(|path| Box::pin(ask(&authority, path)));
         let answered = tokio::time::timeout(Duration::from_secs(20), select_all(flood)).await;
         let ((path, opinion), ..) = answered.expect("a review beyond the limit fails at once");
-        assert_eq!(path, "one more");
+        assert!(path.parse::<usize>().unwrap() > 10 * MAX_REVIEWS, "review {path} has failed instead of waiting");
         let Some(Opinion::Failed { error, denies: true }) = opinion.as_deref() else { panic!("{opinion:?}") };
-        assert!(error.ends_with("1000 other reviews wait for an answer"), "{error}");
+        assert!(error.ends_with("too many other reviews wait for an answer"), "{error}");
     }
 }

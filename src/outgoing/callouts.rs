@@ -20,9 +20,9 @@ use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_base::backoff::Backoff;
-use kontiki_base::metrics::{Counted, counter, counters, gauge};
+use kontiki_base::metrics::{Counted, counters, gauge};
 use kontiki_base::traces::{self, Span, Trace};
-use kontiki_limits::compute;
+use kontiki_limits::{Owner, compute};
 use kontiki_pki::Pair;
 use kontiki_pki::kubeconfig::{Kubeconfig, Users};
 use kontiki_pki::proxy::Origin;
@@ -30,7 +30,7 @@ use kontiki_pki::tls::{Trust, UNREADABLE_BUNDLE, client_config};
 use kontiki_pki::{pem, text};
 use kontiki_storage::Store;
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntCounterVec, IntGauge};
+use prometheus::{IntCounterVec, IntGauge};
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -40,11 +40,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::client::{Outgoing, Route, SendError, is_loopback};
 use super::egress::{Egress, Network};
 use super::pools::Pools;
+use super::review_queue::ReviewQueue;
 use super::session::Session;
 use super::urls::{self, RequestTarget};
 
 /// Maximum number of concurrent reviews by one webhook, including those that wait for a retry. Each may have a connection.
-/// Further reviews fail at once.
+/// Further reviews wait for their turn.
 pub const MAX_REVIEWS: usize = 1000;
 /// The number of attempts to call a webhook for authentication or authorization.
 pub const ATTEMPTS: u32 = 5;
@@ -72,14 +73,6 @@ static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     counters("rest_client_requests_total", help, &["code", "method", "host"])
 });
 kontiki_base::catalog_metrics!(REQUESTS);
-
-static REJECTED_REVIEWS: LazyLock<IntCounter> = LazyLock::new(|| {
-    counter(
-        "kontiki_webhook_reviews_rejected_total",
-        "Reviews that failed without a call, because the webhook had too many others to answer.",
-    )
-});
-kontiki_base::catalog_metrics!(REJECTED_REVIEWS);
 
 static WAITING_RESPONSES: LazyLock<IntGauge> = LazyLock::new(|| {
     let help = "Number of long responses of webhooks that wait until others of the same webhook have been decoded.";
@@ -110,15 +103,17 @@ struct Terms {
 #[derive(Clone)]
 struct Permits {
     /// For [`MAX_REVIEWS`].
-    reviews: Arc<Semaphore>,
+    reviews: Arc<ReviewQueue>,
     /// For [`MAX_LONG_RESPONSES`].
     responses: Arc<Semaphore>,
 }
 
 impl Permits {
     fn new() -> Permits {
-        let [reviews, responses] = [MAX_REVIEWS, MAX_LONG_RESPONSES].map(|count| Arc::new(Semaphore::new(count)));
-        Permits { reviews, responses }
+        Permits {
+            reviews: Arc::new(ReviewQueue::new(MAX_REVIEWS)),
+            responses: Arc::new(Semaphore::new(MAX_LONG_RESPONSES)),
+        }
     }
 }
 
@@ -384,10 +379,12 @@ impl Webhook {
         attempts: u32,
         trace: Option<Trace>,
     ) -> Result<Value, CallError> {
-        let _permit = self.permits.reviews.try_acquire().map_err(|_| {
-            REJECTED_REVIEWS.inc();
-            CallError::sending(&Method::POST, &self.url, format!("{MAX_REVIEWS} other reviews wait for an answer"))
-        })?;
+        let deadline = Instant::now() + timeout;
+        let permit = self.permits.reviews.enter(Owner::current(), review.len(), deadline).await;
+        let _permit = permit.map_err(|why| CallError::sending(&Method::POST, &self.url, why))?;
+        // The time in the queue counts, so that the failure policy applies when the webhook's configuration says.
+        let timeout = deadline.saturating_duration_since(Instant::now());
+
         for earlier in 0..attempts.saturating_sub(1) {
             match self.attempt(kind, review.clone(), timeout, trace).await {
                 Err(error) if error.is_transient() => {}

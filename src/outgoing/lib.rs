@@ -20,6 +20,7 @@ mod pools;
 pub mod released;
 #[doc(hidden)]
 pub mod resend;
+mod review_queue;
 pub mod services;
 mod session;
 mod urls;
