@@ -2,12 +2,16 @@
 //!
 //! Each connection is a stream of packets in an HTTP/2 connection of its own, as in kube-apiserver.
 
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::stream;
 use http::uri::PathAndQuery;
 use prost::{Message, Oneof};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, ReadBuf, ReadHalf, duplex, split};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::client::Grpc;
@@ -20,9 +24,12 @@ use super::Stream;
 const MAX_DATA_BYTES: usize = 32 << 10;
 /// Bytes that are buffered in each direction, here and by HTTP/2.
 const BUFFER_BYTES: u32 = 64 << 10;
+/// The stream window limits the buffered data. But h2 also ends a connection whose unread frames, at up to 256 bytes each,
+/// exceed half the connection window. This size allows a stream window full of tiny packets, such as log lines.
+const CONNECTION_WINDOW_BYTES: u32 = 2 * 256 * BUFFER_BYTES;
 const MAX_QUEUED_PACKETS: usize = 2;
 /// The server forwards the packets of all connections of an agent in order. A connection that isn't read would block the
-/// others, so it is closed after this time.
+/// others, so it is closed after this time, as in kube-apiserver. Downloads avoid that with HTTP/2 flow control.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time to wait for the confirmation that a connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,7 +93,10 @@ struct Close {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Closed {}
+struct Closed {
+    #[prost(string, tag = "1")]
+    error: String,
+}
 
 /// The server gives up to dial.
 #[derive(Clone, PartialEq, Message)]
@@ -110,7 +120,11 @@ impl From<Payload> for Packet {
 pub async fn connect(socket: &str) -> Result<Channel, String> {
     let connected = async {
         let endpoint = Endpoint::from_shared(format!("unix:{socket}"))?;
-        endpoint.initial_stream_window_size(BUFFER_BYTES).initial_connection_window_size(BUFFER_BYTES).connect().await
+        endpoint
+            .initial_stream_window_size(BUFFER_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .connect()
+            .await
     };
     connected.await.map_err(|error| {
         let causes = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
@@ -133,9 +147,17 @@ pub async fn dial(channel: Channel, authority: &str) -> Result<Stream, String> {
         let packet = incoming.message().await.map_err(|status| status.message().to_owned())?;
         match packet.ok_or("tunnel closed")?.payload {
             Some(Payload::DialResponse(DialResponse { error, connection })) if error.is_empty() => {
-                let (near, far) = duplex(BUFFER_BYTES as usize);
-                tokio::spawn(relay(far, connection, packets, incoming));
-                return Ok(Box::new(near));
+                let (near, mut far) = duplex(BUFFER_BYTES as usize);
+                let (reader, writer) = split(near);
+                let failure = Arc::new(OnceLock::new());
+                let reader = TunnelReader { reader, failure: failure.clone() };
+                tokio::spawn(async move {
+                    // The failure is set before `far` is dropped, which wakes the reader.
+                    if let Err(error) = relay(&mut far, connection, packets, incoming).await {
+                        let _ = failure.set(error);
+                    }
+                });
+                return Ok(Box::new(tokio::io::join(reader, writer)));
             }
             Some(Payload::DialResponse(DialResponse { error, .. })) => return Err(error),
             Some(Payload::CloseDial(_)) => return Err("dial closed".into()),
@@ -144,37 +166,71 @@ pub async fn dial(channel: Channel, authority: &str) -> Result<Stream, String> {
     }
 }
 
+#[derive(Debug, Clone, thiserror::Error)]
+enum TunnelError {
+    #[error("the Konnectivity tunnel failed: {0}")]
+    Failed(String),
+    #[error("the Konnectivity tunnel ended unexpectedly")]
+    Ended,
+    #[error("the Konnectivity tunnel was closed because the client did not read for {READ_TIMEOUT:?}")]
+    Unread,
+}
+
+/// Reads a tunnel's data. A failed tunnel ends with an error, because EOF would complete a response that has no length.
+struct TunnelReader {
+    reader: ReadHalf<DuplexStream>,
+    failure: Arc<OnceLock<TunnelError>>,
+}
+
+impl AsyncRead for TunnelReader {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let room = buffer.remaining();
+        ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
+        let is_eof = room > 0 && buffer.remaining() == room;
+        match self.failure.get().filter(|_| is_eof) {
+            Some(error) => Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionReset, error.clone()))),
+            None => Poll::Ready(Ok(())),
+        }
+    }
+}
+
 /// Passes data on until one side closes the connection.
-async fn relay(stream: DuplexStream, connection: i64, packets: mpsc::Sender<Packet>, mut incoming: Streaming<Packet>) {
+async fn relay(
+    stream: &mut DuplexStream,
+    connection: i64,
+    packets: mpsc::Sender<Packet>,
+    mut incoming: Streaming<Packet>,
+) -> Result<(), TunnelError> {
     let (mut reader, mut writer) = split(stream);
     let send = async {
         let mut buffer = vec![0; MAX_DATA_BYTES];
         while let Ok(length @ 1..) = reader.read(&mut buffer).await {
             let data = Data { connection, data: buffer[..length].to_vec() };
-            if packets.send(Payload::Data(data).into()).await.is_err() {
-                return;
-            }
+            // If the server has ended the tunnel, `receive` still delivers the remaining data and finds the reason.
+            let _ = packets.send(Payload::Data(data).into()).await;
         }
         let _ = packets.send(Payload::CloseRequest(Close { connection }).into()).await;
         sleep(CLOSE_TIMEOUT).await;
     };
     let receive = async {
-        while let Ok(Some(packet)) = incoming.message().await {
-            match packet.payload {
+        loop {
+            let packet = incoming.message().await.map_err(|status| TunnelError::Failed(status.message().to_owned()))?;
+            match packet.ok_or(TunnelError::Ended)?.payload {
                 Some(Payload::Data(Data { data, .. })) => match timeout(READ_TIMEOUT, writer.write_all(&data)).await {
                     Ok(_) => {}
                     Err(_) => {
                         tracing::warn!("closing a connection through Konnectivity whose data nobody reads");
-                        return;
+                        return Err(TunnelError::Unread);
                     }
                 },
-                Some(Payload::CloseResponse(_)) => return,
+                Some(Payload::CloseResponse(Closed { error })) if error.is_empty() => return Ok(()),
+                Some(Payload::CloseResponse(Closed { error })) => return Err(TunnelError::Failed(error)),
                 _ => {}
             }
         }
     };
     tokio::select! {
-        () = send => {}
-        () = receive => {}
+        () = send => Err(TunnelError::Ended),
+        ended = receive => ended,
     }
 }
