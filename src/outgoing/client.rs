@@ -1,6 +1,9 @@
 //! The HTTP client: pools of connections, and single ones. Its error messages are worded like those of Go's HTTP client, which kubectl's users
 //! search for.
 
+#[doc(hidden)]
+pub mod download;
+
 use std::error::Error;
 use std::io;
 use std::net::IpAddr;
@@ -160,7 +163,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    pub(crate) fn new(route: Route, tls: ClientConfig, timeout: Duration) -> Connector {
+    fn new(route: Route, tls: ClientConfig, timeout: Duration) -> Connector {
         let tls = TlsConnector::from(Arc::new(tls));
         Connector { route, local_tls: tls.clone(), tls, timeout, endpoint: None }
     }
@@ -316,7 +319,7 @@ impl SendError {
     }
 
     /// Describes an error by its underlying cause.
-    pub(crate) fn new(error: &(dyn Error + 'static), connecting: bool) -> SendError {
+    fn new(error: &(dyn Error + 'static), connecting: bool) -> SendError {
         let mut sent = SendError { connecting, tls: false, closed: false, message: error.to_string() };
         let mut cause: Option<&(dyn Error + 'static)> = error.source();
         while let Some(error) = cause {
