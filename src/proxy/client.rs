@@ -12,11 +12,14 @@ use kontiki_auth::relayed;
 use kontiki_base::config::ConfigError;
 use kontiki_base::metrics::Counted;
 use kontiki_limits::Owner;
+use kontiki_limits::body::Body;
 use kontiki_limits::long_running::{LongRunning, Running};
 use kontiki_limits::scheduler;
 use kontiki_limits::usage::{Allowance, Claim};
+use kontiki_outgoing::client::download::Downloader;
 use kontiki_outgoing::client::{Outgoing, PooledClient, Route, SendError};
 use kontiki_outgoing::egress::{Egress, Network};
+use kontiki_outgoing::resend;
 use kontiki_pki::tls::{Trust, client_config};
 use kontiki_pki::{Authority, Pair};
 use kontiki_pki::{pem, text};
@@ -66,9 +69,15 @@ pub(super) struct Clients {
     route: Route,
     /// The PEM files that the clients were created from: client certificate and key, and certificate authorities.
     material: (Option<Pair>, Option<String>),
-    kubelets: PooledClient,
-    unverified_kubelets: PooledClient,
-    pods: PooledClient,
+    kubelets: Transport,
+    unverified_kubelets: Transport,
+    pods: Transport,
+}
+
+/// The HTTP clients for one [`Via`].
+struct Transport {
+    pooled: PooledClient,
+    downloader: Downloader,
 }
 
 /// A permit for one of the [`MAX_REQUESTS`] concurrent requests. It is held until the response or the tunnel has ended.
@@ -176,22 +185,33 @@ impl Clients {
         via: Via,
         mut request: Request<Outgoing>,
     ) -> std::result::Result<Response<Incoming>, SendError> {
+        let transport = self.prepare(via, &mut request);
+        let response = Box::pin(resend::send(&transport.pooled, request)).await;
+        response.map_err(|error| SendError::from(&error)).inspect_err(count_error)
+    }
+
+    /// Sends an HTTPS request whose response the client can pause without blocking an egress proxy.
+    pub(super) async fn download(
+        &self,
+        via: Via,
+        mut request: Request<()>,
+    ) -> std::result::Result<Response<Body>, SendError> {
+        let transport = self.prepare(via, &mut request);
+        // Boxed, so that the futures of all other API requests don't grow by the size of a connection.
+        Box::pin(transport.downloader.send(request)).await.inspect_err(count_error)
+    }
+
+    /// Adds this server's headers to a request, and selects the transport.
+    fn prepare<B>(&self, via: Via, request: &mut Request<B>) -> &Transport {
         if let Some(pair) = self.material.0.as_ref().filter(|_| via != Via::Pod) {
             relayed::mark(request.headers_mut(), self.cluster, pair);
         }
-        self.route.authorize(&mut request);
-        let client = match via {
+        self.route.authorize(request);
+        match via {
             Via::Kubelet => &self.kubelets,
             Via::UnverifiedKubelet => &self.unverified_kubelets,
             Via::Pod => &self.pods,
-        };
-        client.request(request).await.map_err(|error| {
-            let error = SendError::from(&error);
-            if error.connecting {
-                BACKENDS.connect_errors.inc();
-            }
-            error
-        })
+        }
     }
 
     fn new(
@@ -202,16 +222,29 @@ impl Clients {
     ) -> std::result::Result<Clients, ConfigError> {
         let (pair, authority) = (material.0.as_ref(), material.1.as_deref());
         let route = Route::to(egress, Network::Cluster);
-        let client = |tls| route.clone().pooled(TokioExecutor::new(), tls, config.timeout, MAX_IDLE_CONNECTIONS);
+        let to_kubelets = |tls: ClientConfig| Transport {
+            downloader: Downloader::new(route.clone(), tls.clone(), config.timeout),
+            pooled: route.clone().pooled(TokioExecutor::new(), tls, config.timeout, MAX_IDLE_CONNECTIONS),
+        };
+        let pods = Transport {
+            downloader: Downloader::new(route.clone(), tls(None, None)?, config.timeout),
+            // Users decide what their pods send, so the connections are charged to them. Those to kubelets are shared.
+            pooled: route.clone().pooled(scheduler::Inherited, tls(None, None)?, config.timeout, MAX_IDLE_CONNECTIONS),
+        };
         Ok(Clients {
             cluster,
-            kubelets: client(tls(authority, pair)?),
-            unverified_kubelets: client(tls(None, pair)?),
-            // Users decide what their pods send, so the connections are charged to them. Those to kubelets are shared.
-            pods: route.clone().pooled(scheduler::Inherited, tls(None, None)?, config.timeout, MAX_IDLE_CONNECTIONS),
+            kubelets: to_kubelets(tls(authority, pair)?),
+            unverified_kubelets: to_kubelets(tls(None, pair)?),
+            pods,
             route,
             material,
         })
+    }
+}
+
+fn count_error(error: &SendError) {
+    if error.connecting {
+        BACKENDS.connect_errors.inc();
     }
 }
 

@@ -6,13 +6,16 @@ use http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCAT
 use http::{Method, Response, StatusCode};
 use http_body_util::Either;
 use kontiki_api::error::{ApiError, Result};
+use kontiki_base::request::query::Query;
 use kontiki_limits::body::Body;
 use kontiki_outgoing::callouts::Client;
+use kontiki_outgoing::client::download::remote_body;
 
 use super::client::Backends;
 use super::forward::{FORWARDED_URI, add_forwarded_for, passed_on};
 use super::links::Links;
-use super::tunnel::{is_upgrade, no_upgrade};
+use super::relay::OnStop;
+use super::tunnel::{Traffic, is_upgrade, no_upgrade};
 use super::{ClientRequest, Destination, Via};
 
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -38,7 +41,11 @@ impl Backends {
         query: String,
         user: HeaderMap,
     ) -> Result<Response<Body>> {
-        let is_long_running = client.long_running.is_some();
+        let on_stop = match client.long_running {
+            None => OnStop::Drain,
+            Some(_) if Query::read(Some(&query)).flag("watch") => OnStop::EndWatch,
+            Some(_) => OnStop::Abort,
+        };
         let permit = self.permit(client.long_running.take())?;
         let target = Destination { via: Via::Pod, scheme: "https", authority: server.host.clone(), path, query };
         let upgrade = client.upgrade.take().filter(|_| is_upgrade(&client.headers));
@@ -64,7 +71,7 @@ impl Backends {
         let request = target.with_body(client.method, headers, Either::Left(client.body))?;
         let response = server.client.send(request).await;
         if let Some(upgrade) = upgrade {
-            return self.switch(upgrade, response.map_err(|error| no_upgrade(&error))?, permit);
+            return self.switch(upgrade, response.map_err(|error| no_upgrade(&error))?, Traffic::Opaque, permit);
         }
         let response =
             response.map_err(|error| ApiError::unavailable(format!("error trying to reach service: {error}")))?;
@@ -77,6 +84,6 @@ impl Backends {
         // The server's links to its own paths contain its endpoint.
         let prefix = format!("https://{}", server.endpoint);
         let links = Links { prefix, backend: server.endpoint.clone(), host: String::new() };
-        Ok(self.passed_back(response, links, is_head, is_long_running, permit))
+        Ok(self.passed_back(response.map(remote_body), links, is_head, on_stop, permit))
     }
 }

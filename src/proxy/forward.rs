@@ -10,16 +10,19 @@ use http::header::{
     HOST, HeaderName, HeaderValue, LOCATION, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING,
     UPGRADE,
 };
-use http::{HeaderMap, Method, Response, StatusCode};
+use http::{HeaderMap, Method, Response, StatusCode, Version};
+use http_body::Body as _;
 use http_body_util::Either;
-use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_limits::body::Body;
+use kontiki_outgoing::client::download::remote_body;
+use kontiki_outgoing::egress::Network;
 
 use super::client::{Backends, Permit};
 use super::links::{Html, Links};
+use super::relay::{OnStop, Relay, relay};
 use super::tunnel::is_upgrade;
-use super::{ClientRequest, Destination, Relay, relay};
+use super::{ClientRequest, Destination};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(super) const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
@@ -90,20 +93,26 @@ impl Backends {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default().to_owned();
         let is_head = client.method == Method::HEAD;
         let request = target.with_body(client.method, headers, Either::Left(client.body))?;
-        let response = self.send(target.via, request).await;
+        // On a direct connection, TCP holds the backend back, and pooling saves a handshake for each request.
+        let is_download = target.scheme == "https" && request.method() == Method::GET && request.body().is_end_stream();
+        let response = if is_download && self.egress.is_proxied(Network::Cluster) {
+            self.clients().download(target.via, request.map(drop)).await
+        } else {
+            self.send(target.via, request).await.map(|response| response.map(remote_body))
+        };
         let response =
             response.map_err(|error| ApiError::unavailable(format!("error trying to reach service: {error}")))?;
         let links = Links { prefix: prefix.to_owned(), backend: target.authority, host };
-        Ok(self.passed_back(response, links, is_head, false, permit))
+        Ok(self.passed_back(response, links, is_head, OnStop::Drain, permit))
     }
 
-    /// Converts a backend's response for the client. Streaming responses (`endless`) end when the replica stops.
+    /// Converts a backend's response for the client.
     pub(super) fn passed_back(
         &self,
-        response: Response<Incoming>,
+        response: Response<Body>,
         links: Links,
         is_head: bool,
-        endless: bool,
+        on_stop: OnStop,
         permit: Permit,
     ) -> Response<Body> {
         let (mut head, body) = response.into_parts();
@@ -128,11 +137,13 @@ impl Backends {
             Some(decoder) => {
                 headers.remove(CONTENT_LENGTH);
                 headers.remove(CONTENT_ENCODING);
-                Body::Remote(Box::pin(Html::new(Relay::new(body, permit, endless), links, decoder)))
+                Body::Remote(Box::pin(Html::new(Relay::new(body, permit, on_stop), links, decoder)))
             }
-            None => relay(body, permit, endless),
+            None => relay(body, permit, on_stop),
         };
         head.headers = headers;
+        // A backend's HTTP/1.0 would turn chunked encoding off, without which an aborted response looks complete.
+        head.version = Version::HTTP_11;
         Response::from_parts(head, body)
     }
 }

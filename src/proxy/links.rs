@@ -14,7 +14,7 @@ use http::header::CONTENT_ENCODING;
 use http_body::Frame;
 use kontiki_limits::body::BoxError;
 
-use super::Relay;
+use super::relay::Relay;
 
 /// Attributes that contain links, by element: those that kube-apiserver's proxy rewrites.
 const ATTRIBUTES: &[(&str, &[&str])] = &[
@@ -257,6 +257,19 @@ impl Decoder {
             }
         }
     }
+
+    /// Fails if the compressed page is truncated. The client gets the page decoded, and could not tell.
+    fn finish(&mut self) -> std::io::Result<()> {
+        match self {
+            Decoder::Identity => Ok(()),
+            Decoder::Gzip(decoder) => decoder.try_finish(),
+            // The decoder only takes more input if the last block has not ended.
+            Decoder::Deflate(decoder) => match decoder.write(&[0])? {
+                0 => Ok(()),
+                _ => Err(std::io::ErrorKind::UnexpectedEof.into()),
+            },
+        }
+    }
 }
 
 /// An HTML body that is decoded and whose links are rewritten while it is streamed to the client.
@@ -267,6 +280,8 @@ pub struct Html {
     decoder: Decoder,
     /// Received bytes that are not decoded yet.
     encoded: Bytes,
+    /// An empty response may name an encoding too.
+    has_content: bool,
     ended: bool,
 }
 
@@ -282,7 +297,15 @@ impl Html {
     }
 
     pub(super) fn new(page: Relay, links: Links, decoder: Decoder) -> Html {
-        Html { page, links, scanner: Scanner::default(), decoder, encoded: Bytes::new(), ended: false }
+        Html {
+            page,
+            links,
+            scanner: Scanner::default(),
+            decoder,
+            encoded: Bytes::new(),
+            has_content: false,
+            ended: false,
+        }
     }
 }
 
@@ -301,6 +324,10 @@ impl http_body::Body for Html {
                         Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                     },
                 }
+            }
+            this.has_content |= !this.encoded.is_empty();
+            if this.ended && this.has_content {
+                this.decoder.finish()?;
             }
             let piece = if this.ended { Vec::new() } else { this.decoder.decode(&mut this.encoded)? };
             let mut out = Vec::with_capacity(piece.len());
@@ -379,6 +406,22 @@ mod tests {
             decoded += part.len();
         }
         assert_eq!(decoded, 16 << 20);
+    }
+
+    #[test]
+    fn truncated_compressed_page_is_an_error() {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(b"<p>a page</p>").unwrap();
+        let gzip = Bytes::from(encoder.finish().unwrap());
+        let deflate = gzip.slice(10..gzip.len() - 8);
+        for (encoding, page) in [("gzip", gzip), ("deflate", deflate)] {
+            let headers = HeaderMap::from_iter([(CONTENT_ENCODING, encoding.parse().unwrap())]);
+            for length in 1..=page.len() {
+                let mut decoder = Html::decoder(&headers).unwrap();
+                let decoded = decoder.decode(&mut page.slice(..length)).and_then(|_| decoder.finish());
+                assert_eq!(decoded.is_ok(), length == page.len(), "{length} bytes of {encoding}");
+            }
+        }
     }
 
     #[test]

@@ -1,22 +1,21 @@
 //! Pod logs: streams the kubelet's response over HTTP or a WebSocket, and converts its errors to Status objects.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use std::io;
+
 use http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use http::{HeaderMap, Method, Response};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use kontiki_api::error::{ApiError, Details, Result};
 use kontiki_api::field::go_quote;
 use kontiki_limits::body::Body;
-use tokio_tungstenite::tungstenite::Message;
+use kontiki_outgoing::egress::Stream;
+use tokio_util::io::StreamReader;
 
 use super::client::{Backends, Via};
 use super::metrics::BACKENDS;
-use super::websocket;
-use super::{ClientRequest, Destination, Relay};
+use super::relay::{OnStop, relay};
+use super::wrap::{Content, WebSocketWrapper};
+use super::{ClientRequest, Destination, pump, websocket};
 
 /// Maximum number of bytes that are read of a kubelet's error.
 const MAX_ERROR_BYTES: usize = 50_000;
@@ -39,17 +38,16 @@ impl Backends {
         let offered = websocket::offered(&client.headers).zip(client.upgrade.take());
         let permit = self.permit(client.long_running)?;
         let request = target.request(Method::GET, HeaderMap::new())?;
-        let response = self.send(target.via, request).await.map_err(|error| {
+        let response = self.clients().download(target.via, request.map(drop)).await.map_err(|error| {
             if error.tls {
                 BACKENDS.log_tls_errors.inc();
             }
             failed(&target.url(), &error)
         })?;
-        let response = check(response, name).await?;
-        let body = Relay::new(response.into_body(), permit, follow);
+        let body = check(response, name).await?.into_body();
         let Some((protocols, upgrade)) = offered else {
-            let mut response =
-                Response::new(if follow { Body::stream(until_lost(body)) } else { Body::Remote(Box::pin(body)) });
+            let on_stop = if follow { OnStop::Abort } else { OnStop::Drain };
+            let mut response = Response::new(relay(body, permit, on_stop));
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
             return Ok(response);
         };
@@ -60,28 +58,17 @@ impl Backends {
                 None => return Err(ApiError::new(403, "Forbidden", format!("logs are sent as {PLAIN} or {BASE64}"))),
             },
         };
-        let encoded = chosen == BASE64;
         let accepted = websocket::accept(&client.headers, chosen)?;
-        // An empty message tells the client that the connection is established, even if there are no logs yet.
-        let data = stream::iter([Bytes::new()]).chain(until_lost(body));
-        let messages = data.map(move |data| match encoded {
-            true => Message::text(STANDARD.encode(&data)),
-            false => Message::Binary(data),
-        });
-        websocket::serve(upgrade, messages);
+        let content = if chosen == BASE64 { Content::Base64Logs } else { Content::Logs };
+        pump::spawn(upgrade, std::future::ready(Ok(read_only(body))), WebSocketWrapper::new(content), permit);
         Ok(accepted)
     }
 }
 
-/// The data of followed logs. They end when the connection to the kubelet is lost. As in kube-apiserver, the client gets no
-/// error.
-fn until_lost(
-    logs: impl http_body::Body<Data = Bytes> + Send + Unpin + 'static,
-) -> impl Stream<Item = Bytes> + Send + 'static {
-    stream::unfold(logs, |mut logs| async move {
-        let frame = logs.frame().await?.ok()?;
-        Some((frame.into_data().ok()?, logs))
-    })
+/// Presents a body as a connection that ignores writes.
+fn read_only(body: Body) -> Stream {
+    let reader = StreamReader::new(body.map_err(io::Error::other).into_data_stream());
+    Box::new(tokio::io::join(reader, tokio::io::sink()))
 }
 
 /// Formats an error like Go's HTTP client for a GET request.
@@ -90,7 +77,7 @@ fn failed(url: &str, why: &dyn std::fmt::Display) -> ApiError {
 }
 
 /// Returns a successful response unchanged, and converts others to errors like upstream's `GenericHttpResponseChecker`.
-async fn check(response: Response<Incoming>, name: &str) -> Result<Response<Incoming>> {
+async fn check(response: Response<Body>, name: &str) -> Result<Response<Body>> {
     let code = response.status().as_u16();
     if (200..=206).contains(&code) {
         return Ok(response);
@@ -150,17 +137,7 @@ fn refused(code: u16, text: &str, name: &str) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use http_body::Frame;
-    use http_body_util::StreamBody;
-
     use super::*;
-
-    #[tokio::test]
-    async fn followed_logs_end_without_an_error_when_the_kubelet_is_lost() {
-        let frames = [Ok(Frame::data(Bytes::from_static(b"one\n"))), Err("lost")];
-        let received: Vec<Bytes> = until_lost(StreamBody::new(stream::iter(frames))).collect().await;
-        assert_eq!(received, ["one\n"]);
-    }
 
     #[test]
     fn kubelet_errors_are_worded_like_upstream() {

@@ -1,5 +1,6 @@
 //! Metrics of connections to backends. Names that start with `kube_apiserver_` or `apiserver_` are kube-apiserver's.
 
+use std::fmt::Display;
 use std::sync::LazyLock;
 
 use kontiki_base::metrics::{counter, counters, gauge};
@@ -12,6 +13,7 @@ pub struct BackendMetrics {
     /// Requests that hold one of the `MAX_REQUESTS` permits.
     pub requests: IntGauge,
     pub connect_errors: IntCounter,
+    interrupted: IntCounter,
     /// By `usage`: `enforce_tls` or `skip_tls_allowed`.
     pub log_requests: IntCounterVec,
     pub log_tls_errors: IntCounter,
@@ -24,6 +26,11 @@ pub struct BackendMetrics {
 }
 
 impl BackendMetrics {
+    pub fn record_interruption(&self, reason: &dyn Display) {
+        self.interrupted.inc();
+        tracing::debug!(%reason, "a stream from a backend was interrupted");
+    }
+
     fn new() -> BackendMetrics {
         BackendMetrics {
             requests: gauge(
@@ -33,6 +40,10 @@ impl BackendMetrics {
             connect_errors: counter(
                 "kontiki_backend_connect_errors_total",
                 "Connections to kubelets, pods and services that could not be made.",
+            ),
+            interrupted: counter(
+                "kontiki_backend_streams_interrupted_total",
+                "Logs, remote commands and proxied streams that were cut off by a backend failure, a shutdown or a revocation.",
             ),
             log_requests: counters(
                 "kube_apiserver_pod_logs_insecure_backend_total",

@@ -5,39 +5,42 @@
 //! `client` sends requests and limits their concurrency; `nodes` and `services` find the address. A client's request is
 //! forwarded in one of three ways: by a reverse proxy (`forward`, `links`), as a tunnel after a protocol upgrade
 //! (`tunnel`), or, for kubelets that don't support the WebSocket protocols of current clients, by protocol translation
-//! (`translate`, `spdy`).
+//! (`translate`).
+//!
+//! A stream that fails never looks complete to the client. `relay` aborts an HTTP response that is cut off. `pump` runs all
+//! upgraded connections, with a protocol that reports failures: `command` for exec and attach, and `wrap` for logs and port
+//! forwarding in a WebSocket. `frames` and `spdy` are their codecs.
 
 mod client;
+mod command;
 pub mod config;
 mod delegate;
 mod forward;
+mod frames;
 mod links;
 mod logs;
 mod metrics;
 mod nodes;
+mod pump;
+mod relay;
 mod released;
 mod services;
 mod spdy;
 mod translate;
 mod tunnel;
 pub mod websocket;
+mod wrap;
 
 use std::net::IpAddr;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-use std::time::Duration;
 
-use bytes::Bytes;
 use http::header::{AUTHORIZATION, COOKIE, HOST, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{HeaderMap, Method, Uri};
-use http_body::{Frame, SizeHint};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_base::request::query::LongTarget;
-use kontiki_limits::body::{Body, BoxError};
 use kontiki_limits::long_running::Running;
 use kontiki_outgoing::client::Outgoing;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -50,8 +53,6 @@ pub use nodes::{Kubelet, check_address, resolve_checked};
 pub use released::check_host;
 pub use services::proxied;
 pub use translate::Streams;
-
-use client::Permit;
 
 // The name in earlier releases.
 #[doc(hidden)]
@@ -186,60 +187,6 @@ impl Destination {
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method, uri, headers);
         Ok(request)
     }
-}
-
-/// Timeout for responses that are in progress when the replica stops.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The body of a backend's response, streamed to the client. When the replica stops or access ends, streaming responses (`endless`)
-/// end immediately. Other responses may continue for [`DRAIN_TIMEOUT`] and are then aborted with an error.
-struct Relay {
-    body: Incoming,
-    stop: Pin<Box<dyn Future<Output = ()> + Send>>,
-    endless: bool,
-    _permit: Permit,
-}
-
-impl Relay {
-    fn new(body: Incoming, permit: Permit, endless: bool) -> Relay {
-        let stopping = permit.end.clone();
-        let stop = async move {
-            stopping.cancelled().await;
-            if !endless {
-                tokio::time::sleep(DRAIN_TIMEOUT).await;
-            }
-        };
-        Relay { body, stop: Box::pin(stop), endless, _permit: permit }
-    }
-}
-
-impl http_body::Body for Relay {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<std::result::Result<Frame<Bytes>, BoxError>>> {
-        // First, because a backend may never pause.
-        if self.stop.as_mut().poll(cx).is_ready() {
-            self.stop = Box::pin(std::future::ready(()));
-            return Poll::Ready((!self.endless).then(|| Err("the server stops".into())));
-        }
-        Pin::new(&mut self.body).poll_frame(cx).map_err(Into::into)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-fn relay(body: Incoming, permit: Permit, endless: bool) -> Body {
-    Body::Remote(Box::pin(Relay::new(body, permit, endless)))
 }
 
 #[cfg(test)]

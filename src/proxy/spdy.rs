@@ -1,31 +1,35 @@
-//! The subset of SPDY/3.1 that a client of kubelets needs: opening streams, writing to them, and reading frames. There
+//! The subset of SPDY/3.1 that a client of kubelets needs: opening streams, and encoding and decoding frames. There
 //! is no flow control, because the SPDY library of kubelets has none.
 
 use std::io;
 
+use bytes::{Buf, BufMut, BytesMut};
 use flate2::{Compress, Compression, FlushCompress};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use http::HeaderName;
 
-const CONTROL: u8 = 0x80;
-const VERSION: u8 = 3;
-const SYN_STREAM: u8 = 1;
-const SYN_REPLY: u8 = 2;
-const RST_STREAM: u8 = 3;
-const PING: u8 = 6;
-const GOAWAY: u8 = 7;
+/// The HTTP header that negotiates the protocol within SPDY.
+pub const PROTOCOL_VERSION: HeaderName = HeaderName::from_static("x-stream-protocol-version");
+
+/// The first word of a control frame has this bit, the version and the frame type. In a data frame it is the stream ID.
+const CONTROL: u32 = 0x8000_0000;
+const VERSION: u32 = 3 << 16;
+const SYN_STREAM: u32 = CONTROL | VERSION | 1;
+const SYN_REPLY: u32 = CONTROL | VERSION | 2;
+const RST_STREAM: u32 = CONTROL | VERSION | 3;
+const PING: u32 = CONTROL | VERSION | 6;
+const GOAWAY: u32 = CONTROL | VERSION | 7;
 /// Marks the last frame of a stream.
 const FIN: u8 = 1;
-/// Maximum length of a control frame, in bytes. Those of kubelets have a few dozen.
-const MAX_CONTROL_BYTES: usize = 64 << 10;
+const HEADER_BYTES: usize = 8;
+/// Longer data frames are split, and longer control frames are rejected. Container runtimes send at most 32 KiB.
+const MAX_PAYLOAD_BYTES: usize = 64 << 10;
 
-#[derive(Debug, PartialEq)]
-pub enum Frame {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
     /// The peer has accepted a stream. It drops data that arrives earlier.
     Reply,
-    /// The caller must read the `length` bytes that follow.
     Data {
         stream: u32,
-        length: usize,
         last: bool,
     },
     Reset {
@@ -36,43 +40,97 @@ pub enum Frame {
     Other,
 }
 
-/// Reads the next frame. For data frames, only the header is read.
-pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
-    let mut head = [0; 8];
-    from.read_exact(&mut head).await?;
-    let [a, b, c, kind, flags, ..] = head;
-    let length = u32::from_be_bytes([0, head[5], head[6], head[7]]) as usize;
-    if a & CONTROL == 0 {
-        return Ok(Frame::Data { stream: u32::from_be_bytes([a, b, c, kind]), length, last: flags & FIN != 0 });
-    }
-    if length > MAX_CONTROL_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a SPDY control frame is too long"));
-    }
-    let mut body = vec![0; length];
-    from.read_exact(&mut body).await?;
-    let id = body.first_chunk().map_or(0, |id| u32::from_be_bytes(*id));
-    Ok(match kind {
-        SYN_REPLY => Frame::Reply,
-        RST_STREAM => Frame::Reset { stream: id },
-        PING => Frame::Ping(id),
-        GOAWAY => Frame::GoAway,
-        _ => Frame::Other,
-    })
+pub struct Frame {
+    first_word: u32,
+    flags: u8,
+    pub payload: BytesMut,
 }
 
-pub struct Writer<W> {
-    to: W,
-    /// The headers of all streams share one compression context.
+impl Frame {
+    pub fn kind(&self) -> Kind {
+        let id = self.payload.first_chunk().map_or(0, |id| u32::from_be_bytes(*id));
+        match self.first_word {
+            stream @ ..CONTROL => Kind::Data { stream, last: self.flags & FIN != 0 },
+            SYN_REPLY => Kind::Reply,
+            RST_STREAM => Kind::Reset { stream: id },
+            PING => Kind::Ping(id),
+            GOAWAY => Kind::GoAway,
+            _ => Kind::Other,
+        }
+    }
+
+    pub fn write(&self, output: &mut BytesMut) {
+        write(output, self.first_word, self.flags, &self.payload);
+    }
+}
+
+struct Header {
+    first_word: u32,
+    flags: u8,
+    /// The number of payload bytes that have not been returned yet.
+    remaining: usize,
+}
+
+#[derive(Default)]
+pub struct Decoder {
+    buffer: BytesMut,
+    /// The header of the frame whose payload comes next.
+    header: Option<Header>,
+}
+
+impl Decoder {
+    pub fn push(&mut self, data: &[u8]) {
+        self.buffer.extend_from_slice(data);
+    }
+
+    /// Returns `None` if the next frame is incomplete.
+    pub fn next_frame(&mut self) -> io::Result<Option<Frame>> {
+        if self.buffer.is_empty() {
+            // Frees the memory while the stream is idle.
+            self.buffer = BytesMut::new();
+        }
+        if self.header.is_none() && self.buffer.len() >= HEADER_BYTES {
+            let first_word = self.buffer.get_u32();
+            let flags = self.buffer.get_u8();
+            let remaining = self.buffer.get_uint(3) as usize;
+            if first_word & CONTROL != 0 && remaining > MAX_PAYLOAD_BYTES {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "a SPDY control frame is too long"));
+            }
+            self.header = Some(Header { first_word, flags, remaining });
+        }
+        let Some(header) = &mut self.header else { return Ok(None) };
+        let length = header.remaining.min(MAX_PAYLOAD_BYTES);
+        if self.buffer.len() < length {
+            return Ok(None);
+        }
+
+        let mut frame = Frame { first_word: header.first_word, flags: 0, payload: self.buffer.split_to(length) };
+        header.remaining -= length;
+        if header.remaining == 0 {
+            frame.flags = header.flags;
+            self.header = None;
+        }
+        Ok(Some(frame))
+    }
+
+    /// Whether a data frame has begun but not ended.
+    pub fn is_in_data_frame(&self) -> bool {
+        self.header.as_ref().is_some_and(|header| header.first_word & CONTROL == 0)
+    }
+}
+
+/// Opens the streams of one connection, whose headers share a compression context.
+pub struct StreamOpener {
     compress: Compress,
 }
 
-impl<W: AsyncWrite + Unpin> Writer<W> {
-    pub fn new(to: W) -> Writer<W> {
-        Writer { to, compress: Compress::new(Compression::fast(), true) }
+impl StreamOpener {
+    pub fn new() -> StreamOpener {
+        StreamOpener { compress: Compress::new(Compression::fast(), true) }
     }
 
     /// Opens a stream with one header. Stream IDs of clients are odd and increasing.
-    pub async fn open(&mut self, stream: u32, header: &str, value: &str) -> io::Result<()> {
+    pub fn open(&mut self, output: &mut BytesMut, stream: u32, header: &str, value: &str) -> io::Result<()> {
         let mut block = 1u32.to_be_bytes().to_vec();
         for text in [header, value] {
             block.extend((text.len() as u32).to_be_bytes());
@@ -91,39 +149,26 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
                 break;
             }
         }
-        self.control(SYN_STREAM, &body).await
+        write(output, SYN_STREAM, 0, &body);
+        Ok(())
     }
+}
 
-    pub async fn data(&mut self, stream: u32, data: &[u8], last: bool) -> io::Result<()> {
-        // The length field has 24 bits.
-        let mut pieces = data.chunks(1 << 20).peekable();
-        loop {
-            let piece = pieces.next().unwrap_or_default();
-            let end = pieces.peek().is_none();
-            let flags = if last && end { u32::from(FIN) << 24 } else { 0 };
-            let mut frame = Vec::with_capacity(8 + piece.len());
-            frame.extend(stream.to_be_bytes());
-            frame.extend((flags | piece.len() as u32).to_be_bytes());
-            frame.extend(piece);
-            self.to.write_all(&frame).await?;
-            if end {
-                return self.to.flush().await;
-            }
-        }
-    }
+/// Writes a data frame. `data` must be shorter than 16 MiB.
+pub fn write_data(output: &mut BytesMut, stream: u32, data: &[u8], last: bool) {
+    write(output, stream, if last { FIN } else { 0 }, data);
+}
 
-    /// Replies to a ping.
-    pub async fn pong(&mut self, id: u32) -> io::Result<()> {
-        self.control(PING, &id.to_be_bytes()).await
-    }
+/// Writes a ping, or the reply to a ping, which is the same frame. Pings of clients have odd IDs.
+pub fn write_ping(output: &mut BytesMut, id: u32) {
+    write(output, PING, 0, &id.to_be_bytes());
+}
 
-    async fn control(&mut self, kind: u8, body: &[u8]) -> io::Result<()> {
-        let mut frame = vec![CONTROL, VERSION, 0, kind];
-        frame.extend((body.len() as u32).to_be_bytes());
-        frame.extend(body);
-        self.to.write_all(&frame).await?;
-        self.to.flush().await
-    }
+fn write(output: &mut BytesMut, first_word: u32, flags: u8, payload: &[u8]) {
+    output.put_u32(first_word);
+    output.put_u8(flags);
+    output.put_uint(payload.len() as u64, 3);
+    output.extend_from_slice(payload);
 }
 
 #[cfg(test)]
@@ -132,14 +177,15 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn stream_headers_share_one_compression_context() {
-        let mut out = Vec::new();
-        let mut writer = Writer::new(&mut out);
+    #[test]
+    fn stream_headers_share_one_compression_context() {
+        let mut out = BytesMut::new();
+        let mut opener = StreamOpener::new();
         for (stream, kind) in [(1, "error"), (3, "stdin"), (5, "stdout")] {
-            writer.open(stream, "streamtype", kind).await.unwrap();
+            opener.open(&mut out, stream, "streamtype", kind).unwrap();
         }
-        let (mut rest, mut decompress) = (out.as_slice(), Decompress::new(true));
+        let mut rest = &out[..];
+        let mut decompress = Decompress::new(true);
         for (stream, kind) in [(1u32, "error"), (3, "stdin"), (5, "stdout")] {
             assert_eq!(&rest[..4], [0x80, 3, 0, 1]);
             let length = u32::from_be_bytes(*rest[4..].first_chunk().unwrap()) as usize;
@@ -155,16 +201,15 @@ mod tests {
         assert!(rest.is_empty());
     }
 
-    #[tokio::test]
-    async fn frames_round_trip() {
-        let mut out = Vec::new();
-        let mut writer = Writer::new(&mut out);
-        writer.data(5, b"abc", true).await.unwrap();
-        writer.pong(7).await.unwrap();
-        let mut from = out.as_slice();
-        assert_eq!(read(&mut from).await.unwrap(), Frame::Data { stream: 5, length: 3, last: true });
-        from = &from[3..];
-        assert_eq!(read(&mut from).await.unwrap(), Frame::Ping(7));
-        assert!(read(&mut from).await.is_err());
+    #[test]
+    fn frames_round_trip() {
+        let mut out = BytesMut::new();
+        write_data(&mut out, 5, &[0; MAX_PAYLOAD_BYTES + 1], true);
+        write_ping(&mut out, 7);
+        let mut decoder = Decoder::default();
+        decoder.push(&out);
+        let kinds: Vec<_> = std::iter::from_fn(|| decoder.next_frame().unwrap()).map(|frame| frame.kind()).collect();
+        let data = |last| Kind::Data { stream: 5, last };
+        assert_eq!(kinds, [data(false), data(true), Kind::Ping(7)]);
     }
 }

@@ -1,33 +1,23 @@
-//! Tunnels: after a protocol upgrade, bytes are copied between client and backend unchanged.
+//! Tunnels: after a protocol upgrade, client and backend speak the same protocol, and their data is passed through.
 
-use std::io;
-use std::mem::MaybeUninit;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
-
-use bytes::{Buf, Bytes};
-use http::header::CONNECTION;
+use bytes::Bytes;
+use http::header::{CONNECTION, SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_PROTOCOL};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_limits::body::Body;
-use kontiki_limits::scheduler;
 use kontiki_outgoing::client::SendError;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio_util::sync::CancellationToken;
+use kontiki_outgoing::client::download::remote_body;
 
 use super::client::{Backends, Permit};
+use super::command::{SpdyGuard, V4, V5, WebSocketGuard};
 use super::forward::{add_forwarded_for, without_hops};
-use super::{ClientRequest, Destination, relay};
-
-/// Maximum number of bytes copied in one step: two TLS records.
-const CHUNK_BYTES: usize = 32 << 10;
-/// Timeout for a client to read the remaining data and to close its side.
-pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+use super::pump::{self, End, Outcome, Output, Protocol};
+use super::relay::{OnStop, relay};
+use super::spdy::PROTOCOL_VERSION;
+use super::{ClientRequest, Destination};
 
 /// Whether a client requests a protocol upgrade, by the rules of `httpstream.IsUpgradeRequest`.
 pub(super) fn is_upgrade(headers: &HeaderMap) -> bool {
@@ -38,10 +28,26 @@ pub(super) fn is_upgrade(headers: &HeaderMap) -> bool {
     headers.get_all(CONNECTION).iter().any(asks)
 }
 
+/// What a tunnel carries. The protocol name doesn't tell, because port forwarding also uses `v4.channel.k8s.io`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Traffic {
+    RemoteCommand,
+    Opaque,
+}
+
 impl Backends {
     /// Forwards an upgrade request. If the backend accepts the upgrade, the two connections become a tunnel. If it
     /// refuses, the client gets the backend's response.
-    pub async fn upgrade(&self, mut client: ClientRequest, target: Destination) -> Result<Response<Body>> {
+    pub async fn upgrade(&self, client: ClientRequest, target: Destination) -> Result<Response<Body>> {
+        self.tunnel(client, target, Traffic::Opaque).await
+    }
+
+    pub(super) async fn tunnel(
+        &self,
+        mut client: ClientRequest,
+        target: Destination,
+        traffic: Traffic,
+    ) -> Result<Response<Body>> {
         let Some(upgrade) = client.upgrade.take().filter(|_| is_upgrade(&client.headers)) else {
             return Err(ApiError::bad_request("Upgrade request required"));
         };
@@ -49,7 +55,7 @@ impl Backends {
         add_forwarded_for(&mut client.headers, client.address);
         let request = target.with_body(client.method, client.headers, Either::Left(client.body))?;
         let response = self.send(target.via, request).await.map_err(|error| no_upgrade(&error))?;
-        self.switch(upgrade, response, permit)
+        self.switch(upgrade, response, traffic, permit)
     }
 
     /// Connects the client's and the backend's connection as a tunnel, if the backend accepted the upgrade.
@@ -57,6 +63,7 @@ impl Backends {
         &self,
         upgrade: OnUpgrade,
         mut response: Response<Incoming>,
+        traffic: Traffic,
         permit: Permit,
     ) -> Result<Response<Body>> {
         match response.status() {
@@ -67,17 +74,23 @@ impl Backends {
             }
             _ => {
                 *response.headers_mut() = without_hops(response.headers());
-                return Ok(response.map(|body| relay(body, permit, false)));
+                return Ok(response.map(|body| relay(remote_body(body), permit, OnStop::Drain)));
             }
         }
-        let backend = hyper::upgrade::on(&mut response);
-        let stopping = permit.end.clone();
-        scheduler::spawn(async move {
-            if let (Ok(client), Ok(backend)) = tokio::join!(upgrade, backend) {
-                join(TokioIo::new(client), TokioIo::new(backend), &stopping).await;
-            }
-            drop(permit);
-        });
+        let backend = pump::upgraded(hyper::upgrade::on(&mut response));
+        let headers = response.headers();
+        let has_exit_status = |protocol: Option<&HeaderValue>| {
+            traffic == Traffic::RemoteCommand && protocol.is_some_and(|name| name == V4 || name == V5)
+        };
+        // An extension, such as compression, would hide the channels.
+        let has_extension = headers.contains_key(SEC_WEBSOCKET_EXTENSIONS);
+        if has_exit_status(headers.get(SEC_WEBSOCKET_PROTOCOL)) && !has_extension {
+            pump::spawn(upgrade, backend, WebSocketGuard::default(), permit);
+        } else if has_exit_status(headers.get(PROTOCOL_VERSION)) {
+            pump::spawn(upgrade, backend, SpdyGuard::default(), permit);
+        } else {
+            pump::spawn(upgrade, backend, Passthrough, permit);
+        }
         Ok(response.map(|_| Body::full(Bytes::new())))
     }
 }
@@ -92,67 +105,35 @@ pub(super) fn no_upgrade(error: &SendError) -> ApiError {
     ApiError::new(500, "", message)
 }
 
-/// Copies bytes in both directions until one side has ended or the replica stops, and closes both.
-async fn join<A, B>(mut client: A, mut backend: B, stopping: &CancellationToken)
-where
-    A: AsyncRead + AsyncWrite + Unpin,
-    B: AsyncRead + AsyncWrite + Unpin,
-{
-    let (mut up, mut down) = (Bytes::new(), Bytes::new());
-    let copied = std::future::poll_fn(|cx| {
-        let ended = copy(cx, &mut client, &mut backend, &mut up).is_ready();
-        if copy(cx, &mut backend, &mut client, &mut down).is_ready() || ended { Poll::Ready(()) } else { Poll::Pending }
-    });
-    tokio::select! {
-        () = copied => {}
-        () = stopping.cancelled() => {}
-    }
-    let close = async {
-        let _ = tokio::join!(client.shutdown(), backend.shutdown());
-        // Closing a connection with unread input resets it, and the client could lose the last data.
-        tokio::io::copy(&mut client, &mut tokio::io::sink()).await
-    };
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
-}
+/// Copies bytes unchanged.
+struct Passthrough;
 
-/// Copies the data that is available; ready when `from` has ended or a side has failed. Only data that `to` doesn't
-/// accept immediately is buffered, in `held`, and reading pauses until it is written. An idle tunnel therefore has no
-/// buffers, and a slow side applies backpressure to the other.
-fn copy<R, W>(cx: &mut Context<'_>, from: &mut R, to: &mut W, held: &mut Bytes) -> Poll<io::Result<()>>
-where
-    R: AsyncRead + Unpin,
-    W: AsyncWrite + Unpin,
-{
-    loop {
-        while !held.is_empty() {
-            let written = ready!(Pin::new(&mut *to).poll_write(cx, held))?;
-            if written == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-            }
-            held.advance(written);
-        }
-        // An empty slice would keep the memory allocated.
-        *held = Bytes::new();
-        let mut space = [const { MaybeUninit::uninit() }; CHUNK_BYTES];
-        let mut buffer = ReadBuf::uninit(&mut space);
-        let read = Pin::new(&mut *from).poll_read(cx, &mut buffer)?;
-        if read.is_pending() || buffer.filled().is_empty() {
-            ready!(Pin::new(&mut *to).poll_flush(cx))?;
-            return read.map(Ok);
-        }
-        let written = match Pin::new(&mut *to).poll_write(cx, buffer.filled())? {
-            Poll::Ready(written) => written,
-            Poll::Pending => 0,
-        };
-        *held = Bytes::copy_from_slice(&buffer.filled()[written..]);
+impl Protocol for Passthrough {
+    fn client_sent(&mut self, data: &[u8], output: &mut Output) -> std::result::Result<(), End> {
+        output.to_backend.extend_from_slice(data);
+        Ok(())
+    }
+
+    fn backend_sent(&mut self, data: &[u8], output: &mut Output) -> std::result::Result<(), End> {
+        output.to_client.extend_from_slice(data);
+        Ok(())
+    }
+
+    fn finish(&mut self, end: &End, _output: &mut Output) -> Outcome {
+        if matches!(end, End::BackendClosed) { Outcome::Complete } else { Outcome::Abort }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, duplex};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
+
+    async fn join(client: DuplexStream, backend: DuplexStream, stop: &CancellationToken) {
+        pump::run(client, std::future::ready(Ok(backend)), Passthrough, stop).await;
+    }
 
     #[test]
     fn upgrade_requires_the_connection_header() {
@@ -183,7 +164,7 @@ mod tests {
         tunnel.abort();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn tunnel_closes_on_disconnect_and_shutdown() {
         let (client, near) = duplex(64);
         let (far, mut backend) = duplex(64);

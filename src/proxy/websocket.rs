@@ -1,4 +1,4 @@
-//! WebSockets that terminate at this server: watches, pod logs, and protocols that a kubelet doesn't support.
+//! The WebSocket handshake, and the WebSockets of watches. `pump` runs the WebSockets that lead to a backend.
 
 use std::pin::pin;
 
@@ -21,7 +21,8 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
-use super::tunnel::{CLOSE_TIMEOUT, is_upgrade};
+use super::pump::CLOSE_TIMEOUT;
+use super::tunnel::is_upgrade;
 
 pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
 pub type Sender = SplitSink<Socket, Message>;

@@ -1,5 +1,7 @@
 //! Egress selection: logs through a server that speaks the protocol of Konnectivity, and a webhook through an HTTP proxy.
 
+mod streams;
+
 use std::sync::{Arc, Mutex};
 
 use base64::Engine;
@@ -105,7 +107,13 @@ async fn tunnel(mut body: RecvStream, mut respond: SendResponse<Bytes>, port: u1
                     backend = Some(writer);
                     tokio::spawn(async move {
                         let mut buffer = vec![0; 10_000];
-                        while let Ok(length @ 1..) = reader.read(&mut buffer).await {
+                        loop {
+                            let length = match reader.read(&mut buffer).await {
+                                Ok(0) => break,
+                                Ok(length) => length,
+                                // A test makes the tunnel fail by resetting the backend's connection.
+                                Err(_) => return responses.send_reset(h2::Reason::INTERNAL_ERROR),
+                            };
                             let data = packet(DATA, |data| {
                                 write_number(data, 1, CONNECTION);
                                 write_bytes(data, 3, &buffer[..length]);

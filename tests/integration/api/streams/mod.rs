@@ -1,6 +1,8 @@
 //! Logs, exec, attach and port forwarding through a load balancer, with kubectl, the Python client and a simulated
 //! kubelet (`tests/kubelet/kubelet.py`).
 
+mod interrupted;
+
 use std::collections::HashSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -255,8 +257,7 @@ fn streams_end_only_with_their_replica() {
         terminate(logs_owner);
     }
     wait_until("logs end with their replica", || logs.0.try_wait().unwrap().is_some());
-    // The end of followed logs is a success, an interrupted command is a failure.
-    assert!(logs.0.wait().unwrap().success());
+    assert!(!logs.0.wait().unwrap().success());
     assert!(!exec.0.wait().unwrap().success());
 }
 
