@@ -22,12 +22,15 @@ ENDPOINT = "192.168.10.100"
 GATEWAY = "192.168.10.254"
 WAIT_SECONDS = 300
 COMMAND_SECONDS = 900
+# containerd's default is 4 hours. Streams are pinged every 5 seconds.
+STREAM_IDLE_SECONDS = 12
 
 CONTAINERD = """version = 2
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "{pause}"
 restrict_oom_score_adj = true
 disable_apparmor = true
+stream_idle_timeout = "{idle}s"
 [plugins."io.containerd.grpc.v1.cri".cni]
 bin_dir = "/usr/lib/cni"
 [plugins."io.containerd.grpc.v1.cri".registry]
@@ -137,7 +140,7 @@ class Network:
             shutil.copy(program(name), self.programs)
         shutil.copy(os.environ["KUBECTL"], self.programs / "kubectl")
         shutil.copytree(HERE / "units", self.files / "etc/systemd/system")
-        (self.files / "etc/containerd/config.toml").write_text(CONTAINERD.format(pause=pause))
+        (self.files / "etc/containerd/config.toml").write_text(CONTAINERD.format(pause=pause, idle=STREAM_IDLE_SECONDS))
         (self.files / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
         busybox = next(Path(os.environ["NODE_ROOT"]).glob("**/bin/busybox"))
         # kubeadm runs `pause -v` as a Job. Nothing asks for names, so CoreDNS only has to pass its probes.

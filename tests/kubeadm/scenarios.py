@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from machines import ENDPOINT, HERE, Failed, Machine, Network, call, program, wait_for, write_image
+from streams import check_streams
 
 REPOSITORY = HERE.parent.parent
 INSTALLED, UPGRADED, NEXT = "v1.36.2", "v1.36.3", "v1.37.0"
@@ -215,7 +216,7 @@ def lose_data(cluster: Cluster, machine: Machine) -> None:
 
 
 def one(cluster: Cluster) -> None:
-    """A control plane of one machine runs pods, and does not start anew after the loss of its data."""
+    """A control plane of one machine runs pods and streams, and does not start anew after the loss of its data."""
     (n1,) = cluster.start(1, [INSTALLED])
     cluster.follow("Create the cluster")
     cluster.deploy(2)
@@ -226,6 +227,8 @@ def one(cluster: Cluster) -> None:
     ask = f"exec deployment/web -- busybox timeout 3 busybox wget -qO- {address}"
     wait_for("a pod to reach the service", lambda: cluster.kubectl(ask).startswith("web-"))
     cluster.kubectl("rollout status --namespace kube-system deployment/coredns --timeout 200s --request-timeout 0")
+    cluster.say("checking streams")
+    check_streams(n1)
     lose_data(cluster, n1)
     cluster.wait_for_refusal("n1", "does not found an empty cluster")
     check(not n1.run("ss --no-header --listening --tcp sport = :6443"), "nothing is served")
