@@ -9,7 +9,7 @@
 //!
 //! A view is *confirmed* if it is at least as new as a read barrier that started after the request arrived.
 //!
-//! Invariants, which `simulation` checks:
+//! Invariants, which the simulation in `tests` checks:
 //!
 //! 1. No update is lost, and no quota is exceeded. This depends only on transaction conditions, never on turns or tickets.
 //! 2. A quota is charged if and only if the object is written, and each write learns its own revision.
@@ -21,7 +21,7 @@ mod charges;
 mod metrics;
 mod queue;
 #[cfg(test)]
-mod simulation;
+mod tests;
 mod tickets;
 
 use std::pin::pin;
