@@ -1,13 +1,13 @@
 //! Maintains the status of flow schemas: whether their priority level exists.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use kontiki_api::error::Result;
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_api::time;
-use kontiki_storage::{Outcome, Revision, View};
+use kontiki_storage::{Key, Outcome, Revision, View};
 use kontiki_store::decode_stored;
 use kontiki_store::internal;
 use serde_json::{Value, json};
@@ -16,8 +16,8 @@ use tokio::time::{Duration, Instant};
 use super::{TICK, WRITE_TIMEOUT, change_of};
 use crate::server::Server;
 
-const SCHEMAS: &str = "flowschemas.flowcontrol.apiserver.k8s.io/";
-const LEVELS: &str = "prioritylevelconfigurations.flowcontrol.apiserver.k8s.io/";
+const SCHEMAS: &str = "flowschemas.flowcontrol.apiserver.k8s.io";
+const LEVELS: &str = "prioritylevelconfigurations.flowcontrol.apiserver.k8s.io";
 const MANAGER: &str = "api-priority-and-fairness-config-consumer-v1";
 
 /// Changes within this time are processed together.
@@ -49,15 +49,43 @@ impl RecentUpdates {
     }
 }
 
-/// The number of objects and the newest revision among them. Any write or deletion changes one of the two.
-type Version = (usize, Revision);
+/// Finds the flow schemas whose status may be wrong, without decoding the others.
+#[derive(Default)]
+struct SchemaQueue {
+    /// The changes up to this revision have been queued.
+    revision: Revision,
+    pending: BTreeSet<Key>,
+    /// The priority level of each flow schema, as of its last check.
+    references: HashMap<Key, LevelReference>,
+}
+
+struct LevelReference {
+    key: String,
+    exists: bool,
+}
+
+impl SchemaQueue {
+    fn add_changes(&mut self, view: &View) {
+        let since = std::mem::replace(&mut self.revision, view.revision());
+        self.pending.extend(view.modified_since(SCHEMAS, since).into_iter().map(|record| record.key().clone()));
+
+        let exists = |key: &str| view.kept(key).is_some();
+        if self.references.len() > 2 * view.count(&format!("{SCHEMAS}/")) {
+            self.references.retain(|schema, _| exists(schema.as_str()));
+        }
+        if view.changed(LEVELS) > since {
+            let outdated = self.references.iter().filter(|(_, level)| level.exists != exists(&level.key));
+            self.pending.extend(outdated.map(|(schema, _)| schema.clone()));
+        }
+    }
+}
 
 /// Updates the status shortly after a flow schema or priority level has changed, so that clients that read an object
 /// after writing it find its final state.
 pub async fn keep(server: Arc<Server>) {
-    let tables = [SCHEMAS, LEVELS].map(|prefix| server.context.replica.store().news(prefix.trim_end_matches('/')));
+    let tables = [SCHEMAS, LEVELS].map(|table| server.context.replica.store().news(table));
     let mut change = change_of(&tables);
-    let mut settled = None;
+    let mut queue = SchemaQueue::default();
     let mut updates = RecentUpdates::default();
     loop {
         // A replica can become the leader without a new revision.
@@ -66,35 +94,30 @@ pub async fn keep(server: Arc<Server>) {
         change = change_of(&tables);
         updates.expire();
         if !server.context.replica.is_leader() || !server.context.replica.has_quorum() {
-            settled = None;
+            queue = SchemaQueue::default();
             continue;
         }
         let view = server.context.replica.store().view();
-        let version = version(&view);
-        if settled == Some(version) {
-            continue;
-        }
-        match settle(&server, &view, &mut updates).await {
-            Ok(is_complete) => settled = is_complete.then_some(version),
-            Err(error) => tracing::debug!(%error, "failed to update the status of flow schemas"),
+        queue.add_changes(&view);
+        if let Err(error) = settle(&server, &view, &mut queue, &mut updates).await {
+            tracing::debug!(%error, "failed to update the status of flow schemas");
+            queue = SchemaQueue::default();
         }
     }
 }
 
-fn version(view: &View) -> Version {
-    let records = view.prefix(SCHEMAS).chain(view.prefix(LEVELS));
-    records.fold((0, 0), |(count, last), record| (count + 1, last.max(record.modified)))
-}
-
-/// Corrects the status of all flow schemas. Returns false if the rate limit has postponed an update.
-async fn settle(server: &Server, view: &View, updates: &mut RecentUpdates) -> Result<bool> {
-    let mut is_complete = true;
+/// Corrects the status of the pending flow schemas. Those that the rate limit postpones stay pending.
+async fn settle(server: &Server, view: &View, queue: &mut SchemaQueue, updates: &mut RecentUpdates) -> Result<()> {
     let registry = server.context.registry();
-    let levels: HashSet<&str> = view.prefix(LEVELS).map(|level| &level.key.as_str()[LEVELS.len()..]).collect();
-    for record in view.prefix(SCHEMAS) {
+    for key in std::mem::take(&mut queue.pending) {
+        let Some(record) = view.get(key.as_str()) else { continue };
         let schema = decode_stored(record)?;
         let level = schema.text_at(&["spec", "priorityLevelConfiguration", "name"]);
-        let wanted = condition(level, levels.contains(level));
+        let level_key = format!("{LEVELS}/{level}");
+        let exists = view.kept(&level_key).is_some();
+        queue.references.insert(key.clone(), LevelReference { key: level_key, exists });
+
+        let wanted = condition(level, exists);
         let there = schema.list_at(&["status", "conditions"]).iter().find(|c| c.text_at(&["type"]) == "Dangling");
         let same = |field: &str| there.is_some_and(|there| there.at(&[field]) == wanted.at(&[field]));
         if same("status") && same("reason") && same("message") {
@@ -102,7 +125,7 @@ async fn settle(server: &Server, view: &View, updates: &mut RecentUpdates) -> Re
         }
         let uid = schema.text_at(&["metadata", "uid"]);
         if updates.is_at_limit(uid) {
-            is_complete = false;
+            queue.pending.insert(key);
             continue;
         }
 
@@ -113,7 +136,7 @@ async fn settle(server: &Server, view: &View, updates: &mut RecentUpdates) -> Re
             updates.record(uid);
         }
     }
-    Ok(is_complete)
+    Ok(())
 }
 
 /// The `Dangling` condition of a flow schema that refers to this priority level.

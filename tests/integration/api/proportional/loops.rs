@@ -61,3 +61,27 @@ fn of_concurrent_crds_for_one_kind_exactly_one_is_established_at_a_time() {
         server.delete(&format!("{CRDS}/{}", owners[0]["metadata"]["name"].as_str().unwrap())).ok();
     }
 }
+
+#[test]
+fn unchanged_flow_schema_follows_its_priority_level() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_running, server) = serve(dir.path(), &[]);
+    let schemas = "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas";
+    let levels = "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations";
+    let wait_for = |reason: &str| {
+        wait_until(reason, || {
+            server.get(&format!("{schemas}/a")).json()["status"]["conditions"][0]["reason"] == reason
+        });
+    };
+
+    server.create(schemas, "a", json!({"spec": {"priorityLevelConfiguration": {"name": "late"}}}));
+    wait_for("NotFound");
+    server.create(
+        levels,
+        "late",
+        json!({"spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}}),
+    );
+    wait_for("Found");
+    server.delete(&format!("{levels}/late")).ok();
+    wait_for("NotFound");
+}
