@@ -399,7 +399,7 @@ fn slow_watcher_delays_nobody_and_misses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (replica, api) = serve(dir.path(), &[]);
     let first = revision(&create(&api, "m", "x").json());
-    let path = format!("{MAPS}?watch=true&resourceVersion={first}&timeoutSeconds=60");
+    let path = format!("{MAPS}?watch=true&resourceVersion={first}");
     let slow: Vec<_> = (0..20).map(|_| Client::new(api.access.clone()).watch(&path)).collect();
     let before = resident_megabytes(replica.0.id());
     for n in 0..150 {
@@ -416,6 +416,25 @@ fn slow_watcher_delays_nobody_and_misses_nothing() {
         let seen = watch.take(150).map(|event| event["object"]["data"]["n"].as_str().unwrap().parse::<u32>().unwrap());
         assert_eq!(seen.collect::<Vec<_>>(), (0..150).collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn watch_that_is_behind_ends_at_its_timeout() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_replica, api) = serve(dir.path(), &[]);
+    let first = revision(&create(&api, "first", "x").json());
+    let mut last = first;
+    // Far more than the connection can buffer.
+    for number in 0..16 {
+        last = revision(&create(&api, &format!("m{number}"), &"x".repeat(900_000)).json());
+    }
+
+    let path = |after| format!("{MAPS}?watch=true&resourceVersion={after}&timeoutSeconds=1");
+    let mut behind = Client::new(api.access.clone()).watch(&path(first));
+    // This watch began later, so the timeout of the other has passed when it ends.
+    assert_eq!(api.watch(&path(last)).count(), 0);
+    let received: usize = std::iter::from_fn(|| behind.chunk()).map(|chunk| chunk.unwrap().len()).sum();
+    assert!(received < 16 * 900_000, "{received}");
 }
 
 #[test]
