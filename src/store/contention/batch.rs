@@ -1,9 +1,10 @@
 //! Commits the writes that charge a namespace's ResourceQuotas in batches.
 //!
-//! A write joins the queue after admission, so no webhook delays a batch. The write that reaches the front takes similar
+//! A write joins the queue after admission, so no webhook delays a batch. The write that gets the turn takes similar
 //! writes along, and commits their objects and the sum of their charges in one transaction.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use kontiki_api::error::Result;
 use kontiki_api::time::unix_micros;
@@ -13,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::charges::{self, Charge, ChargedQuotas};
 use super::queue::Turn;
-use super::{Attempt, Log, MIN_PATIENCE, Proposal, RetryReason, holds, outcome_unknown, propose};
+use super::{Attempt, Log, Proposal, RetryReason, holds, outcome_unknown, propose};
 
 /// Limits how long one batch occupies a slow link.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -60,13 +61,13 @@ pub(super) async fn commit(
     let bytes = size(&proposal.transaction);
     let (reply, mut result) = oneshot::channel();
     let write = ChargedWrite { proposal, charges, bytes, deadline, reply };
-    let mut turn = Turn::enqueue(log, queue, MIN_PATIENCE, Some(Box::new(write)))?;
+    let mut turn = Turn::enqueue(log, queue, Duration::ZERO, Some(Box::new(write)))?;
 
     let finished = async move {
         tokio::select! {
             biased;
             taken_along = &mut result => return taken_along,
-            () = turn.reach_front() => {}
+            () = turn.wait_for_local_writes() => {}
         }
         // The batch has its own task, so that cancelling this request doesn't fail the other writes in it.
         tokio::spawn(run_batch(log.clone(), turn));

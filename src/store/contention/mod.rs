@@ -3,7 +3,7 @@
 //! A write is planned on a view and proposed with conditions. If N writes to one key did only that, each round would have one
 //! winner, and they would cost N² plans. So they take turns:
 //!
-//! - `queue` orders the writes to a key on one replica. The write at the front has the *turn*.
+//! - `queue` orders the writes to a key on one replica. One write at a time has the *turn*.
 //! - `tickets` orders the replicas, so that a distant follower gets its turn against a busy leader.
 //! - `batch` commits the writes that charge the same ResourceQuotas together, and `charges` does their arithmetic.
 //!
@@ -15,6 +15,7 @@
 //! 2. A quota is charged if and only if the object is written, and each write learns its own revision.
 //! 3. The number of plans and proposals per write doesn't grow with the number of writers.
 //! 4. No replica starves. A cancelled request, a slow webhook or a dead replica delays other writes only briefly.
+//! 5. A queue keeps committing when writes arrive faster than it can serve them.
 
 mod batch;
 mod charges;
@@ -31,7 +32,7 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_base::traces::Trace;
 use kontiki_limits::Owner;
 use kontiki_storage::{Condition, Key, Origin, Outcome, Revision, Transaction, View};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
 pub use self::charges::{Charge, quota_prefix};
 use self::metrics::METRICS;
@@ -99,16 +100,17 @@ pub struct PendingWrite<L: Log> {
     is_confirmed: bool,
     has_lost_race: bool,
     position: Position<L>,
-    /// How long this write waits for another write's webhooks: twice as long as its own took. Writes that are equally slow
-    /// therefore keep their order, and only an unusually slow write is overtaken.
-    patience: Duration,
+    /// The longest time that planning has taken, including webhooks.
+    admission_time: Duration,
+    has_left_queue_early: bool,
 }
 
 enum Position<L: Log> {
     NotQueued,
     HasTurn(Turn<L>),
-    /// The write gave up its turn while it waited for a webhook. If its plan is still valid, it needs no new turn.
-    Overtaken,
+    /// The write has given up its turn during a slow webhook call, or has no time left to wait for its turn. If its plan is
+    /// valid, it is proposed without queuing.
+    OutOfTurn,
 }
 
 impl<L: Log> PendingWrite<L> {
@@ -120,7 +122,8 @@ impl<L: Log> PendingWrite<L> {
             is_confirmed: false,
             has_lost_race: false,
             position: Position::NotQueued,
-            patience: MIN_PATIENCE,
+            admission_time: Duration::ZERO,
+            has_left_queue_early: false,
         }
     }
 
@@ -151,17 +154,17 @@ impl<L: Log> PendingWrite<L> {
                 plan = &mut planning => Some(plan),
                 () = turn.overdue(started) => None,
             },
-            Position::NotQueued | Position::Overtaken => Some(planning.as_mut().await),
+            Position::NotQueued | Position::OutOfTurn => Some(planning.as_mut().await),
         };
         let plan = match in_turn {
             Some(plan) => plan,
             None => {
-                self.position = Position::Overtaken;
+                self.position = Position::OutOfTurn;
                 planning.await
             }
         };
 
-        self.patience = self.patience.max(2 * started.elapsed());
+        self.admission_time = self.admission_time.max(started.elapsed());
         plan
     }
 
@@ -171,7 +174,7 @@ impl<L: Log> PendingWrite<L> {
         let latest = self.log.view();
         let failed = transaction.conditions.iter().find(|condition| !holds(condition, &latest));
 
-        let may_skip_queue = matches!(self.position, Position::Overtaken) && failed.is_none();
+        let may_skip_queue = matches!(self.position, Position::OutOfTurn) && failed.is_none();
         if let Some(queue) = self.queue_for(transaction)
             && !may_skip_queue
             && !self.try_take_turn(&queue)
@@ -213,12 +216,7 @@ impl<L: Log> PendingWrite<L> {
         }
 
         match reason {
-            RetryReason::Queued(queue) => {
-                let mut turn = Turn::enqueue(&self.log, queue, self.patience, None)?;
-                timeout_at(self.deadline, turn.reach_front()).await.map_err(|_| not_carried_out())?;
-                turn.wait_for_other_replicas(self.deadline).await?;
-                self.position = Position::HasTurn(turn);
-            }
+            RetryReason::Queued(queue) => self.position = self.wait_in_queue(queue).await?,
             RetryReason::LostRace | RetryReason::LeftBatch => {
                 self.has_lost_race = true;
                 // With an unconfirmed view, the cause may be replication lag rather than a competitor.
@@ -230,6 +228,25 @@ impl<L: Log> PendingWrite<L> {
         }
         self.view = self.log.view();
         Ok(())
+    }
+
+    async fn wait_in_queue(&mut self, queue: Key) -> Result<Position<L>> {
+        let mut turn = Turn::enqueue(&self.log, queue, self.admission_time, None)?;
+
+        // In an overloaded queue, every write would get its turn just too late to finish. So a write that is running out of
+        // time races the others, but only once.
+        let margin = if self.has_left_queue_early { Duration::ZERO } else { patience(self.admission_time) };
+        let time_left = self.deadline.saturating_duration_since(Instant::now());
+        if timeout(time_left.saturating_sub(margin), turn.wait_for_local_writes()).await.is_err() {
+            if self.has_left_queue_early {
+                return Err(not_carried_out());
+            }
+            self.has_left_queue_early = true;
+            return Ok(Position::OutOfTurn);
+        }
+
+        turn.wait_for_other_replicas(self.deadline).await?;
+        Ok(Position::HasTurn(turn))
     }
 
     /// The queue of the existing object that the transaction changes. Allocations are random, so they only queue after a
@@ -250,7 +267,7 @@ impl<L: Log> PendingWrite<L> {
     fn try_take_turn(&mut self, queue: &Key) -> bool {
         if !matches!(&self.position, Position::HasTurn(turn) if turn.queue() == queue) {
             self.position =
-                Turn::try_take(&self.log, queue, self.patience).map_or(Position::NotQueued, Position::HasTurn);
+                Turn::try_take(&self.log, queue, self.admission_time).map_or(Position::NotQueued, Position::HasTurn);
         }
         matches!(self.position, Position::HasTurn(_))
     }
@@ -260,6 +277,12 @@ impl RetryReason {
     fn of_conflict(is_on_written_key: bool) -> RetryReason {
         if is_on_written_key { RetryReason::LostRace } else { RetryReason::StaleRead }
     }
+}
+
+/// How long a write waits for another write's webhooks. Writes that are equally slow wait for each other, and only an unusually
+/// slow write loses its turn.
+fn patience(admission_time: Duration) -> Duration {
+    MIN_PATIENCE.max(2 * admission_time)
 }
 
 async fn propose(log: &impl Log, proposal: Proposal, deadline: Instant) -> Result<Attempt> {

@@ -1,6 +1,9 @@
-//! First-in, first-out queues of the writes to one key on one replica. A queue exists only while it has writes.
+//! The queues of the writes to one key on one replica. A queue exists only while it has writes.
+//!
+//! A queue divides its time equally between two *lanes*. One serves the oldest write, so that no write starves. The other serves
+//! the write whose admission was fastest, so that it doesn't wait for a long line of slow webhook calls.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use kontiki_api::error::{ApiError, Result};
@@ -12,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::batch::ChargedWrite;
 use super::metrics::METRICS;
 use super::tickets::{self, Next, Reservation};
-use super::{Log, not_carried_out};
+use super::{Log, not_carried_out, patience};
 use crate::TOO_MANY;
 
 /// The maximum length of a queue. Priority and fairness admits far fewer requests, unless they are exempt.
@@ -28,18 +31,56 @@ const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub struct Queues(Mutex<HashMap<Key, Queue>>);
 
-#[derive(Default)]
 struct Queue {
-    /// The writes by order of arrival. The first has the turn.
+    /// All writes, numbered in order of arrival.
     entries: BTreeMap<u64, Entry>,
+    /// The admission time and number of each write that doesn't have the turn.
+    waiting: BTreeSet<(Duration, u64)>,
+    turn_started: Instant,
+    /// How much longer the fast lane is served. Zero while the oldest write has the turn.
+    fast_lane_time: Duration,
     next_number: u64,
     /// The revision of the last write. A follower may learn it before it has applied it.
     last_commit: Revision,
     reservation: Reservation,
 }
 
+impl Queue {
+    fn new() -> Queue {
+        Queue {
+            entries: BTreeMap::new(),
+            waiting: BTreeSet::new(),
+            turn_started: Instant::now(),
+            fast_lane_time: Duration::ZERO,
+            next_number: 0,
+            last_commit: 0,
+            reservation: Reservation::NoTicket,
+        }
+    }
+
+    /// Gives the turn to the next write, after the previous one has left.
+    fn pass_turn(&mut self) {
+        let took = self.turn_started.elapsed();
+        self.turn_started += took;
+        self.fast_lane_time =
+            if self.fast_lane_time.is_zero() { took } else { self.fast_lane_time.saturating_sub(took) };
+
+        let oldest = self.entries.keys().next().copied();
+        let fastest = self.waiting.first().map(|(_, number)| *number);
+        let next = if self.fast_lane_time.is_zero() { oldest } else { fastest };
+        if let Some(number) = next
+            && let Some(entry) = self.entries.get_mut(&number)
+            && let Some(wake) = entry.wake.take()
+        {
+            self.waiting.remove(&(entry.admission_time, number));
+            // The receiver lives as long as its entry.
+            let _ = wake.send(());
+        }
+    }
+}
+
 struct Entry {
-    patience: Duration,
+    admission_time: Duration,
     wake: Option<oneshot::Sender<()>>,
     /// The write, for as long as it can be added to a batch.
     charged: Option<Box<ChargedWrite>>,
@@ -50,8 +91,8 @@ pub(super) struct Turn<L: Log> {
     log: L,
     queue: Key,
     number: u64,
-    patience: Duration,
-    /// Signals that the write has reached the front. `None` if it started there.
+    admission_time: Duration,
+    /// Signals that the write has the turn. `None` if it had no need to wait.
     woken: Option<oneshot::Receiver<()>>,
 }
 
@@ -60,11 +101,11 @@ impl<L: Log> Turn<L> {
     pub(super) fn enqueue(
         log: &L,
         name: Key,
-        patience: Duration,
+        admission_time: Duration,
         charged: Option<Box<ChargedWrite>>,
     ) -> Result<Turn<L>> {
         let mut queues = log.queues().0.lock();
-        let queue = queues.entry(name.clone()).or_default();
+        let queue = queues.entry(name.clone()).or_insert_with(Queue::new);
         if queue.entries.len() >= MAX_QUEUED_WRITES {
             return Err(ApiError::too_many_requests(TOO_MANY));
         }
@@ -73,14 +114,17 @@ impl<L: Log> Turn<L> {
         let (wake, woken) = must_wait.then(oneshot::channel).unzip();
         let number = queue.next_number;
         queue.next_number += 1;
-        queue.entries.insert(number, Entry { patience, wake, charged });
+        queue.entries.insert(number, Entry { admission_time, wake, charged });
+        if must_wait {
+            queue.waiting.insert((admission_time, number));
+        }
         METRICS.queued.inc();
-        Ok(Turn { log: log.clone(), queue: name, number, patience, woken })
+        Ok(Turn { log: log.clone(), queue: name, number, admission_time, woken })
     }
 
     /// Takes the turn if no other write or replica has it.
-    pub(super) fn try_take(log: &L, name: &Key, patience: Duration) -> Option<Turn<L>> {
-        let turn = Turn::enqueue(log, name.clone(), patience, None).ok()?;
+    pub(super) fn try_take(log: &L, name: &Key, admission_time: Duration) -> Option<Turn<L>> {
+        let turn = Turn::enqueue(log, name.clone(), admission_time, None).ok()?;
         let is_free = turn.woken.is_none() && turn.tickets_of_other_replicas().next().is_none();
         is_free.then_some(turn)
     }
@@ -89,8 +133,8 @@ impl<L: Log> Turn<L> {
         &self.queue
     }
 
-    /// Waits for the earlier writes on this replica.
-    pub(super) async fn reach_front(&mut self) {
+    /// Waits until this write has the turn on this replica.
+    pub(super) async fn wait_for_local_writes(&mut self) {
         if let Some(woken) = &mut self.woken {
             // The sender is in this write's entry, so it is never dropped without sending.
             let _ = woken.await;
@@ -128,7 +172,7 @@ impl<L: Log> Turn<L> {
     async fn take_ticket(&self, deadline: Instant) -> Result<()> {
         // Set first, so that the ticket is returned even if the request is cancelled during the proposal.
         self.with_queue(|queue| queue.reservation = Reservation::Unused);
-        tickets::take(&self.log, &self.queue, self.patience, deadline).await
+        tickets::take(&self.log, &self.queue, patience(self.admission_time), deadline).await
     }
 
     pub(super) fn record_commit(&self, revision: Revision) {
@@ -145,7 +189,7 @@ impl<L: Log> Turn<L> {
         loop {
             sleep(OVERDUE_CHECK_INTERVAL).await;
             let elapsed = started.elapsed();
-            if self.with_queue(|queue| queue.entries.values().skip(1).any(|entry| entry.patience < elapsed))
+            if self.with_queue(|queue| queue.waiting.first().is_some_and(|(fastest, _)| patience(*fastest) < elapsed))
                 || self.tickets_of_other_replicas().any(|ticket| ticket.patience() < elapsed)
             {
                 return;
@@ -160,7 +204,7 @@ impl<L: Log> Turn<L> {
         fits: impl Fn(&[ChargedWrite], &ChargedWrite) -> bool,
     ) {
         self.with_queue(|queue| {
-            for entry in queue.entries.values_mut().take(BATCH_LOOKAHEAD) {
+            for (_, entry) in queue.entries.range_mut(self.number..).take(BATCH_LOOKAHEAD) {
                 if let Some(write) = entry.charged.take_if(|write| fits(batch, write)) {
                     batch.push(*write);
                 }
@@ -184,11 +228,10 @@ impl<L: Log> Drop for Turn<L> {
         let mut queues = self.log.queues().0.lock();
         let Some(queue) = queues.get_mut(&self.queue) else { return };
         queue.entries.remove(&self.number);
-
-        if let Some(front) = queue.entries.values_mut().next() {
-            if let Some(wake) = front.wake.take() {
-                // The receiver lives as long as its entry.
-                let _ = wake.send(());
+        let had_turn = !queue.waiting.remove(&(self.admission_time, self.number));
+        if !queue.entries.is_empty() {
+            if had_turn {
+                queue.pass_turn();
             }
             return;
         }

@@ -40,6 +40,7 @@ struct Member {
 struct Replica {
     cluster: Arc<Cluster>,
     index: usize,
+    request_timeout: Duration,
 }
 
 impl Cluster {
@@ -57,7 +58,7 @@ impl Cluster {
     }
 
     fn replica(self: &Arc<Self>, index: usize) -> Replica {
-        Replica { cluster: self.clone(), index }
+        Replica { cluster: self.clone(), index, request_timeout: Duration::from_secs(600) }
     }
 
     fn view(&self) -> View {
@@ -145,7 +146,7 @@ impl Replica {
         webhook: Duration,
         plan: impl Fn(&View) -> Option<Transaction>,
     ) -> Result<Option<Revision>> {
-        let deadline = Instant::now() + Duration::from_secs(600);
+        let deadline = Instant::now() + self.request_timeout;
         let mut write = PendingWrite::new(self.clone(), deadline);
         loop {
             self.cluster.plans.fetch_add(1, Relaxed);
@@ -355,5 +356,37 @@ async fn ticket_of_a_dead_replica_times_out() {
         let took = cluster.replica(LEADER).increment(Duration::ZERO).await.unwrap();
         assert!(took < Duration::from_secs(2), "seed {seed}: {took:?}");
         cluster.assert_nothing_is_left(seed).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fast_write_passes_a_queue_of_slow_ones() {
+    for (seed, mut random) in seeds() {
+        let cluster = Cluster::start(&mut random, vec![put(COUNTER, &json!(0))]);
+        let webhook = millis(random.random_range(100..1000));
+        let slow: JoinSet<_> = (0..40).map(|_| cluster.replica(LEADER).increment(webhook)).collect();
+
+        sleep(2 * webhook).await;
+        let took = cluster.replica(LEADER).increment(millis(1)).await.unwrap();
+        assert!(took < Duration::from_secs(1), "seed {seed}: {took:?}");
+        assert!(slow.join_all().await.iter().all(Result::is_ok), "seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overloaded_queue_keeps_committing() {
+    const WRITERS: usize = 200;
+    for (seed, mut random) in seeds() {
+        let cluster = Cluster::start(&mut random, vec![put(COUNTER, &json!(0))]);
+        let replica = Replica { request_timeout: Duration::from_secs(3), ..cluster.replica(LEADER) };
+
+        // Writes arrive twice as fast as the webhook can admit them one by one.
+        let mut clients = JoinSet::new();
+        for _ in 0..WRITERS {
+            clients.spawn(timeout(replica.request_timeout, replica.clone().increment(millis(200))));
+            sleep(millis(random.random_range(90..110))).await;
+        }
+        let succeeded = clients.join_all().await.iter().filter(|result| matches!(result, Ok(Ok(_)))).count();
+        assert!(succeeded >= WRITERS * 2 / 5, "seed {seed}: only {succeeded} writes succeeded");
     }
 }

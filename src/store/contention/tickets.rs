@@ -28,10 +28,9 @@ const TIME_SLICE: Duration = Duration::from_millis(100);
 const EXPIRY: Duration = Duration::from_secs(60);
 
 /// What a replica knows about its own ticket for a queue.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reservation {
     /// A stored ticket of this replica is a leftover that is being deleted.
-    #[default]
     NoTicket,
     /// The replica has committed nothing with its ticket yet, so its time slice hasn't started.
     Unused,
@@ -70,7 +69,7 @@ impl Ticket {
     }
 }
 
-/// What the write at the front of a queue does next.
+/// What the write that has the replica's turn does next.
 pub(super) enum Next {
     Write,
     TakeTicket,
