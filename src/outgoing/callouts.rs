@@ -157,7 +157,7 @@ impl CallError {
 
     fn sending(method: &Method, url: &str, why: impl std::fmt::Display) -> CallError {
         let method = if *method == Method::POST { "Post" } else { "Get" };
-        CallError::unavailable(format!("{method} {}: {why}", go_quote(url)))
+        CallError::unavailable(format!("{method} {}: {why}", go_quote(&urls::without_credentials(url))))
     }
 }
 
@@ -403,7 +403,7 @@ impl Webhook {
         trace: Option<Trace>,
     ) -> Result<Value, CallError> {
         let mut span = Span::begin(trace, kind.kind).calls();
-        span.set("url.full", &self.url);
+        span.set("url.full", &urls::without_credentials(&self.url));
         let answer = self.call(review, timeout, span.trace()).await.inspect_err(|error| span.fail(&error.message))?;
         drop(span);
         match answer.body.len() >= compute::LARGE {

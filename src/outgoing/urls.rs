@@ -65,6 +65,17 @@ pub(crate) fn for_client_config(url: &str) -> String {
     })
 }
 
+/// Returns a URL for errors and traces, without its user name and password.
+pub(crate) fn without_credentials(text: &str) -> String {
+    match Url::parse(text) {
+        Ok(mut url) if url.user.is_some() => {
+            url.user = None;
+            url.to_string()
+        }
+        _ => text.to_owned(),
+    }
+}
+
 /// Rewrites the path of a URL and drops what follows the path. A malformed URL is kept, so that each call reports it.
 fn with_path(text: &str, rewrite: impl FnOnce(&str) -> String) -> String {
     let Ok(mut url) = Url::parse(text) else { return text.to_owned() };
@@ -120,6 +131,12 @@ pub(crate) fn resolve_location(base: &Uri, location: &str) -> Option<Url> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn credentials_are_not_shown() {
+        assert_eq!(without_credentials("https://user:secret@host/a?timeout=1s"), "https://host/a?timeout=1s");
+        assert_eq!(without_credentials("https://host/a@b"), "https://host/a@b");
+    }
 
     #[test]
     fn request_targets_begin_with_a_slash() {
