@@ -281,6 +281,10 @@ impl Open {
             entry.missed = if is_blocked { entry.missed.saturating_add(1) } else { 0 };
             entry.read = read;
 
+            // Anybody can request responses, and would otherwise buy longer timeouts with them.
+            if !entry.connection.is_authenticated() {
+                entry.connection.traffic.forget_backlog();
+            }
             if let Some(failure) = entry.monitor.check(&entry.connection.traffic, is_blocked) {
                 failed.push((id, failure));
             } else if entry.missed >= MAX_MISSED_CHECKS {
@@ -343,6 +347,12 @@ fn interleave(all: Vec<Candidate>, group: fn(&Candidate) -> Owner) -> Vec<Candid
 }
 
 impl Connection {
+    /// Whether any request on this connection has had valid credentials.
+    #[doc(hidden)]
+    pub fn is_authenticated(&self) -> bool {
+        self.is_known.load(Relaxed)
+    }
+
     /// Assigns the connection to a user, unless it already has one. `None`: the client has shown no valid credentials.
     pub fn belongs_to(&self, user: Option<&User>) {
         let Some(user) = user.filter(|user| user.name != ANONYMOUS) else {

@@ -76,6 +76,11 @@ impl Traffic {
         self.may_pause.store(true, Relaxed);
     }
 
+    /// Treats everything sent so far as delivered, so that the backlog extends no timeout.
+    pub(crate) fn forget_backlog(&self) {
+        self.delivered_bytes.store(self.sent_bytes.load(Relaxed), Relaxed);
+    }
+
     /// The time until the backlog has drained, in whole seconds.
     pub fn backlog(&self) -> Duration {
         let bytes = self.sent_bytes.load(Relaxed).saturating_sub(self.delivered_bytes.load(Relaxed));
@@ -159,6 +164,15 @@ mod tests {
     fn disconnected_at(traffic: &Traffic, mut each_second: impl FnMut(u64) -> bool) -> Option<u64> {
         let mut monitor = Monitor::default();
         (1..20_000).find(|second| monitor.check(traffic, each_second(*second)).is_some())
+    }
+
+    #[test]
+    fn forgotten_backlog_extends_no_timeout() {
+        let traffic = Traffic::default();
+        traffic.record_sent(10 << 20);
+        traffic.record_ping();
+        traffic.forget_backlog();
+        assert_eq!(disconnected_at(&traffic, |_| false), Some(GRACE_SECONDS));
     }
 
     /// A proxy accepts data again once a third of its buffer is free, as Linux does. The client sends only answers to pings.

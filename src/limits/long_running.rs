@@ -58,6 +58,7 @@ impl Running {
         self
     }
 
+    #[doc(hidden)]
     pub fn owner(&self) -> Owner {
         self.owner
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http::header::{
     ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, DATE, EXPECT, HeaderName, HeaderValue,
-    RETRY_AFTER, UPGRADE, USER_AGENT,
+    RETRY_AFTER, USER_AGENT,
 };
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode, Version};
@@ -160,7 +160,7 @@ pub async fn handle(
     // In HTTP/1, the next request follows the body of this one. A client that expects permission to send it doesn't.
     if exchange.head.version < Version::HTTP_2
         && let Some(unread) = body.filter(|body| !body.is_end_stream())
-        && (exchange.head.headers.contains_key(EXPECT) || !request_body::discard(unread))
+        && (exchange.head.headers.contains_key(EXPECT) || !request_body::discard_for(&exchange.connection, unread))
     {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
@@ -311,15 +311,18 @@ impl Exchange {
         in_time(end, self.authorize(&user, provisional, began, &calls, &trail)).await?;
         self.server.health.status.controllers.note(&self.info, &user, &self.head.headers, peer.address);
         let connects = connects(&self.info);
-        let is_tunnel =
-            self.info.is_resource && self.info.verb != Verb::Watch && self.head.headers.contains_key(UPGRADE);
-        if connects || is_tunnel {
+        if connects {
             self.connection.traffic().allow_pauses();
         }
         // Boxed, because this future is large and would be copied several times.
         let served = Box::pin(self.serve(user, peer, body, deadline, queue_timeout));
         // The backends of proxied requests have their own timeouts.
         let answered = if connects { Ok(served.await) } else { tokio::time::timeout_at(end, served).await };
+        if matches!(&answered, Ok(Ok(response)) if response.status() == StatusCode::SWITCHING_PROTOCOLS)
+            && self.info.verb != Verb::Watch
+        {
+            self.connection.traffic().allow_pauses();
+        }
         // A replica that was behind has learned of a revocation by now. These two check their caller, and may revoke it themselves.
         if credential.is_revoked(&self.server.context.replica.store().view())
             && ![revocations::PATH, rotation::PATH].iter().any(|path| self.info.path.starts_with(path))

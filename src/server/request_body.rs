@@ -15,8 +15,10 @@ use kontiki_limits::scheduler;
 use kontiki_store::TOO_MANY;
 use tokio::time::timeout;
 
-/// The maximum time for discarding a body: enough for the largest one over the slowest supported link.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(90);
+/// The maximum time for discarding a body.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(15);
+/// Enough to discard the largest body over the slowest supported link.
+const AUTHENTICATED_DISCARD_TIMEOUT: Duration = Duration::from_secs(90);
 /// The maximum size of a discarded body. It is that of Go's HTTP server.
 const MAX_DISCARDED: usize = 256 << 10;
 
@@ -69,11 +71,20 @@ pub async fn read(body: &mut Incoming, limit: usize, connection: &Arc<Connection
 
 /// Reads the rest of the body of a refused request, so that the connection can serve the next one. The response doesn't wait
 /// for it. Returns false if the rest is too large. The connection has to close then.
-pub fn discard(mut body: Incoming) -> bool {
+pub fn discard(body: Incoming) -> bool {
+    discard_within(DISCARD_TIMEOUT, body)
+}
+
+/// Like [`discard`], with more time for an authenticated client.
+pub(super) fn discard_for(connection: &Connection, body: Incoming) -> bool {
+    if connection.is_authenticated() { discard_within(AUTHENTICATED_DISCARD_TIMEOUT, body) } else { discard(body) }
+}
+
+fn discard_within(limit: Duration, mut body: Incoming) -> bool {
     if body.size_hint().lower() > MAX_DISCARDED as u64 {
         return false;
     }
-    scheduler::spawn(timeout(DISCARD_TIMEOUT, async move {
+    scheduler::spawn(timeout(limit, async move {
         let mut length = 0;
         while length <= MAX_DISCARDED
             && let Some(Ok(frame)) = body.frame().await
