@@ -70,6 +70,8 @@ pub async fn keep(server: Arc<Server>) {
             continue;
         }
         let (registry, view) = (server.context.types.current(), server.context.replica.store().view());
+        // A view is visible just before its events, from which the aggregator builds its index.
+        server.context.replica.store().wait_for(view.revision()).await;
         observed.update(&server, &view);
         let services = &observed.by_name;
         let generation = observed.generation;
