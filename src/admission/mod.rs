@@ -35,6 +35,7 @@ use serde_json::Value;
 pub use attributes::{Attributes, Handler, Services};
 pub use plugins::Plugins;
 pub(crate) use plugins::quota::may_charge_quota;
+pub(crate) use policies::searches_for_params;
 pub(crate) use webhooks::{COMPONENTS, HeldUp};
 
 use matching::Criteria;

@@ -156,12 +156,12 @@ fn decide_keeping(
 }
 
 fn is_crd_terminating(request: &Request, view: &View) -> Result<bool> {
-    if let Some(state) = request.context.types.state(&request.resource) {
-        return Ok(state.is_terminating);
-    }
-    // The CRD has been updated or deleted during the request.
     let crd = view.kept(&crd_key(request)).ok_or_else(ApiError::unknown_path)?;
-    Ok(kontiki_store::rules::is_terminating(&crd.value()))
+    Ok(match request.context.types.state(&request.resource) {
+        Some(state) if state.modified == crd.modified() => state.is_terminating,
+        // The registry has another version of the CRD than the view, on which the write's conditions are based.
+        _ => kontiki_store::rules::is_terminating(&crd.value()),
+    })
 }
 
 /// Generates a name for an object that has only `generateName`.

@@ -156,9 +156,9 @@ struct LastChange {
 
 impl Churn {
     /// Starts a period of churn if the configuration has changed between two attempts of a write.
-    pub fn observe_retry(&self, before: &View, after: &View) {
-        let revision = admission_revision(after);
-        if revision != admission_revision(before) {
+    pub fn observe_retry(&self, planned_under: Revision, view: &View) {
+        let revision = admission_revision(view);
+        if revision != planned_under {
             *self.0.lock() = Some(LastChange { revision, noticed: Instant::now() });
         }
     }
@@ -177,7 +177,9 @@ impl Churn {
     }
 }
 
-fn admission_revision(view: &View) -> Revision {
+/// The revision of the last change to the admission configuration.
+#[doc(hidden)]
+pub fn admission_revision(view: &View) -> Revision {
     view.kept(ADMISSION_MARKER).map_or(0, Kept::modified)
 }
 

@@ -20,14 +20,14 @@ use std::time::Instant;
 use kontiki_api::cel::Composed;
 use kontiki_api::features::Gate;
 use kontiki_outgoing::external::{Decided, Undecided};
-use kontiki_storage::Condition;
+use kontiki_storage::{Condition, View};
 use serde_json::Value;
 
 use super::expressions::{Bindings, Fault, Inputs};
-use super::matching::Form;
+use super::matching::{Criteria, Form};
 use super::subject::Subject;
 use super::webhooks::policy_conditions_evaluated;
-use super::{Admission, Operation, Plugin, admitted, unchanged};
+use super::{Admission, Attributes, Operation, Plugin, admitted, unchanged};
 use compiled::{Binding, Hook, Policy};
 
 pub(super) use authors::AUTHORS;
@@ -137,6 +137,29 @@ fn invocations<'p, R: Rules>(
     Ok((due, wrong))
 }
 
+/// Whether a policy for one of these operations could admit a write only because `view` lacks a parameter.
+pub(crate) fn searches_for_params(request: &Attributes<'_>, view: &View, operations: &[Operation]) -> bool {
+    let matches = |criteria: &Criteria| {
+        operations.iter().any(|operation| criteria.form(&Subject::new(request, view, *operation, None, None)).is_some())
+    };
+    let plugins = request.services.plugins;
+    plugins
+        .mutating_policies
+        .of(view)
+        .iter()
+        .any(|hook| tolerates_missing_param(hook) && matches(&hook.policy.criteria))
+        || plugins
+            .validating_policies
+            .of(view)
+            .iter()
+            .any(|hook| tolerates_missing_param(hook) && matches(&hook.policy.criteria))
+}
+
+fn tolerates_missing_param<R>(hook: &Hook<R>) -> bool {
+    let mut references = hook.bindings.iter().filter_map(|binding| binding.param_ref.as_ref());
+    references.any(|reference| reference.name.is_empty() || !reference.required || !hook.policy.fail)
+}
+
 /// Whether the match conditions of a policy are true, or the reason why they can't be evaluated.
 fn conditions_hold<'d, R>(
     policy: &'d Policy<R>,
@@ -155,7 +178,7 @@ fn conditions_hold<'d, R>(
 
 impl super::Plugins {
     /// Compiles the policies that are new in this view, and frees those that it lacks.
-    pub(crate) fn compile_policies(&self, view: &kontiki_storage::View) {
+    pub(crate) fn compile_policies(&self, view: &View) {
         drop((self.mutating_policies.of(view), self.validating_policies.of(view)));
     }
 }

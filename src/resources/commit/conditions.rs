@@ -16,13 +16,24 @@ use kontiki_store::rules;
 
 use crate::admission::{self, Operation};
 use crate::resources::Request;
+use crate::resources::admission::attributes;
 use crate::resources::registry::DEFINITIONS;
 
-/// Whether an attempt on an unconfirmed view would probably fail, so that it is cheaper to start with a read barrier.
+/// Whether the write starts with a read barrier, because an attempt on an unconfirmed view would be unsafe or likely to fail.
 pub(super) fn should_confirm_first(request: &Request, view: &View) -> bool {
     let is_create = request.info.verb == Verb::Create && request.info.subresource.is_empty();
     let is_under_quota = may_charge_quota(request, is_create) && view.count(&quota_prefix(request.namespace())) > 0;
-    is_under_quota || request.context.proposer.admission_churn().is_ongoing(view)
+    is_under_quota || depends_on_search(request, view) || request.context.proposer.admission_churn().is_ongoing(view)
+}
+
+/// Whether the write looks for PodDisruptionBudgets or policy parameters. No condition can cover one that the view lacks.
+fn depends_on_search(request: &Request, view: &View) -> bool {
+    let operations: &[Operation] = match request.info.verb {
+        Verb::Create => &[Operation::Create],
+        Verb::Update | Verb::Patch => &[Operation::Create, Operation::Update],
+        _ => &[Operation::Delete],
+    };
+    request.info.subresource == "eviction" || admission::searches_for_params(&attributes(request), view, operations)
 }
 
 pub(super) fn add_for_unconfirmed_view(request: &Request, view: &View, transaction: &mut Transaction) {

@@ -19,7 +19,7 @@ use kontiki_limits::{Owner, compute};
 use kontiki_outgoing::external::{Decided, Undecided};
 use kontiki_storage::{Condition, Key, Record, Revision, Transaction, View, Write};
 use kontiki_store::contention::{Attempt, Charge, PendingWrite, Proposal};
-use kontiki_store::{Proposer, quota};
+use kontiki_store::{Proposer, quota, rules};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -157,10 +157,12 @@ async fn run(
             Attempt::Retry(reason) => reason,
         };
 
-        // A queued write holds no copy of its object, and no memory of the compute pool.
+        // A queued write holds no copies of objects, and no memory of the compute pool.
+        let planned_under = rules::admission_revision(&view);
         drop(reply);
+        drop(view);
         Box::pin(compute::wait(write.prepare_retry(reason, request.fresh_view()))).await?;
-        request.context.proposer.admission_churn().observe_retry(&view, write.view());
+        request.context.proposer.admission_churn().observe_retry(planned_under, write.view());
         request.renew_resource()?;
         admission = Span::begin(request.trace, ADMISSION);
     }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::charges::{self, Charge, ChargedQuotas};
 use super::queue::Turn;
-use super::{Attempt, Log, Proposal, RetryReason, holds, outcome_unknown, propose};
+use super::{Attempt, Log, Proposal, RetryReason, holds, not_carried_out, outcome_unknown, propose};
 
 /// Limits how long one batch occupies a slow link.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -63,17 +63,18 @@ pub(super) async fn commit(
     let write = ChargedWrite { proposal, charges, bytes, deadline, reply };
     let mut turn = Turn::enqueue(log, queue, Duration::ZERO, Some(Box::new(write)))?;
 
-    let finished = async move {
-        tokio::select! {
-            biased;
-            taken_along = &mut result => return taken_along,
-            () = turn.wait_for_local_writes() => {}
-        }
-        // The batch has its own task, so that cancelling this request doesn't fail the other writes in it.
-        tokio::spawn(run_batch(log.clone(), turn));
-        result.await
+    let has_turn = tokio::select! {
+        biased;
+        taken_along = &mut result => return taken_along.unwrap_or_else(|_| Err(outcome_unknown())),
+        waited = timeout_at(deadline, turn.wait_for_local_writes()) => waited.is_ok(),
     };
-    match timeout_at(deadline, finished).await {
+    if !has_turn {
+        return Err(if turn.withdraw_charged_write() { not_carried_out() } else { outcome_unknown() });
+    }
+
+    // The batch has its own task, so that cancelling this request doesn't fail the other writes in it.
+    tokio::spawn(run_batch(log.clone(), turn));
+    match timeout_at(deadline, result).await {
         Ok(Ok(result)) => result,
         Ok(Err(_)) | Err(_) => Err(outcome_unknown()),
     }

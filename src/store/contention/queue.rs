@@ -212,6 +212,11 @@ impl<L: Log> Turn<L> {
         });
     }
 
+    /// Keeps this turn's write out of later batches. Returns false if a batch has taken it already.
+    pub(super) fn withdraw_charged_write(&self) -> bool {
+        self.with_queue(|queue| queue.entries.get_mut(&self.number).and_then(|entry| entry.charged.take())).is_some()
+    }
+
     fn tickets_of_other_replicas(&self) -> impl Iterator<Item = tickets::Ticket> {
         let all = tickets::list(&self.log.view(), &self.queue);
         all.into_iter().filter(|ticket| ticket.replica != self.log.replica_id())

@@ -7,12 +7,14 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::support::eventually;
 
+const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
 const WRITES: usize = 60;
 
 /// A way to forbid pods in a namespace.
 #[derive(Debug, Clone, Copy)]
 enum Restriction {
     Policy,
+    PolicyParameter,
     Webhook,
     NamespaceLabel,
     LimitRange,
@@ -20,8 +22,9 @@ enum Restriction {
 }
 
 impl Restriction {
-    const ALL: [Restriction; 5] = [
+    const ALL: [Restriction; 6] = [
         Restriction::Policy,
+        Restriction::PolicyParameter,
         Restriction::Webhook,
         Restriction::NamespaceLabel,
         Restriction::LimitRange,
@@ -30,7 +33,6 @@ impl Restriction {
 
     /// Returns once the change is acknowledged, with a part of the message that rejects pods from then on.
     fn impose(self, client: &Client, namespace: &str) -> &'static str {
-        const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
         let path = format!("{NAMESPACES}/{namespace}");
         let rules =
             json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]);
@@ -46,6 +48,10 @@ impl Restriction {
                     namespace,
                     json!({"spec": binding}),
                 );
+                "ValidatingAdmissionPolicy"
+            }
+            Restriction::PolicyParameter => {
+                client.create(&format!("{path}/configmaps"), "forbid-pods", json!({}));
                 "ValidatingAdmissionPolicy"
             }
             Restriction::Webhook => {
@@ -85,6 +91,56 @@ impl Restriction {
     }
 }
 
+/// Creates a policy that forbids pods as soon as their namespace has the ConfigMap `forbid-pods`. Returns its binding's path.
+fn forbid_pods_by_parameter(client: &Client, name: &str) -> String {
+    let rules = json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]);
+    let policy = json!({
+        "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"},
+        "matchConstraints": {"resourceRules": rules},
+        "validations": [{"expression": "false"}],
+    });
+    client.create(&format!("{ADMISSION}/validatingadmissionpolicies"), name, json!({"spec": policy}));
+    let reference = json!({"name": "forbid-pods", "parameterNotFoundAction": "Allow"});
+    let binding = json!({"policyName": name, "validationActions": ["Deny"], "paramRef": reference});
+    let bindings = format!("{ADMISSION}/validatingadmissionpolicybindings");
+    client.create(&bindings, name, json!({"spec": binding}));
+    format!("{bindings}/{name}")
+}
+
+/// Sends a request while its replica is isolated, and then reconnects the replica.
+fn send_and_reconnect(cluster: &Cluster, pause_millis: u64, send: impl FnOnce() -> Answer + Send) -> Answer {
+    thread::scope(|scope| {
+        let request = scope.spawn(send);
+        // Any order is correct. The pause only makes it likely that the request is planned on the old state.
+        thread::sleep(std::time::Duration::from_millis(pause_millis));
+        cluster.network().isolate(None);
+        request.join().unwrap()
+    })
+}
+
+#[test]
+fn lagging_replica_obeys_a_new_disruption_budget() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    let (cluster, clients) = launch(Cluster::new(3, &["--disable-admission-plugins=ServiceAccount"]).proxied());
+    let leader = cluster.leader();
+    let lagging = (leader + 1) % 3;
+    clients[leader].create(
+        PODS,
+        "p",
+        json!({"spec": {"nodeName": "node", "containers": [{"name": "main", "image": "app"}]}}),
+    );
+    clients[leader].patch(&format!("{PODS}/p/status"), &json!({"status": {"phase": "Running"}})).ok();
+    clients[lagging].get(PODS).ok();
+
+    cluster.network().isolate(Some(lagging));
+    let budget = json!({"spec": {"selector": {}, "minAvailable": 1}});
+    clients[leader].create("/apis/policy/v1/namespaces/default/poddisruptionbudgets", "all", budget);
+    let answer =
+        send_and_reconnect(&cluster, 100, || clients[lagging].post(&format!("{PODS}/p/eviction"), &named("p")));
+
+    assert!(matches!(answer.code, 429 | 503), "{answer}");
+}
+
 #[test]
 fn failovers_exceed_no_quota_and_bypass_no_policy() {
     let range = std::env::var("CONTENTION_SEEDS").unwrap_or_else(|_| "0..2".to_owned());
@@ -113,6 +169,8 @@ fn lagging_replica_obeys(
     let connected = &clients[(lagging + 1) % 3];
     let pods = format!("{NAMESPACES}/{namespace}/pods");
     let pod = json!({"metadata": {"generateName": "p"}, "spec": {"containers": [{"name": "main", "image": "app"}]}});
+    let binding =
+        matches!(restriction, Restriction::PolicyParameter).then(|| forbid_pods_by_parameter(connected, namespace));
     clients[lagging].create(NAMESPACES, namespace, json!({}));
     clients[lagging].post(&pods, &pod).ok();
 
@@ -120,17 +178,15 @@ fn lagging_replica_obeys(
     eventually(|| connected.get(&pods).result());
     let message = restriction.impose(connected, namespace);
 
-    let answer = thread::scope(|scope| {
-        let request = scope.spawn(|| clients[lagging].post(&pods, &pod));
-        // Any order is correct. The pause only makes it likely that the pod is planned on the old state.
-        thread::sleep(std::time::Duration::from_millis(random.random_range(20..100)));
-        cluster.network().isolate(None);
-        request.join().unwrap()
-    });
+    let answer = send_and_reconnect(cluster, random.random_range(20..100), || clients[lagging].post(&pods, &pod));
 
     assert!(answer.text().contains(message) || answer.code == 503, "{restriction:?}: {answer}");
     let stored = eventually(|| clients[lagging].get(&pods).result()).json();
     assert_eq!(stored["items"].as_array().unwrap().len(), 1, "{restriction:?} was bypassed");
+    // With this binding, all pods start with a read barrier, which would hide bugs in the other restrictions.
+    if let Some(binding) = binding {
+        connected.delete(&binding).ok();
+    }
 }
 
 fn quota_holds_when_the_leader_dies(cluster: &mut Cluster, clients: &[Client], namespace: &str, random: &mut StdRng) {
