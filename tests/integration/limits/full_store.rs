@@ -178,8 +178,10 @@ fn usage_ranks_by_what_the_budgets_count() {
     assert_eq!(first(), "configmaps");
     let usage = admin.get("/kontiki/usage").json();
     let sum: u64 = usage["resources"].as_array().unwrap().iter().map(|row| row["memoryBytes"].as_u64().unwrap()).sum();
-    // The rest are the server's own records.
-    assert!((0..20_000).contains(&(usage["memory"]["objectsBytes"].as_u64().unwrap() - sum)), "{usage}");
+    // The rest are the server's own records, including lifecycle markers for six namespaces and one ServiceCIDR.
+    let markers = 7 * 1024;
+    let rest = usage["memory"]["objectsBytes"].as_u64().unwrap() - sum;
+    assert!((markers..markers + 20_000).contains(&rest), "{usage}");
 
     admin.delete(&path("shop", "secrets/release")).ok();
     admin.create(&path("shop", "secrets"), "release", json!({"stringData": {"a": "x".repeat(150_000)}}));
