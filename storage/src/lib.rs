@@ -36,7 +36,6 @@ mod meter;
 mod record;
 mod released;
 mod reseal;
-mod reserve;
 mod rows;
 mod scrub;
 mod snapshot;
@@ -69,11 +68,11 @@ pub use record::Record;
 #[allow(deprecated)]
 pub use released::*;
 pub use reseal::Reseal;
-#[doc(hidden)]
-pub use reserve::ReserveLimits;
 pub use scrub::{Damage, Scrub};
 pub use snapshot::{Basis, Export, Ready, SnapshotError};
 pub use staged::Staged;
+#[doc(hidden)]
+pub use state::ReserveLimits;
 pub use state::{Fingerprint, HistoryBound};
 pub use store::{Stats, Store, TableStats};
 pub use survey::Survey;

@@ -1,5 +1,7 @@
 //! The replicated state as an immutable value, and the deterministic function that applies commands to it.
 
+mod reserve;
+
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::ops::Bound;
@@ -9,6 +11,7 @@ use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
+pub use self::reserve::ReserveLimits;
 use crate::bases::{Bases, is_confidential};
 use crate::command::{Command, Condition, LogPosition, Origin, Outcome, Proposal, Transaction, Update, Write};
 use crate::dedup::{Dedup, DedupChanges};
@@ -19,7 +22,6 @@ use crate::kept::Kept;
 use crate::key::{Key, Revision, table_of};
 use crate::level;
 use crate::record::Record;
-use crate::reserve::ReserveLimits;
 use crate::rows::Rows;
 
 /// Each deleted type of custom resources leaves one.

@@ -18,9 +18,8 @@ use crate::fill::Fill;
 use crate::key::{Key, Revision};
 use crate::meter::DatabaseStats;
 use crate::reseal::Reseal;
-use crate::reserve::ReserveLimits;
 use crate::snapshot::{Export, Ready};
-use crate::state::{Changes, Fingerprint, HistoryBound, State};
+use crate::state::{Changes, Fingerprint, HistoryBound, ReserveLimits, State};
 use crate::tap::Tap;
 use crate::view::{Past, View};
 

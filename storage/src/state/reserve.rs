@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
+use super::State;
 use crate::key::{Key, Revision};
-use crate::state::State;
 
 /// The limits of the history reserve. The default keeps nothing.
 #[derive(Debug, Clone, Copy)]
