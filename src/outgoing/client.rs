@@ -411,7 +411,7 @@ fn describe_tls_error(error: &io::Error) -> String {
             | AlertDescription::ProtocolVersion
             | AlertDescription::InsufficientSecurity,
         ) => format!(
-            "tls: {error} (versions before TLS 1.2, and cipher suites with CBC, RC4, 3DES or without ECDHE, are refused on \
+            "tls: {error} (versions before TLS 1.2, and cipher suites with CBC, RC4, 3DES or without ECDHE, are rejected on \
              purpose)"
         ),
         error => format!("tls: {error}"),

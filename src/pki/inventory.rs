@@ -151,28 +151,31 @@ pub const SECRETS: [Secret; 11] = [
         name: "the backup's key",
         gives: "all objects and keys in the backup",
         remedy: Remedy::Operator(
-            "If there is a backup, put a new key into the file of --snapshot-encryption-key-file on every replica, and keep a copy off the site. Until then, a restore brings the stolen keys back.",
+            "If there is a backup, write a new key to the --snapshot-encryption-key-file on every replica, and keep \
+             an off-site copy. Until then, a restore brings the stolen keys back.",
         ),
     },
     Secret {
         name: "credentials in the configuration",
         gives: "access to the backup location and to webhooks",
         remedy: Remedy::Operator(
-            "Replace the S3 credentials, the keys in --encryption-provider-config, and whatever else the flags name.",
+            "Replace the S3 credentials, the keys in --encryption-provider-config, and any other credentials that \
+             the flags refer to.",
         ),
     },
     Secret {
         name: "Secrets",
         gives: "whatever they protect",
         remedy: Remedy::Operator(
-            "Replace the values of all Secrets, and look in `kontiki history` for what the thief has changed.",
+            "Replace the values of all Secrets, and check `kontiki history` for changes made by the thief.",
         ),
     },
     Secret {
         name: "the key of a witness's log",
         gives: "recent writes, if the thief also has the witness's disk",
         remedy: Remedy::Operator(
-            "If there is a witness, remove it and let it join again with an empty data directory. Its log then has a new key.",
+            "If there is a witness, remove it and let it rejoin with an empty data directory. This gives its log a \
+             new key.",
         ),
     },
     Secret {

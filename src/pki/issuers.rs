@@ -194,7 +194,7 @@ fn check_signature(certificate: &Certificate, issuer: &Certificate) -> Result<()
         return Err(refuse(format!("the certificate's CA: {why}")));
     }
     if certificate.algorithm.is_none() {
-        let why = "the signature algorithm is refused on purpose: it is weak, like SHA-1 and MD5, or unknown";
+        let why = "the signature algorithm is rejected on purpose: it is weak, like SHA-1 and MD5, or unknown";
         return Err(refuse(why));
     }
     if certificate.is_signed_by(issuer) { Ok(()) } else { Err(CertificateError::UnknownIssuer) }

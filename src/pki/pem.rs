@@ -125,7 +125,7 @@ impl Block<'_> {
             match after_version(inner).and_then(|mut pkcs1| pkcs1.unsigned()).map(bits) {
                 _ if is_encrypted => "the private key is encrypted: decrypt it with `openssl pkey`".into(),
                 Some(bits) if !(2048..=8192).contains(&bits) => format!(
-                    "the private key is an RSA key of {bits} bits, which is refused on purpose: Kontiki signs with 2048 to \
+                    "the private key is an RSA key of {bits} bits, which is rejected on purpose: Kontiki signs with 2048 to \
                      8192 bits"
                 ),
                 _ => format!(

@@ -47,7 +47,7 @@ pub fn accept(headers: &HeaderMap, protocol: &str) -> Result<Response<Body>> {
     let is_version_13 = headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|version| version == "13");
     let key = headers.get(SEC_WEBSOCKET_KEY).filter(|_| is_version_13);
     let key =
-        key.ok_or_else(|| ApiError::bad_request("the WebSocket handshake lacks a key, or is not of version 13"))?;
+        key.ok_or_else(|| ApiError::bad_request("the WebSocket handshake has no key, or its version is not 13"))?;
 
     let mut response = Response::new(Body::full(Bytes::new()));
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;

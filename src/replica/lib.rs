@@ -141,7 +141,7 @@ pub async fn run_with(config: Config, threads: Threads, read_flags: Option<ReadF
     let task_server = server.clone();
     tasks::spawn_restarting("keeps to the memory limit", &stopping, move || memory::govern(task_server.clone()));
     let task_server = server.clone();
-    tasks::spawn_restarting("tells of exhausted memory", &stopping, move || {
+    tasks::spawn_restarting("reports memory exhaustion", &stopping, move || {
         memory::share_exhaustion(task_server.clone())
     });
     let labels = legacy_tokens::label(server.clone(), secrets_to_label);

@@ -69,21 +69,21 @@ pub(crate) async fn get_ready(
     }
     writer.write_files().await;
     server.health.set_bootstrapped();
-    tasks::spawn("carries out faults", &server.stopping, faults::execute_orders(server.clone()));
+    tasks::spawn("injects faults", &server.stopping, faults::execute_orders(server.clone()));
     loops::start(server, identity.clone(), None);
     backup::start(server, config);
     super::theft_markers::start(server, config);
     loops::start_watching(server);
     let (failure, failed) = tokio::sync::oneshot::channel();
     let keeping = async move { drop(failure.send(writer.run(follower).await)) };
-    tasks::spawn_finite("publishes settings and follows the release", &server.context.serving, keeping);
+    tasks::spawn_finite("publishes settings and tracks the Kubernetes version", &server.context.serving, keeping);
     announce(config, pki, server.context.gates().release());
     service::notify(service::READY);
     match failed.await {
         Ok(error) => Err(error),
         Err(_) if server.context.serving.is_cancelled() => pending().await,
         // The replica would go on serving a release that its cluster has left.
-        Err(_) => anyhow::bail!("the task that follows the release has panicked"),
+        Err(_) => anyhow::bail!("the task that tracks the Kubernetes version has panicked"),
     }
 }
 

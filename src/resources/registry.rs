@@ -179,7 +179,7 @@ impl Types {
         let is_new = || view.kept(&format!("{DEFINITIONS}/{name}")).is_none();
         let is_table_in_use = || is_in(self.builtin()) || view.scan(&format!("{name}/")).next().is_some();
         if takes_builtin_table && is_new() && is_table_in_use() {
-            let why = "is the name of a built-in resource that is switched on or has objects";
+            let why = "is the name of a built-in resource that is enabled or has objects";
             errors.invalid(&Path::new("metadata.name"), name, why);
         }
     }

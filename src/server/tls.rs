@@ -147,7 +147,7 @@ pub fn server_config(
         TlsVersion::Tls13 => &[&version::TLS13],
     };
     for name in suites.iter().filter(|name| INSECURE_SUITES.contains(&name.as_str())) {
-        tracing::warn!("--tls-cipher-suites: {name} is refused on purpose, because it is weak: no client can use it");
+        tracing::warn!("--tls-cipher-suites: {name} is rejected on purpose, because it is weak: no client can use it");
     }
     let provider = provider_with(suites);
     if versions.len() > 1 && provider.cipher_suites.iter().all(|suite| suite.tls13().is_some()) {

@@ -242,7 +242,7 @@ fn names_where(reports: &ReportsByName<'_>, matches: impl Fn(&Report) -> bool) -
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        write!(f, "Virtual IP {} (holder: {}; standby: {})", self.address, list(&self.holders), list(&self.standbys))
+        write!(f, "Virtual IP {} (owner: {}; standby: {})", self.address, list(&self.holders), list(&self.standbys))
     }
 }
 

@@ -123,8 +123,7 @@ impl FromStr for Release {
     fn from_str(text: &str) -> Result<Release, String> {
         let oldest = Release::OLDEST;
         let newest = Release::NEWEST;
-        let minor =
-            minor_of(text).ok_or_else(|| format!("{text:?} is not a release of Kubernetes, such as {newest}"))?;
+        let minor = minor_of(text).ok_or_else(|| format!("{text:?} is not a Kubernetes version, such as {newest}"))?;
         let kontiki_version = crate::version::OWN;
         Release::with_minor(minor).ok_or_else(|| {
             format!("Kontiki {kontiki_version} serves Kubernetes {oldest} to {newest}, and not 1.{minor}")
@@ -163,7 +162,7 @@ mod tests {
         }
         assert_eq!(Release::DEFAULT.git_version(), crate::version::GIT);
         for text in ["", "1", "1.", "2.36", "1.+36", "1.36x", "1.99999999999", "latest"] {
-            assert!(text.parse::<Release>().unwrap_err().contains("is not a release"), "{text}");
+            assert!(text.parse::<Release>().unwrap_err().contains("is not a Kubernetes version"), "{text}");
         }
         assert!("v1.33.9".parse::<Release>().unwrap_err().ends_with("1.34 to 1.37, and not 1.33"));
         assert_eq!((Release::OLDEST.previous(), Release::NEWEST.next()), (None, None));

@@ -69,7 +69,7 @@ impl KeyCache {
         let (states, state) = watch::channel(State::default());
         let wanted = Arc::new(Notify::new());
         let mut fetching = JoinSet::new();
-        fetching.spawn(report_panic("fetches the keys of tokens", fetch_repeatedly(source, states, wanted.clone())));
+        fetching.spawn(report_panic("fetches JWT signing keys", fetch_repeatedly(source, states, wanted.clone())));
         KeyCache { state, wanted, waiting: Semaphore::new(MAX_WAITING_TOKENS), _fetching: fetching }
     }
 

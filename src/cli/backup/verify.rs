@@ -97,7 +97,7 @@ fn ensure_no_stolen_keys(backup: &OpenBackup, latest: &Restored, encryption: &En
     let Some(names) = stolen_keys::names(&assessment) else { return Ok(()) };
     bail!(
         "a restore would bring back keys that are marked as stolen ({names}), and needs --allow-stolen-keys. If an emergency has \
-         paused the backup, put a new key into the file of --snapshot-encryption-key-file on every replica. If the cluster still \
+         paused the backup, write a new key to the --snapshot-encryption-key-file on every replica. If the cluster still \
          uses these keys, run `kontiki rotate emergency`"
     )
 }

@@ -128,10 +128,10 @@ impl PublicKey {
     pub fn refusal(&self) -> Option<String> {
         match self {
             PublicKey::Rsa { modulus, .. } if !(MIN_RSA_BITS..=8192).contains(&bits(modulus)) => Some(format!(
-                "an RSA key of {} bits is refused on purpose: it must have {MIN_RSA_BITS} to 8192",
+                "an RSA key of {} bits is rejected on purpose: it must have {MIN_RSA_BITS} to 8192",
                 bits(modulus)
             )),
-            PublicKey::Ecdsa { bits: 224, .. } => Some("a key on P-224 is refused on purpose: it is too weak".into()),
+            PublicKey::Ecdsa { bits: 224, .. } => Some("a key on P-224 is rejected on purpose: it is too weak".into()),
             PublicKey::Unknown => Some("the key is not an RSA, ECDSA or Ed25519 key".into()),
             _ => None,
         }

@@ -96,7 +96,7 @@ impl Follower {
         }));
         let for_revocations = server.clone();
         let for_watches = server.clone();
-        tasks::spawn_restarting("ends revoked streams", &server.stopping, move || {
+        tasks::spawn_restarting("closes revoked streams", &server.stopping, move || {
             streams::follow_revocations(for_revocations.clone())
         });
         tasks::spawn_restarting("checks the access of watches", &server.stopping, move || {

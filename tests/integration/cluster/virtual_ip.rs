@@ -212,7 +212,7 @@ impl Lan {
             let output =
                 command.args([KONTIKI, "status", "--check", "--kubeconfig=pki/admin.kubeconfig"]).output().unwrap();
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            assert!(!output.status.success() || !text.contains("holder: none"), "{text}");
+            assert!(!output.status.success() || !text.contains("owner: none"), "{text}");
             let is_expected = output.status.success() == problems.is_empty() && text.contains("Virtual IP");
             if is_expected && problems.iter().all(|problem| text.contains(problem)) { Ok(text) } else { Err(text) }
         })
@@ -465,7 +465,7 @@ fn address_leaves_a_closed_port_and_the_service_falls_back() {
     let _replicas = lan.start_all();
     let first = lan.holder(&[1, 2, 3]);
     // The status is up to a second behind the first holder.
-    let line = format!("Virtual IP 192.168.10.100:6443 (holder: n{first};");
+    let line = format!("Virtual IP 192.168.10.100:6443 (owner: n{first};");
     wait_until(&line, || lan.expect_status(1, &[]).contains(&line));
     // The replicas' checks of each other leave no trace, unless a firewall cuts one off.
     assert_has(&lan.get_at(1, "/metrics"), &["tls_handshake_errors_total 0"]);
@@ -811,7 +811,7 @@ fn member_without_its_port_votes_but_is_no_standby() {
     squatter.wait_for(&["listening"]);
     let _second = lan.start(2);
     drop(third);
-    let texts = ["n2 only votes", "Start or restart n3", "(holder: n1; standby: none)", "The cluster tolerates no"];
+    let texts = ["n2 only votes", "Start or restart n3", "(owner: n1; standby: none)", "The cluster tolerates no"];
     assert!(!lan.expect_status(1, &texts).contains("heartbeats"));
 }
 

@@ -39,7 +39,7 @@ pub fn parse_for<'a>(release: Release, items: impl IntoIterator<Item = &'a str>)
             let all = Gate::specs_in(release).filter(|spec| spec.stage == stage && !spec.locked);
             gates = all.fold(gates, |gates, spec| gates.with(spec.gate, on));
             if stage == Stage::Beta && !on {
-                warnings.push("AllBeta=false also switches off checks of permissions, such as that for exec".into());
+                warnings.push("AllBeta=false also disables permission checks, such as the one for exec".into());
             }
         }
     }
@@ -57,7 +57,7 @@ pub fn parse_for<'a>(release: Release, items: impl IntoIterator<Item = &'a str>)
         if !is_tolerated(release, name, on) {
             return Err(Refusal { problem, fix: format!("remove {name}={on}") });
         }
-        warnings.push(format!("{name}={on} has no effect, and kube-apiserver refuses it: {problem}"));
+        warnings.push(format!("{name}={on} has no effect, and kube-apiserver rejects it: {problem}"));
     }
     check_support(gates, &mut warnings)?;
     check_dependencies(gates)?;

@@ -551,7 +551,7 @@ impl<'f> List<'f> {
                 continue;
             } else if is_own_kubeconfig && client.old_certificates.len() <= 1 {
                 let summary = format!(
-                    "An old admin kubeconfig was last used on {machine}. Replace its copies there, restart the programs that use \
+                    "An old admin kubeconfig was last used on {machine}. Replace its copies there, restart the clients that use \
                      them, and connect with the current file. This item is done at most a minute later."
                 );
                 let item =
@@ -586,7 +586,7 @@ impl<'f> List<'f> {
         }
         if let Some(reason) = facts.awaited(holder).filter(|_| client.has_new_certificate) {
             summary +=
-                &format!(" The user has one, but also {reason}. If no other program needs one, dismiss this item.");
+                &format!(" The user has one, but also {reason}. If no other client needs one, dismiss this item.");
         }
         summary += self.lockout_note();
 
@@ -642,7 +642,7 @@ impl<'f> List<'f> {
         in_use.extend(self.awaited("account/").into_iter().filter(|holder| !holder.contains('@')));
         if !in_use.is_empty() {
             let summary = format!(
-                "Wait for {} to use new tokens. Kubelets renew tokens within an hour, or when they restart. Restart any program \
+                "Wait for {} to use new tokens. Kubelets renew tokens within an hour, or when they restart. Restart any client \
                  that keeps its old token.",
                 some_of(&in_use)
             );

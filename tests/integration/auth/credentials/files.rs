@@ -81,8 +81,8 @@ fn numbers_in_key_sets_may_have_a_sign_byte_and_padding() {
 #[test]
 fn refused_keys_are_explained() {
     for (command, expected) in [
-        ("genrsa 1024", "1024 bits, which is refused on purpose"),
-        ("genrsa -traditional 1024", "1024 bits, which is refused on purpose"),
+        ("genrsa 1024", "1024 bits, which is rejected on purpose"),
+        ("genrsa -traditional 1024", "1024 bits, which is rejected on purpose"),
         ("genpkey -algorithm ed25519 -aes128 -pass pass:secret", "is encrypted"),
         ("genrsa -traditional -aes128 -passout pass:secret 1024", "is encrypted"),
         ("ecparam -genkey -name secp224r1", "P-256, P-384 or P-521"),
@@ -92,7 +92,7 @@ fn refused_keys_are_explained() {
         assert!(error.contains(expected), "{command}: {error}");
     }
     let set = json!({"keys": [{"kty": "RSA", "n": BASE64_URL_SAFE.encode([255; 64]), "e": "AQAB"}]});
-    assert!(provider::read(set.to_string().as_bytes()).unwrap_err().contains("512 bits is refused on purpose"));
+    assert!(provider::read(set.to_string().as_bytes()).unwrap_err().contains("512 bits is rejected on purpose"));
 }
 
 /// With keys as `openssl ecparam -genkey` writes them, and a serving certificate of version 1.

@@ -147,5 +147,5 @@ fn short_rsa_keys_are_accepted_and_weak_ciphers_are_named() {
     let refused = admit(&replica, "weak", &format!("https://127.0.0.1:{port}/"), &fs::read(dir.join("crt")).unwrap());
     server.kill().unwrap();
     server.wait().unwrap();
-    assert!(refused.refusal().contains("refused on purpose"), "{refused}");
+    assert!(refused.refusal().contains("rejected on purpose"), "{refused}");
 }

@@ -1,4 +1,4 @@
-//! The cluster owns its release of Kubernetes, as in `docs/operations/upgrade-kubernetes.md`.
+//! The Kubernetes version is a cluster-wide setting. See `docs/operations/upgrade-kubernetes.md`.
 
 use serde_json::{Value, json};
 
@@ -367,8 +367,8 @@ fn releases_that_are_not_served_are_refused() {
     for (value, told) in [
         ("1.33", "1.34 to 1.37, and not 1.33"),
         ("1.38", "1.34 to 1.37, and not 1.38"),
-        ("latest", "is not a release"),
-        ("other=1.36", "is not a release"),
+        ("latest", "is not a Kubernetes version"),
+        ("other=1.36", "is not a Kubernetes version"),
         ("1.34,kube=1.35", "more than one version"),
     ] {
         let output = command(dir.path(), &format!("serve --data-dir d --emulated-version {value}")).output().unwrap();

@@ -59,7 +59,7 @@ fn versions_are_inherited_and_their_objects_outlive_a_rolling_change() {
     n2.wait_for("--runtime-config: the cluster's value changes");
     assert_serves(&n2, false);
     let error = n2.try_post(DEFINITIONS, &definition()).unwrap_err();
-    assert_has(&error, &["is the name of a built-in resource that is switched on or has objects"]);
+    assert_has(&error, &["is the name of a built-in resource that is enabled or has objects"]);
 
     restart(&mut n1, ON);
     let stored = n1.get(&format!("{CANDIDATES}/a")).unwrap();

@@ -97,7 +97,7 @@ fn tutorial_and_printed_commands_work_and_ctrl_c_stops_everything() {
     shell(failover).unwrap();
     wait_for_pods(3);
     wait_until("the restart", || {
-        demo.printed().matches("has ended").count() > 1 && shell("kontiki status --check").is_ok()
+        demo.printed().matches("has exited").count() > 1 && shell("kontiki status --check").is_ok()
     });
     shell(drill).unwrap();
 
