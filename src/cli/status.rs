@@ -196,7 +196,9 @@ fn timing(status: &Status) -> String {
             .iter()
             .any(|seconds| *seconds >= Some(NOTABLE_SECONDS))
     };
-    if status.replicas.len() < 2 || !status.replicas.iter().any(is_notable) {
+    // The measurements of an unreachable member are outdated.
+    let reachable = || status.replicas.iter().filter(|member| member.error.is_none());
+    if status.replicas.len() < 2 || !reachable().any(is_notable) {
         return String::new();
     }
     let row = |Member { name, timing, .. }: &Member| {
@@ -204,7 +206,7 @@ fn timing(status: &Status) -> String {
             |seconds: Option<f64>| seconds.map_or("-".to_owned(), |seconds| format!("{:.1}ms", 1000.0 * seconds));
         [name.clone(), time(timing.round_trip_seconds), time(timing.sync_seconds), time(timing.timeout_seconds)]
     };
-    let table = kontiki_console::table(["NAME", "ROUND TRIP", "SYNC", "TIMEOUT"], status.replicas.iter().map(row));
+    let table = kontiki_console::table(["NAME", "ROUND TRIP", "SYNC", "TIMEOUT"], reachable().map(row));
     format!("\nMeasured by {}:\n{table}", status.reported_by)
 }
 
@@ -246,5 +248,16 @@ mod tests {
         add_lag(&mut answer);
         assert_eq!(answer["replicas"][0]["lag"], 0);
         assert_eq!(table(&Status::read(&answer).unwrap()), expected);
+    }
+
+    #[test]
+    fn latencies_omit_unreachable_members() {
+        let answer = serde_json::json!({"reportedBy": "n1", "replicas": [
+            {"name": "n1", "role": "Leader"},
+            {"name": "n2", "role": "Follower", "timing": {"roundTripSeconds": 0.6}},
+            {"name": "n3", "error": "connection refused", "timing": {"roundTripSeconds": 0.7}},
+        ]});
+        let text = timing(&Status::read(&answer).unwrap());
+        assert!(text.contains("600.0ms") && !text.contains("n3"), "{text}");
     }
 }
