@@ -21,7 +21,6 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kontiki_arguments::help::{CommandGroup, with_groups, with_path_hints};
-use kontiki_arguments::secrets::hide_tokens;
 use kontiki_arguments::{EXIT_USAGE, InputFile, redacted_message};
 use kontiki_chaos::{objects, ports};
 
@@ -80,7 +79,7 @@ fn main() -> ExitCode {
     // For a drill, exit code 1 means violations. The other commands exit with 1 after any error that the parser can't detect.
     let is_drill = matches!(cli.command, Command::Drill(_));
     run(cli).unwrap_or_else(|error| {
-        eprintln!("error: {}", hide_tokens(&format!("{error:#}")));
+        eprintln!("{}", kontiki_arguments::error_line(&format!("{error:#}")));
         if is_drill { kontiki_arguments::exit_code(&error) } else { ExitCode::FAILURE }
     })
 }

@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal, Read};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser, ValueParserFactory};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -18,11 +18,25 @@ use crate::UsageError;
 pub(crate) const STANDARD_STREAM: &str = "-";
 
 /// All of stdin, read on first use. The copy is in memory, because it may contain secrets.
-static STDIN_COPY: LazyLock<io::Result<File>> = LazyLock::new(|| {
+static STDIN_COPY: OnceLock<io::Result<File>> = OnceLock::new();
+
+fn copy_stdin() -> io::Result<File> {
     let mut copy = File::from(memfd_create("stdin", MemfdFlags::CLOEXEC)?);
     io::copy(&mut io::stdin().lock(), &mut copy)?;
     Ok(copy)
-});
+}
+
+fn descriptor_path(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+/// Replaces the path that [`InputFile::path`] returns for stdin, which means nothing to the user, with "stdin".
+pub(crate) fn name_stdin(message: &str) -> String {
+    match STDIN_COPY.get() {
+        Some(Ok(copy)) => message.replace(&descriptor_path(copy), "stdin"),
+        _ => message.to_owned(),
+    }
+}
 
 /// A file that a command reads, or stdin.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,8 +68,8 @@ impl InputFile {
         if !self.is_stdin() {
             return Ok(self.0.clone());
         }
-        match &*STDIN_COPY {
-            Ok(copy) => Ok(format!("/proc/self/fd/{}", copy.as_raw_fd()).into()),
+        match STDIN_COPY.get_or_init(copy_stdin) {
+            Ok(copy) => Ok(descriptor_path(copy).into()),
             Err(error) => Err(io::Error::new(error.kind(), format!("failed to read stdin: {error}"))),
         }
     }

@@ -15,3 +15,8 @@ pub use command_line::{parse, redacted_message};
 pub use files::{InputFile, OutputFile};
 pub use format::Format;
 pub use usage::{EXIT_USAGE, UsageError, exit_code};
+
+/// Returns the line that a binary prints when a command fails.
+pub fn error_line(message: &str) -> String {
+    format!("error: {}", secrets::hide_tokens(&files::name_stdin(message)))
+}

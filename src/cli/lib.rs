@@ -235,7 +235,7 @@ fn finish(result: anyhow::Result<()>) -> ExitCode {
     let code = match result.and_then(|()| written()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {}", hide_tokens(&describe(&error)));
+            eprintln!("{}", kontiki_arguments::error_line(&describe(&error)));
             kontiki_arguments::exit_code(&error)
         }
     };

@@ -94,6 +94,13 @@ fn contradictory_flags_keep_their_released_exit_code() {
 }
 
 #[test]
+fn errors_call_stdin_by_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let error = run(dir.path(), "kontiki status --kubeconfig -", "clusters: [", 1);
+    assert!(error.contains("stdin") && !error.contains("/proc/"), "{error}");
+}
+
+#[test]
 fn dash_reads_stdin() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
