@@ -100,6 +100,11 @@ class Cluster:
             raise RuntimeError(f"{name} has exited with {process.returncode}")
         del self.running[name]
 
+    def close(self) -> None:
+        """Kills the members that are still running."""
+        for name in list(self.running):
+            self.stop(name, kill=True)
+
     def send(self, method: str, path: str, body: Json | None = None, member: str = "n1") -> bytes:
         lines = (self.root / "n1/admin.kubeconfig").read_text().splitlines()
         fields = {key.strip(): value for key, _, value in (line.partition(": ") for line in lines)}
@@ -353,8 +358,7 @@ def main() -> None:
         try:
             contents = fill(cluster)
         finally:
-            for name in list(cluster.running):
-                cluster.stop(name, kill=True)
+            cluster.close()
         (root / "contents.json").write_text(json.dumps(contents))
         with tarfile.open(archive, "w:xz") as tar:
             for name in (

@@ -97,6 +97,14 @@ impl Fixture {
         assert!(self.command().args(arguments).status().unwrap().success(), "kontiki {}", arguments.join(" "));
     }
 
+    /// Runs `SCRIPT check BINARY DIRECTORY`, which must succeed. The script and its child processes use the fixture's clock.
+    pub fn check_with(&self, script: &Path) {
+        let mut command = Command::new("python3");
+        command.arg("-B").arg(script).args(["check", KONTIKI]).arg(self.dir.path());
+        command.envs(self.shim.environment(&self.faults));
+        assert!(command.status().unwrap().success(), "{} has failed", script.display());
+    }
+
     pub fn spawn(&self, dir: &str, flags: &[&str]) -> Member {
         let port = free_port();
         Member { process: single::spawn(&mut self.command(), Path::new(dir), port, flags), dir: self.path(dir), port }

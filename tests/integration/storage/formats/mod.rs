@@ -41,6 +41,11 @@ fn snapshots_of_earlier_releases_are_restored_whole() {
     archives(&here().join("fixtures")).iter().for_each(|archive| restore_snapshots(archive));
 }
 
+#[test]
+fn key_rotation_state_of_level_8_is_honored() {
+    Fixture::unpack(&here().join("keys-level-8.tar.xz")).check_with(&here().join("keys.py"));
+}
+
 /// The generator is rarely needed, and must work then.
 #[test]
 fn fixture_of_this_release_opens_whole() {
