@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from machines import ENDPOINT, Machine, call, program, wait_for
-from scenarios import ADMIN, REPOSITORY, Cluster, check, main, read_pages
+from scenarios import ADMIN, REPOSITORY, Cluster, check, main, read_pages, section_text
 
 MAX_COMMANDS = 5
 CONTROLLERS = "kontiki-controller-manager kontiki-scheduler"
@@ -56,7 +56,7 @@ class Runbook:
 
     def follow(self, section: str, without: str = "", page: str = "") -> None:
         """Runs a section's commands on those of its machines that exist. The default page is the runbook."""
-        text = re.split(r"\n##+ ", (page or self.page).split(f"# {HEADINGS.get(section, section)}\n")[1])[0]
+        text = section_text(page or self.page, HEADINGS.get(section, section))
         blocks = re.findall(r"^```sh ([nw\d ]+)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
         check(blocks, f"{section} has commands")
         for names, commands in blocks:

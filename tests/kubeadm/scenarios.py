@@ -11,6 +11,7 @@ import signal
 import socket
 import ssl
 import sys
+import textwrap
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +25,7 @@ REPOSITORY = HERE.parent.parent
 INSTALLED, UPGRADED, NEXT = "v1.36.2", "v1.36.3", "v1.37.0"
 ADMIN = "--kubeconfig /var/lib/kontiki/admin.kubeconfig"
 KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf --request-timeout 20s"
+MIGRATION_PAGE = "docs/getting-started/migrate-from-etcd.md"
 # Tasks whose section in the manual depends on how the cluster was installed.
 HEADINGS = {"Upgrade": "Upgrade a kubeadm cluster"}
 # The limits of connection tracking are those of the host, whose control groups may have version 1.
@@ -70,6 +72,20 @@ def check(is_true: object, what: object) -> None:
 
 def read_pages(*paths: str) -> str:
     return "\n".join((REPOSITORY / path).read_text() for path in paths)
+
+
+def section_text(page: str, heading: str) -> str:
+    """The text between a heading and the next heading of any level."""
+    parts = page.split(f"# {heading}\n")
+    check(len(parts) == 2, f"exactly one section has the heading {heading!r}")
+    return re.split(r"\n##+ ", parts[1])[0]
+
+
+def indented_block(page: str, heading: str) -> str:
+    """A section's first indented code block. Unlike a fenced block, it names no machine."""
+    blocks = re.findall(r"\n\n((?: {4}.*\n)+)", section_text(page, heading))
+    check(blocks, f"{heading} has an indented code block")
+    return textwrap.dedent(blocks[0]).strip()
 
 
 class Cluster:
@@ -133,8 +149,9 @@ class Cluster:
         self, section: str, rename: dict[str, str] | None = None, after_block: Callable[[], None] = lambda: None
     ) -> str:
         """Runs the code blocks of a section on those of their machines that exist, and returns the output."""
-        text = re.split(r"\n##+ ", self.page.split(f"# {HEADINGS.get(section, section)}\n")[1])[0]
+        text = section_text(self.page, HEADINGS.get(section, section))
         for old, new in (rename or {}).items():
+            check(old in text, f"{section} contains {old!r}")
             text = text.replace(old, new)
         blocks = re.findall(r"^```sh ([n\d ]+)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
         check(blocks, f"{section} has commands")
@@ -264,6 +281,23 @@ def restore(cluster: Cluster) -> None:
     wait_for("the pod of that moment alone", lambda: cluster.pods() == pods)
     cluster.deploy(2)
     check(n1.run(components) == processes, "no component has restarted")
+    restore_snapshot(cluster, n1)
+
+
+def restore_snapshot(cluster: Cluster, n1: Machine) -> None:
+    """Follows the steps for the continuous backup, with the replacement commands that the page gives for a snapshot."""
+    cluster.page += read_pages("docs/disaster-recovery/backup.md")
+    pods = cluster.pods()
+    cluster.follow("Save a snapshot")
+    cluster.kubectl("create configmap after-snapshot")
+
+    steps = "Restore the continuous backup"
+    (backup_restore,) = re.findall(r"^kontiki backup restore .*", section_text(cluster.page, steps), re.MULTILINE)
+    cluster.follow(steps, {backup_restore: indented_block(cluster.page, "Restore a snapshot")})
+    cluster.wait_for_voters("n1")
+    check("NotFound" in n1.run(f"! {KUBECTL} get configmap after-snapshot"), "the later write is gone")
+    check(cluster.pods() == pods, "the pods have continued")
+    cluster.deploy(3)
 
 
 def close_connections(machines: list[Machine]) -> None:
@@ -350,13 +384,33 @@ def create_with_etcd(
         )
 
 
+def preview_import(machine: Machine) -> None:
+    """Runs the migration page's dry runs on a snapshot of the machine's etcd."""
+    pki = "/etc/kubernetes/pki/etcd"
+    machine.run(f"etcdctl --cacert {pki}/ca.crt --cert {pki}/peer.crt --key {pki}/peer.key snapshot save etcd.db")
+    for heading in ("Import", "Kubernetes version"):
+        output = machine.run(indented_block(read_pages(MIGRATION_PAGE), heading))
+        check("can be imported" in output and "deployments" in output, output)
+
+
+def export_to_etcd(machine: Machine) -> None:
+    """Leaves out the page's revision bump, because the tests' etcd 3.4 has no etcdutl."""
+    machine.run("systemd-run --property DefaultDependencies=no etcd --data-dir /var/lib/empty-etcd")
+    wait_for("the empty etcd", lambda: machine.run("etcdctl endpoint health"))
+    machine.run(indented_block(read_pages(MIGRATION_PAGE), "Back to etcd"))
+    machine.run("etcdctl get /registry/deployments/default/web >exported; grep --quiet recovered exported")
+
+
 def move(cluster: Cluster) -> None:
-    """A cluster with kube-apiserver and etcd moves to Kontiki, and its pods continue. Then it loses its quorum."""
+    """A cluster with kube-apiserver and etcd moves to Kontiki, and its pods continue. Then it loses its quorum, and is exported."""
+    for name in ("etcd", "etcdctl"):
+        shutil.copy(Path(os.environ["ETCD"]).with_name(name), cluster.network.programs)
     create_with_etcd(cluster, 3)
-    _, n2, n3 = cluster.machines.values()
+    n1, n2, n3 = cluster.machines.values()
     cluster.deploy(3)
     pods = cluster.pods()
     check("kontiki" not in cluster.kubectl("get --raw /version"), "kube-apiserver serves")
+    preview_import(n1)
 
     cluster.say("swapping the image on n3")
     cluster.run(n3, f"ctr --namespace k8s.io image import kube-apiserver_{INSTALLED}_*.tar")
@@ -379,6 +433,8 @@ def move(cluster: Cluster) -> None:
     cluster.follow("Recover from the loss of a quorum")
     cluster.wait_for_voters("n1")
     cluster.kubectl("annotate deployment web recovered=yes")
+    cluster.say("exporting to etcd")
+    export_to_etcd(n1)
 
 
 def main(scenarios: dict[str, Callable[[Cluster], None]], has_balancer: bool) -> int:
