@@ -7,10 +7,13 @@ from functools import partial
 from typing import Any
 
 from machines import ENDPOINT, GATEWAY, Machine, call, wait_for
-from runbook import FAST_FAILOVER_PAGE, boot, build_nodes
+from runbook import FAST_FAILOVER_PAGE, Runbook, boot, build_nodes
 from scenarios import ADMIN, INSTALLED, UPGRADED, Cluster, check, main
+from uninstall import run_and_uninstall_binaries, uninstall_node
 
 FETCH = "busybox timeout 5 busybox wget -qO-"
+# Debian's unit mounts the journal's /dev/log, which these machines don't have.
+HAPROXY_WITHOUT_JOURNAL = "[Service]\nBindReadOnlyPaths=\nStandardOutput=append:/var/log/haproxy.log"
 
 
 def kubectl(machine: Machine, command: str) -> str:
@@ -166,8 +169,28 @@ def check_typo_stops_switch(node: Machine) -> None:
     wait_for("the finding to end", lambda: "event-tll" not in node.run("kontiki status"))
 
 
+def uses_haproxy(node: Machine) -> bool:
+    connections = node.run(f"ss --no-header --tcp --processes state established dst {ENDPOINT}:8443")
+    return '"kubelet"' in connections and '"kube-proxy"' in connections
+
+
+def move_to_haproxy(book: Runbook) -> None:
+    """The nodes connect through HAProxy, and n1 then starts the pod `last`."""
+    for node in book.replicas:
+        node.write("/etc/systemd/system/haproxy.service.d/log.conf", HAPROXY_WITHOUT_JOURNAL)
+        node.run("systemctl daemon-reload")
+    book.follow("HAProxy")
+    book.follow("Switch clients to HAProxy")
+    for node in book.replicas:
+        wait_for(f"{node.name} to use HAProxy", partial(uses_haproxy, node))
+    on_n1 = json.dumps({"spec": {"nodeName": "n1"}})
+    book.kubectl(f"run last --image busybox:1 --overrides '{on_n1}'")
+    book.wait_for_pod("last")
+    check_network(book.replicas)
+
+
 def switch_package(cluster: Cluster) -> None:
-    """The runbook's three machines start without the profile, and turn it on and off."""
+    """The runbook's three machines start without the profile, and turn it on and off. Then they move to HAProxy, and n1 is uninstalled."""
     book = build_nodes(cluster, fast_failover=False)
     nodes = book.replicas
     follow = partial(book.follow, page=FAST_FAILOVER_PAGE)
@@ -184,6 +207,12 @@ def switch_package(cluster: Cluster) -> None:
     check_profile(nodes, is_on=True)
     switch(nodes, follow, is_on=False)
     check_rotation(nodes)
+
+    move_to_haproxy(book)
+    for node in nodes[1:]:
+        node.switch_off()
+    uninstall_node(book)
+    run_and_uninstall_binaries(book)
 
 
 def switch_witness(cluster: Cluster) -> None:
