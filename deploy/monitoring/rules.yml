@@ -67,7 +67,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down"
           description: >-
-            Prometheus can't scrape the replica. The cluster may not survive the loss of another member.
+            Prometheus can't scrape the replica. The cluster may not survive the loss of another member. Run "kontiki status"
+            on another machine. If the replica is down, read its log and start it. See docs/operations/troubleshooting.md.
 
       - alert: KontikiNoQuorum
         # The gauge is current and names the instance. The finding adds members that aren't scraped, and is renewed every 30s.
@@ -285,7 +286,8 @@ groups:
         annotations:
           summary: RocksDB delays writes on {{ $labels.instance }}
           description: >-
-            The disk is too slow to flush and compact what is written to the database "{{ $labels.database }}".
+            The disk is too slow to flush and compact what is written to the database "{{ $labels.database }}". Look for
+            a heavy writer with "kontiki top", or use a faster or dedicated disk. See docs/operations/slow.md.
 
   - name: kontiki-memory
     rules:
