@@ -38,9 +38,20 @@ def node_leftovers(machine: Machine) -> dict[str, str]:
     return {name: machine.run(command) for name, command in commands.items()}
 
 
+def check_scripts_stop(machine: Machine) -> None:
+    """Stops the package's long-running scripts repeatedly, because whether a stop times out depends on a race."""
+    for unit in ("kontiki-pod-network", "kontiki-follow-keys"):
+        for _ in range(10):
+            machine.run(f"systemctl restart {unit}; sleep 0.5; systemctl stop {unit}")
+            result = machine.run(f"systemctl show --value --property Result {unit}").strip()
+            check(result == "success", f"{unit} has stopped with the result {result}")
+        machine.run(f"systemctl start {unit}")
+
+
 def uninstall_node(book: Runbook) -> None:
     """n1 must be running a pod, which outlives the package until the reboot."""
     n1 = book.cluster.machines["n1"]
+    check_scripts_stop(n1)
     # The purge keeps /etc/kontiki only if the user has added a file.
     n1.run("touch /etc/kontiki/backup.key")
     follow_deletion(book, "Remove the package", ["/usr/bin/kontiki", "/etc/cni/net.d/90-kontiki.conflist"])
