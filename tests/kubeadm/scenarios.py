@@ -178,9 +178,10 @@ class Cluster:
         return self.machines[on].run(f"{KUBECTL} {command}")
 
     def members(self, on: str = "n1") -> list[dict[str, Any]]:
-        members: list[dict[str, Any]] = json.loads(self.machines[on].run(f"kontiki member list -o json {ADMIN}"))[
-            "members"
-        ]
+        # A command that fails over says so on stderr, which must not end up in the JSON.
+        machine = self.machines[on]
+        machine.run(f"kontiki member list -o json {ADMIN} >members.json")
+        members: list[dict[str, Any]] = json.loads(machine.run("cat members.json"))["members"]
         return members
 
     def wait_for_voters(self, *names: str) -> None:
