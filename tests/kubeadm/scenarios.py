@@ -260,7 +260,7 @@ def one(cluster: Cluster) -> None:
 
 
 def restore(cluster: Cluster) -> None:
-    """The kubelet, the controller manager and the scheduler follow a restore to an earlier moment without a restart."""
+    """A point-in-time restore stops only the newer pods. The kubelet and the scheduler follow it without a restart."""
     (n1,) = cluster.start(1, [INSTALLED])
     key, config = "/etc/kubernetes/pki/backup.key", cluster.network.home / "kubeadm.yaml"
     flags = f"  - {{name: snapshot-dir, value: /var/lib/backup}}\n  - {{name: snapshot-encryption-key-file, value: {key}}}\n"
@@ -271,17 +271,19 @@ def restore(cluster: Cluster) -> None:
     n1.run(f"mkdir -p /etc/kubernetes/pki && head -c 32 /dev/urandom | base64 >{key}")
     cluster.follow("Create the cluster")
     cluster.deploy(1)
-    components = "pidof kubelet kube-controller-manager kube-scheduler"
+    components = "pidof kubelet kube-scheduler"
     pods, processes, moment = cluster.pods(), n1.run(components), n1.run("date --utc +%FT%T.%6NZ").strip()
     cluster.deploy(3)
     wait_for("the backup", lambda: "has all changes\n" in n1.run(f"kontiki status {ADMIN}"))
+    controller_manager = n1.run("pidof kube-controller-manager").strip()
     cluster.follow("Restore the continuous backup", {"--name n1": f"--name n1 --at {moment}"})
+    n1.run(f"test ! -e /proc/{controller_manager}")
     cluster.wait_until_ready("n1")
     containers = "ctr --namespace k8s.io task list --quiet | xargs -n 1 ctr --namespace k8s.io container info"
     wait_for("the lost pods to end", lambda: n1.run(containers).count('"io.kubernetes.container.name": "web"') == 1)
     wait_for("the pod of that moment alone", lambda: cluster.pods() == pods)
     cluster.deploy(2)
-    check(n1.run(components) == processes, "no component has restarted")
+    check(n1.run(components) == processes, "neither the kubelet nor the scheduler has restarted")
     restore_snapshot(cluster, n1)
 
 
