@@ -14,7 +14,7 @@ use kontiki_base::user::tenant_of;
 use kontiki_storage::{KeptEvent, Key, Origin, Revision, Store, View};
 use serde::{Deserialize, Serialize};
 
-use super::{cost, unshared_bytes};
+use super::{bookkeeping, cost, unshared_bytes};
 
 /// The ledger remembers growth of up to 1/N of the budget.
 const REMEMBERED_DIVISOR: u64 = 4;
@@ -188,7 +188,7 @@ impl Ledger {
 
     fn add(&mut self, key: &Key, user: &str, bytes: f64) {
         let shrinks_untracked_group = bytes < 0.0 && !self.groups.contains_key(group_of(key));
-        if bytes == 0.0 || shrinks_untracked_group {
+        if bytes == 0.0 || shrinks_untracked_group || bookkeeping::has_table(key.table()) {
             return;
         }
         update_entry(&mut self.groups, group_of(key), |group| {

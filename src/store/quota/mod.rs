@@ -6,10 +6,13 @@
 //! limits compute the same state.
 //!
 //! When the store is full, old Event objects are evicted first. Then `ledger` says who has filled the store, and `reserve` decides
-//! whose writes may exceed the budget. `exhausted` covers memory use that the budget doesn't count.
+//! whose writes may exceed the budget. `exhausted` covers memory use that the budget doesn't count, and `bookkeeping` the server's
+//! own records.
 //!
 //! Similar objects *share* bytes in memory, so their *kept* size is usually less than their full, *unshared* size.
 
+#[doc(hidden)]
+pub mod bookkeeping;
 mod exhausted;
 mod ledger;
 mod reserve;
@@ -71,7 +74,14 @@ const COMPACTION_STEP: u64 = 2048;
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
     limit: gauge("kontiki_memory_limit_bytes", "Memory limit from which this replica derives its budgets."),
-    objects: gauge("kontiki_memory_objects_bytes", "Estimated memory that all objects take on a replica."),
+    objects: gauge(
+        "kontiki_memory_objects_bytes",
+        "Estimated memory that all objects and internal records take on a replica.",
+    ),
+    internal: gauge(
+        "kontiki_memory_internal_records_bytes",
+        "Estimated memory of the server's own records, which don't count against the object memory budget.",
+    ),
     kept: gauge("kontiki_store_kept_bytes", "Size of all keys and values in memory, after deduplication."),
     recent: gauge(
         "kontiki_store_recent_events_bytes",
@@ -107,6 +117,7 @@ pub struct Metrics {
     pub limit: IntGauge,
     pub objects: IntGauge,
     pub budget: IntGauge,
+    internal: IntGauge,
     kept: IntGauge,
     recent: IntGauge,
     refused: IntCounter,
@@ -202,6 +213,12 @@ impl Quota {
         Usage::new(view, smallest.name, smallest.limit)
     }
 
+    /// The object budget of the member with the lowest limit.
+    #[doc(hidden)]
+    pub fn budget_bytes(&self) -> u64 {
+        self.limit().objects()
+    }
+
     fn limit(&self) -> MemoryLimit {
         self.smallest.read().limit
     }
@@ -234,7 +251,9 @@ impl Quota {
         let report = self.report(&view);
         METRICS.kept.set(view.kept_bytes() as i64);
         METRICS.recent.set(self.replica.store().recent_bytes() as i64);
-        METRICS.objects.set(report.usage.objects_bytes as i64);
+        let internal_bytes = bookkeeping::bytes(&view);
+        METRICS.internal.set(internal_bytes as i64);
+        METRICS.objects.set((report.usage.objects_bytes + internal_bytes) as i64);
         METRICS.budget.set(report.usage.budget_bytes as i64);
 
         fn labels(culprit: &Culprit) -> [&str; 3] {
@@ -401,24 +420,48 @@ pub async fn compact(replica: &Replica, before: Revision, deadline: Instant) -> 
 
 /// The estimated memory of all objects on this replica. Deleted objects don't count, even while the history holds them.
 fn objects_bytes(view: &View) -> u64 {
-    estimate_memory(view.size().records, counted_bytes(view))
+    let size = ObjectsSize::of(view);
+    estimate_memory(size.records, size.counted_bytes)
 }
 
-/// The key and value bytes that count against the budget: their kept size, with savings capped by [`MAX_SHARING`].
-fn counted_bytes(view: &View) -> u64 {
-    let sharing = if view.level() >= level::DIFFERENCES { MAX_SHARING } else { 1 };
-    view.kept_bytes().max(view.size().bytes / sharing)
+/// The number of objects, and the size of their keys and values.
+#[derive(Default)]
+struct ObjectsSize {
+    records: u64,
+    unshared_bytes: u64,
+    kept_bytes: u64,
+    /// The bytes that count against the budget: the kept size, with savings capped by [`MAX_SHARING`].
+    counted_bytes: u64,
+}
+
+impl ObjectsSize {
+    fn of(view: &View) -> ObjectsSize {
+        let mut size = ObjectsSize::default();
+        for table in object_tables(view) {
+            let (records, bytes) = view.size_of(table);
+            size.records += records;
+            size.unshared_bytes += bytes;
+            size.kept_bytes += view.kept_bytes_of(table);
+        }
+        let sharing = if view.level() >= level::DIFFERENCES { MAX_SHARING } else { 1 };
+        ObjectsSize { counted_bytes: size.kept_bytes.max(size.unshared_bytes / sharing), ..size }
+    }
+}
+
+fn object_tables(view: &View) -> impl Iterator<Item = &str> {
+    view.tables().filter(|table| !bookkeeping::has_table(table))
 }
 
 /// The bytes of the budget that each record uses. A table's savings from sharing are divided among its records by size.
 #[doc(hidden)]
 pub fn shares(view: &View) -> impl Iterator<Item = (&Key, u64)> {
-    let unshared = view.size().bytes as f64;
-    let kept = view.kept_bytes() as f64;
+    let size = ObjectsSize::of(view);
+    let unshared = size.unshared_bytes as f64;
+    let kept = size.kept_bytes as f64;
     // Not all savings are credited to the budget: see `counted_bytes`.
     let credited_fraction =
-        if kept < unshared { (unshared - counted_bytes(view) as f64) / (unshared - kept) } else { 1.0 };
-    view.tables().flat_map(move |table| {
+        if kept < unshared { (unshared - size.counted_bytes as f64) / (unshared - kept) } else { 1.0 };
+    object_tables(view).flat_map(move |table| {
         let (_, table_bytes) = view.size_of(table);
         let saved_fraction = credited_fraction * (1.0 - view.kept_bytes_of(table) as f64 / table_bytes as f64);
         view.scan(&format!("{table}/")).map(move |record| {
