@@ -7,13 +7,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared, ready};
-use kontiki_api::cache::Cache;
+use kontiki_api::cache::{Cache, HeapSize, budgets};
 use kontiki_limits::scheduler;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-
-const MAX_ENTRIES: usize = 16_384;
 
 /// The hash of a review request.
 pub type Key = [u8; 32];
@@ -23,22 +21,21 @@ type Call<A> = BoxFuture<'static, Option<A>>;
 pub struct Answers<A: Clone>(Arc<State<A>>);
 
 struct State<A: Clone> {
-    /// Responses, each with its expiration time.
-    finished: Cache<Key, (A, Instant)>,
+    finished: Cache<Key, A>,
     /// Calls without an answer. They are never evicted: the limit on concurrent calls applies to them.
     running: Mutex<HashMap<Key, WeakShared<Call<A>>>>,
 }
 
 impl<A: Clone + Send + Sync + 'static> Default for Answers<A> {
     fn default() -> Answers<A> {
-        Answers(Arc::new(State { finished: Cache::new("webhook_answers", MAX_ENTRIES), running: Mutex::default() }))
+        Answers(Arc::new(State { finished: Cache::within(budgets::WEBHOOK_ANSWERS), running: Mutex::default() }))
     }
 }
 
-impl<A: Clone + Send + Sync + 'static> Answers<A> {
+impl<A: Clone + HeapSize + Send + Sync + 'static> Answers<A> {
     /// Returns the cached answer, if any.
     pub fn cached(&self, key: &Key) -> Option<A> {
-        self.0.finished.get(key).filter(|(_, until)| Instant::now() < *until).map(|(answer, _)| answer)
+        self.0.finished.get_at(key, Instant::now().into_std())
     }
 
     /// Returns the cached answer, or that of a call. `ask` also returns how long to cache the answer.
@@ -66,7 +63,7 @@ impl<A: Clone + Send + Sync + 'static> Answers<A> {
             let mut running = state.running.lock();
             running.remove(&key);
             if !lifetime.is_zero() {
-                state.finished.insert(key, (answer.clone(), Instant::now() + lifetime));
+                state.finished.put_until(key, answer.clone(), Instant::now().into_std() + lifetime);
             }
             answer
         };

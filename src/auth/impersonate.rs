@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use kontiki_api::cache::Cache;
+use kontiki_api::cache::{Cache, budgets};
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::{Gate, Gates};
 use kontiki_api::field::{Errors, Path, aggregate, go_quote};
@@ -28,8 +28,6 @@ const NODES: &str = "system:nodes";
 
 /// With at least this number of groups or extra values, a wildcard permission is checked first.
 const WILDCARD_THRESHOLD: usize = 4;
-/// The maximum number of users whose impersonation mode is remembered.
-const MAX_REMEMBERED: usize = 10_000;
 
 /// A constrained impersonation mode.
 struct Mode {
@@ -63,7 +61,7 @@ pub struct Remembered {
 
 impl Default for Remembered {
     fn default() -> Remembered {
-        Remembered { last_modes: Cache::new("impersonation_modes", MAX_REMEMBERED), first: 0.into() }
+        Remembered { last_modes: Cache::within(budgets::IMPERSONATION_MODES), first: 0.into() }
     }
 }
 
@@ -107,7 +105,7 @@ pub async fn impersonated(
         chosen = calls.decide(|| choose(request, &wanted, first, last, authorizer, calls)).await?;
     }
     let (mode_index, user) = chosen?;
-    remembered.last_modes.insert(requestor.clone(), mode_index);
+    remembered.last_modes.put(requestor.clone(), mode_index);
     let constraint = MODES.get(mode_index).map(|mode| format!("impersonate:{}", mode.name));
     Ok(Some((user, constraint.unwrap_or_default())))
 }

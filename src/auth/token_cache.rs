@@ -3,29 +3,27 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kontiki_api::cache::Cache;
+use kontiki_api::cache::{Cache, HeapSize, budgets};
 use sha2::{Digest, Sha256};
 
-use super::revocations::Credential;
+use super::revocations::{Credential, Proof, TokenSource};
 
 /// The time for which a verified token is not checked again. kube-apiserver uses the same.
 const LIFETIME: Duration = Duration::from_secs(10);
-const MAX_ENTRIES: usize = 16_384;
 
 /// A credential, and the warnings for its user.
 pub type Verified = (Arc<Credential>, Vec<String>);
 
 /// Caches tokens by their digests.
-pub struct TokenCache(Cache<[u8; 32], (Arc<Verified>, Instant)>);
+pub struct TokenCache(Cache<[u8; 32], Arc<Verified>>);
 
 impl TokenCache {
     pub fn new() -> TokenCache {
-        TokenCache(Cache::new("tokens", MAX_ENTRIES))
+        TokenCache(Cache::within(budgets::TOKENS))
     }
 
     pub fn get(&self, token: &str, now: Instant) -> Option<Arc<Verified>> {
-        let (verified, until) = self.0.get(&digest(token))?;
-        (now < until).then_some(verified)
+        self.0.get_at(&digest(token), now)
     }
 
     /// Forgets all tokens, such as after the signing keys have changed.
@@ -34,7 +32,19 @@ impl TokenCache {
     }
 
     pub fn insert(&self, token: &str, verified: Arc<Verified>, now: Instant) {
-        self.0.insert(digest(token), (verified, now + LIFETIME));
+        self.0.put_until(digest(token), verified, now + LIFETIME);
+    }
+}
+
+impl HeapSize for Credential {
+    fn heap_bytes(&self) -> usize {
+        let proof_bytes = match &self.proof {
+            Proof::None => 0,
+            Proof::Certificate { chain, .. } => chain.iter().map(|certificate| certificate.len()).sum(),
+            Proof::Token(token, TokenSource::Signed(key)) => token.heap_bytes() + key.heap_bytes(),
+            Proof::Token(token, _) => token.heap_bytes(),
+        };
+        self.user.heap_bytes() + self.keys.heap_bytes() + proof_bytes
     }
 }
 
@@ -45,7 +55,6 @@ fn digest(token: &str) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::revocations::Proof;
 
     #[test]
     fn token_is_cached_until_its_lifetime_ends() {

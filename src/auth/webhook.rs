@@ -7,16 +7,17 @@
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use kontiki_api::cache::HeapSize;
 use kontiki_api::cel::{self, MATCH_CONDITIONS_BUDGET, Program, RunError};
 use kontiki_api::codec::ExpectedKind;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::Operator;
-use kontiki_base::metrics::add;
+use kontiki_base::metrics::{counters, histograms};
 use kontiki_base::traces::Trace;
 use kontiki_limits::meter::{self, Step};
 use kontiki_outgoing::callouts::{ATTEMPTS, CalloutError, Webhook};
 use kontiki_outgoing::external::{Calls, Question};
-use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
+use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
@@ -41,6 +42,16 @@ pub enum Opinion {
         error: String,
         denies: bool,
     },
+}
+
+#[doc(hidden)]
+impl HeapSize for Opinion {
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Opinion::Allow(reason) | Opinion::Deny(reason) | Opinion::None(reason) => reason.heap_bytes(),
+            Opinion::Failed { error, .. } => error.heap_bytes(),
+        }
+    }
 }
 
 /// The version of SubjectAccessReviews that a webhook understands.
@@ -321,12 +332,10 @@ struct Metrics {
 }
 
 static WEBHOOKS: LazyLock<Metrics> = LazyLock::new(|| {
-    let counters = |name: &str, help: &str, labels: &[&str]| {
-        add(IntCounterVec::new(Opts::new(format!("apiserver_authorization_{name}"), help), labels))
-    };
+    let counters =
+        |name: &str, help: &str, labels: &[&str]| counters(&format!("apiserver_authorization_{name}"), help, labels);
     let durations = |name: &str, help: &str, buckets: &[f64], labels: &[&str]| {
-        let options = HistogramOpts::new(format!("apiserver_authorization_{name}"), help).buckets(buckets.to_vec());
-        add(HistogramVec::new(options, labels))
+        histograms(&format!("apiserver_authorization_{name}"), help, buckets.to_vec(), labels)
     };
     Metrics {
         evaluations: counters("webhook_evaluations_total", "Calls to authorization webhooks.", &["name", "result"]),

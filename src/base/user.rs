@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kontiki_api::cache::HeapSize;
 use kontiki_api::kinds::names;
 
 pub const MASTERS: &str = "system:masters";
@@ -23,6 +24,14 @@ pub struct User {
     pub extra: BTreeMap<String, Vec<String>>,
     /// The sender of the request, if the user is impersonated.
     pub impersonated_by: Option<Arc<User>>,
+}
+
+#[doc(hidden)]
+impl HeapSize for User {
+    fn heap_bytes(&self) -> usize {
+        let User { name, uid, groups, extra, impersonated_by } = self;
+        name.heap_bytes() + uid.heap_bytes() + groups.heap_bytes() + extra.heap_bytes() + impersonated_by.heap_bytes()
+    }
 }
 
 /// [`User::tenant`] for a user name.

@@ -13,7 +13,7 @@
 //! [`Footprint`], which requests consult. docs/design/memory.md has the invariants.
 
 use std::fmt;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use kontiki_base::metrics::{Counted, counters, gauge};
@@ -48,7 +48,10 @@ const MIN_VALIDITY: Duration = Duration::from_millis(10);
 const MAX_TURN: Duration = Duration::from_secs(1);
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics {
-    used: gauge("kontiki_memory_used_bytes", "Anonymous memory of this process, including that of RocksDB."),
+    used: gauge(
+        "kontiki_memory_used_bytes",
+        "Anonymous memory of this process, including that of RocksDB, plus its socket buffers.",
+    ),
     level: gauge(
         "kontiki_memory_level",
         "0 if this process is well within its memory limit, 1 if expensive requests are queued, 2 if writes that add \
@@ -112,6 +115,11 @@ impl Reading {
         Reading { limit_bytes: self.limit_bytes.max(MIN_LIMIT_BYTES), ..self }
     }
 
+    /// The bytes to free so that memory is no longer short.
+    pub fn excess_bytes(&self) -> u64 {
+        self.used_bytes.saturating_sub(self.usable_bytes(SHORT_PERCENT - HYSTERESIS_PERCENT))
+    }
+
     /// The growth in bytes after which memory is short. 0 if the use has reached that threshold.
     fn bytes_until_short(&self) -> u64 {
         self.usable_bytes(SHORT_PERCENT).saturating_sub(self.used_bytes)
@@ -138,6 +146,8 @@ pub trait Process {
     fn used_bytes(&self) -> u64;
     /// Returns the allocator's unused pages to the kernel.
     fn return_pages(&self);
+    /// Estimates the memory that [`Process::drop_caches`] would free.
+    fn cached_bytes(&self) -> u64;
     fn drop_caches(&self);
 }
 
@@ -198,7 +208,7 @@ impl Governor {
             used_bytes = process.used_bytes();
         }
 
-        if self.should_drop_caches(thresholds.level_at(used_bytes), used_bytes) {
+        if self.should_drop_caches(process, thresholds, used_bytes) {
             process.drop_caches();
             process.return_pages();
             used_bytes = process.used_bytes();
@@ -210,17 +220,20 @@ impl Governor {
         self.last
     }
 
-    /// Whether to drop the caches, given the level that would apply if they were kept.
-    fn should_drop_caches(&self, next_level: Level, used_bytes: u64) -> bool {
+    /// Whether to drop the caches of a process that uses `used_bytes` with them.
+    fn should_drop_caches(&self, process: &impl Process, thresholds: Thresholds, used_bytes: u64) -> bool {
+        let level_with_caches = thresholds.level_at(used_bytes);
+        if level_with_caches == Level::Ample {
+            return false;
+        }
+
+        let level_without_caches = thresholds.level_at(used_bytes.saturating_sub(process.cached_bytes()));
+        // The sizes of caches are estimates, so the other three reasons rely only on measurements.
+        let would_rise = level_with_caches > self.last.level;
         let has_regrown =
             used_bytes >= self.since_cache_drop.lowest_used_bytes + self.last.usable_bytes(REGROWTH_PERCENT);
-        match next_level {
-            Level::Ample => false,
-            Level::Short => has_regrown,
-            // Try everything before the first write is rejected.
-            Level::Exhausted if self.last.level < Level::Exhausted => true,
-            Level::Exhausted => has_regrown || self.since_cache_drop.steps >= MAX_STEPS_WITH_CACHES,
-        }
+        let is_overdue = level_with_caches == Level::Exhausted && self.since_cache_drop.steps >= MAX_STEPS_WITH_CACHES;
+        level_without_caches < level_with_caches || would_rise || has_regrown || is_overdue
     }
 }
 
@@ -228,13 +241,15 @@ impl Governor {
 struct CachedReading {
     reading: Reading,
     valid_until: Instant,
+    /// Whether memory has become short since the governor's last step, even without the caches.
+    is_burst: bool,
 }
 
 impl CachedReading {
     /// Caches a reading until the fastest expected growth could make memory short.
     fn new(reading: Reading, now: Instant) -> CachedReading {
         let time_until_short = Duration::from_millis(reading.bytes_until_short() / MAX_BYTES_PER_MILLISECOND);
-        CachedReading { reading, valid_until: now + time_until_short.max(MIN_VALIDITY) }
+        CachedReading { reading, valid_until: now + time_until_short.max(MIN_VALIDITY), is_burst: false }
     }
 }
 
@@ -242,6 +257,8 @@ impl CachedReading {
 pub struct Footprint {
     /// Returns the current memory use in bytes.
     measure: fn() -> u64,
+    /// See [`Footprint::reclaim_from`].
+    process: OnceLock<Box<dyn Process + Send + Sync>>,
     latest: Mutex<CachedReading>,
     /// See [`Footprint::alarm`].
     alarm: Notify,
@@ -258,18 +275,46 @@ pub struct Turn {
 
 impl Footprint {
     pub fn of_process(limit: MemoryLimit) -> Footprint {
-        Footprint::new(limit, crate::cgroup::anonymous_bytes)
+        Footprint::new(limit, crate::sockets::process_bytes)
     }
 
     fn new(limit: MemoryLimit, measure: fn() -> u64) -> Footprint {
-        let latest = Mutex::new(CachedReading { reading: Reading::initial(limit), valid_until: Instant::now() });
+        let latest = Mutex::new(CachedReading {
+            reading: Reading::initial(limit),
+            valid_until: Instant::now(),
+            is_burst: false,
+        });
         Footprint {
             measure,
+            process: OnceLock::new(),
             latest,
             alarm: Notify::new(),
             new_level: Notify::new(),
             turns: Budget::per_owner(1).with_total(1),
         }
+    }
+
+    /// Makes the caches of this process give way to requests between the governor's steps. Only the first call has an effect.
+    pub fn reclaim_from(&self, process: impl Process + Send + Sync + 'static) {
+        self.process.get_or_init(|| Box::new(process));
+    }
+
+    fn without_caches(&self, used_bytes: u64) -> u64 {
+        used_bytes.saturating_sub(self.process.get().map_or(0, |process| process.cached_bytes()))
+    }
+
+    /// Whether the memory use stays within `ceiling_bytes` if it grows by `bytes`. Drops the caches if only they are in the way.
+    pub fn make_room(&self, bytes: u64, ceiling_bytes: u64) -> bool {
+        let fits = |used_bytes: u64| used_bytes + bytes <= ceiling_bytes;
+        let used_bytes = self.measure();
+        if fits(used_bytes) {
+            return true;
+        }
+
+        let Some(process) = self.process.get().filter(|_| fits(self.without_caches(used_bytes))) else { return false };
+        process.drop_caches();
+        process.return_pages();
+        fits(self.measure())
     }
 
     /// Measures the current memory use in bytes, bypassing the cached reading.
@@ -298,7 +343,7 @@ impl Footprint {
     }
 
     /// Whether costly requests need a turn. A burst can fill the memory before the governor's next step, so this method
-    /// also measures, and wakes the governor.
+    /// also measures, and wakes the governor. Caches don't count, because the governor is about to drop them.
     pub fn is_short(&self) -> bool {
         let mut latest = self.latest.lock();
         if latest.reading.level > Level::Ample {
@@ -309,9 +354,11 @@ impl Footprint {
             *latest = CachedReading::new(Reading { used_bytes: self.measure(), ..latest.reading }, Instant::now());
             if latest.reading.bytes_until_short() == 0 {
                 self.alarm.notify_one();
+                let short_bytes = latest.reading.usable_bytes(SHORT_PERCENT);
+                latest.is_burst = self.without_caches(latest.reading.used_bytes) >= short_bytes;
             }
         }
-        latest.reading.bytes_until_short() == 0
+        latest.is_burst
     }
 
     /// Whether `bytes` more fit into the usable memory. If not, allocating them could get the process killed, so the caller
@@ -320,7 +367,7 @@ impl Footprint {
         let is_short = self.is_short();
         let reading = self.reading();
         let is_far_from_limit = !is_short && bytes < reading.bytes_until_short();
-        let has_room = is_far_from_limit || self.measure() + bytes <= reading.with_supported_limit().usable_bytes(100);
+        let has_room = is_far_from_limit || self.make_room(bytes, reading.with_supported_limit().usable_bytes(100));
         if !has_room {
             METRICS.count("refused_request");
         }
@@ -383,6 +430,10 @@ mod tests {
             self.freed.set(0);
         }
 
+        fn cached_bytes(&self) -> u64 {
+            PERCENT * self.cached.get()
+        }
+
         fn drop_caches(&self) {
             self.freed.set(self.freed.get() + self.cached.take());
         }
@@ -415,6 +466,39 @@ mod tests {
     }
 
     #[test]
+    fn small_caches_neither_raise_nor_prolong_a_level() {
+        let levels = run([[74, 5, 0], [74, 1, 0], [85, 0, 0], [79, 1, 0], [69, 1, 0]]).map(|(level, ..)| level);
+        assert_eq!(levels, [Ample, Ample, Exhausted, Short, Ample]);
+    }
+
+    #[test]
+    fn caches_give_way_to_a_request_before_the_governor_has_noticed_them() {
+        static CACHED: AtomicU64 = AtomicU64::new(30 * PERCENT);
+        struct Caching;
+        impl Process for Caching {
+            fn used_bytes(&self) -> u64 {
+                60 * PERCENT + self.cached_bytes()
+            }
+
+            fn return_pages(&self) {}
+
+            fn cached_bytes(&self) -> u64 {
+                CACHED.load(Relaxed)
+            }
+
+            fn drop_caches(&self) {
+                CACHED.store(0, Relaxed);
+            }
+        }
+
+        let footprint = Footprint::new(LIMIT, || Caching.used_bytes());
+        footprint.reclaim_from(Caching);
+        assert!(!footprint.is_short());
+        let outcomes = [10, 41, 40].map(|more| (footprint.has_room(more * PERCENT), Caching.cached_bytes() / PERCENT));
+        assert_eq!(outcomes, [(true, 30), (false, 30), (true, 0)]);
+    }
+
+    #[test]
     fn shortage_ends_below_its_threshold() {
         assert_eq!(levels([74, 75, 70, 69, 74]), [Ample, Short, Short, Ample, Ample]);
         assert_eq!(levels([84, 85, 80, 79, 84]), [Short, Exhausted, Exhausted, Short, Short]);
@@ -437,7 +521,6 @@ mod tests {
             let model = Model::default();
             let mut level = Ample;
             let mut refusals = 0;
-            let mut needless = 0;
             for step in 0..2000 {
                 let grow = |part: &Cell<u64>, more: u64| part.set(part.get() + more);
                 grow(&model.live, if level == Exhausted { 0 } else { rng.random_range(0..5) });
@@ -448,8 +531,12 @@ mod tests {
                 }
                 assert!(model.used_bytes() < 100 * PERCENT, "seed {seed}");
                 level = governor.step(&model).level;
-                needless = if level == Exhausted && model.live.get() < 80 { needless + 1 } else { 0 };
-                assert!(needless <= 20, "seed {seed}");
+                let min_live = match level {
+                    Ample => 0,
+                    Short => 70,
+                    Exhausted => 80,
+                };
+                assert!(model.live.get() >= min_live, "seed {seed}");
                 refusals += u32::from(level == Exhausted);
             }
             assert!(refusals > 0, "seed {seed}");

@@ -1,7 +1,10 @@
 //! Divides the memory limit of a replica among its objects, caches and buffers.
 //!
 //! Each budget is a share of the limit, up to a size beyond which more is of no use. The shares add up to more than the
-//! whole, because the buffers for clients are never all full at once. docs/design/memory.md has the table.
+//! whole, because the buffers for clients are never all full at once. docs/design/memory.md has the table. The caches' shares are in
+//! `kontiki_api::cache::budgets`.
+
+use kontiki_api::cache::budgets;
 
 use crate::cgroup::memory_limit;
 
@@ -12,9 +15,11 @@ const MIB: u64 = 1 << 20;
 pub const MIN_LIMIT_BYTES: u64 = 91 * MIB;
 /// What a replica needs without objects: its code, its types, and the generation of OpenAPI documents.
 const BASE_BYTES: u64 = 64 * MIB;
-const CONNECTION_BYTES: u64 = 32 * KIB;
-const WATCH_BYTES: u64 = 6 * KIB;
-const INDEX_ENTRY_BYTES: u64 = 50;
+pub(crate) const CONNECTION_BYTES: u64 = 32 * KIB;
+pub(crate) const WATCH_BYTES: u64 = 6 * KIB;
+/// The memory of one entry in a list index.
+#[doc(hidden)]
+pub const INDEX_ENTRY_BYTES: usize = 50;
 /// Each core gets six threads, with their stacks and the allocator's caches.
 const CORE_BYTES: u64 = 64 * MIB;
 
@@ -47,23 +52,17 @@ impl MemoryLimit {
 
     /// The cache of objects in protobuf, in other versions and as table rows.
     pub fn encoded_objects(self) -> usize {
-        self.share(32, MIB, 128 * MIB)
+        budgets::ENCODED_OBJECTS.bytes(self.0)
     }
 
     /// The cache of each version of OpenAPI.
     pub fn openapi(self) -> usize {
-        self.share(32, 2 * MIB, 128 * MIB)
+        budgets::OPENAPI_V2.bytes(self.0)
     }
 
     /// The cache of decoded parameters of admission policies.
     pub fn policy_params(self) -> usize {
-        self.share(64, MIB, 16 * MIB)
-    }
-
-    /// The cache of compiled regular expressions. The largest one must fit.
-    #[doc(hidden)]
-    pub fn patterns(self) -> usize {
-        self.share(16, 20 * MIB, 128 * MIB)
+        budgets::POLICY_PARAMS.bytes(self.0)
     }
 
     /// The versions of custom resources that have their own series of metrics. Each takes about 50 KiB, and as much in a scrape.
@@ -74,7 +73,7 @@ impl MemoryLimit {
 
     /// The number of entries in all label and field indexes for lists.
     pub fn index_entries(self) -> usize {
-        self.share(64 * INDEX_ENTRY_BYTES, 0, 1_000_000)
+        budgets::LIST_INDEXES.bytes(self.0) / INDEX_ENTRY_BYTES
     }
 
     /// Request bodies and unread responses. A client gets half of it, which must hold the largest body.
@@ -130,5 +129,26 @@ impl MemoryLimit {
     /// The limit divided by `divisor`, but at least `min` and at most `max`.
     fn share(self, divisor: u64, min: u64, max: u64) -> usize {
         usize::try_from((self.0 / divisor).clamp(min, max)).unwrap_or(usize::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_caches_together_fit_next_to_the_objects_and_the_database() {
+        for limit in (MIN_LIMIT_BYTES..64 << 30).step_by(MIB as usize).map(MemoryLimit) {
+            let caches: u64 = budgets::ALL.iter().map(|budget| budget.bytes(limit.0) as u64).sum();
+            let max_caches = if limit.0 < 256 * MIB { limit.0 / 2 } else { limit.0 / 3 };
+            assert!(caches <= max_caches, "{caches} of {limit:?}");
+            assert!(caches + limit.objects() + limit.history() + limit.database() as u64 <= limit.0, "{limit:?}");
+        }
+    }
+
+    #[test]
+    fn cache_reserves_are_small_on_the_smallest_replica() {
+        let reserves: u64 = budgets::ALL.iter().map(|budget| budget.reserve_bytes).sum();
+        assert!(reserves <= MIN_LIMIT_BYTES / 64, "{reserves}");
     }
 }

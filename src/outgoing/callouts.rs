@@ -5,6 +5,8 @@
 //! `NAME.NAMESPACE.svc`. Error messages are worded like client-go's, which runbooks and web pages quote.
 
 mod error;
+#[doc(hidden)]
+pub mod hosts;
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -16,13 +18,13 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body::Body;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
-use kontiki_api::cache::Cache;
+use kontiki_api::cache::{Cache, HeapSize, budgets};
 use kontiki_api::codec::{ExpectedKind, decode_untyped};
 use kontiki_api::discovery::{join as group_version, split};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
 use kontiki_base::backoff::Backoff;
-use kontiki_base::metrics::{Counted, counters, gauge};
+use kontiki_base::metrics::{Counted, gauge};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::{Owner, compute};
 use kontiki_pki::Pair;
@@ -32,7 +34,7 @@ use kontiki_pki::tls::{Trust, UNREADABLE_BUNDLE, client_config};
 use kontiki_pki::{pem, text};
 use kontiki_storage::Store;
 use parking_lot::Mutex;
-use prometheus::{IntCounterVec, IntGauge};
+use prometheus::IntGauge;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -57,8 +59,10 @@ pub const MAX_REVIEWS: usize = 1000;
 /// The number of attempts to call a webhook for authentication or authorization.
 pub const ATTEMPTS: u32 = 5;
 const BACKOFF: Backoff = Backoff::of_webhooks(Duration::from_millis(500));
-/// Maximum number of cached clients.
-const MAX_CLIENTS: usize = 200;
+/// The estimated memory of a client without its certificates and connections. Most of it is for TLS sessions.
+const CLIENT_BYTES: usize = 20 << 10;
+/// The estimated memory of the operating system's CA certificates.
+const SYSTEM_TRUST_BYTES: usize = 256 << 10;
 /// Maximum size of the response to an empty review.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// The limit grows by this multiple of the review size. A patch can contain a whole object, and a conversion can make
@@ -74,12 +78,6 @@ const MAX_QUOTED_BYTES: usize = 2048;
 const MAX_RETRIES: usize = 10;
 const MAX_REDIRECTS: usize = 10;
 
-static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    let help = "Calls of webhooks, by the status code of their last response. The code is <error> if there was none.";
-    counters("rest_client_requests_total", help, &["code", "method", "host"])
-});
-kontiki_base::catalog_metrics!(REQUESTS);
-
 static WAITING_RESPONSES: LazyLock<IntGauge> = LazyLock::new(|| {
     let help = "Number of large webhook responses queued for decoding behind others from the same webhook.";
     gauge("kontiki_webhook_responses_waiting", help)
@@ -92,7 +90,7 @@ pub struct Callouts {
     /// For resolving services.
     store: Store,
     /// The permits of webhooks that are in use, by URL.
-    permits: Mutex<HashMap<Arc<str>, Permits>>,
+    permits: Mutex<HashMap<String, Permits>>,
     /// The lock lets concurrent first calls share one client.
     clients: Mutex<Cache<ClientSettings, Client>>,
     runtime: Handle,
@@ -104,6 +102,25 @@ struct ClientSettings {
     network: Network,
     trust: Trust,
     certificate: Option<String>,
+}
+
+impl HeapSize for ClientSettings {
+    fn heap_bytes(&self) -> usize {
+        // Certificates count twice, because the client has a parsed copy.
+        let trust_bytes = match &self.trust {
+            Trust::Bundle(pem) => 2 * pem.heap_bytes(),
+            Trust::System => SYSTEM_TRUST_BYTES,
+            Trust::Anybody => 0,
+        };
+        trust_bytes + 2 * self.certificate.heap_bytes()
+    }
+}
+
+#[doc(hidden)]
+impl HeapSize for Client {
+    fn heap_bytes(&self) -> usize {
+        CLIENT_BYTES
+    }
 }
 
 /// The limits of one webhook. Clones share them.
@@ -139,7 +156,7 @@ impl Callouts {
             egress: egress.clone(),
             store,
             permits: Mutex::default(),
-            clients: Mutex::new(Cache::new("webhook_clients", MAX_CLIENTS)),
+            clients: Mutex::new(Cache::within(budgets::WEBHOOK_CLIENTS)),
             runtime: Handle::current(),
         }
     }
@@ -159,7 +176,7 @@ impl Callouts {
         }
         let client = Client::new(self.route(network), &settings.trust, identity)
             .map_err(|cause| CalloutError::new(500, cause))?;
-        clients.insert(settings, client.clone());
+        clients.put(settings, client.clone());
         Ok(client)
     }
 
@@ -192,7 +209,7 @@ impl Callouts {
             )?),
         };
 
-        let url: Arc<str> = url.into();
+        let url = hosts::track(url.into());
         Ok(Webhook {
             access,
             permits: self.permits(&url),
@@ -204,10 +221,10 @@ impl Callouts {
     }
 
     /// Returns the limits that all webhooks with this URL share, and forgets those that no webhook uses any more.
-    fn permits(&self, url: &Arc<str>) -> Permits {
+    fn permits(&self, url: &str) -> Permits {
         let mut by_url = self.permits.lock();
         by_url.retain(|_, permits| Arc::strong_count(&permits.reviews) > 1);
-        by_url.entry(url.clone()).or_insert_with(Permits::new).clone()
+        by_url.entry(url.to_owned()).or_insert_with(Permits::new).clone()
     }
 }
 
@@ -364,7 +381,7 @@ impl Webhook {
         let session = Session::new(kubeconfig.clone(), route).map_err(|cause| CalloutError::new(500, cause))?;
         Ok(Webhook {
             access: Access::Session(Arc::new(session)),
-            url: urls::for_kubeconfig(&kubeconfig.server).into(),
+            url: hosts::track(urls::for_kubeconfig(&kubeconfig.server).into()),
             permits: Permits::new(),
             headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver"))]),
             runtime: Handle::current(),
@@ -444,7 +461,7 @@ impl Webhook {
         let call = async move {
             let response = timeout_at(deadline, webhook.exchange(&url, body)).await;
             let response = response.unwrap_or_else(|_| Err(CalloutError::timeout(&url)));
-            webhook.count(response.as_ref().ok());
+            hosts::count_call(&webhook.url, response.as_ref().ok());
             response
         };
 
@@ -453,16 +470,6 @@ impl Webhook {
         calls.spawn_on(call, &self.runtime);
         let response = calls.join_next().await.and_then(Result::ok);
         response.unwrap_or_else(|| Err(CalloutError::unavailable("error calling webhook")))
-    }
-
-    /// Counts a call under the configured host, so that redirects add no label values.
-    fn count(&self, response: Option<&WebhookResponse>) {
-        let code = response.map_or_else(|| "<error>".to_owned(), |response| response.status.to_string());
-        let uri = self.url.parse::<Uri>().ok();
-        let authority = uri.as_ref().and_then(Uri::authority).map_or("none", |authority| authority.as_str());
-        // A kubeconfig's URL may have a password.
-        let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-        REQUESTS.with_label_values(&[code.as_str(), "POST", host]).inc();
     }
 
     /// Sends the review. Retries on `Retry-After`, like client-go.

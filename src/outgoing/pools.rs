@@ -3,13 +3,14 @@
 //! A pod that becomes unready keeps its connections open. Each endpoint therefore has its own pool, and each request first
 //! picks an endpoint. Requests in flight are unaffected, and connections that are no longer picked close at their idle timeout.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioExecutor;
-use kontiki_api::cache::Cache;
+use kontiki_api::cache::{Cache, HeapSize, budgets};
 use kontiki_api::error::ApiError;
 use kontiki_pki::proxy::Origin;
 use kontiki_storage::Revision;
@@ -25,21 +26,49 @@ use crate::{resend, services};
 const MAX_IDLE_CONNECTIONS: usize = 25;
 /// Applies to the TCP and the TLS handshake separately. The timeout of the call usually expires earlier.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_ENDPOINT_POOLS: usize = 256;
-const MAX_CACHED_SERVICES: usize = 64;
+/// The estimated memory of a pool with one connection, which is all that HTTP/2 needs.
+const POOL_BYTES: usize = 32 << 10;
 /// Maximum number of endpoints that one request tries to connect to. A crashed pod stays ready until its kubelet reports it.
 const MAX_ENDPOINT_ATTEMPTS: usize = 3;
 
+/// The pools of all clients, by endpoint. Each pool still separates service names, against which certificates are verified.
+static ENDPOINT_POOLS: LazyLock<Cache<Address, EndpointPool>> =
+    LazyLock::new(|| Cache::within(budgets::ENDPOINT_POOLS));
+/// The ready endpoints by service. Saves reading all EndpointSlices of a namespace for each request.
+static READY_ENDPOINTS: LazyLock<Cache<Address, Arc<ReadyEndpoints>>> =
+    LazyLock::new(|| Cache::within(budgets::READY_ENDPOINTS));
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+
 /// All connections that share a route and TLS settings.
 pub(crate) struct Pools {
+    /// Separates the cache entries of different routes and TLS settings.
+    id: u64,
     route: Route,
     connector: Connector,
     /// For hosts that aren't services.
     by_host: PooledClient,
-    /// By the endpoint's `host:port`. Each pool still separates service names, against which certificates are verified.
-    by_endpoint: Cache<String, PooledClient>,
-    /// By the service's `host:port`. Saves reading all EndpointSlices of a namespace for each request.
-    ready_endpoints: Cache<String, Arc<ReadyEndpoints>>,
+}
+
+/// A service or an endpoint, as one [`Pools`] reaches it.
+#[derive(PartialEq, Eq, Hash)]
+struct Address {
+    pools_id: u64,
+    host_and_port: String,
+}
+
+impl HeapSize for Address {
+    fn heap_bytes(&self) -> usize {
+        self.host_and_port.heap_bytes()
+    }
+}
+
+#[derive(Clone)]
+struct EndpointPool(PooledClient);
+
+impl HeapSize for EndpointPool {
+    fn heap_bytes(&self) -> usize {
+        POOL_BYTES
+    }
 }
 
 struct ReadyEndpoints {
@@ -48,15 +77,27 @@ struct ReadyEndpoints {
     addresses: Vec<String>,
 }
 
+impl HeapSize for ReadyEndpoints {
+    fn heap_bytes(&self) -> usize {
+        self.addresses.heap_bytes()
+    }
+}
+
+impl Drop for Pools {
+    fn drop(&mut self) {
+        ENDPOINT_POOLS.retain(|address| address.pools_id != self.id);
+        READY_ENDPOINTS.retain(|address| address.pools_id != self.id);
+    }
+}
+
 impl Pools {
     pub fn new(route: Route, tls: ClientConfig) -> Pools {
         let connector = Connector::for_webhooks(route.clone(), tls, CONNECT_TIMEOUT);
         Pools {
+            id: NEXT_ID.fetch_add(1, Relaxed),
             route,
             by_host: connector.clone().pool(TokioExecutor::new(), MAX_IDLE_CONNECTIONS),
             connector,
-            by_endpoint: Cache::new("endpoint_pools", MAX_ENDPOINT_POOLS),
-            ready_endpoints: Cache::new("ready_endpoints", MAX_CACHED_SERVICES),
         }
     }
 
@@ -81,9 +122,11 @@ impl Pools {
 
     /// Sends a request to one endpoint of the service in its URI.
     pub async fn send_to(&self, endpoint: &str, request: Request<Outgoing>) -> Result<Response<Incoming>, SendError> {
-        let pool = self.by_endpoint.get(endpoint).unwrap_or_else(|| {
-            let pool = self.connector.pinned_to(endpoint).pool(TokioExecutor::new(), MAX_IDLE_CONNECTIONS);
-            self.by_endpoint.insert(endpoint.to_owned(), pool.clone());
+        let address = Address { pools_id: self.id, host_and_port: endpoint.to_owned() };
+        let EndpointPool(pool) = ENDPOINT_POOLS.get(&address).unwrap_or_else(|| {
+            let pool =
+                EndpointPool(self.connector.pinned_to(endpoint).pool(TokioExecutor::new(), MAX_IDLE_CONNECTIONS));
+            ENDPOINT_POOLS.put(address, pool.clone());
             pool
         });
         resend::send(&pool, request).await.map_err(|error| SendError::from(&error))
@@ -106,13 +149,13 @@ impl Pools {
 
         let view = store.view();
         let revision = services::last_change(&view);
-        let key = server.authority();
-        let ready = match self.ready_endpoints.get(&key) {
+        let key = Address { pools_id: self.id, host_and_port: server.authority() };
+        let ready = match READY_ENDPOINTS.get(&key) {
             Some(cached) if cached.revision == revision => cached,
             _ => {
                 let addresses = services::ready_endpoints(&view, namespace, name, server.port)?;
                 let ready = Arc::new(ReadyEndpoints { revision, addresses });
-                self.ready_endpoints.insert(key, ready.clone());
+                READY_ENDPOINTS.put(key, ready.clone());
                 ready
             }
         };

@@ -6,12 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_api::kinds::go_regex;
+use kontiki_api::cache::{self, Managed, Size, budgets};
 use kontiki_base::metrics::series::CUSTOM_RESOURCES;
 use kontiki_limits::MemoryLimit;
+use kontiki_limits::breakdown::Shortage;
 use kontiki_limits::footprint::{self, Governor, Level, Process};
 use kontiki_limits::sizing::MIN_LIMIT_BYTES;
 use kontiki_raft::Replica;
+use kontiki_storage::Store;
 use kontiki_store::quota::{EXHAUSTED, Pressure, Quota};
 use tikv_jemalloc_ctl::{Access, AsName};
 use tokio::time::{Instant, sleep, timeout};
@@ -35,7 +37,7 @@ const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Sizes the process-wide caches.
 pub fn limit_statics(limit: MemoryLimit) {
     versions::limit_cache(limit.encoded_objects());
-    go_regex::limit_cache(limit.patterns());
+    cache::set_memory_limit(limit.0);
     CUSTOM_RESOURCES.set_limit(limit.resources_with_series());
 }
 
@@ -44,20 +46,25 @@ pub async fn govern(server: Arc<Server>) {
     let footprint = server.context.quota.footprint();
     let name = server.context.replica.name();
     let mut governor = Governor::new(server.context.memory_limit);
-    let process = ThisProcess(server.clone());
+    footprint.reclaim_from(ThisProcess);
+    let store_views = Arc::new(StoreViews(server.context.replica.store().clone()));
+    cache::register(budgets::STORE_VIEWS, &store_views);
+
     let mut logged = Level::Ample;
     let mut quiet_until = Instant::now();
     loop {
         kontiki_base::tasks::progress(super::loops::MAX_STALL);
-        let reading = governor.step(&process);
+        let reading = governor.step(&ThisProcess);
+        // First, so that even the first rejected write names the cause.
+        Shortage::publish(reading, || kontiki_server::memory::breakdown(&server));
         footprint.publish(reading);
         if reading.level > logged || reading.level < logged && Instant::now() >= quiet_until {
             logged = reading.level;
             quiet_until = Instant::now() + MIN_LOG_INTERVAL;
             match reading.level {
                 Level::Ample => tracing::info!("no longer near the memory limit: {name} {reading}"),
-                Level::Short => tracing::warn!("near the memory limit: {name} {reading}"),
-                Level::Exhausted => tracing::error!("at the memory limit: {name} {reading}"),
+                Level::Short => tracing::warn!("near the memory limit: {name} {}", Shortage::explain(reading)),
+                Level::Exhausted => tracing::error!("at the memory limit: {name} {}", Shortage::explain(reading)),
             }
         }
         match reading.level {
@@ -89,11 +96,11 @@ pub async fn share_exhaustion(server: Arc<Server>) {
     }
 }
 
-struct ThisProcess(Arc<Server>);
+struct ThisProcess;
 
 impl Process for ThisProcess {
     fn used_bytes(&self) -> u64 {
-        self.0.context.quota.footprint().measure()
+        kontiki_limits::sockets::process_bytes()
     }
 
     /// jemalloc returns the freed pages of an arena when their lifetime is set to 0. Its command to purge needs unsafe code.
@@ -106,16 +113,29 @@ impl Process for ThisProcess {
         }
     }
 
-    /// Answers of webhooks and verified tokens stay: they are small, and can't be computed without other servers.
+    fn cached_bytes(&self) -> u64 {
+        cache::sheddable_bytes()
+    }
+
     fn drop_caches(&self) {
         footprint::METRICS.count("dropped_caches");
-        versions::clear_cache();
-        go_regex::clear_cache();
-        self.0.openapi.clear_caches();
-        self.0.context.indexes.retain(|_| false);
-        for definition in self.0.context.registry().resources().filter_map(|resource| resource.definition()) {
-            definition.versions.iter().for_each(|version| version.drop_compiled());
-        }
+        cache::shed(Instant::now().into_std());
+    }
+}
+
+/// The store's caches. The storage crate doesn't know the registry of caches.
+struct StoreViews(Store);
+
+impl Managed for StoreViews {
+    fn size(&self) -> Size {
+        Size { bytes: self.0.cached_bytes(), ..Size::default() }
+    }
+
+    /// The store drops its entries when their revisions leave the event history.
+    fn sweep(&self, _now: std::time::Instant) {}
+
+    fn shed(&self, _reserve_bytes: u64, _now: std::time::Instant) {
+        self.0.drop_caches();
     }
 }
 

@@ -30,7 +30,6 @@ use kontiki_store::decode_stored;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value};
 
-pub use self::cache::clear_cache;
 use self::cache::{Content, Form, insert};
 pub use self::cache::{Derived, Slot, evict_idle, limit_cache};
 pub use self::listed::{Item, Listed};

@@ -76,14 +76,15 @@ pub async fn answer(
 fn check_memory(server: &Server, v2: Option<Encoding>) -> Result<()> {
     let limit = server.context.memory_limit.0;
     let footprint = server.context.quota.footprint();
-    if server.openapi.has_builtin(v2) || footprint.measure() + GENERATION_BYTES <= limit {
+    if server.openapi.has_builtin(v2) || footprint.make_room(GENERATION_BYTES, limit) {
         return Ok(());
     }
+    let cause = crate::memory::breakdown(server).cause();
     Err(ApiError::too_many_requests(format!(
-        "out of memory: replica {} needs {} MiB below its memory limit to generate this document. Delete objects, or restart \
-         it with a higher memory limit",
+        "out of memory: replica {} needs {} MiB below its memory limit to generate this document. {cause}. {}",
         server.context.replica.name(),
-        GENERATION_BYTES >> 20
+        GENERATION_BYTES >> 20,
+        cause.part.advice()
     )))
 }
 

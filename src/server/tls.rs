@@ -4,10 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use kontiki_api::cache::{Cache, budgets};
 use kontiki_base::config::ConfigError;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{ClientHello, ResolvesServerCert, StoresServerSessions};
 use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, SupportedCipherSuite, version};
 
@@ -158,7 +159,31 @@ pub fn server_config(
         .with_client_cert_verifier(clients)
         .with_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    config.session_storage = Arc::new(Sessions(Cache::within(budgets::TLS_SESSIONS)));
     Ok(config)
+}
+
+/// The TLS sessions that clients can resume. Each contains the client's certificate chain, so they are limited by size.
+#[derive(Debug)]
+struct Sessions(Cache<Vec<u8>, Vec<u8>>);
+
+impl StoresServerSessions for Sessions {
+    fn put(&self, id: Vec<u8>, session: Vec<u8>) -> bool {
+        self.0.put(id, session);
+        true
+    }
+
+    fn get(&self, id: &[u8]) -> Option<Vec<u8>> {
+        self.0.get(id)
+    }
+
+    fn take(&self, id: &[u8]) -> Option<Vec<u8>> {
+        self.0.take(id)
+    }
+
+    fn can_cache(&self) -> bool {
+        true
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_api::cache::HeapSize;
 use kontiki_api::codec::ExpectedKind;
 use kontiki_api::object::Fields;
 use kontiki_auth::answers::{Answers, Key};
@@ -65,6 +66,12 @@ struct Status {
     allowed: Option<bool>,
     reason: Option<String>,
     audit_annotations: Option<BTreeMap<String, String>>,
+}
+
+impl HeapSize for Status {
+    fn heap_bytes(&self) -> usize {
+        self.reason.heap_bytes() + self.audit_annotations.heap_bytes()
+    }
 }
 
 fn validate(admission: &mut Admission<'_>, pod: &Value) -> Decided<()> {

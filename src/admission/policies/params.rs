@@ -1,25 +1,17 @@
 //! The parameters of a binding: objects that the expressions of its policy see as `params`. A binding can select
 //! thousands of objects, so each one is decoded only when the policy is evaluated with it.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use kontiki_api::cache::Cache;
-use kontiki_api::codec::{Media, bounds};
+use kontiki_api::cache::{Cache, HeapSize, allocation_bytes, budgets};
 use kontiki_api::discovery::Resource;
-use kontiki_base::metrics::gauge;
 use kontiki_limits::MemoryLimit;
 use kontiki_outgoing::external::Decided;
-use kontiki_storage::{Condition, Kept, Key, Record, Revision};
-use prometheus::IntGauge;
+use kontiki_storage::{Condition, Kept, Key, Revision};
 use serde_json::Value;
 
 use super::compiled::ParamRef;
 use crate::subject::Subject;
-
-static CACHED_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
-    gauge("kontiki_policy_params_bytes", "Estimated memory of the cached parameters of admission policies.")
-});
-kontiki_base::catalog_metrics!(CACHED_BYTES);
 
 /// A stored parameter.
 pub struct Param {
@@ -42,11 +34,20 @@ impl Param {
 /// Finds parameters in the snapshot that a write is based on, and caches decoded ones.
 pub struct Params {
     cache: Cache<VersionedKey, (Revision, Arc<Value>)>,
-    max_bytes: usize,
 }
 
 /// The key of a record, and the version that it was decoded to.
-type VersionedKey = (Key, String);
+#[derive(PartialEq, Eq, Hash)]
+struct VersionedKey {
+    key: Key,
+    api_version: String,
+}
+
+impl HeapSize for VersionedKey {
+    fn heap_bytes(&self) -> usize {
+        allocation_bytes(self.key.as_str().len()) + self.api_version.heap_bytes()
+    }
+}
 
 impl Default for Params {
     fn default() -> Params {
@@ -56,15 +57,7 @@ impl Default for Params {
 
 impl Params {
     pub fn new(max_bytes: usize) -> Params {
-        Params { cache: Cache::new("policy_params", max_bytes), max_bytes }
-    }
-
-    fn insert(&self, key: VersionedKey, record: &Record, object: Arc<Value>) {
-        // The accounted size is capped at 90% of the cache so that a huge parameter fits. Otherwise every write would
-        // decode it again.
-        let bytes = bounds::decoded_size(Media::Json, &record.value).min(self.max_bytes / 10 * 9);
-        self.cache.insert_sized(key, (record.modified, object), bytes);
-        CACHED_BYTES.set(self.cache.size() as i64);
+        Params { cache: Cache::with_limit(budgets::POLICY_PARAMS, max_bytes) }
     }
 
     /// Returns the parameters that a binding refers to, ordered by key, or the error in the reference.
@@ -110,13 +103,13 @@ impl Params {
     /// Returns a parameter as expressions see it.
     pub fn object(&self, param: &Param, subject: &Subject<'_>) -> Decided<Arc<Value>> {
         let Param { record, resource } = param;
-        let key = (record.key().clone(), resource.api_version());
+        let key = VersionedKey { key: record.key().clone(), api_version: resource.api_version() };
         if let Some((_, object)) = self.cache.get(&key).filter(|(revision, _)| *revision == record.modified()) {
             return Ok(object);
         }
         let record = &record.open();
         let object = Arc::new(subject.request.converter().to_version(resource, kontiki_store::decode_stored(record)?)?);
-        self.insert(key, record, object.clone());
+        self.cache.put(key, (record.modified, object.clone()));
         Ok(object)
     }
 }
@@ -124,18 +117,15 @@ impl Params {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kontiki_base::fixtures;
 
     #[test]
     fn cached_parameters_are_limited_by_their_memory() {
-        let (_dir, store) = fixtures::open();
-        fixtures::put(&store, [("configmaps/a/b", " ".repeat(Params::default().max_bytes / 3 - 100))]);
-        let view = store.view();
-        let params = Params::default();
-        let record = view.get("configmaps/a/b").unwrap();
+        const PARAM_BYTES: usize = 1 << 20;
+        let params = Params::new(4 * PARAM_BYTES);
+        let object = Arc::new(Value::from(" ".repeat(PARAM_BYTES)));
         let sizes = (0..5).map(|n| {
-            params.insert((n.to_string().into(), "v1".into()), record, Arc::default());
-            params.cache.size() / bounds::decoded_size(Media::Json, &record.value) as u64
+            params.cache.put(VersionedKey { key: n.to_string().into(), api_version: "v1".into() }, (1, object.clone()));
+            params.cache.size() / PARAM_BYTES as u64
         });
         assert_eq!(sizes.collect::<Vec<_>>(), [1, 2, 3, 3, 3]);
     }

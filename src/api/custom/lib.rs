@@ -19,6 +19,7 @@ pub mod field_path;
 #[doc(hidden)]
 pub mod json_path;
 mod kind;
+mod lazy_schema;
 mod openapi;
 #[cfg(test)]
 mod property_tests;
@@ -32,25 +33,20 @@ mod validate;
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
-use std::io::{Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering as Atomic};
-use std::sync::{Arc, OnceLock};
 
-use flate2::Compression;
-use flate2::read::DeflateDecoder;
-use flate2::write::DeflateEncoder;
-use parking_lot::RwLock;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
 use columns::Column;
 use embedded::Malformed;
+use kontiki_values::cache::HeapSize;
 use kontiki_values::codec::bounds::Report;
 use kontiki_values::object::Fields;
 use kontiki_values::openapi::PRESERVE;
 use kontiki_values::schema::{Node, Schema, TypeId};
-use rules::Rules;
-use shape::Shape;
+use lazy_schema::LazySchema;
 
 /// The accepted names of a CRD.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -329,18 +325,10 @@ impl Version {
         self.compiled.pinned_schema.get_or_init(|| self.schema()).node()
     }
 
-    /// Returns the same schema as [`Version::node`], but lets [`Version::drop_compiled`] free it after the request.
+    /// Returns the same schema as [`Version::node`], but lets the cache free it after the request.
     #[doc(hidden)]
     pub fn schema(&self) -> Arc<FieldSchema> {
-        self.compiled.schema.get(|| FieldSchema(schema::build(&self.compiled.shape())))
-    }
-
-    /// Frees what can be compiled again when it is needed.
-    #[doc(hidden)]
-    pub fn drop_compiled(&self) {
-        self.compiled.shape.dispose();
-        self.compiled.schema.dispose();
-        self.compiled.rules.dispose();
+        self.compiled.field_schema()
     }
 
     /// Updates an object that was read from the store to the current schema: prunes unknown fields and applies
@@ -369,20 +357,6 @@ impl Version {
     }
 }
 
-/// A schema that is compiled on first use.
-#[derive(Debug)]
-struct LazySchema {
-    /// The schema as compressed JSON.
-    source: Box<[u8]>,
-    /// The SHA-256 hash of the uncompressed JSON.
-    digest: [u8; 32],
-    shape: Disposable<Shape>,
-    schema: Disposable<FieldSchema>,
-    /// Keeps `schema` alive once [`Version::node`] has lent out a reference to it.
-    pinned_schema: OnceLock<Arc<FieldSchema>>,
-    rules: Disposable<Rules>,
-}
-
 /// The schema of a custom resource for field management, and the ID of its root type.
 #[doc(hidden)]
 #[derive(Debug)]
@@ -395,50 +369,10 @@ impl FieldSchema {
     }
 }
 
-/// A value that is computed on first use, and again after it was dropped.
-#[derive(Debug)]
-struct Disposable<T>(RwLock<Option<Arc<T>>>);
-
-impl<T> Disposable<T> {
-    fn get(&self, compute: impl FnOnce() -> T) -> Arc<T> {
-        let cached = self.0.read().clone();
-        cached.unwrap_or_else(|| self.0.write().get_or_insert_with(|| Arc::new(compute())).clone())
-    }
-
-    /// Drops the value unless it is locked, so that this never waits for a computation.
-    fn dispose(&self) {
-        drop(self.0.try_write().and_then(|mut value| value.take()));
-    }
-}
-
-impl LazySchema {
-    fn new(text: &str, digest: [u8; 32]) -> LazySchema {
-        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
-        // Writing into memory can't fail.
-        let _ = encoder.write_all(text.as_bytes());
-        LazySchema {
-            source: encoder.finish().unwrap_or_default().into(),
-            digest,
-            shape: Disposable(RwLock::default()),
-            schema: Disposable(RwLock::default()),
-            pinned_schema: OnceLock::new(),
-            rules: Disposable(RwLock::default()),
-        }
-    }
-
-    /// Decompresses and parses the OpenAPI schema.
-    fn source(&self) -> Value {
-        let mut text = Vec::new();
-        let _ = DeflateDecoder::new(&*self.source).read_to_end(&mut text);
-        serde_json::from_slice(&text).unwrap_or_default()
-    }
-
-    fn shape(&self) -> Arc<Shape> {
-        self.shape.get(|| Shape::compile(&self.source()))
-    }
-
-    fn rules(&self) -> Arc<Rules> {
-        self.rules.get(|| Rules::compile(&self.source(), true))
+impl HeapSize for FieldSchema {
+    fn heap_bytes(&self) -> usize {
+        let (schema, _) = &self.0;
+        schema.heap_bytes()
     }
 }
 
@@ -459,11 +393,15 @@ mod tests {
         let schema = Arc::downgrade(&version.schema());
         let counts = || [shape.strong_count(), schema.strong_count(), rules.strong_count()];
         assert_eq!(counts(), [1; 3]);
-        version.drop_compiled();
+        version.compiled.evict();
         assert_eq!(counts(), [0; 3]);
         let mut object = json!({"unknown": 1});
         version.refresh(&mut object);
         assert_eq!(object, json!({"a": "x"}));
+
+        let shape = Arc::downgrade(&version.compiled.shape());
+        drop(definition);
+        assert_eq!(shape.strong_count(), 0);
     }
 
     #[test]

@@ -15,12 +15,16 @@ use super::shape::{AdditionalProperties, Shape};
 use super::unique::{ItemsByKey, is_unchanged};
 use super::validate::NIL_PATH;
 use kontiki_cel::{self as cel, Decl, Output, Program, RunError, Scope};
+use kontiki_values::cache::HeapSize;
 use kontiki_values::field::{ErrorKind, Errors, Path, Raw, Shown, go_quote};
 use kontiki_values::object::Fields;
 use kontiki_values::openapi::{EMBEDDED, RULES, is_set};
 
 /// The maximum size of a message from a `messageExpression`, in bytes.
 const MAX_MESSAGE_BYTES: usize = 5 << 10;
+/// The estimated memory of a compiled expression: a fixed part, and a multiple of its source.
+const PROGRAM_BASE_BYTES: usize = 768;
+const PROGRAM_BYTES_PER_SOURCE_BYTE: usize = 12;
 
 /// The rules of a schema and its children. Schemas without rules are omitted.
 #[derive(Debug, Default)]
@@ -54,6 +58,25 @@ struct Rule {
     /// The path of the reported field, relative to the rule's schema.
     field: Box<str>,
     reason: ErrorKind,
+    /// The length of the expression.
+    source_bytes: usize,
+}
+
+impl HeapSize for Rules {
+    fn heap_bytes(&self) -> usize {
+        let children_bytes =
+            self.fields.heap_bytes() + self.items.heap_bytes() + self.additional_properties.heap_bytes();
+        self.type_name.heap_bytes() + self.own.heap_bytes() + self.all_of.heap_bytes() + children_bytes
+    }
+}
+
+impl HeapSize for Rule {
+    fn heap_bytes(&self) -> usize {
+        let programs = 1 + usize::from(self.message.is_some());
+        let source_bytes = self.source_bytes + self.message_text.len();
+        let text_bytes = self.shown.heap_bytes() + self.message_text.heap_bytes() + self.field.heap_bytes();
+        programs * PROGRAM_BASE_BYTES + source_bytes * PROGRAM_BYTES_PER_SOURCE_BYTE + text_bytes
+    }
 }
 
 impl Rule {
@@ -80,6 +103,7 @@ impl Rule {
         Some(Rule {
             uses_old: program.as_ref().is_ok_and(|program| program.uses("oldSelf")),
             program,
+            source_bytes: text.len(),
             optional_old,
             shown: if static_message.is_empty() { text } else { static_message }.trim().into(),
             has_message: !static_message.is_empty(),

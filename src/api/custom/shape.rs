@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 
 use serde_json::Value;
 
+use kontiki_values::cache::HeapSize;
 use kontiki_values::field::supported_values;
 use kontiki_values::object::Fields;
 pub use kontiki_values::openapi::Type;
@@ -46,6 +47,20 @@ pub enum Check {
     Required(Box<[Box<str>]>),
     /// `x-kubernetes-list-map-keys`.
     Keys(Box<[Box<str>]>),
+}
+
+impl HeapSize for Check {
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Check::NoSuchType(text) | Check::Pattern(text) | Check::Format(_, text) => text.heap_bytes(),
+            Check::AnyOf(shapes) | Check::OneOf(shapes) | Check::AllOf(shapes) => shapes.heap_bytes(),
+            Check::Not(shape) => shape.heap_bytes(),
+            // The index and the text for errors together are no larger than the values.
+            Check::Enum(choices) => size_of::<Choices>() + 2 * choices.values.heap_bytes(),
+            Check::Required(names) | Check::Keys(names) => names.heap_bytes(),
+            _ => 0,
+        }
+    }
 }
 
 /// The values of an enum.
@@ -133,6 +148,17 @@ pub struct Shape {
     pub items: Option<Box<Shape>>,
     pub default: Option<Box<Value>>,
     pub checks: Box<[Check]>,
+}
+
+impl HeapSize for Shape {
+    fn heap_bytes(&self) -> usize {
+        let additional_bytes = match &self.additional_properties {
+            AdditionalProperties::Schema(shape) => shape.heap_bytes(),
+            AdditionalProperties::Unspecified | AdditionalProperties::Allowed(_) => 0,
+        };
+        let children_bytes = self.fields.heap_bytes() + self.items.heap_bytes() + additional_bytes;
+        children_bytes + self.default.heap_bytes() + self.checks.heap_bytes()
+    }
 }
 
 impl Shape {

@@ -28,7 +28,8 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
-use crate::cache::Cache;
+use crate::cache::budgets::{self, Budget};
+use crate::cache::{Cache, HeapSize};
 use crate::discovery::{Registry, Resource, Version};
 use crate::features::{Gate, Gates};
 use crate::release::Release;
@@ -42,9 +43,6 @@ pub use released::Document;
 use stream::Piece;
 #[doc(hidden)]
 pub use stream::{Chunks, Stream};
-
-/// The default size limit of a [`PieceCache`].
-const MAX_CACHED_BYTES: usize = 128 << 20;
 
 /// The wire format of the v2 document.
 #[doc(hidden)]
@@ -140,6 +138,15 @@ enum PieceSource {
     AggregatedServers(String),
 }
 
+impl HeapSize for PieceKey {
+    fn heap_bytes(&self) -> usize {
+        match &self.source {
+            PieceSource::Custom { .. } => 0,
+            PieceSource::AggregatedServers(hash) => hash.heap_bytes(),
+        }
+    }
+}
+
 impl PieceSource {
     fn custom(resource: &Resource, release_index: usize) -> PieceSource {
         let version_number = resource.custom().map_or(0, |version| version.number);
@@ -148,8 +155,8 @@ impl PieceSource {
 }
 
 impl PieceCache {
-    fn new(name: &'static str, bytes: usize) -> Arc<PieceCache> {
-        Arc::new(PieceCache { cache: Cache::new(name, bytes), generating: Mutex::default() })
+    fn new(budget: Budget, bytes: usize) -> Arc<PieceCache> {
+        Arc::new(PieceCache { cache: Cache::with_limit(budget, bytes), generating: Mutex::default() })
     }
 
     /// Returns the cached piece, or generates it without the members whose names `base` already has.
@@ -163,7 +170,7 @@ impl PieceCache {
             let mut members = generate();
             members.retain(|name, _| !base.names.contains(name));
             let piece = Piece::compress(&encode(key.encoding, key.section, &members, key.is_first));
-            self.cache.insert_sized(key, piece.clone(), piece.size());
+            self.cache.put(key, piece.clone());
             piece
         })
     }
@@ -230,7 +237,7 @@ impl Default for OpenApi {
 
 impl OpenApi {
     pub fn new(gates: Gates) -> OpenApi {
-        OpenApi::with_caches(gates, MAX_CACHED_BYTES)
+        OpenApi::with_caches(gates, budgets::OPENAPI_V2.bytes(u64::MAX))
     }
 
     /// Like [`OpenApi::new`], but limits the v2 cache and the v3 cache to `bytes` each.
@@ -238,8 +245,8 @@ impl OpenApi {
         OpenApi {
             gates: Mutex::new(gates),
             builtin: Default::default(),
-            v3: PieceCache::new("openapi_v3", bytes),
-            v2: PieceCache::new("openapi_v2", bytes),
+            v3: PieceCache::new(budgets::OPENAPI_V3, bytes),
+            v2: PieceCache::new(budgets::OPENAPI_V2, bytes),
         }
     }
 
@@ -364,11 +371,6 @@ impl OpenApi {
                 PieceSource::AggregatedServers(_) => false,
             });
         }
-    }
-
-    #[doc(hidden)]
-    pub fn clear_caches(&self) {
-        [&self.v2, &self.v3].iter().for_each(|pieces| pieces.cache.retain(|_| false));
     }
 
     fn builtin_v3(&self, registry: &Registry) -> &BTreeMap<String, (String, Piece)> {

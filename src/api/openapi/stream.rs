@@ -11,10 +11,10 @@ use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use flate2::{Compression, Crc};
 
+use crate::cache::{HeapSize, allocation_bytes};
+
 /// The maximum uncompressed size of a block, which is all that a response without gzip buffers at a time.
 const BLOCK_BYTES: usize = 128 << 10;
-/// The estimated memory that a block and its cache entry use in addition to the compressed bytes.
-const OVERHEAD_BYTES: usize = 256;
 /// RFC 1952: deflate, without a name or a time, from an unknown system.
 const GZIP_HEADER: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 /// RFC 1951: an empty block that is marked as the last one.
@@ -54,10 +54,17 @@ impl Piece {
     pub(super) fn compress(bytes: &[u8]) -> Piece {
         Piece(bytes.chunks(BLOCK_BYTES).map(Block::compress).map(Arc::new).collect())
     }
+}
 
-    /// Returns the approximate memory usage in bytes.
-    pub(super) fn size(&self) -> usize {
-        self.0.iter().map(|block| block.deflated.len() + OVERHEAD_BYTES).sum()
+impl HeapSize for Piece {
+    fn heap_bytes(&self) -> usize {
+        self.0.heap_bytes()
+    }
+}
+
+impl HeapSize for Block {
+    fn heap_bytes(&self) -> usize {
+        allocation_bytes(self.deflated.len())
     }
 }
 

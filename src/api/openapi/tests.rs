@@ -178,7 +178,7 @@ fn names_for_client_generators_have_no_hyphens() {
 #[test]
 fn cached_documents_are_small() {
     let openapi = OpenApi::default();
-    let kept: usize = openapi.builtin_v3(&BUILTIN).values().map(|(_, piece)| piece.size()).sum();
+    let kept: usize = openapi.builtin_v3(&BUILTIN).values().map(|(_, piece)| piece.heap_bytes()).sum();
     assert!(kept < 1_000_000, "{kept} bytes");
 }
 

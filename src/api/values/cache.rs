@@ -1,79 +1,117 @@
-//! The cache that all parts of the server use: bounded, and visible in the metrics under its name.
+//! The cache that all parts of the server use. These invariants hold for every [`Cache`] of a replica:
+//!
+//! 1. Its keys, values and table fit its *budget*, a share of the memory limit (`budgets`).
+//! 2. It never returns an entry at or after the entry's deadline.
+//! 3. The periodic *sweep* frees entries that are past their deadline, or that have no deadline and are no longer used.
+//! 4. When memory is short, it *sheds* everything but its *reserve*, which is zero unless other servers supply the values.
 //!
 //! Eviction resists scans: entries that are used once don't displace those that are used repeatedly. Keys are hashed
-//! with SipHash, because clients choose many of them. Entries never expire: callers store a deadline in the value instead.
+//! with SipHash, because clients choose many of them.
 
-use std::collections::BTreeMap;
+#[doc(hidden)]
+pub mod budgets;
+mod heap_size;
+mod registry;
+mod released;
+mod table;
+#[cfg(test)]
+mod tests;
+
 use std::fmt;
-use std::hash::{Hash, RandomState};
-use std::sync::{Arc, Weak};
+use std::hash::Hash;
+use std::sync::Arc;
+use std::time::Instant;
 
-use parking_lot::Mutex;
-use quick_cache::sync::{self, DefaultLifecycle};
-use quick_cache::{Equivalent, OptionsBuilder, Weighter};
+use parking_lot::RwLock;
+use quick_cache::Equivalent;
 
-/// Caps the number of entries that `quick_cache` plans for. It remembers the hashes of half as many evicted keys.
-const MAX_EXPECTED_ENTRIES: usize = 16_384;
-
-/// The caches of this process, for [`usage`].
-static CACHES: Mutex<Vec<(&'static str, Weak<dyn Measured>)>> = Mutex::new(Vec::new());
+use self::budgets::Budget;
+#[doc(hidden)]
+pub use self::heap_size::{HeapSize, allocation_bytes};
+use self::registry::{CACHES, Registry};
+#[doc(hidden)]
+pub use self::registry::{
+    Managed, SWEEP_INTERVAL, Size, register, set_memory_limit, shed, sheddable_bytes, sizes, sweep, total_bytes,
+};
+#[allow(deprecated)]
+pub use self::released::{Usage, usage};
+use self::table::{Expiry, Table};
 
 /// A map that evicts entries when their sizes add up to its limit.
-pub struct Cache<K, V>(Arc<Entries<K, V>>);
+pub struct Cache<K, V>(Arc<Shared<K, V>>);
 
-/// Each value has its size beside it.
-type Entries<K, V> = sync::Cache<K, (V, u64), StoredSize, RandomState>;
-
-#[derive(Clone)]
-struct StoredSize;
-
-impl<K, V> Weighter<K, (V, u64)> for StoredSize {
-    fn weight(&self, _: &K, (_, size): &(V, u64)) -> u64 {
-        *size
-    }
+/// The state of a [`Cache`], to which the registry also refers.
+struct Shared<K, V> {
+    table: RwLock<Table<K, V>>,
+    /// Whether the cache's creator chose the limit. Otherwise the registry sets it.
+    has_fixed_limit: bool,
 }
 
 impl<K: Eq + Hash + Send + Sync + 'static, V: Clone + Send + Sync + 'static> Cache<K, V> {
-    /// `name` is the label in the metrics. `limit` is a number of entries, or has the unit of [`Cache::insert_sized`].
-    pub fn new(name: &'static str, limit: usize) -> Cache<K, V> {
-        // With several shards, an entry would have to fit into a fraction of the limit.
-        let options = OptionsBuilder::new()
-            .shards(1)
-            .weight_capacity(limit as u64)
-            .estimated_items_capacity(limit.min(MAX_EXPECTED_ENTRIES))
-            .build()
-            .expect("both capacities are set");
-        let entries: Arc<Entries<K, V>> =
-            Arc::new(Entries::with_options(options, StoredSize, RandomState::new(), DefaultLifecycle::default()));
-        let measured: Arc<dyn Measured> = entries.clone();
-        let mut caches = CACHES.lock();
-        caches.retain(|(_, cache)| cache.strong_count() > 0);
-        caches.push((name, Arc::downgrade(&measured)));
-        Cache(entries)
+    /// Creates a cache whose limit follows the memory limit. Caches with the same budget divide it equally.
+    #[doc(hidden)]
+    pub fn within(budget: Budget) -> Cache<K, V> {
+        Cache::in_registry(&CACHES, budget, None)
+    }
+
+    /// Creates a cache for a released function whose caller chooses the limit.
+    #[doc(hidden)]
+    pub fn with_limit(budget: Budget, bytes: usize) -> Cache<K, V> {
+        Cache::in_registry(&CACHES, budget, Some(bytes as u64))
+    }
+
+    fn in_registry(registry: &Registry, budget: Budget, fixed_limit: Option<u64>) -> Cache<K, V> {
+        let table = Table::new(fixed_limit.unwrap_or_default(), budget.fits_any_entry);
+        let shared = Arc::new(Shared { table: RwLock::new(table), has_fixed_limit: fixed_limit.is_some() });
+        registry.add(budget, &shared);
+        Cache(shared)
     }
 
     pub fn get<Q: Hash + Equivalent<K> + ?Sized>(&self, key: &Q) -> Option<V> {
-        self.0.get(key).map(|(value, _)| value)
+        self.0.table.read().get(key, Instant::now).cloned()
     }
 
-    /// Adds or replaces an entry of size 1.
-    pub fn insert(&self, key: K, value: V) {
-        self.insert_sized(key, value, 1);
+    /// Like [`Cache::get`], but with the caller's clock.
+    #[doc(hidden)]
+    pub fn get_at<Q: Hash + Equivalent<K> + ?Sized>(&self, key: &Q, now: Instant) -> Option<V> {
+        self.0.table.read().get(key, || now).cloned()
     }
 
-    /// Adds or replaces an entry. One that takes more than 97% of the limit is not kept.
-    pub fn insert_sized(&self, key: K, value: V, size: usize) {
-        // An entry of size 0 would never be evicted.
-        self.0.insert(key, (value, size.max(1) as u64));
+    /// Removes an entry, and returns what [`Cache::get`] would have returned.
+    #[doc(hidden)]
+    pub fn take<Q: Hash + Equivalent<K> + ?Sized>(&self, key: &Q) -> Option<V> {
+        let mut table = self.0.table.write();
+        let value = table.get(key, Instant::now).cloned();
+        table.remove(key);
+        value
     }
 
     pub fn retain(&self, keep: impl Fn(&K) -> bool) {
-        self.0.retain(|key, _| keep(key));
+        self.0.table.write().retain(keep);
     }
 
     /// The sum of the sizes of the entries.
     pub fn size(&self) -> u64 {
-        self.0.weight()
+        self.0.table.read().size().bytes
+    }
+}
+
+impl<K: Eq + Hash + HeapSize, V: HeapSize> Cache<K, V> {
+    /// Adds or replaces an entry that stays valid. It expires when it is no longer used.
+    #[doc(hidden)]
+    pub fn put(&self, key: K, value: V) {
+        self.add(key, value, Expiry::when_idle());
+    }
+
+    /// Adds or replaces an entry that is valid before `deadline`.
+    #[doc(hidden)]
+    pub fn put_until(&self, key: K, value: V, deadline: Instant) {
+        self.add(key, value, Expiry::At(deadline));
+    }
+
+    fn add(&self, key: K, value: V, expiry: Expiry) {
+        let heap_bytes = key.heap_bytes() + value.heap_bytes();
+        self.0.table.write().insert(key, value, heap_bytes as u64, expiry);
     }
 }
 
@@ -83,62 +121,22 @@ impl<K, V> fmt::Debug for Cache<K, V> {
     }
 }
 
-/// How full the caches of one name are.
-#[derive(Debug, Default, PartialEq)]
-pub struct Usage {
-    /// The total number of entries in these caches.
-    pub entries: usize,
-    /// The size of the fullest cache, divided by its limit.
-    pub fill_ratio: f64,
-}
-
-/// Lets [`CACHES`] hold caches with different key and value types.
-trait Measured: Send + Sync {
-    fn add_to(&self, usage: &mut Usage);
-}
-
-impl<K: Eq + Hash + Send + Sync, V: Clone + Send + Sync> Measured for Entries<K, V> {
-    fn add_to(&self, usage: &mut Usage) {
-        usage.entries += self.len();
-        usage.fill_ratio = usage.fill_ratio.max(self.weight() as f64 / self.capacity() as f64);
+impl<K: Eq + Hash + Send + Sync, V: Send + Sync> Managed for Shared<K, V> {
+    fn size(&self) -> Size {
+        self.table.read().size()
     }
-}
 
-/// The usage of all caches that exist, by name.
-pub fn usage() -> BTreeMap<&'static str, Usage> {
-    let caches = CACHES.lock().clone();
-    let mut usage = BTreeMap::new();
-    for (name, cache) in caches {
-        if let Some(cache) = cache.upgrade() {
-            cache.add_to(usage.entry(name).or_default());
+    fn sweep(&self, now: Instant) {
+        self.table.write().sweep(now);
+    }
+
+    fn shed(&self, reserve_bytes: u64, now: Instant) {
+        self.table.write().shed(reserve_bytes, now);
+    }
+
+    fn follow_budget(&self, limit_bytes: u64) {
+        if !self.has_fixed_limit {
+            self.table.write().set_limit(limit_bytes);
         }
-    }
-    usage
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes_are_limited_and_reported() {
-        let cache = Cache::new("limited", 100);
-        (0..10).for_each(|key| cache.insert_sized(key, (), 30));
-        cache.insert_sized(10, (), 101);
-        assert_eq!(cache.get(&10), None);
-        assert_eq!(usage()["limited"], Usage { entries: 3, fill_ratio: 0.9 });
-        drop(cache);
-        assert!(!usage().contains_key("limited"));
-    }
-
-    #[test]
-    fn flood_of_keys_does_not_evict_an_entry_in_use() {
-        let cache = Cache::new("flooded", 100);
-        (0..200).for_each(|key| cache.insert(key, ()));
-        cache.insert(-1, ());
-        assert!(cache.get(&-1).is_some());
-        (200..10_000).for_each(|key| cache.insert(key, ()));
-        assert!(cache.get(&-1).is_some());
-        assert_eq!(cache.size(), 100);
     }
 }

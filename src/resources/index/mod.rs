@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use kontiki_api::cache::{self, Managed, Size, budgets};
 use kontiki_api::discovery::{Name, Resource};
+use kontiki_limits::sizing::INDEX_ENTRY_BYTES;
 use kontiki_storage::{Kept, Key, Revision, Store, View};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -39,10 +41,39 @@ const MAX_ATTEMPTS: usize = 3;
 /// The indexes of all tables.
 pub struct Indexes {
     store: Store,
+    cached: Arc<CachedIndexes>,
+}
+
+/// The indexes that lists have built.
+struct CachedIndexes {
     indexes: Mutex<HashMap<(Name, Attribute), Slot>>,
     /// The total number of entries in all indexes.
     entries: Arc<AtomicUsize>,
     max_entries: usize,
+}
+
+impl CachedIndexes {
+    fn retain(&self, keep: impl Fn(&str, &Slot) -> bool) {
+        // Freeing an index takes milliseconds, so the lock is released first.
+        let dropped: Vec<_> = self.indexes.lock().extract_if(|(table, _), slot| !keep(table, slot)).collect();
+        drop(dropped);
+    }
+}
+
+impl Managed for CachedIndexes {
+    fn size(&self) -> Size {
+        let entries = self.entries.load(Relaxed);
+        let fill_ratio = entries as f64 / self.max_entries.max(1) as f64;
+        Size { entries, bytes: (entries * INDEX_ENTRY_BYTES) as u64, fill_ratio }
+    }
+
+    fn sweep(&self, now: std::time::Instant) {
+        self.retain(|_, slot| now < slot.last_used.into_std() + IDLE_TIMEOUT);
+    }
+
+    fn shed(&self, _reserve_bytes: u64, _now: std::time::Instant) {
+        self.retain(|_, _| false);
+    }
 }
 
 /// An index, and when a list last used it.
@@ -77,7 +108,9 @@ pub struct Range<'r> {
 impl Indexes {
     /// `max_entries` limits all indexes together. Lists that would exceed a limit scan.
     pub fn new(store: Store, max_entries: usize) -> Indexes {
-        Indexes { store, indexes: Mutex::default(), entries: Arc::default(), max_entries }
+        let cached = Arc::new(CachedIndexes { indexes: Mutex::default(), entries: Arc::default(), max_entries });
+        cache::register(budgets::LIST_INDEXES, &cached);
+        Indexes { store, cached }
     }
 
     /// Returns sorted keys of the range, among which are those of all selected objects. Returns `None` if the range has to
@@ -109,13 +142,13 @@ impl Indexes {
                 latest.kept_events_after(table, range.view.revision()).filter(|events| events.len() <= max_keys)?;
             let is_up_to_date = index.catch_up(resource, &attribute, &latest, objects);
             if !is_up_to_date {
-                let other_entries = self.entries.load(Relaxed) - index.counted;
-                if !may_build || other_entries + latest.count(&format!("{table}/")) > self.max_entries {
+                let other_entries = self.cached.entries.load(Relaxed) - index.counted;
+                if !may_build || other_entries + latest.count(&format!("{table}/")) > self.cached.max_entries {
                     return None;
                 }
                 index.build(resource, &attribute, &latest);
             }
-            if self.entries.load(Relaxed) > self.max_entries {
+            if self.cached.entries.load(Relaxed) > self.cached.max_entries {
                 index.clear();
                 return None;
             }
@@ -141,34 +174,27 @@ impl Indexes {
     /// Drops the indexes of the tables for which `keep` returns false.
     #[doc(hidden)]
     pub fn retain(&self, keep: impl Fn(&str) -> bool) {
-        // Freeing an index takes milliseconds, so the lock is released first.
-        let dropped: Vec<_> = self.indexes.lock().extract_if(|(table, _), _| !keep(table)).collect();
-        drop(dropped);
+        self.cached.retain(|table, _| keep(table));
     }
 
     /// Returns an index, which may not be built yet. Indexes in use are never evicted, so that lists by ever new labels
     /// can't make other lists build theirs again and again.
     fn index(&self, table: &Name, attribute: &Attribute, may_add: bool) -> Option<Arc<Mutex<Index>>> {
-        let mut indexes = self.indexes.lock();
+        let mut indexes = self.cached.indexes.lock();
         let now = Instant::now();
-        let idle: Vec<_> = indexes.extract_if(|_, slot| now - slot.last_used >= IDLE_TIMEOUT).collect();
         let name = (table.clone(), attribute.clone());
         let has_room = indexes.len() < MAX_INDEXES || matches!(attribute, Attribute::Field(..));
         if may_add && has_room && !indexes.contains_key(&name) {
             let entries = BTreeSet::new();
             let hasher = RandomState::new();
-            let total = self.entries.clone();
+            let total = self.cached.entries.clone();
             let index = Index { revision: None, entries, hasher, total, counted: 0 };
             indexes.insert(name.clone(), Slot { index: Arc::new(Mutex::new(index)), last_used: now });
         }
-        let index = indexes.get_mut(&name).map(|slot| {
+        indexes.get_mut(&name).map(|slot| {
             slot.last_used = now;
             slot.index.clone()
-        });
-        // Freeing an index takes milliseconds.
-        drop(indexes);
-        drop(idle);
-        index
+        })
     }
 }
 

@@ -127,11 +127,12 @@ async fn entries_are_limited_and_idle_indexes_are_dropped() {
     let read = |labels, fields| {
         let list = page(&indexes, &pods, &store.view(), &selection(&pods, "", labels, fields), Start::default(), 0);
         assert_eq!(list.records.len(), 1);
-        (list.read, indexes.entries.load(Relaxed))
+        (list.read, indexes.cached.entries.load(Relaxed))
     };
     add(0..300);
     assert_eq!([read("app=a1", ""), read("", "spec.nodeName=n1")], [(1, 300), (300, 300)]);
     tokio::time::advance(IDLE_TIMEOUT).await;
+    indexes.cached.sweep(Instant::now().into_std());
     assert_eq!(read("", "spec.nodeName=n1"), (1, 300));
     add(300..501);
     assert_eq!(read("", "spec.nodeName=n1"), (501, 0));

@@ -6,9 +6,10 @@
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Weak};
-use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
+use kontiki_api::cache::{self, Managed, SWEEP_INTERVAL, Size, allocation_bytes, budgets};
 use kontiki_api::discovery::Resource;
 use kontiki_api::table::Row;
 use kontiki_limits::{MemoryLimit, compute};
@@ -21,8 +22,6 @@ use crate::metrics::METRICS;
 const ENTRY_BYTES: usize = 160;
 /// With each new entry, this many random ones are evicted if their objects are gone.
 const SWEPT_ENTRIES: usize = 3;
-/// How often unused entries are evicted.
-const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The kind of representation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +39,7 @@ pub(super) enum Form {
 }
 
 impl Form {
-    /// How many [`IDLE_INTERVAL`]s an unused entry survives. Protobuf messages go first: they are cheap to encode,
+    /// How many [`SWEEP_INTERVAL`]s an unused entry survives. Protobuf messages go first: they are cheap to encode,
     /// several times as large as the compact stored object, and rarely reused, because informers list once and all
     /// watches get an event at the same time.
     fn idle_intervals(self) -> u8 {
@@ -64,7 +63,7 @@ pub struct Derived {
     form: Form,
     content: Content,
     size: usize,
-    /// The number of [`IDLE_INTERVAL`]s since the entry was last used.
+    /// The number of [`SWEEP_INTERVAL`]s since the entry was last used.
     idle: AtomicU8,
 }
 
@@ -128,35 +127,51 @@ impl Slot {
     }
 }
 
-static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(|| Mutex::new(Cache::new(MemoryLimit::NONE.encoded_objects())));
+static CACHE: LazyLock<Arc<SharedCache>> = LazyLock::new(|| {
+    let shared = Arc::new(SharedCache(Mutex::new(Cache::new(MemoryLimit::NONE.encoded_objects()))));
+    cache::register(budgets::ENCODED_OBJECTS, &shared);
+    shared
+});
 
 /// Sets the size of the cache in bytes.
 pub fn limit_cache(bytes: usize) {
-    CACHE.lock().max_bytes = bytes;
+    CACHE.0.lock().max_bytes = bytes;
 }
 
-/// Evicts all entries. They are freed after the lock is released.
-pub fn clear_cache() {
-    let mut cache = CACHE.lock();
-    let entries = std::mem::take(&mut cache.entries);
-    cache.bytes = 0;
-    METRICS.derived_bytes.set(0);
-    drop(cache);
-    drop(entries);
-}
-
-/// Frees the entries of the cache that are no longer used. Never returns.
+/// Frees the expired entries of this cache and of all other caches in the process. Never returns.
 pub async fn evict_idle() {
     loop {
-        tokio::time::sleep(IDLE_INTERVAL).await;
-        compute::run(|| {
-            let mut cache = CACHE.lock();
-            let idle = cache.take_idle();
-            METRICS.derived_bytes.set(cache.bytes as i64);
-            drop(cache);
-            drop(idle);
-        })
-        .await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        compute::run(|| cache::sweep(Instant::now())).await;
+    }
+}
+
+struct SharedCache(Mutex<Cache>);
+
+impl SharedCache {
+    /// Removes the entries that `take` chooses, and frees them after the lock is released.
+    fn evict(&self, take: impl FnOnce(&mut Cache) -> Vec<Arc<Derived>>) {
+        let mut cache = self.0.lock();
+        let evicted = take(&mut cache);
+        METRICS.derived_bytes.set(cache.bytes as i64);
+        drop(cache);
+        drop(evicted);
+    }
+}
+
+impl Managed for SharedCache {
+    fn size(&self) -> Size {
+        let cache = self.0.lock();
+        let fill_ratio = cache.bytes as f64 / cache.max_bytes.max(1) as f64;
+        Size { entries: cache.entries.len(), bytes: cache.bytes as u64, fill_ratio }
+    }
+
+    fn sweep(&self, _now: Instant) {
+        self.evict(Cache::take_idle);
+    }
+
+    fn shed(&self, _reserve_bytes: u64, _now: Instant) {
+        self.evict(Cache::take_all);
     }
 }
 
@@ -180,7 +195,13 @@ impl Cache {
         };
         let idle: Vec<_> = self.entries.extract_if(.., is_idle).collect();
         self.bytes -= idle.iter().map(|entry| entry.size).sum::<usize>();
+        self.entries.shrink_to(2 * self.entries.len());
         idle
+    }
+
+    fn take_all(&mut self) -> Vec<Arc<Derived>> {
+        self.bytes = 0;
+        std::mem::take(&mut self.entries)
     }
 
     /// Adds an entry, and evicts random ones to make room.
@@ -209,14 +230,14 @@ impl Cache {
 /// Adds a representation to the cache, if its object has a slot.
 pub(super) fn insert(resource: &Arc<Resource>, slot: Option<&Slot>, form: Form, content: Content) -> Arc<Derived> {
     let size = match &content {
-        Content::Bytes(bytes) => bytes.len(),
+        Content::Bytes(bytes) => allocation_bytes(bytes.len()),
         Content::Row(row) => row.size(),
         Content::Fields(fields) => fields.iter().map(|field| field.len() + size_of::<String>()).sum(),
     };
     let derived = Derived::new(resource, form, content, size + ENTRY_BYTES);
     if let Some(slot) = slot {
         slot.add(&derived);
-        let mut cache = CACHE.lock();
+        let mut cache = CACHE.0.lock();
         cache.add(derived.clone());
         METRICS.derived_bytes.set(cache.bytes as i64);
     }
@@ -225,12 +246,14 @@ pub(super) fn insert(resource: &Arc<Resource>, slot: Option<&Slot>, form: Form, 
 
 /// Whether an entry of this many bytes fits without evicting another.
 pub(super) fn has_room(length: usize) -> bool {
-    let cache = CACHE.lock();
-    cache.bytes + length + ENTRY_BYTES <= cache.max_bytes
+    let cache = CACHE.0.lock();
+    cache.bytes + allocation_bytes(length) + ENTRY_BYTES <= cache.max_bytes
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::versions::tests::pods;
 
@@ -275,7 +298,7 @@ mod tests {
         slot.add(&derived);
         cache.add(derived);
         let intervals = (0..100).find(|_| !cache.take_idle().is_empty()).unwrap();
-        assert_eq!(IDLE_INTERVAL * intervals, Duration::from_secs(180));
+        assert_eq!(SWEEP_INTERVAL * intervals, Duration::from_secs(180));
     }
 
     #[test]

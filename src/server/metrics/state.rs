@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use kontiki_api::cache::budgets::POLICY_PARAMS;
 use kontiki_api::discovery::documents;
 use kontiki_api::object::Fields;
 use kontiki_api::release::Release;
@@ -185,7 +186,15 @@ fn gauge(text: &mut String, name: &str, help: &str, value: impl fmt::Display) ->
 }
 
 fn cache_metrics(text: &mut String) -> fmt::Result {
-    let caches = kontiki_api::cache::usage();
+    let caches = kontiki_api::cache::sizes();
+    let name = "kontiki_cache_bytes";
+    family(text, name, "gauge", "Estimated memory of each cache, including its keys and its table.")?;
+    for (cache, usage) in &caches {
+        writeln!(text, "{name}{{cache=\"{cache}\"}} {}", usage.bytes)?;
+    }
+    let name = "kontiki_policy_params_bytes";
+    family(text, name, "gauge", "Estimated memory of the cached parameters of admission policies.")?;
+    writeln!(text, "{name} {}", caches.get(POLICY_PARAMS.name).map_or(0, |usage| usage.bytes))?;
     let name = "kontiki_cache_entries";
     family(text, name, "gauge", "Number of entries by cache, including expired ones that are not evicted yet.")?;
     for (cache, usage) in &caches {

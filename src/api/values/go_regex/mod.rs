@@ -13,8 +13,6 @@ use std::fmt::Write;
 use regex::{Regex, RegexBuilder};
 
 pub use self::cache::cached;
-#[doc(hidden)]
-pub use self::cache::{clear_cache, limit_cache};
 use self::class::{Alphabet, Class};
 use self::syntax::{Piece, Repetition};
 

@@ -11,6 +11,7 @@ use std::sync::{LazyLock, OnceLock};
 
 use serde_json::Value;
 
+use crate::cache::{HeapSize, allocation_bytes};
 use crate::release::Release;
 
 /// A name, borrowed from the built-in table or owned by the schema of a custom resource.
@@ -182,6 +183,20 @@ pub struct Schema {
     kinds: Vec<((Name, Name, Name), TypeId)>,
     /// `None` for custom resources.
     release: Option<Release>,
+}
+
+#[doc(hidden)]
+impl HeapSize for Schema {
+    fn heap_bytes(&self) -> usize {
+        let field_bytes = |field: &Field| allocation_bytes(field.name.len()) + field.default.heap_bytes();
+        let struct_bytes = |entry: &Struct| {
+            let tables =
+                [entry.fields.capacity() * size_of::<Field>(), size_of_val(&*entry.slots), size_of_val(&*entry.wire)];
+            tables.into_iter().map(allocation_bytes).chain(entry.fields.iter().map(field_bytes)).sum::<usize>()
+        };
+        let tables = [self.structs.capacity() * size_of::<Struct>(), self.types.capacity() * size_of::<TypeDef>()];
+        tables.into_iter().map(allocation_bytes).chain(self.structs.iter().map(struct_bytes)).sum()
+    }
 }
 
 /// A node of a schema: a type and the field that uses it, if any. Cheap to copy.
