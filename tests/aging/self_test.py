@@ -1,0 +1,67 @@
+#!/usr/bin/env python3
+"""Checks that timers follow the fast clock, and that the verdict notices each missed target."""
+
+import asyncio
+import subprocess
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+from api import TIMEOUT_SECONDS, Traffic
+from clock import HOUR, FastClock
+from figures import MIB, MemberFigures, Period
+from verdict import judge
+
+LEVELS: dict[str, float] = {
+    "memory": 50 * MIB, "heap": 2 * MIB, "series": 3000, "labels": 500, "files": 70, "database": 20 * MIB,
+    "other_disk": MIB, "backup": MIB, "snapshot": MIB, "ssts": 120,
+}
+
+
+def steady_run() -> list[Period]:
+    members = (MemberFigures(96_000_000, dict(LEVELS), {"cpu": 10, "written": 0}) for _ in range(4))
+    return [Period(HOUR, 1, Traffic(requests=100), {"r1": member}) for member in members]
+
+
+class Tests(unittest.TestCase):
+    def test_c_files_compile_without_warnings(self) -> None:
+        for source in Path(__file__).parent.glob("*.c"):
+            command = ["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-S", "-o-", str(source)]
+            subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+
+    def test_every_kind_of_wait_follows_the_fast_clock(self) -> None:
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        subprocess.run(["cc", "-pthread", "-o", directory / "waits", Path(__file__).with_name("waits.c")], check=True)
+        loop = FastClock(directory, timer_slack_ms=15)
+        self.addCleanup(loop.close)
+        process = self.enterContext(subprocess.Popen(
+            [directory / "waits", str(HOUR)], env=loop.environment(), stdout=subprocess.PIPE, text=True))
+        self.addCleanup(process.kill)
+
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while process.poll() is None:
+            self.assertLess(time.monotonic(), deadline, "a wait follows the real clock")
+            loop.run_until_complete(asyncio.sleep(10))
+        waits = [int(line.split()[1]) for line in process.communicate()[0].splitlines()]
+        self.assertEqual([seconds >= HOUR for seconds in waits], [True] * 5, waits)
+
+    def test_steady_run_passes_only_if_it_is_complete(self) -> None:
+        self.assertTrue(judge(steady_run(), ignore_cpu=False))
+        self.assertFalse(judge(steady_run(), ignore_cpu=False, is_complete=False))
+
+    def test_growth_of_any_level_fails(self) -> None:
+        for level in LEVELS:
+            run = steady_run()
+            run[-1].members["r1"].peaks[level] *= 1.6
+            self.assertFalse(judge(run, ignore_cpu=True), level)
+
+    def test_rejected_requests_and_rising_cpu_time_fail(self) -> None:
+        for counter in ("rejected", "cpu"):
+            run = steady_run()
+            run[-1].members["r1"].totals[counter] = 15
+            self.assertFalse(judge(run, ignore_cpu=False), counter)
+
+
+if __name__ == "__main__":
+    unittest.main(buffer=True)
