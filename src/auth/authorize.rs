@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use kontiki_api::error::ApiError;
 use kontiki_api::field::{aggregate, go_quote};
 use kontiki_base::config::ConfigError;
-use kontiki_base::metrics::Counted;
+use kontiki_base::metrics::{Counted, series};
 use kontiki_base::request::RequestInfo;
 use kontiki_base::request::info::Selectors;
 use kontiki_limits::Owner;
@@ -208,6 +208,8 @@ enum Link {
 
 /// A link's metric series. They are looked up once, when the chain is built, to save a lookup per request.
 struct LinkMetrics {
+    /// The value of the label `name`.
+    name: String,
     allowed: IntCounter,
     denied: IntCounter,
     conditions: Option<ConditionMetrics>,
@@ -222,7 +224,7 @@ impl LinkMetrics {
         let decisions = |decision: &str| {
             METRICS.decisions.with_label_values(&[authorization_config::type_name(mode), name, decision])
         };
-        LinkMetrics { allowed: decisions("allowed"), denied: decisions("denied"), conditions }
+        LinkMetrics { name: name.to_owned(), allowed: decisions("allowed"), denied: decisions("denied"), conditions }
     }
 }
 
@@ -293,7 +295,14 @@ impl Authorizer {
             let metrics = LinkMetrics::new(&name, &member);
             (link(member), metrics)
         };
-        self.chain.store(Arc::new(members.into_iter().map(with_metrics).collect()));
+        let previous = self.chain.swap(Arc::new(members.into_iter().map(with_metrics).collect()));
+
+        let current = self.chain.load();
+        for (_, old) in previous.iter() {
+            if current.iter().all(|(_, new)| new.name != old.name) {
+                series::retain("apiserver_authorization_", ["name"], |[name]| name != old.name);
+            }
+        }
         Ok(())
     }
 

@@ -1,16 +1,16 @@
 //! Metrics of client certificates and bearer tokens: the cache, external issuers, and the external signer of service account tokens.
 
-use std::collections::HashMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use kontiki_api::time::Time;
-use kontiki_base::metrics::{add, counter, counters, digest, gauge, gauges, histograms, identity};
-use parking_lot::Mutex;
+use kontiki_base::metrics::{add, counter, counters, digest, gauge, gauges, histograms, identity, series};
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 const HOUR: f64 = 3600.0;
 const DAY: f64 = 24.0 * HOUR;
+/// The prefix of the metrics with the label `jwt_issuer_hash`.
+const ISSUER_METRICS: &str = "apiserver_authentication_jwt_authenticator_";
 
 /// How a service account token was used.
 #[derive(Clone, Copy)]
@@ -123,8 +123,6 @@ pub struct Tokens {
     latencies: HistogramVec,
     fetches: IntGaugeVec,
     key_sets: IntGaugeVec,
-    /// The hash of the last key set of each issuer, by the hash of the issuer.
-    published: Mutex<HashMap<String, String>>,
     signer_calls: HistogramVec,
     signer_fetches: IntCounterVec,
     signer_fetched: IntGaugeVec,
@@ -160,7 +158,6 @@ impl Tokens {
                 "1 for the last key set of each issuer, with its hash.",
                 &["jwt_issuer_hash", "apiserver_id_hash", "hash"],
             ),
-            published: Mutex::default(),
             signer_calls: histogram(
                 "apiserver_externaljwt_request_duration_seconds",
                 "Latency of calls to the external signer in seconds.",
@@ -207,20 +204,17 @@ impl Tokens {
         let server = identity();
         self.fetches.with_label_values(&[result(key_set.is_some()), &issuer, server]).set(Time::now().seconds);
         if let Some(hash) = key_set.map(digest) {
-            let mut published = self.published.lock();
-            if let Some(previous) = published.insert(issuer.clone(), hash.clone()) {
-                let _ = self.key_sets.remove_label_values(&[issuer.as_str(), server, &previous]);
-            }
+            series::retain(ISSUER_METRICS, ["jwt_issuer_hash", "hash"], |[owner, keys]| {
+                owner != issuer || keys == hash
+            });
             self.key_sets.with_label_values(&[issuer.as_str(), server, &hash]).set(1);
         }
     }
 
-    /// Removes the key set of an issuer that is no longer configured.
+    /// Removes the series of an issuer that is no longer configured.
     pub fn issuer_removed(&self, issuer: &str) {
         let issuer = digest(issuer);
-        if let Some(hash) = self.published.lock().remove(&issuer) {
-            let _ = self.key_sets.remove_label_values(&[issuer.as_str(), identity(), &hash]);
-        }
+        series::retain(ISSUER_METRICS, ["jwt_issuer_hash"], |[owner]| owner != issuer);
     }
 
     /// Records a call to the external signer. `code` is the gRPC status, for example `OK`.

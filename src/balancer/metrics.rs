@@ -1,13 +1,22 @@
 //! The balancer's metrics and health endpoints. The metrics have their own registry, so none of the server's appear.
 
+use std::collections::{BTreeSet, VecDeque};
+
 use kontiki_base::daemon::monitor::Monitored;
 use kontiki_base::metrics::register;
+use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
 use super::pool::Pool;
 
+/// The number of departed addresses that keep their counters. A failed replica departs within seconds, possibly before a scrape has
+/// seen its errors.
+const MAX_DEPARTED: usize = 16;
+
 pub struct Metrics {
     registry: Registry,
+    /// The addresses that have left the pool and still have counters, oldest first.
+    departed: Mutex<VecDeque<String>>,
     /// Open connections, by replica.
     pub connections: IntGaugeVec,
     /// 1 if the replica is ready.
@@ -85,14 +94,30 @@ impl Metrics {
                 "How often the balancer has switched to another cluster.",
             ),
             registry,
+            departed: Mutex::default(),
         }
     }
 
-    /// Removes the series of a replica that has left the cluster.
+    /// Removes the gauges of a replica that has left the cluster.
     pub fn forget(&self, replica: &str) {
         // An error means that there is no such series.
         let _ = self.ready.remove_label_values(&[replica]);
         let _ = self.connections.remove_label_values(&[replica]);
+    }
+
+    /// Notes which of the `previous` addresses have left the pool, and removes the counters of all but the last [`MAX_DEPARTED`].
+    pub(crate) fn note_departures<'a>(&self, previous: impl Iterator<Item = &'a String>, current: &BTreeSet<&String>) {
+        let mut departed = self.departed.lock();
+        departed.extend(previous.cloned());
+        departed.retain(|address| !current.contains(address));
+
+        let surplus = departed.len().saturating_sub(MAX_DEPARTED);
+        for address in departed.drain(..surplus) {
+            for counters in [&self.forwarded, &self.connect_errors, &self.replayed, &self.cut] {
+                // An error means that there is no such series.
+                let _ = counters.remove_label_values(&[&address]);
+            }
+        }
     }
 }
 
@@ -107,5 +132,27 @@ impl Monitored for Pool {
 
     fn check_ready(&self) -> Result<(), &'static str> {
         self.is_ready().then_some(()).ok_or("no replica is ready")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_current_and_recently_departed_addresses_have_counters() {
+        let metrics = Metrics::new();
+        let returned = "returned".to_owned();
+        metrics.cut.with_label_values(&[&returned]).inc();
+        metrics.note_departures([&returned].into_iter(), &BTreeSet::new());
+        for number in 0..100 {
+            let address = format!("gone-{number}");
+            metrics.cut.with_label_values(&[&address]).inc();
+            metrics.note_departures([&returned, &address].into_iter(), &BTreeSet::from([&returned]));
+        }
+
+        let text = TextEncoder::new().encode_to_string(&metrics.registry.gather()).unwrap();
+        assert_eq!(text.matches("gone-").count(), MAX_DEPARTED);
+        assert!(text.contains("gone-99") && text.contains("returned"), "{text}");
     }
 }

@@ -266,6 +266,7 @@ impl Pool {
             }
             stays
         });
+        self.metrics.note_departures(before.iter().map(|replica| &replica.address), &wanted);
         for address in wanted {
             if !state.replicas.iter().any(|replica| replica.address == *address) {
                 let previous = before.iter().find(|replica| replica.address == *address);

@@ -82,6 +82,11 @@ impl Terms {
         self.reported.lock().insert(replica, ReportedTerms { terms: terms.to_vec(), applied });
     }
 
+    /// Forgets the reported terms of the replicas for which `keep` returns false.
+    pub(crate) fn retain_reported(&self, keep: impl Fn(&NodeId) -> bool) {
+        self.reported.lock().retain(|id, _| keep(id));
+    }
+
     /// Adopts the terms of `sender`, whose snapshot at `position` replaces this replica's state. Without the opening of
     /// the current term, an old image that repeats that term would pass for a lagging follower.
     pub(crate) fn inherit(&self, sender: NodeId, position: LogPosition) {

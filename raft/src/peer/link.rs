@@ -236,9 +236,6 @@ impl Link {
             self.local.detector.refused(self.id);
         }
         let dialed = dialed?;
-        if is_control {
-            self.local.metrics.peer_connected.with_label_values(&[&self.member.name]).set(1);
-        }
         let hello = self.local.meet(&dialed).await.map_err(|error| format!("{address}: {error}"))?;
         if hello.node != self.id {
             return Err(if hello.name == self.member.name {
@@ -257,7 +254,6 @@ impl Link {
     fn on_close(&self) -> OnClose {
         let lane = self.lane;
         let peer = self.member.name.clone();
-        let metrics = self.local.metrics.clone();
         let id = self.id;
         let local = Arc::downgrade(&self.local);
         Box::new(move |error| {
@@ -266,7 +262,6 @@ impl Link {
                     local.measurements.mark_lost(id);
                     local.detector.closed(id);
                 }
-                metrics.peer_connected.with_label_values(&[&peer]).set(0);
                 // If the next connection fails, a warning is logged.
                 tracing::info!(peer, error, "a connection to a peer was closed");
             }

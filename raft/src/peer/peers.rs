@@ -104,6 +104,9 @@ impl Peers {
         self.0.local.measurements.retain(|id| members.contains_key(id));
         self.0.local.health.retain(|id| members.contains_key(id));
         self.0.local.confirmations.retain(|id| members.contains_key(id));
+        // A peer that isn't known as a member yet may be about to send its state, so only removed members' terms go.
+        let removed = self.0.local.former.ids();
+        self.0.local.terms.retain_reported(|id| members.contains_key(id) || !removed.contains_key(id));
         self.0.all.write().retain(|id, _| members.contains_key(id));
     }
 

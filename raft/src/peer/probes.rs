@@ -178,7 +178,6 @@ impl Peers {
                     local.measurements.probed(id, began.elapsed());
                     local.note_probe(id, answer);
                     local.health.note_report(id, report);
-                    local.metrics.peer_connected.with_label_values(&[&peer.control.member.name]).set(1);
                     return true;
                 }
                 Err(PeerError::Refused { status: StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND, .. }) => {

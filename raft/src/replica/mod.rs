@@ -514,6 +514,13 @@ impl Inner {
         for problem in self.route.problems() {
             metrics.member_problem.with_label_values(&[problem.member.as_str(), problem.cause]).set(1);
         }
+        metrics.peer_connected.reset();
+        for id in self.peers.ids() {
+            metrics
+                .peer_connected
+                .with_label_values(&[&self.peers.name_of(id)])
+                .set(self.peers.is_connected(id).into());
+        }
         metrics.match_index.reset();
         for (id, matching) in raft.replication.unwrap_or_default() {
             if id != self.observer.identity.node {

@@ -221,12 +221,13 @@ impl Issuers {
                 Failure::Unavailable(format!("oidc: authenticator for issuer {url} is not healthy: {error}"))
             })?;
         }
+        let trusted = Arc::new(trusted);
+        self.0.store(trusted.clone());
         for url in previous.iter().map(|issuer| &issuer.rules.issuer.url) {
             if !trusted.iter().any(|issuer| issuer.rules.issuer.url == *url) {
                 TOKENS.issuer_removed(url);
             }
         }
-        self.0.store(Arc::new(trusted));
         Ok(())
     }
 

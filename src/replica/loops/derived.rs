@@ -4,14 +4,17 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_api::custom::Conversion;
 use kontiki_api::object::Fields;
 use kontiki_base::metrics::series::{self, CUSTOM_RESOURCES};
 use kontiki_limits::compute;
+use kontiki_outgoing::callouts::hosts;
 use kontiki_storage::{Key, Revision, View};
 use kontiki_store::decode_stored;
 
 use super::{TICK, change_of};
 use kontiki_resources as resources;
+use kontiki_resources::kinds::services::pools;
 use kontiki_resources::registry::DEFINITIONS;
 use kontiki_server as server;
 use kontiki_server::Server;
@@ -21,6 +24,7 @@ use kontiki_server::fairness::objects::{FLOW_SCHEMAS, PRIORITY_LEVELS};
 /// Sweeps also run periodically, because a request that was in flight during a deletion may recreate state after the sweep.
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 
+const SERVICE_CIDRS: &str = "servicecidrs.networking.k8s.io";
 const WEBHOOKS: [&str; 2] = [
     "mutatingwebhookconfigurations.admissionregistration.k8s.io",
     "validatingwebhookconfigurations.admissionregistration.k8s.io",
@@ -47,7 +51,7 @@ const POLICIES: [(&str, [&str; 2]); 2] = [
 pub async fn sweep(server: Arc<Server>) {
     let store = server.context.replica.store();
     let tables = [[DEFINITIONS, API_SERVICES], [FLOW_SCHEMAS, PRIORITY_LEVELS], WEBHOOKS, POLICIES[0].1, POLICIES[1].1];
-    let news: Vec<_> = tables.as_flattened().iter().map(|table| store.news(table)).collect();
+    let news: Vec<_> = tables.as_flattened().iter().chain([&SERVICE_CIDRS]).map(|table| store.news(table)).collect();
     let mut webhooks = WebhookNames::default();
     loop {
         let changed = change_of(&news);
@@ -57,6 +61,8 @@ pub async fn sweep(server: Arc<Server>) {
             let view = task_server.context.replica.store().view();
             webhooks.update(&view);
             sweep_named_series(&view, &webhooks, task_server.context.admission.manifest_names());
+            sweep_host_series(&task_server);
+            sweep_cidr_series(&task_server, &view);
             webhooks
         })
         .await;
@@ -98,6 +104,24 @@ fn sweep_resources(server: &Server) {
     if Arc::ptr_eq(&registry, &server.context.types.current()) && CUSTOM_RESOURCES.retain(&served) {
         drop_handles();
     }
+}
+
+/// Removes the series of hosts that no webhook refers to.
+fn sweep_host_series(server: &Server) {
+    let registry = server.context.types.current();
+    let definitions = registry.resources().filter_map(|resource| resource.definition());
+    hosts::sweep_series(definitions.filter_map(|definition| match &definition.conversion {
+        Conversion::Webhook(webhook) => webhook.at(&["clientConfig"]),
+        Conversion::None => None,
+    }));
+}
+
+/// Removes the series of address ranges from which Services no longer get cluster IPs.
+fn sweep_cidr_series(server: &Server, view: &View) {
+    // An unreadable ServiceCIDR may have any range.
+    let Ok(ranges) = pools(view, &server.context.settings) else { return };
+    let ranges: HashSet<String> = ranges.iter().map(ToString::to_string).collect();
+    series::retain("kube_apiserver_clusterip_allocator_", ["cidr"], |[cidr]| ranges.contains(cidr));
 }
 
 /// The names of the stored admission webhooks, so that a sweep decodes only the configurations that have changed.

@@ -225,6 +225,12 @@ async fn tokens_of_issuers_and_the_webhook_are_accepted_by_every_replica() {
         std::fs::write(&file, configuration(&[first.authenticator("new:")])).unwrap();
         wait_for(&cluster, &first.token(json!({})), Ok("new:jane"));
         wait_for(&cluster, &second.token(json!({})), Err(()));
+        crate::support::wait_until("only one issuer has series", || {
+            metrics(&cluster).iter().all(|text| {
+                let hashes = text.split("jwt_issuer_hash=\"").skip(1).map(|rest| rest.split('"').next());
+                std::collections::BTreeSet::from_iter(hashes).len() == 1
+            })
+        });
         let metrics = metrics(&cluster);
         for metric in [
             RELOADS,

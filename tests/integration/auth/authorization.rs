@@ -221,6 +221,12 @@ async fn metrics_count_each_decision_once_and_show_the_last_reload() {
         wait_until("the failure is the newer one", || reloaded("failure") > reloaded("success"));
         replace(&chain);
         wait_until("the success is the newer one", || reloaded("success") > reloaded("failure"));
+
+        replace(&chain.replace("company", "successor"));
+        wait_until("the removed authorizer has no series", || {
+            !server.get("/metrics").ok().contains("name=\"company\"")
+        });
+        assert!(server.metric(&format!("apiserver_authorization_{}", series[2])) > Some(0.0));
     };
     tokio::task::spawn_blocking(work).await.unwrap();
 }
