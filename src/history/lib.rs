@@ -113,6 +113,7 @@ impl History {
     /// Call before the store is opened, and give it [`History::tap`]. Marks the data keys that the archive needs as used.
     pub fn open(options: Options, now: u64) -> io::Result<History> {
         let tap = Tap::new(options.queue_bytes);
+        let writes = Writes::new(now, options.max_answer_bytes);
         let recorder = if options.retention.is_zero() {
             Segments::delete_all(&options.directory)?;
             None
@@ -121,7 +122,7 @@ impl History {
         };
         // After a crash, the store applies entries again.
         tap.skip_upto(recorder.as_ref().and_then(Recorder::position).unwrap_or(0));
-        Ok(History { tap, state: Mutex::new(State { recorder, writes: Writes::new(now), purges: Purges::default() }) })
+        Ok(History { tap, state: Mutex::new(State { recorder, writes, purges: Purges::default() }) })
     }
 
     pub fn tap(&self) -> &Tap {

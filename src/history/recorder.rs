@@ -24,6 +24,8 @@ const BLOCK_BYTES: usize = 256 << 10;
 const CHANGE_BYTES: usize = 100;
 /// A file holds 1/N of the archive's maximum age or size. Files are deleted whole, so this is the precision of both limits.
 const TARGET_SEGMENT_COUNT: u64 = 64;
+/// With this many files, only size starts a new file. Files don't expire while the backup is down, and a reader opens them all.
+const MAX_SEGMENTS_BY_AGE: usize = 2 * TARGET_SEGMENT_COUNT as usize;
 /// Without changes, an empty block records the position after this time or this many revisions. After a crash, the store
 /// must still have the events since then. It retains them for 5 minutes.
 const POSITION_INTERVAL: u64 = 120 * SECOND;
@@ -222,7 +224,8 @@ impl Recorder {
     fn write_block(&mut self, now: u64) -> io::Result<()> {
         let Some(span) = self.span else { return Ok(()) };
         let max_bytes = self.options.max_bytes / TARGET_SEGMENT_COUNT;
-        let max_age = self.retention() / TARGET_SEGMENT_COUNT;
+        let has_many_files = self.segments.all().len() >= MAX_SEGMENTS_BY_AGE;
+        let max_age = if has_many_files { u64::MAX } else { self.retention() / TARGET_SEGMENT_COUNT };
         let is_full =
             |segment: &Segment| segment.bytes >= max_bytes || span.ends.saturating_sub(segment.begins) >= max_age;
         self.segments.append(self.written_revision, span, &self.pending, is_full)?;

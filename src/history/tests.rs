@@ -586,6 +586,42 @@ fn usage_counts_sizes_and_recent_writes() {
     assert_eq!(usage.largest[..2], [("nodes/n".into(), 7), ("secrets/old/x".into(), 5)]);
 }
 
+#[test]
+fn small_replica_counts_all_writes_under_few_names() {
+    let mut rig = Rig::new(1 << 20);
+    rig.options.max_answer_bytes = 12_000_000;
+    rig.start(1);
+    let keys = Vec::from_iter((0..1000).map(|number| format!("secrets/n{number}/a")));
+    rig.write(&Vec::from_iter(keys.iter().map(|key| (key.as_str(), "1"))));
+
+    let usage = rig.history().usage(&rig.store().view(), rig.now);
+    let rates = usage.namespaces.values().map(|row| row.writes_per_minute).filter(|rate| *rate > 0.0);
+    assert!((200..300).contains(&rates.clone().count()));
+    assert_eq!((rates.sum::<f64>() * usage.minutes).round(), 1000.0);
+}
+
+#[test]
+fn file_count_levels_off_while_the_backup_is_down() {
+    let mut rig = Rig::new(1 << 30);
+    let files_after = |rig: &mut Rig, days: u64| {
+        for day in 0..days {
+            rig.now += DAY;
+            rig.write(&[("secrets/a/b", &day.to_string())]);
+            rig.maintain();
+        }
+        std::fs::read_dir(&rig.options.directory).unwrap().count()
+    };
+
+    rig.history().hold_after(0);
+    files_after(&mut rig, 1);
+    let first_revision = rig.reader().unwrap().after();
+    assert_eq!(files_after(&mut rig, 365), 128);
+    assert_eq!(rig.reader().unwrap().after(), first_revision);
+
+    rig.history().hold_after(u64::MAX);
+    assert!(files_after(&mut rig, 4) <= 2);
+}
+
 /// Prints the time of a query about one object among `KONTIKI_CHANGES` changes, by default 20,000.
 #[test]
 fn history_of_one_object_among_many_changes() {

@@ -10,8 +10,12 @@ use crate::change::Place;
 const MINUTE: u64 = 60_000_000;
 /// Rates are averages over this many minutes, with the current one.
 const WINDOW_MINUTES: u64 = 5;
-/// The most resources, namespaces or users that are counted by name per minute. The rest are counted as [`OTHERS`].
-const MAX_NAMES: usize = 10_000;
+/// The memory of a [`Counts`] entry without its name.
+const ENTRY_BYTES: usize = 80;
+/// Each [`Counts`] may take 1/N of the memory of one history query, which follows the memory limit.
+const COUNTS_DIVISOR: usize = 512;
+const MAX_COUNTS_BYTES: usize = 1 << 20;
+/// The name for the resources, namespaces or users that don't fit.
 const OTHERS: &str = "(others)";
 const MAX_LARGEST_OBJECTS: usize = 20;
 
@@ -36,7 +40,11 @@ pub struct Row {
 }
 
 /// The number and size of writes by name.
-type Counts = HashMap<String, WriteCount>;
+#[derive(Default)]
+struct Counts {
+    by_name: HashMap<String, WriteCount>,
+    memory_bytes: usize,
+}
 
 struct WriteCount {
     writes: u64,
@@ -51,15 +59,17 @@ struct MinuteCounts {
     by_user: Counts,
 }
 
-fn count_write(counts: &mut Counts, name: &str, bytes: u64) {
-    let name = if counts.len() < MAX_NAMES || counts.contains_key(name) { name } else { OTHERS };
-    match counts.get_mut(name) {
+fn count_write(counts: &mut Counts, name: &str, bytes: u64, max_memory_bytes: usize) {
+    let has_room = counts.memory_bytes < max_memory_bytes;
+    let name = if has_room || counts.by_name.contains_key(name) { name } else { OTHERS };
+    match counts.by_name.get_mut(name) {
         Some(count) => {
             count.writes += 1;
             count.bytes += bytes;
         }
         None => {
-            counts.insert(name.to_owned(), WriteCount { writes: 1, bytes });
+            counts.memory_bytes += ENTRY_BYTES + name.len();
+            counts.by_name.insert(name.to_owned(), WriteCount { writes: 1, bytes });
         }
     }
 }
@@ -67,7 +77,7 @@ fn count_write(counts: &mut Counts, name: &str, bytes: u64) {
 /// Adds one minute's counts to rates that are averaged over `minutes`.
 fn add_rates(rows: &mut BTreeMap<String, Row>, counts: &Counts, minutes: f64) {
     // Cluster-scoped objects have no namespace.
-    for (name, WriteCount { writes, bytes }) in counts.iter().filter(|(name, _)| !name.is_empty()) {
+    for (name, WriteCount { writes, bytes }) in counts.by_name.iter().filter(|(name, _)| !name.is_empty()) {
         let row = rows.entry(name.clone()).or_default();
         row.writes_per_minute += *writes as f64 / minutes;
         row.bytes_per_minute += *bytes as f64 / minutes;
@@ -77,13 +87,16 @@ fn add_rates(rows: &mut BTreeMap<String, Row>, counts: &Counts, minutes: f64) {
 /// The writes of the last minutes.
 pub(crate) struct Writes {
     started: u64,
+    /// The memory limit of each [`Counts`].
+    max_counts_bytes: usize,
     /// By minutes since the Unix epoch.
     minutes: BTreeMap<u64, MinuteCounts>,
 }
 
 impl Writes {
-    pub(crate) fn new(started: u64) -> Writes {
-        Writes { started, minutes: BTreeMap::new() }
+    pub(crate) fn new(started: u64, max_query_bytes: usize) -> Writes {
+        let max_counts_bytes = (max_query_bytes / COUNTS_DIVISOR).min(MAX_COUNTS_BYTES);
+        Writes { started, max_counts_bytes, minutes: BTreeMap::new() }
     }
 
     /// The start of the period over which rates are averaged, in Unix microseconds.
@@ -102,9 +115,9 @@ impl Writes {
         let bytes = event.record.as_ref().map_or(0, |record| record.length() as u64);
         let minute = self.minutes.entry(origin.time.min(now) / MINUTE).or_default();
         let (user, _impersonator) = Origin::split_users(&origin.user);
-        count_write(&mut minute.by_resource, place.resource, bytes);
-        count_write(&mut minute.by_namespace, place.namespace, bytes);
-        count_write(&mut minute.by_user, user, bytes);
+        count_write(&mut minute.by_resource, place.resource, bytes, self.max_counts_bytes);
+        count_write(&mut minute.by_namespace, place.namespace, bytes, self.max_counts_bytes);
+        count_write(&mut minute.by_user, user, bytes, self.max_counts_bytes);
 
         if self.minutes.len() as u64 > WINDOW_MINUTES {
             self.minutes.retain(|minute, _| (window_start / MINUTE..=now / MINUTE).contains(minute));

@@ -64,12 +64,14 @@ struct Limit {
 #[derive(Default)]
 pub struct EventLimits(Vec<(Limit, Mutex<Buckets>)>);
 
-/// Token buckets by namespace, user or source. When `current` is full, it replaces `previous`, whose buckets are
-/// dropped. A dropped bucket is full again on its next use.
+/// Token buckets by namespace, user or source. When `current` is full, or all buckets in `previous` have refilled, `current`
+/// replaces `previous`, whose buckets are dropped. A dropped bucket is full again on its next use.
 #[derive(Default)]
 struct Buckets {
     current: HashMap<String, Bucket>,
     previous: HashMap<String, Bucket>,
+    /// When `previous` was last replaced.
+    rotated_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -128,7 +130,12 @@ impl Buckets {
         }
 
         let cache_size = if limit.cache_size == 0 { DEFAULT_CACHE_SIZE } else { limit.cache_size };
-        if self.current.len() >= cache_size && !self.current.contains_key(key) {
+        let is_full = self.current.len() >= cache_size && !self.current.contains_key(key);
+        let refill_seconds = capacity / f64::from(limit.qps);
+        let has_previous_refilled =
+            self.rotated_at.is_none_or(|at| now.saturating_duration_since(at).as_secs_f64() >= refill_seconds);
+        if is_full || has_previous_refilled {
+            self.rotated_at = Some(now);
             self.previous = std::mem::take(&mut self.current);
         }
         self.current.insert(key.to_owned(), Bucket { tokens, updated_at: now });
@@ -161,5 +168,20 @@ mod tests {
         assert!(take("b", 0.6) && take("c", 0.6));
         // The bucket is still cached, although other keys were added.
         assert!(!take("a", 0.6));
+    }
+
+    #[test]
+    fn refilled_buckets_are_dropped_and_a_busy_one_stays() {
+        let limit = Limit { scope: Scope::User, qps: 1, burst: 5, cache_size: 0 };
+        let mut buckets = Buckets::default();
+        let start = Instant::now();
+        let mut admitted = 0;
+        for second in 0..=100 {
+            let now = start + Duration::from_secs(second);
+            assert!(buckets.take(&second.to_string(), &limit, now));
+            admitted += (0..10).filter(|_| buckets.take("busy", &limit, now)).count();
+            assert!(buckets.current.len() + buckets.previous.len() <= 12);
+        }
+        assert_eq!(admitted, 105);
     }
 }

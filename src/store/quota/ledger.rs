@@ -22,7 +22,9 @@ const REMEMBERED_DIVISOR: u64 = 4;
 const BLAME_DIVISOR: u64 = 20;
 /// A user is named as a group's culprit only after causing 1/N of the group's growth.
 const NOTABLE_DIVISOR: f64 = 20.0;
-/// The most (group, user) entries. Beyond that, about the largest half are kept.
+/// The ledger may have one (group, user) entry for this much of the budget. An entry takes up to about 400 bytes.
+const BUDGET_BYTES_PER_ENTRY: u64 = 10_000;
+/// The most entries with any budget.
 const MAX_ENTRIES: usize = 10_000;
 const UNKNOWN_USER: &str = "";
 
@@ -203,14 +205,19 @@ impl Ledger {
         (self.budget / REMEMBERED_DIVISOR) as f64
     }
 
-    /// The size below which a (group, user) entry is dropped, so that at most [`MAX_ENTRIES`] remain.
+    /// The most (group, user) entries. Beyond that, about the largest half are kept.
+    fn max_entries(&self) -> usize {
+        (self.budget / BUDGET_BYTES_PER_ENTRY).min(MAX_ENTRIES as u64) as usize
+    }
+
+    /// The size below which a (group, user) entry is dropped, so that at most [`Ledger::max_entries`] remain.
     fn cutoff_bytes(&self) -> f64 {
         let entries: usize = self.groups.values().map(|group| group.users.len()).sum();
-        if entries <= MAX_ENTRIES {
+        if entries <= self.max_entries() {
             return 1.0;
         }
         let mut sizes: Vec<f64> = self.groups.values().flat_map(|group| group.users.values().copied()).collect();
-        let (_, cutoff, _) = sizes.select_nth_unstable_by(MAX_ENTRIES / 2, |left, right| right.total_cmp(left));
+        let (_, cutoff, _) = sizes.select_nth_unstable_by(self.max_entries() / 2, |left, right| right.total_cmp(left));
         *cutoff
     }
 
@@ -221,7 +228,7 @@ impl Ledger {
         let decay = (self.remembered_bytes() / total.max(1.0)).min(1.0);
         let cutoff_bytes = self.cutoff_bytes();
         // A runaway client writes objects of equal size. Dropping every entry that ties with the cutoff would forget it.
-        let mut ties_to_keep = MAX_ENTRIES / 4;
+        let mut ties_to_keep = self.max_entries() / 4;
         let mut keep = |bytes: f64| {
             if bytes == cutoff_bytes && ties_to_keep > 0 {
                 ties_to_keep -= 1;
@@ -390,5 +397,19 @@ mod tests {
         ledger.settle();
         assert!(ledger.groups.len() <= MAX_ENTRIES);
         assert!(ledger.blame(&"secrets/new/a".into(), "robot").user);
+    }
+
+    #[test]
+    fn small_replica_keeps_few_former_users_and_still_finds_the_culprit() {
+        let ledger = &mut Ledger { budget: 14_000_000, ..Ledger::default() };
+        for number in 0..5000 {
+            ledger.add(&"configmaps/ci/a".into(), &format!("job-{number}"), 100.0);
+            if number % 100 == 0 {
+                ledger.settle();
+                assert!(ledger.users.len() <= 1400);
+            }
+        }
+        add(ledger, "reports/a", "robot", 1.0);
+        assert_eq!(culprit_text(ledger), r#"reports, written by the user "robot""#);
     }
 }
