@@ -46,6 +46,16 @@ impl Catalog {
         files: Vec<SnapshotFile>,
         known: impl Fn(&SnapshotFile) -> Option<Revision>,
     ) -> anyhow::Result<Catalog> {
+        Catalog::read_bounded(repository, files, known, |_| false)
+    }
+
+    /// Like [`Catalog::read`], with the listing of [`Repository::list_bounded`].
+    pub(crate) fn read_bounded(
+        repository: &Repository,
+        files: Vec<SnapshotFile>,
+        known: impl Fn(&SnapshotFile) -> Option<Revision>,
+        is_overdue: impl Fn(SegmentName) -> bool,
+    ) -> anyhow::Result<Catalog> {
         let mut snapshots = Vec::new();
         let mut unreadable = Vec::new();
         for file in files {
@@ -65,7 +75,7 @@ impl Catalog {
         if !Bug::OrdersByName.is_planted() {
             snapshots.sort_by_key(|snapshot| snapshot.revision);
         }
-        Ok(Catalog { snapshots, unreadable, listing: repository.list(0)? })
+        Ok(Catalog { snapshots, unreadable, listing: repository.list_bounded(0, is_overdue)? })
     }
 
     /// The readable snapshot with this file name.
@@ -147,8 +157,7 @@ impl Catalog {
     pub fn received(&self) -> u64 {
         let unreadable = self.unreadable.iter().map(|(file, _)| file);
         let snapshots = self.snapshots.iter().map(|snapshot| &snapshot.file).chain(unreadable);
-        let segments = self.listing.entries.values().filter(|entry| SegmentName::parse(&entry.name).is_some());
-        snapshots.map(|file| &file.entry).chain(segments).map(|entry| entry.received).max().unwrap_or(0)
+        snapshots.map(|file| file.entry.received).chain(self.listing.last_segment_received()).max().unwrap_or(0)
     }
 
     /// The restorable periods, oldest first. Judges change segments by their names, without reading them.

@@ -244,6 +244,16 @@ impl Ledger {
         plan
     }
 
+    /// The plan as it was when the newest verified snapshot was the last one. A cleanup has already had the chance to delete what
+    /// this plan doesn't keep.
+    pub(crate) fn previous_plan(&self, retention: Retention) -> RetentionPlan {
+        let verified = self.finished().rfind(|entry| entry.read.is_some() && entry.damage.is_none());
+        let verified = verified.map_or(0, |entry| entry.revision);
+        let mut earlier = self.clone();
+        earlier.snapshots.retain(|entry| entry.revision <= verified);
+        earlier.plan(retention, &self.pins, verified)
+    }
+
     fn is_sorted(&self) -> bool {
         self.snapshots.is_sorted_by_key(|entry| entry.revision)
     }

@@ -13,7 +13,7 @@
 //! A `.changes` file is a change segment with the revisions after AFTER, up to and including UPTO. KEY is the backup key's
 //! fingerprint. Earlier releases delete any file that begins like a snapshot and isn't one, so all other files are in subdirectories.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
@@ -26,6 +26,9 @@ use kontiki_storage::{ArchiveError, Encryption, Revision, SnapshotHeader, Unwrap
 use crate::SECOND;
 use crate::files::{Entry, Files};
 use crate::location::cipher::{self, Key};
+
+/// The most overdue change segments in one [`Listing`]. The simulation has few files, and must exceed this limit too.
+const MAX_OVERDUE_SEGMENTS: usize = if cfg!(test) { 16 } else { 2048 };
 
 /// The suffix of the files that replicas write to test their access.
 pub(crate) const PROBE: &str = ".probe";
@@ -81,16 +84,46 @@ impl fmt::Display for SegmentName {
     }
 }
 
+/// A listed change segment. A day can have 21,600 of them, so the name isn't kept as text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SegmentFile {
+    pub(crate) name: SegmentName,
+    pub(crate) bytes: u64,
+    /// See [`Entry::received`].
+    pub(crate) received: u64,
+}
+
 /// The contents of a cluster's `changes-CLUSTER` directory.
 #[derive(Debug, Clone, Default)]
 pub struct Listing {
     /// The change segments, sorted by their last revision.
     pub segments: Vec<SegmentName>,
-    /// All files, by name.
+    /// The sizes and dates of `segments`, in the same order.
+    pub(crate) segment_files: Vec<SegmentFile>,
+    /// The number of overdue segments that [`Repository::list_bounded`] has left out.
+    pub(crate) omitted: usize,
+    /// The highest revision in an omitted segment, or 0. The listing is complete after this revision.
+    pub(crate) complete_after: Revision,
+    /// All other files, by name.
     pub entries: BTreeMap<String, Entry>,
 }
 
 impl Listing {
+    /// When the location last received a change segment, by its own clock.
+    pub fn last_segment_received(&self) -> Option<u64> {
+        self.segment_files.iter().map(|file| file.received).max()
+    }
+
+    /// The size of a change segment, or 0 if it isn't listed.
+    pub(crate) fn segment_bytes(&self, name: SegmentName) -> u64 {
+        self.segments.binary_search(&name).map_or(0, |index| self.segment_files[index].bytes)
+    }
+
+    /// The number of files that the location has reported.
+    pub(crate) fn scanned_files(&self) -> usize {
+        self.entries.len() + self.segments.len() + self.omitted
+    }
+
     /// What follows the prefix in the names that have it.
     pub(crate) fn after<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
         self.entries.range(prefix.to_owned()..).map_while(move |(name, _)| name.strip_prefix(prefix))
@@ -238,11 +271,43 @@ impl Repository {
 
     /// Lists the cluster's directory, without the change segments that end at or before `after`.
     pub fn list(&self, after: Revision) -> anyhow::Result<Listing> {
-        let entries = self.files.list(&self.directory(), &format!("{after:020}."))?;
-        let entries: BTreeMap<_, _> = entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect();
-        let mut segments: Vec<_> = entries.keys().filter_map(|name| SegmentName::parse(name)).collect();
-        segments.sort();
-        Ok(Listing { segments, entries })
+        self.list_bounded(after, |_| false)
+    }
+
+    /// Like [`Repository::list`], but keeps only the oldest few *overdue* segments, which an earlier cleanup should have deleted.
+    /// They pile up without limit if the cluster isn't allowed to delete.
+    pub(crate) fn list_bounded(
+        &self,
+        after: Revision,
+        is_overdue: impl Fn(SegmentName) -> bool,
+    ) -> anyhow::Result<Listing> {
+        let mut listing = Listing::default();
+        let mut overdue = BinaryHeap::new();
+        self.files.scan(&self.directory(), &format!("{after:020}."), &mut |entry| {
+            let Some(name) = SegmentName::parse(&entry.name) else {
+                listing.entries.insert(entry.name.clone(), entry);
+                return;
+            };
+            let file = SegmentFile { name, bytes: entry.bytes, received: entry.received };
+            if is_overdue(name) {
+                overdue.push(file);
+            } else {
+                listing.segment_files.push(file);
+            }
+            if overdue.len() > MAX_OVERDUE_SEGMENTS
+                && let Some(newest) = overdue.pop()
+            {
+                listing.omitted += 1;
+                listing.complete_after = listing.complete_after.max(newest.name.upto);
+            }
+        })?;
+
+        listing.segment_files.extend(overdue);
+        listing.segment_files.sort_unstable();
+        // A location may report a file twice while its directory changes.
+        listing.segment_files.dedup_by_key(|file| file.name);
+        listing.segments = listing.segment_files.iter().map(|file| file.name).collect();
+        Ok(listing)
     }
 
     /// Opens and decrypts a file, and passes it to `read`. Adds the file's name to errors.
@@ -323,5 +388,25 @@ mod tests {
         assert_eq!(chain(&[(3, 4), (1, 6), (4, 8)].map(segment), 1), [(1, 6), (4, 8)].map(segment));
         assert_eq!(SegmentName::parse(&segments[0].to_string()), Some(segments[0]));
         assert_eq!(SegmentName::parse("4-1-4.changes"), None);
+    }
+
+    #[test]
+    fn bounded_listing_has_the_oldest_overdue_segments_and_all_other_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = crate::location::Location::parse(dir.path().to_str().unwrap(), None).unwrap().files();
+        let repository = Repository { files, cluster: 1, keys: Vec::new(), decode: |_| anyhow::bail!("no providers") };
+        std::fs::create_dir(dir.path().join(repository.directory())).unwrap();
+        let segments = Vec::from_iter((1..=2500).map(|upto| SegmentName { upto, after: upto - 1, ends: upto }));
+        for name in segments.iter().map(ToString::to_string).chain(["pin-7".to_owned()]) {
+            std::fs::write(dir.path().join(repository.path(name)), "abc").unwrap();
+        }
+        assert_eq!(repository.list(0).unwrap().segments, segments);
+
+        let listing = repository.list_bounded(0, |segment| segment.upto <= 2000).unwrap();
+        assert_eq!(listing.segments, [&segments[..MAX_OVERDUE_SEGMENTS], &segments[2000..]].concat());
+        assert_eq!(listing.complete_after, 2000);
+        assert_eq!(listing.scanned_files(), 2501);
+        assert_eq!(listing.pins(), [7]);
+        assert_eq!(listing.segment_bytes(segments[2000]), 3);
     }
 }

@@ -37,6 +37,12 @@ pub trait Files: Display + Send + Sync {
     /// is empty.
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>>;
 
+    /// Like [`Files::list`], but passes on each file as it is found. Directories and buckets don't hold the whole list in memory.
+    fn scan(&self, directory: &str, after: &str, visit: &mut dyn FnMut(Entry)) -> io::Result<()> {
+        self.list(directory, after)?.into_iter().for_each(visit);
+        Ok(())
+    }
+
     /// Opens a file for reading. With a `limit`, only that many bytes from the beginning are transferred.
     fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>>;
 
@@ -88,6 +94,10 @@ impl<F> Display for Guarded<F> {
 impl<F: Fn() -> io::Result<()> + Send + Sync> Files for Guarded<F> {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>> {
         self.files.list(directory, after)
+    }
+
+    fn scan(&self, directory: &str, after: &str, visit: &mut dyn FnMut(Entry)) -> io::Result<()> {
+        self.files.scan(directory, after, visit)
     }
 
     fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>> {

@@ -55,7 +55,8 @@ impl Expired {
     /// The revisions to which the sorted `segments` lead from a snapshot, up to the next snapshot.
     fn changes_built_on(&self, snapshot: Revision, segments: &[SegmentName]) -> Range<Revision> {
         let next = self.snapshot_revisions.iter().copied().filter(|revision| *revision > snapshot).min();
-        snapshot..reach(segments, snapshot).min(next.unwrap_or(Revision::MAX))
+        // Segments that aren't listed may close any gap before `complete_after`.
+        snapshot..reach(segments, snapshot.max(self.complete_after)).min(next.unwrap_or(Revision::MAX))
     }
 }
 

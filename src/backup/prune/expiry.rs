@@ -8,7 +8,6 @@ use super::inventory::{HiddenContent, IdentifiedFile, Inventory};
 use super::{Expired, ExpiredFile, FileKind, KeepReason, KeptFile};
 use crate::Bug;
 use crate::catalog::Catalog;
-use crate::files::Entry;
 use crate::ledger::{Damage, Ledger, RetentionPlan};
 
 /// A snapshot or a pin, and when the location received it.
@@ -28,9 +27,9 @@ pub(super) fn visible_files(
     cutoff: u64,
 ) -> Vec<ExpiredFile> {
     let mut expired = Vec::new();
-    let mut consider = |path: String, entry: &Entry, kind: FileKind| {
-        if !is_kept(plan, kind) && entry.received <= cutoff {
-            expired.push(ExpiredFile { path, kind, bytes: entry.bytes, hidden: None });
+    let mut consider = |path: String, bytes: u64, received: u64, kind: FileKind| {
+        if !is_kept(plan, kind) && received <= cutoff {
+            expired.push(ExpiredFile { path, kind, bytes, hidden: None });
         }
     };
 
@@ -38,13 +37,11 @@ pub(super) fn visible_files(
         let file = &snapshot.file.entry;
         let is_own = ledger.get(&file.name).is_some_and(|entry| entry.is_finished);
         if is_own || Bug::DeletesForeignSnapshots.is_planted() {
-            consider(file.name.clone(), file, FileKind::Snapshot(snapshot.revision));
+            consider(file.name.clone(), file.bytes, file.received, FileKind::Snapshot(snapshot.revision));
         }
     }
-    for segment in catalog.listing.segments.iter().filter(|segment| segment.upto > ledger.owns_after) {
-        if let Some(file) = catalog.listing.entries.get(&segment.to_string()) {
-            consider(format!("{directory}/{segment}"), file, FileKind::Segment(*segment));
-        }
+    for file in catalog.listing.segment_files.iter().filter(|file| file.name.upto > ledger.owns_after) {
+        consider(format!("{directory}/{}", file.name), file.bytes, file.received, FileKind::Segment(file.name));
     }
     expired
 }
@@ -100,6 +97,7 @@ pub(super) fn for_command(inventory: &Inventory) -> Expired {
         versions_error: inventory.versions_error.clone(),
         snapshot_revisions: stored.iter().map(|snapshot| snapshot.revision).collect(),
         continues_after_rejections: true,
+        complete_after: catalog.listing.complete_after,
     }
 }
 

@@ -81,6 +81,8 @@ pub struct Expired {
     snapshot_revisions: Vec<Revision>,
     /// Rejected deletions don't end the prune, because Object Lock applies to single files.
     continues_after_rejections: bool,
+    /// Expired change segments up to this revision may exist without being in `files`.
+    complete_after: Revision,
 }
 
 /// The inputs of `kontiki backup prune`.
@@ -119,7 +121,7 @@ impl Expired {
         let snapshot_revisions = Vec::from_iter(catalog.snapshots.iter().map(|snapshot| snapshot.revision));
         plan.pin(&snapshot_revisions, &[catalog.listing.pins(), repository.list(Revision::MAX)?.pins()].concat());
         let files = expiry::visible_files(&directory, catalog, ledger, &plan, u64::MAX);
-        Ok(Expired { files, snapshot_revisions, ..Expired::default() })
+        Ok(Expired { files, snapshot_revisions, complete_after: catalog.listing.complete_after, ..Expired::default() })
     }
 
     pub(crate) fn snapshots(&self) -> impl Iterator<Item = &ExpiredFile> {

@@ -17,9 +17,8 @@ impl ClusterTrace {
     /// Only lists files, so it needs no backup key.
     pub fn read(repository: &Repository, snapshots: &[SnapshotFile]) -> anyhow::Result<ClusterTrace> {
         let listing = repository.list(0)?;
-        let segments = listing.segments.iter().filter_map(|name| listing.entries.get(&name.to_string()));
-        let files = snapshots.iter().map(|file| &file.entry).chain(segments);
-        let last_write = files.map(|entry| entry.received).max().unwrap_or(0);
+        let received = snapshots.iter().map(|file| file.entry.received);
+        let last_write = received.chain(listing.last_segment_received()).max().unwrap_or(0);
         Ok(ClusterTrace { id: repository.cluster, parent: listing.parent(), last_write })
     }
 }

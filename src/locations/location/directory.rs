@@ -4,7 +4,7 @@
 //! is written as `NAME.RANDOM.partial`, fsynced, and then renamed without replacing an existing file.
 
 use std::fmt;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir};
 use std::io::{self, Cursor, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -25,6 +25,8 @@ const MAX_STEP_BYTES: usize = 8 << 20;
 const QUICK_STEP: Duration = Duration::from_secs(1);
 /// The most that one worker job reads.
 const READ_BYTES: u64 = 1 << 20;
+/// The most files that one worker job lists.
+const PAGE_ENTRIES: usize = 1000;
 
 pub(super) struct Directory {
     /// The path as the user gave it, for messages.
@@ -55,14 +57,40 @@ impl Directory {
             Worker::new(&self.root).and_then(|mut worker| worker.run(move |_, progress| work(&full_path, progress)));
         result.map_err(|error| with_path(&self.display_path.join(path), error))
     }
+
+    /// Calls `visit` for each file in `directory` whose name `is_wanted`.
+    fn scan_matching(
+        &self,
+        directory: &str,
+        is_wanted: impl Fn(&str) -> bool + Clone + Send + 'static,
+        visit: &mut dyn FnMut(Entry),
+    ) -> io::Result<()> {
+        let describe = |error| with_path(&self.display_path.join(directory), error);
+        let mut worker = Worker::new(&self.root).map_err(describe)?;
+        let mut rest = None;
+        loop {
+            let path = self.root.join(directory);
+            let is_wanted = is_wanted.clone();
+            let page = worker.run(move |_, progress| read_page(&path, rest, progress, is_wanted)).map_err(describe)?;
+            page.entries.into_iter().for_each(&mut *visit);
+            rest = page.rest;
+            if rest.is_none() {
+                return Ok(());
+            }
+        }
+    }
 }
 
 impl Files for Directory {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        self.scan(directory, after, &mut |entry| entries.push(entry))?;
+        Ok(entries)
+    }
+
+    fn scan(&self, directory: &str, after: &str, visit: &mut dyn FnMut(Entry)) -> io::Result<()> {
         let after = after.to_owned();
-        self.run(directory, move |path, progress| {
-            entries(path, progress, |name| name > after.as_str() && !name.ends_with(PARTIAL))
-        })
+        self.scan_matching(directory, move |name| name > after.as_str() && !name.ends_with(PARTIAL), visit)
     }
 
     fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>> {
@@ -116,7 +144,8 @@ impl Files for Directory {
     }
 
     fn sweep(&self, directory: &str, is_abandoned: &dyn Fn(&str) -> bool) -> io::Result<()> {
-        let partial = self.run(directory, |path, progress| entries(path, progress, |name| name.ends_with(PARTIAL)))?;
+        let mut partial = Vec::new();
+        self.scan_matching(directory, |name| name.ends_with(PARTIAL), &mut |entry| partial.push(entry))?;
         let abandoned = partial.iter().filter(|entry| {
             // Earlier releases had no id in the name.
             let stem = entry.name.strip_suffix(PARTIAL).unwrap_or_default();
@@ -155,14 +184,28 @@ fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(kind, format!("{}: {error}", path.components().as_path().display()))
 }
 
-/// Lists the wanted regular files. A missing directory is empty.
-fn entries(directory: &Path, progress: &Progress, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<Entry>> {
-    let all = match fs::read_dir(directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        all => all?,
+/// A part of a directory's listing.
+#[derive(Default)]
+struct Page {
+    entries: Vec<Entry>,
+    /// Where the listing continues. `None` at its end.
+    rest: Option<ReadDir>,
+}
+
+/// Lists the next files whose name `is_wanted`, from the beginning if `rest` is `None`. A directory that doesn't exist is empty.
+fn read_page(
+    directory: &Path,
+    rest: Option<ReadDir>,
+    progress: &Progress,
+    is_wanted: impl Fn(&str) -> bool,
+) -> io::Result<Page> {
+    let mut rest = match rest.map_or_else(|| fs::read_dir(directory), Ok) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Page::default()),
+        rest => rest?,
     };
     let mut entries = Vec::new();
-    for entry in all {
+    while entries.len() < PAGE_ENTRIES {
+        let Some(entry) = rest.next() else { return Ok(Page { entries, rest: None }) };
         progress.report();
         let Some(name) = entry?.file_name().into_string().ok().filter(|name| is_wanted(name)) else { continue };
         match fs::metadata(directory.join(&name)) {
@@ -176,7 +219,7 @@ fn entries(directory: &Path, progress: &Progress, is_wanted: impl Fn(&str) -> bo
             Err(_) => check_listing(directory)?,
         }
     }
-    Ok(entries)
+    Ok(Page { entries, rest: Some(rest) })
 }
 
 /// Fails unless the directory can be listed.

@@ -55,7 +55,9 @@ impl Round<'_> {
 
         let mut deleted = BTreeSet::new();
         let outcome = expired.delete(repository, |file| {
-            deleted.insert(file.path.clone());
+            if file.is_snapshot() {
+                deleted.insert(file.path.clone());
+            }
         });
         EXPIRED.set(expired.snapshots().filter(|file| !deleted.contains(&file.path)).count() as i64);
         if let Err(error) = outcome {

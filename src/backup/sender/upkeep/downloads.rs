@@ -65,7 +65,7 @@ impl Downloads {
     }
 
     pub(super) fn count_segment(&self, catalog: &Catalog, segment: SegmentName) {
-        let size = catalog.listing.entries.get(&segment.to_string()).map_or(0, |entry| entry.bytes);
+        let size = catalog.listing.segment_bytes(segment);
         self.bytes.fetch_add(REQUEST_BYTES + size, Relaxed);
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Earlier Kontiki releases keep no ledger. Their snapshots are *adopted* here: added to the ledger, so that they can expire.
 
+use std::rc::Rc;
+
 use kontiki_storage::{Revision, View};
 
 use super::downloads::Downloads;
@@ -10,7 +12,7 @@ use crate::Bug;
 use crate::catalog::Catalog;
 use crate::ledger::{Damage, Ledger, LedgerEntry, SCRUB_INTERVALS};
 use crate::records::{Base, Position, Record};
-use crate::repository::SnapshotFile;
+use crate::repository::{SegmentName, SnapshotFile};
 use crate::sender::Backup;
 use crate::sender::location::{BackupLocation, MAX_UNKNOWN_SNAPSHOTS};
 
@@ -42,8 +44,13 @@ impl<'b> Round<'b> {
         let known_revision = |file: &SnapshotFile| {
             ledger.get(&file.entry.name).filter(|entry| entry.is_finished).map(|entry| entry.revision)
         };
-        let catalog = Catalog::read(repository, files, known_revision)?;
-        downloads.count_listing(catalog.listing.entries.len());
+        let previous_plan = ledger.previous_plan(backup.settings.retention);
+        let is_overdue =
+            |segment: SegmentName| segment.upto > ledger.owns_after && !previous_plan.keeps_segment(segment);
+        let catalog = Catalog::read_bounded(repository, files, known_revision, is_overdue)?;
+        downloads.count_listing(catalog.listing.scanned_files());
+        // Only snapshots that the ledger doesn't vouch for can be `unreadable`, and these must not fail the test restore.
+        let catalog = Rc::new(Catalog { unreadable: Vec::new(), ..catalog });
 
         let mut round = Round { backup, location, position, base, catalog, ledger, has_legacy_writer, downloads };
         round.record_listed_snapshots(adopts_upto);

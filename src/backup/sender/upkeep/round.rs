@@ -3,6 +3,8 @@
 //! The steps work on a copy of the [`Ledger`]. The snapshot job keeps running meanwhile, so the copy is merged into the stored
 //! ledger at the end.
 
+use std::rc::Rc;
+
 use kontiki_storage::Revision;
 
 use super::cleanup::CleanupState;
@@ -31,7 +33,7 @@ pub(super) struct Round<'b> {
     pub(super) position: Position,
     /// The last snapshot, also read before the files were listed.
     pub(super) base: Base,
-    pub(super) catalog: Catalog,
+    pub(super) catalog: Rc<Catalog>,
     /// The working copy of the ledger.
     pub(super) ledger: Ledger,
     /// A member that runs an earlier Kontiki release takes snapshots too, and deletes them by its own rule.
@@ -57,11 +59,7 @@ pub(super) fn verify_and_prune(
     let pending_pin = pending_pin(&view, &ledger_at_start);
     drop(view);
 
-    let catalog = &Catalog {
-        snapshots: round.catalog.snapshots.clone(),
-        unreadable: Vec::new(),
-        listing: round.catalog.listing.clone(),
-    };
+    let catalog = &Rc::clone(&round.catalog);
     // A backup without a key doesn't contain the encryption configuration, so reading it takes this replica's providers.
     let own_providers = site.encryption().keyring().unwrap.clone().filter(|_| repository.keys.is_empty());
     let mut has_unreadable_providers = false;
@@ -143,7 +141,7 @@ impl Round<'_> {
             damage.extend(entry.damaged_segment.clone());
         }
 
-        let continuous_from = plan.from.max(self.ledger.continuous_after);
+        let continuous_from = plan.from.max(self.ledger.continuous_after).max(self.catalog.listing.complete_after);
         if let Some(first) = retained.iter().find(|entry| entry.revision >= continuous_from) {
             let reached = self.catalog.listing.reach(first.revision);
             if !self.has_legacy_writer && reached < self.changes_sent_upto() {

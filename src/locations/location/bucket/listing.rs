@@ -81,9 +81,13 @@ impl Document {
 
 /// Fetches all pages of a listing, or only the first if `query` sets `max-keys`. The first pair of `query` selects the operation.
 /// Other pairs are omitted if their value is empty.
-fn pages(session: &Session, prefix: &str, query: &[(&str, &str)]) -> Result<Vec<Document>, Failure> {
+fn for_each_page(
+    session: &Session,
+    prefix: &str,
+    query: &[(&str, &str)],
+    mut visit: impl FnMut(Document),
+) -> Result<(), Failure> {
     let is_limited = query.iter().any(|(name, value)| *name == "max-keys" && !value.is_empty());
-    let mut pages = Vec::new();
     let mut continuation = Vec::<(&str, String)>::new();
     loop {
         let mut pairs: Vec<_> = continuation.iter().map(|(name, value)| (*name, value.as_str())).collect();
@@ -110,9 +114,9 @@ fn pages(session: &Session, prefix: &str, query: &[(&str, &str)]) -> Result<Vec<
             .map(|(name, value)| (name, value.clone()))
             .collect();
         let is_truncated = page.is_truncated.unwrap_or(!markers.is_empty());
-        pages.push(Document { is_truncated: Some(is_truncated), ..page });
+        visit(Document { is_truncated: Some(is_truncated), ..page });
         if !is_truncated || is_limited {
-            return Ok(pages);
+            return Ok(());
         }
         // Without a new marker the listing can't continue, and a partial listing must not pass as complete.
         if markers.is_empty() || markers == continuation {
@@ -122,18 +126,30 @@ fn pages(session: &Session, prefix: &str, query: &[(&str, &str)]) -> Result<Vec<
     }
 }
 
+/// Collects the pages of [`for_each_page`].
+fn pages(session: &Session, prefix: &str, query: &[(&str, &str)]) -> Result<Vec<Document>, Failure> {
+    let mut pages = Vec::new();
+    for_each_page(session, prefix, query, |page| pages.push(page))?;
+    Ok(pages)
+}
+
 /// One small request that shows whether the bucket works.
 pub(super) fn probe(session: &Session, prefix: &str) -> Result<(), Failure> {
     let query = [("list-type", "2"), ("prefix", prefix), ("max-keys", "1")];
     Document::read(session.client.send(&Request::new(Method::GET, "", &query))?).map(drop)
 }
 
-/// Lists the objects directly below `prefix`. Keys up to `after` are skipped if the server supports that.
-pub(super) fn objects(session: &Session, prefix: &str, after: &str) -> Result<Vec<Item>, Failure> {
+/// Visits the objects directly below `prefix`. Keys up to `after` are skipped if the server supports that.
+pub(super) fn for_each_object(
+    session: &Session,
+    prefix: &str,
+    after: &str,
+    mut visit: impl FnMut(&Item),
+) -> Result<(), Failure> {
     // An S3 Express directory bucket doesn't list in order.
     let after = if session.client.settings()?.is_express { "" } else { after };
     let query = [("list-type", "2"), ("prefix", prefix), ("delimiter", "/"), ("start-after", after)];
-    Ok(pages(session, prefix, &query)?.into_iter().flat_map(|page| page.contents).collect())
+    for_each_page(session, prefix, &query, |page| page.contents.iter().for_each(&mut visit))
 }
 
 /// Lists unfinished multipart uploads. The result may include keys outside `prefix`.

@@ -200,23 +200,31 @@ fn is_replaced_on_purpose(key: &str) -> bool {
 
 impl Files for Objects {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        self.scan(directory, after, &mut |entry| entries.push(entry))?;
+        Ok(entries)
+    }
+
+    fn scan(&self, directory: &str, after: &str, visit: &mut dyn FnMut(Entry)) -> io::Result<()> {
         let prefix = self.prefix(directory);
         let offset = if after.is_empty() { String::new() } else { format!("{prefix}{after}") };
-        let items = match self.list_versions(&prefix)? {
-            Some(objects) => {
-                let file = |object: &Object| {
-                    if is_replaced_on_purpose(&object.key) { object.latest() } else { object.first() }.cloned()
-                };
-                objects.iter().filter_map(file).collect()
+        let mut visit_item = |item: &listing::Item| {
+            if let Some(name) = item.key.strip_prefix(&prefix).filter(|name| *name > after && !name.contains('/')) {
+                visit(Entry { name: name.into(), bytes: item.size, received: item.time() });
             }
-            None => listing::objects(&self.session, &prefix, &offset)
-                .map_err(|failure| self.session.error(&prefix, &failure))?,
         };
-        let entries = items.iter().filter_map(|item| {
-            let name = item.key.strip_prefix(&prefix).filter(|name| *name > after && !name.contains('/'))?;
-            Some(Entry { name: name.into(), bytes: item.size, received: item.time() })
-        });
-        Ok(entries.collect())
+
+        let Some(objects) = self.list_versions(&prefix)? else {
+            return listing::for_each_object(&self.session, &prefix, &offset, visit_item)
+                .map_err(|failure| self.session.error(&prefix, &failure));
+        };
+        for object in &objects {
+            let version = if is_replaced_on_purpose(&object.key) { object.latest() } else { object.first() };
+            if let Some(version) = version {
+                visit_item(version);
+            }
+        }
+        Ok(())
     }
 
     fn open(&self, path: &str, limit: Option<u64>) -> io::Result<Box<dyn Read>> {
