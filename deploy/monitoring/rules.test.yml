@@ -344,6 +344,17 @@ tests:
         eval_time: 130m
         exp_samples: [{ labels: '{alertname="KontikiMemoryFillsUp"}', value: 1 }]
 
+  - name: internal records are no reason to delete objects
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_memory_objects_bytes{job="kontiki",instance="n1"}', values: 110x10 }
+      - { series: 'kontiki_memory_internal_records_bytes{job="kontiki",instance="n1"}', values: 60x10 }
+      - { series: 'kontiki_memory_objects_budget_bytes{job="kontiki",instance="n1"}', values: 100x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS)
+        eval_time: 8m
+        exp_samples: []
+
   - name: a full store names its culprit
     interval: 1m
     input_series:

@@ -291,11 +291,18 @@ groups:
 
   - name: kontiki-memory
     rules:
-      - alert: KontikiMemoryFillsUp
-        # All replicas report the budget of the smallest.
+      # All replicas report the budget of the smallest. Internal records count against it only on older replicas.
+      - record: job:kontiki_memory_objects:budget_ratio
         expr: >-
-          max by (job) (kontiki_memory_objects_bytes{job="kontiki"} / kontiki_memory_objects_budget_bytes{job="kontiki"})
-          >= 0.7 < 1
+          max by (job) (
+            (
+              kontiki_memory_objects_bytes{job="kontiki"} - kontiki_memory_internal_records_bytes{job="kontiki"}
+              or kontiki_memory_objects_bytes{job="kontiki"}
+            ) / kontiki_memory_objects_budget_bytes{job="kontiki"}
+          )
+
+      - alert: KontikiMemoryFillsUp
+        expr: job:kontiki_memory_objects:budget_ratio >= 0.7 < 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -311,8 +318,8 @@ groups:
       - alert: KontikiMemoryFull
         # Expiring events keep a full state around its budget, so refusals count too.
         expr: >-
-          max by (job) (kontiki_memory_objects_bytes{job="kontiki"} / kontiki_memory_objects_budget_bytes{job="kontiki"})
-          >= 1 or sum by (job) (increase(kontiki_memory_refused_writes_total{job="kontiki"}[10m])) > 0
+          job:kontiki_memory_objects:budget_ratio >= 1
+          or sum by (job) (increase(kontiki_memory_refused_writes_total{job="kontiki"}[10m])) > 0
         labels: { severity: critical }
         annotations:
           summary: The smallest replica has no memory for more objects

@@ -16,7 +16,9 @@ use super::live;
 use answer::{Member, Status};
 use kontiki_console::connection::ConnectionFlags;
 use kontiki_console::terminal::inline;
+use kontiki_limits::breakdown::Part;
 use kontiki_server::status::CHECK;
+use kontiki_server::status::finding::{AT_LIMIT, MEMORY_SHORT, NEAR_LIMIT};
 use kontiki_server::status::workloads::{NOTES, Note};
 use kontiki_server::top::report::DelayedRequests;
 use survival::Survival;
@@ -186,7 +188,23 @@ fn memory(status: &Status) -> String {
         Some(format!("{} {} of {} ({:.0}%)", inline(&member.name), size(used), size(limit), 100.0 * used / limit))
     };
     let all: Vec<String> = status.replicas.iter().filter_map(usage).collect();
-    if all.is_empty() { String::new() } else { format!("Memory in use: {}\n", all.join(", ")) }
+    if all.is_empty() { String::new() } else { format!("Memory in use: {}\n{}", all.join(", "), memory_parts(status)) }
+}
+
+/// A line for each member that tells how its memory divides. Empty unless memory is short somewhere.
+fn memory_parts(status: &Status) -> String {
+    let is_shortage = |finding| [MEMORY_SHORT, NEAR_LIMIT, AT_LIMIT].iter().any(|kind| kind.has(finding));
+    if !status.findings().iter().any(is_shortage) {
+        return String::new();
+    }
+
+    let line = |member: &Member| {
+        let describe =
+            |part: Part| Some(format!("{} {}", part.name(), size(*member.memory_part_bytes.get(part.key())? as f64)));
+        let parts: Vec<String> = Part::ALL.into_iter().filter_map(describe).collect();
+        (!parts.is_empty()).then(|| format!("  {}: {}\n", inline(&member.name), parts.join(", ")))
+    };
+    status.replicas.iter().filter_map(line).collect()
 }
 
 /// A table of the latencies that the reporting replica has measured. Empty without peers, and while all links and disks are fast.

@@ -51,6 +51,11 @@ impl Budget {
         Budget { total: Some(Limit::new(limit)), ..self }
     }
 
+    /// The amount that all owners hold. 0 without [`Budget::with_total`].
+    pub(crate) fn held(&self) -> usize {
+        self.total.as_ref().map_or(0, |total| total.size as usize - total.free.available_permits())
+    }
+
     /// Waits until the amount is free.
     pub async fn acquire(&self, owner: Owner, amount: usize) -> Permit {
         // The tenant's limit comes first, so that a tenant never queues for more of the total than that limit.

@@ -77,12 +77,12 @@ impl Cgroup {
 }
 
 /// Reads a file. A missing file counts as empty, and so sets no limit.
-fn read_or_empty(path: impl AsRef<Path>) -> String {
+pub(crate) fn read_or_empty(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
 /// The number after a name at the start of a line.
-fn number_after(text: &str, name: &str) -> Option<u64> {
+pub(crate) fn number_after(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }
 

@@ -105,6 +105,11 @@ impl Pool {
         &self.0.scheduler
     }
 
+    /// The memory that running requests have reserved for decoded objects.
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        (self.0.memory.held() as u64) << 10
+    }
+
     /// Waits for memory. A request that needs more than a tenant's limit takes that whole limit.
     async fn reserve(self, owner: Owner, kilobytes: usize) -> Reservation {
         let _waiting = Counted::new(METRICS.compute_requests_waiting.clone());

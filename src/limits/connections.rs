@@ -11,6 +11,8 @@
 //! A connection begins on the listener threads, and stays there while it only asks for health checks, one at a time. Anything
 //! else moves it to the serving threads for good.
 
+mod buffers;
+
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -77,6 +79,7 @@ struct Shared {
     listener: Scheduler,
     serving: Scheduler,
     started_at: Instant,
+    memory_limit: MemoryLimit,
     memory: Arc<ClientMemory>,
     lists: ListBudgets,
     long_lines: Arc<Semaphore>,
@@ -173,6 +176,7 @@ impl Connections {
             listener,
             serving,
             started_at: Instant::now(),
+            memory_limit: memory,
             memory: Arc::new(ClientMemory::new(memory.clients())),
             lists: ListBudgets::new(memory.clients()),
             long_lines: Arc::new(Semaphore::new(MAX_LONG_LINES)),
@@ -680,6 +684,26 @@ mod tests {
             others.retain(|slot| !slot.connection.leave.is_cancelled());
         }
         assert!(!local.connection.leave.is_cancelled());
+    }
+
+    #[test]
+    fn shortage_closes_the_longest_stalled_connections_of_the_largest_client_and_spares_a_few() {
+        let connections = connections();
+        let bytes_each = MemoryLimit::NONE.clients() / 5;
+        let slots = [2, 1, 1, 1, 1].map(|host| enter(&connections, &format!("10.0.0.{host}")));
+        let mut unread = Vec::new();
+        for slot in &slots[..4] {
+            unread.push(slot.connection.charge(Kind::Response, bytes_each));
+            (0..MAX_MISSED_CHECKS).for_each(|_| connections.0.open.lock().check(&connections.0.memory));
+        }
+        let closed_for = |excess_bytes| {
+            connections.shed_stalled(excess_bytes);
+            slots.each_ref().map(|slot| slot.connection.leave.is_cancelled())
+        };
+        assert_eq!(closed_for(0), [false; 5]);
+        assert_eq!(closed_for(1), [false, true, false, false, false]);
+        assert_eq!(closed_for(1), [false, true, false, false, false], "the first is still closing");
+        assert_eq!(closed_for(u64::MAX), [false, true, true, false, false]);
     }
 
     #[test]

@@ -115,9 +115,10 @@ impl Reading {
         Reading { limit_bytes: self.limit_bytes.max(MIN_LIMIT_BYTES), ..self }
     }
 
-    /// The bytes to free so that memory is no longer short.
-    pub fn excess_bytes(&self) -> u64 {
-        self.used_bytes.saturating_sub(self.usable_bytes(SHORT_PERCENT - HYSTERESIS_PERCENT))
+    /// The bytes to free so that the use falls to where `level` ends.
+    pub(crate) fn excess_bytes(&self, level: Level) -> u64 {
+        let percent = if level == Level::Exhausted { EXHAUSTED_PERCENT } else { SHORT_PERCENT };
+        self.used_bytes.saturating_sub(self.usable_bytes(percent - HYSTERESIS_PERCENT))
     }
 
     /// The growth in bytes after which memory is short. 0 if the use has reached that threshold.

@@ -7,6 +7,8 @@
 
 pub mod allocator;
 pub mod body;
+#[doc(hidden)]
+pub mod breakdown;
 pub mod budget;
 pub mod cgroup;
 pub mod compute;
@@ -30,6 +32,8 @@ pub mod queued;
 mod round_robin;
 pub mod scheduler;
 pub mod sizing;
+#[doc(hidden)]
+pub mod sockets;
 #[doc(hidden)]
 pub mod usage;
 pub mod window;

@@ -10,6 +10,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 /// The time between checks. `Monitor` counts each check as one second.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -36,6 +38,8 @@ pub struct Traffic {
     has_received: AtomicBool,
     /// Whether the socket had no room for the last write.
     is_socket_full: AtomicBool,
+    /// Notified when a full socket accepts a write again.
+    socket_room: Notify,
     unanswered_pings: AtomicU64,
     /// `sent_bytes` at the time of the last ping.
     bytes_before_ping: AtomicU64,
@@ -47,7 +51,21 @@ pub struct Traffic {
 impl Traffic {
     pub fn record_sent(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Relaxed);
-        self.is_socket_full.store(false, Relaxed);
+        if self.is_socket_full.swap(false, Relaxed) {
+            self.socket_room.notify_waiters();
+        }
+    }
+
+    pub fn is_socket_full(&self) -> bool {
+        self.is_socket_full.load(Relaxed)
+    }
+
+    /// Waits until a full socket has accepted a write. The socket may be full again by then.
+    pub async fn socket_room(&self) {
+        let has_room = self.socket_room.notified();
+        if self.is_socket_full() {
+            has_room.await;
+        }
     }
 
     pub fn record_full_socket(&self) {
@@ -84,8 +102,11 @@ impl Traffic {
 
     /// The time until the backlog has drained, in whole seconds.
     pub fn backlog(&self) -> Duration {
-        let bytes = self.sent_bytes.load(Relaxed).saturating_sub(self.delivered_bytes.load(Relaxed));
-        Duration::from_secs(bytes.min(MAX_BACKLOG_BYTES) / MIN_BYTES_PER_SECOND)
+        Duration::from_secs(self.backlog_bytes() / MIN_BYTES_PER_SECOND)
+    }
+
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        self.sent_bytes.load(Relaxed).saturating_sub(self.delivered_bytes.load(Relaxed)).min(MAX_BACKLOG_BYTES)
     }
 }
 
@@ -123,6 +144,10 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
+    pub fn stalled_seconds(&self) -> u64 {
+        self.stalled_seconds
+    }
+
     /// Advances by one [`CHECK_INTERVAL`]. `is_blocked`: responses are waiting, and no chunk was finished in this interval.
     pub fn check(&mut self, traffic: &Traffic, is_blocked: bool) -> Option<Failure> {
         let sent = traffic.sent_bytes.load(Relaxed);

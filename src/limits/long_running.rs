@@ -107,6 +107,12 @@ impl LongRunning {
         })))
     }
 
+    /// The number of running requests. A request with long selectors counts several times.
+    #[doc(hidden)]
+    pub fn count(&self) -> usize {
+        self.0.lock().usage.total()
+    }
+
     /// Registers a request, or returns `None` if the user has too many. `counted` (a metric) and `open` (which delays the
     /// last audit event) are held until the request ends.
     pub fn begin(

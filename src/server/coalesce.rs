@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Two full TLS records. They fit into the buffer of rustls, so a client that doesn't read holds no memory here.
-const MAX_BUFFERED_BYTES: usize = 32 << 10;
+pub const MAX_BUFFERED_BYTES: usize = 32 << 10;
 
 /// A stream that ignores flushes. Its task must poll [`Coalesced::send`] after everything that writes. Clones refer to the
 /// same stream.

@@ -18,6 +18,7 @@ pub mod isolation;
 pub mod keys;
 pub mod listen;
 pub mod members;
+pub mod memory;
 pub mod metrics;
 pub mod openapi;
 pub mod outgoing;

@@ -36,7 +36,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::coalesce::Coalesced;
+use super::coalesce::{Coalesced, MAX_BUFFERED_BYTES};
 use super::goaway::ConfirmedGoaway;
 use super::handle::handle_tracked;
 use super::health;
@@ -66,6 +66,7 @@ const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 2 << 20;
 /// Buffered bytes of a response that the client has not taken yet.
 const SEND_BUFFER: usize = 64 << 10;
+const TLS_RECORD_BYTES: usize = 16 << 10;
 /// Maximum number of connections of this process to itself.
 const MAX_OWN_CONNECTIONS: usize = 1000;
 
@@ -95,6 +96,8 @@ async fn accept_clients(
     clients: Vec<Arc<Clients>>,
 ) {
     kontiki_base::tasks::spawn("closes unread connections", &server.stopping, connections.clone().end_unread());
+    let guard = crate::memory::guard_sockets(server.clone(), connections.clone());
+    kontiki_base::tasks::spawn("measures socket buffers", &server.stopping, guard);
     let start_connection = |stream: TcpStream, address: SocketAddr, socket| {
         let local = stream.local_addr().ok().map(|local| local.ip());
         let is_local = local == Some(address.ip());
@@ -216,7 +219,13 @@ async fn accept(
         }
     }
     *is_client = true;
-    Ok(Some(Box::new(tls.accept(Socket::listed(stream, client.clone(), entry)).await?)))
+    let mut stream = Box::new(tls.accept(Socket::listed(stream, client.clone(), entry)).await?);
+
+    // A stalled client keeps the TLS buffer full. With HTTP/2, a smaller buffer would only leave the bytes in `Coalesced`.
+    let (_, session) = stream.get_mut();
+    let min_bytes = if session.alpn_protocol() == Some(b"h2") { MAX_BUFFERED_BYTES } else { TLS_RECORD_BYTES };
+    session.set_buffer_limit(Some(client.max_unsent_bytes().clamp(min_bytes, SEND_BUFFER)));
+    Ok(Some(stream))
 }
 
 /// Whether a connection is a virtual IP check: its ClientHello names [`CHECK_NAME`], or it sends nothing, as earlier releases do.

@@ -271,6 +271,7 @@ pub fn metrics(server: &Server) -> impl Iterator<Item = String> + Send + use<> {
     let registry = server.context.registry();
     let served: HashSet<&str> = registry.resources().map(|resource| &*resource.table).collect();
     stats.tables.retain(|table| table.keys > 0 || served.contains(table.name.as_str()));
+    crate::memory::update_metrics(server);
     let registered = kontiki_base::metrics::pieces();
     let mut text = String::new();
     let settings = Settings { gates: server.context.gates(), ..server.context.settings.clone() };

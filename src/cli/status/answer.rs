@@ -1,6 +1,8 @@
 //! The response of the status endpoint, as a replica of any Kontiki version sends it. Fields that an older version lacks
 //! are empty, which never counts as evidence of health.
 
+use std::collections::BTreeMap;
+
 use kontiki_raft::Role;
 use serde::Deserialize;
 use serde_json::Value;
@@ -62,6 +64,7 @@ pub struct Member {
     pub database_bytes: Option<u64>,
     pub written_bytes_per_day: Option<u64>,
     pub memory_used_bytes: Option<u64>,
+    pub memory_part_bytes: BTreeMap<String, u64>,
     pub memory_limit_bytes: Option<u64>,
     pub version: String,
     pub timing: Timing,

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use kontiki_api::object::Fields;
+use kontiki_server::status::finding::{AT_LIMIT, Finding, MEMORY_SHORT, NEAR_LIMIT};
 use kontiki_server::top::report::{
     ClientActivity, ClusterActivity, HotObject, MissingReplica, ReplicaActivity, SlowStep, Usage,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::suspects::{self, Suspect};
@@ -28,6 +29,9 @@ pub struct Report {
     pub clients: Vec<ClientRow>,
     pub objects: Vec<HotObject>,
     pub slow_steps: Vec<SlowStep>,
+    /// A message for each member that is short of memory, and for the object budget. The JSON has them as suspects.
+    #[serde(skip)]
+    pub memory_shortages: Vec<String>,
 }
 
 /// A member's load and health. The health is unknown to a user who may not read the status.
@@ -109,6 +113,7 @@ impl Report {
             clients: sum_clients(replicas),
             objects: sum_objects(replicas),
             slow_steps: sum_steps(replicas),
+            memory_shortages: memory_shortages(replicas, status),
             reported_by: activity.reported_by,
             missing: activity.missing,
         };
@@ -135,6 +140,20 @@ impl Report {
     pub(super) fn sort_clients(&mut self, measure: Measure) {
         self.clients.sort_by(|a, b| measure.of(&b.activity.usage).total_cmp(&measure.of(&a.activity.usage)));
     }
+}
+
+/// Prefers a replica's own response to its finding, which can be half a minute old. Older replicas have only the finding.
+fn memory_shortages(replicas: &[ReplicaActivity], status: &Value) -> Vec<String> {
+    let findings = status.list_at(&["findings"]).iter().filter_map(|finding| Finding::deserialize(finding).ok());
+    let shortages =
+        findings.filter(|finding| [MEMORY_SHORT, NEAR_LIMIT, AT_LIMIT].iter().any(|kind| kind.has(finding)));
+    let mut by_member: BTreeMap<_, _> = shortages.map(|finding| (finding.member, finding.message)).collect();
+    for ReplicaActivity { name, memory_shortage, .. } in replicas {
+        if let Some(shortage) = memory_shortage {
+            by_member.insert(name.clone(), format!("{name} {shortage}"));
+        }
+    }
+    by_member.into_values().collect()
 }
 
 fn member_rows(activity: &ClusterActivity, status: &Value) -> Vec<MemberRow> {

@@ -42,6 +42,7 @@ pub struct Suspect {
 pub enum SuspectKind {
     UnhealthyMember,
     BrokenLink,
+    LowMemory,
     SlowDisk,
     SlowLink,
     SlowWebhook,
@@ -58,6 +59,7 @@ impl SuspectKind {
         match self {
             SuspectKind::UnhealthyMember => "Unhealthy member",
             SuspectKind::BrokenLink => "Broken link",
+            SuspectKind::LowMemory => "Low memory",
             SuspectKind::SlowDisk => "Slow disk",
             SuspectKind::SlowLink => "Slow link",
             SuspectKind::SlowWebhook => "Slow webhook",
@@ -83,6 +85,9 @@ pub fn find(report: &Report) -> Vec<Suspect> {
     suspects.extend(members.iter().filter_map(|member| faulty_member(report, member)));
     members.sort_by(|a, b| b.fsync_seconds.unwrap_or(0.0).total_cmp(&a.fsync_seconds.unwrap_or(0.0)));
     suspects.extend(members.into_iter().filter_map(slow_disk));
+    for shortage in &report.memory_shortages {
+        suspects.extend(SuspectKind::LowMemory.because(format!("{shortage}. Run `kontiki status`.")));
+    }
 
     suspects.extend(report.objects.iter().filter_map(|object| hot_object(report, object)));
     suspects.extend(clients.iter().filter_map(|client| heavy_client(report, client)));

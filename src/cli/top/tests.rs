@@ -50,6 +50,15 @@ fn client_that_is_heavy_only_in_sum_is_a_suspect() {
 }
 
 #[test]
+fn memory_shortage_stands_out_for_current_and_older_replicas() {
+    use kontiki_server::status::finding::NEAR_LIMIT;
+
+    let status = json!({"findings": [NEAR_LIMIT.at("n1", "n1 uses 60 MiB"), NEAR_LIMIT.at("n2", "n2 uses 61 MiB")]});
+    let report = Report::new(activity(&[json!({"memoryShortage": "uses 70 MiB"}), json!({})]), &status);
+    assert_eq!(messages(&report), ["n1 uses 70 MiB. Run `kontiki status`.", "n2 uses 61 MiB. Run `kontiki status`."]);
+}
+
+#[test]
 fn clients_are_sorted_by_each_measure() {
     let fields = ["cpuSeconds", "requests", "sentBytes", "watches", "throttled", "slow"];
     let mut report = report(&[json!({"clients": fields.map(|field| json!({"user": field, field: 5}))})]);

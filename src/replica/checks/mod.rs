@@ -25,6 +25,7 @@ use futures_util::FutureExt;
 use kontiki_api::time::Time;
 use kontiki_audit::losses::{self, Loss};
 use kontiki_base::tasks::{self, Trouble};
+use kontiki_limits::breakdown::{Part, Shortage};
 use kontiki_limits::footprint::Level;
 use kontiki_raft::Replica;
 use parking_lot::Mutex;
@@ -134,6 +135,7 @@ impl Checks {
             finding.message = finding.message.chars().take(MAX_MESSAGE_CHARS).collect();
         }
         self.onsets.lock().date(&mut findings);
+        let memory = self.server.as_deref().map(kontiki_server::memory::breakdown);
         Report {
             findings,
             age: began.map(|began| began.elapsed().as_secs_f64()),
@@ -141,7 +143,9 @@ impl Checks {
             refusals: refusals.unwrap_or_default(),
             credentials: start.map(|outcome| outcome.credentials).unwrap_or_default(),
             standbys: self.server.as_ref().map(|server| server.status.controllers.standbys()).unwrap_or_default(),
-            memory_used_bytes: self.server.as_ref().map(|server| server.context.quota.footprint().measure()),
+            memory_used_bytes: memory.map(|memory| memory.total_bytes()),
+            memory_part_bytes: memory
+                .map(|memory| Part::ALL.map(|part| (part.key().to_owned(), memory.bytes(part))).into()),
             site,
         }
     }
@@ -183,10 +187,10 @@ impl Checks {
             findings.push(kind.at(name, format!("on {name}, the task that {task} {what}")).about(task));
         }
         let Some(server) = &self.server else { return findings };
-        let reading = server.context.quota.footprint().reading();
-        if reading.level > Level::Ample {
+        if let Some(Shortage { reading, cause, .. }) = Shortage::current() {
             let kind = if reading.level == Level::Exhausted { AT_LIMIT } else { NEAR_LIMIT };
-            findings.push(kind.at(name, format!("{name} {reading}")));
+            let action = format!("{}.", cause.part.advice());
+            findings.push(kind.at(name, format!("{name} {reading}. {cause}")).advising(action));
         }
         for Loss { plugin, events, last_time, last_reason } in losses::all() {
             if last_time.elapsed() < AUDIT_LOSS_RETENTION {

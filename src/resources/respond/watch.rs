@@ -60,6 +60,11 @@ pub(super) fn stream(
             if encoder.has_ended {
                 return None;
             }
+            // Events cost nothing while they wait in the feed, but would each be a copy in the buffers of a stalled client.
+            if encoder.connection.traffic().is_socket_full() {
+                let _paused = Counted::new(METRICS.paused_watches.clone());
+                Box::pin(encoder.connection.traffic().socket_room()).await;
+            }
             let next = match encoder.deferred.take() {
                 Some(deferred) => *deferred,
                 None => encoder.watch.next().await?,

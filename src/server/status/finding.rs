@@ -203,10 +203,8 @@ kinds! {
     BACKUP_PAUSED: Backup "paused", Critical, [SiteLoss],
         "Write a new key to --snapshot-encryption-key-file on every replica, and keep an off-site copy.";
     MEMORY_SHORT: Memory "short", Warning, [Next60Days], "See docs/operations/memory.md.";
-    NEAR_LIMIT: Memory "near_limit", Warning, [Next60Days],
-        "Delete objects, or restart the replica with a higher memory limit.";
-    AT_LIMIT: Memory "at_limit", Critical, [Next60Days],
-        "Delete objects, or restart the replica with a higher memory limit.";
+    NEAR_LIMIT: Memory "near_limit", Warning, [Next60Days], "See docs/operations/memory.md.";
+    AT_LIMIT: Memory "at_limit", Critical, [Next60Days], "See docs/operations/memory.md.";
     MEMORY_FILLS: Memory "fills", Warning, [Next60Days],
         "Run `kontiki usage` to see what is growing. Delete objects, or raise the memory limit.";
     DISK_SHORT: Disk "short", Warning, [Next60Days], "Free up space, or enlarge the disk.";
@@ -255,6 +253,11 @@ impl Finding {
     /// Sets the cause, for subsystems that define their own causes.
     pub(crate) fn because(self, cause: &str) -> Finding {
         Finding { cause: cause.to_owned(), ..self }
+    }
+
+    /// Replaces the action, for a kind whose remedy depends on the case.
+    pub fn advising(self, action: String) -> Finding {
+        Finding { action, ..self }
     }
 
     pub fn critical_if(self, is_critical: bool) -> Finding {

@@ -63,8 +63,10 @@ pub struct Report {
     pub credentials: BTreeMap<String, Vec<String>>,
     /// The leases of the control plane, and the seconds since a standby has last asked this member for each.
     pub standbys: BTreeMap<String, u64>,
-    /// The anonymous memory of its process. `None` for a witness, and in earlier releases.
+    /// The memory of its process. `None` for a witness, and in earlier releases.
     pub memory_used_bytes: Option<u64>,
+    /// How `memory_used_bytes` divides into parts. `None` for a witness, and in earlier releases.
+    pub memory_part_bytes: Option<BTreeMap<String, u64>>,
     /// Where the member and its backup are. `None` for a replica without a backup, if the check hangs, and in earlier releases.
     pub site: Option<SiteReport>,
 }
@@ -146,6 +148,10 @@ impl Reports {
 
     pub fn memory_used_bytes(&self, member: NodeId) -> Option<u64> {
         self.latest.lock().get(&member)?.current_report()?.memory_used_bytes
+    }
+
+    pub fn memory_part_bytes(&self, member: NodeId) -> Option<BTreeMap<String, u64>> {
+        self.latest.lock().get(&member)?.current_report()?.memory_part_bytes.clone()
     }
 
     /// Whether the member takes part in Raft, but can't serve the API because its listener is down.

@@ -144,6 +144,9 @@ fn add_observed_fields(server: &Server, info: &MemberInfo, published: &Published
     if let Some(used) = server.status.reports.memory_used_bytes(info.id) {
         fields["memoryUsedBytes"] = json!(used);
     }
+    if let Some(parts) = server.status.reports.memory_part_bytes(info.id) {
+        fields["memoryPartBytes"] = json!(parts);
+    }
 
     let timing = replica.timing();
     if let Some(peer) = timing.peers.get(&info.id) {

@@ -28,6 +28,7 @@ use futures_util::future::join_all;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_base::metrics::{counter, gauge};
 use kontiki_base::request::Query;
+use kontiki_limits::breakdown::Shortage;
 use kontiki_raft::{MemberInfo, NoReport};
 use prometheus::{IntCounter, IntGauge};
 use serde::de::DeserializeOwned;
@@ -119,7 +120,10 @@ async fn answer_inquiry(ledger: Arc<Ledger>, inquiry: Inquiry) -> Option<Bytes> 
         let _permit = permit;
         match inquiry {
             Inquiry::Activity { seconds } => {
-                serde_json::to_vec(&ledger.activity(Instant::now(), Duration::from_secs(seconds.into())))
+                let activity = ledger.activity(Instant::now(), Duration::from_secs(seconds.into()));
+                let memory_shortage =
+                    Shortage::current().map(|Shortage { reading, cause, .. }| format!("{reading}. {cause}"));
+                serde_json::to_vec(&ReplicaActivity { memory_shortage, ..activity })
             }
             Inquiry::DelayedRequests => serde_json::to_vec(&ledger.delayed_requests(Instant::now())),
         }

@@ -49,6 +49,9 @@ pub struct ReplicaActivity {
     pub objects: Vec<HotObject>,
     /// Sorted by time.
     pub slow_steps: Vec<SlowStep>,
+    /// While the replica is short of memory, the text that follows its name to say so, with the cause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_shortage: Option<String>,
 }
 
 /// Who sent a request. Long names have `…` in place of their middle.

@@ -268,7 +268,7 @@ impl Tables {
         slow_steps.sort_by(|left, right| right.seconds.total_cmp(&left.seconds));
 
         let seconds = covered.as_secs_f64();
-        ReplicaActivity { name: String::new(), seconds, totals: self.totals, clients, objects, slow_steps }
+        ReplicaActivity { seconds, totals: self.totals, clients, objects, slow_steps, ..ReplicaActivity::default() }
     }
 
     /// The client table, completed by the sums of its evicted rows.

@@ -11,13 +11,14 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_base::records::internal::decode;
 use kontiki_base::user::User;
 use kontiki_limits::MemoryLimit;
+use kontiki_limits::breakdown::{Breakdown, Part, Shortage};
 use kontiki_limits::footprint::{Level, METRICS};
 use kontiki_storage::{Transaction, View, Write, level};
 use tokio::time::Instant;
 
 use super::ledger::Blame;
 use super::reserve::{Writer, ceiling};
-use super::{Quota, SmallestMember, insufficient_storage, mebibytes};
+use super::{Quota, SmallestMember, bookkeeping, estimate_memory, insufficient_storage, mebibytes};
 use crate::Proposer;
 
 /// The table of exhaustion records. Each value is a JSON string that describes the member's memory use.
@@ -35,6 +36,11 @@ const EXHAUSTED_HISTORY_DIVISOR: u64 = 4;
 
 fn is_compiled(table: &str) -> bool {
     COMPILED_GROUPS.iter().any(|group| table.ends_with(group))
+}
+
+/// The stored size of all roles and policies.
+fn bytes_to_compile(view: &View) -> u64 {
+    view.tables().filter(|table| is_compiled(table)).map(|table| view.size_of(table).1).sum()
 }
 
 fn exhaustion_key(member_id: u64) -> String {
@@ -56,7 +62,7 @@ impl Quota {
         }
 
         let SmallestMember { name: member, limit } = self.smallest.read().clone();
-        let bytes: u64 = view.tables().filter(|table| is_compiled(table)).map(|table| view.size_of(table).1).sum();
+        let bytes = bytes_to_compile(view);
         let has_smaller_peer = limit.0 < self.footprint.reading().limit_bytes;
         if !has_smaller_peer {
             return Ok(());
@@ -76,10 +82,28 @@ impl Quota {
         Err(insufficient_storage(message))
     }
 
+    /// Assigns the memory of objects and internal records. Unlike the budget, this credits all savings from sharing.
+    #[doc(hidden)]
+    pub fn assign_records(&self, view: &View, breakdown: &mut Breakdown) {
+        for table in view.tables() {
+            let part = if bookkeeping::has_table(table) { Part::InternalRecords } else { Part::Objects };
+            let (records, _) = view.size_of(table);
+            breakdown.assign(part, estimate_memory(records, view.kept_bytes_of(table)));
+        }
+    }
+
+    /// Assigns an upper estimate for the compiled form of roles and policies.
+    #[doc(hidden)]
+    pub fn assign_compiled(&self, view: &View, breakdown: &mut Breakdown) {
+        breakdown.assign(Part::Objects, COMPILED_SIZE_FACTOR * bytes_to_compile(view));
+    }
+
     /// The error for a request that would get this replica OOM-killed. `what` names the thing that doesn't fit.
     #[doc(hidden)]
     pub fn no_room(&self, what: &str) -> ApiError {
-        ApiError::too_many_requests(format!("out of memory: replica {} has no room for {what}", self.replica.name()))
+        let name = self.replica.name();
+        let cause = Shortage::current().map(|shortage| format!(". {}", shortage.cause)).unwrap_or_default();
+        ApiError::too_many_requests(format!("out of memory: replica {name} has no room for {what}{cause}"))
     }
 
     /// The memory limit from which the history budget is derived. It is lower while a member is exhausted, because deleted
@@ -88,10 +112,10 @@ impl Quota {
         MemoryLimit(self.limit().0 / if self.exhaustion().is_some() { EXHAUSTED_HISTORY_DIVISOR } else { 1 })
     }
 
-    /// Describes this replica's memory use, if it is exhausted.
+    /// Describes this replica's memory use, with the cause and the advice, if the replica is exhausted.
     fn own_exhaustion(&self) -> Option<String> {
         let reading = self.footprint.reading();
-        (reading.level == Level::Exhausted).then(|| format!("{} {reading}", self.replica.name()))
+        (reading.level == Level::Exhausted).then(|| format!("{} {}", self.replica.name(), Shortage::explain(reading)))
     }
 
     /// Describes the memory use of an exhausted member. `None` if there is none, or until the upgrade to [`level::KEYS`].
@@ -153,8 +177,5 @@ impl Quota {
 /// enough if only a burst has taken the memory.
 pub(super) fn refusal(exhaustion: &str) -> ApiError {
     METRICS.count("refused_write");
-    ApiError::too_many_requests(format!(
-        "out of memory: replica {exhaustion}. Delete objects, or restart it with a higher memory limit. Roles, \
-         policies and CRDs take many times the size that `kontiki usage` shows"
-    ))
+    ApiError::too_many_requests(format!("out of memory: replica {exhaustion}. Run `kontiki status` for details"))
 }

@@ -78,7 +78,10 @@ fn replica_at_its_limit_refuses_growth_and_lets_the_operator_delete() {
     let mut process = replica.start(&["--memory-limit=96M"]);
     let server = replica.client();
     let mut lease = server.create(LEASES, "a", json!({}));
-    assert_has(&fill_with_roles(&server, 429), &["out of memory: replica n1 uses", "Delete objects"]);
+    assert_has(
+        &fill_with_roles(&server, 429),
+        &["out of memory: replica n1 uses", "largest part is objects", "Delete objects"],
+    );
     process.wait_for(&["ERROR", "at the memory limit"]);
     let shown = || replica.admin(&["status", "-o", "json"]).unwrap_or_else(|error| error);
     // A flush of the database may make room.
@@ -91,7 +94,15 @@ fn replica_at_its_limit_refuses_growth_and_lets_the_operator_delete() {
         used >= LIMIT_BYTES * 60 / 100 && (used >> 10).abs_diff(kibibytes(&process, "RssAnon")) < 16 << 10,
         "{used}"
     );
-    assert_has(&replica.admin(&["status"]).unwrap_or_else(|error| error), &["Memory in use: n1 "]);
+    assert_has(
+        &replica.admin(&["status"]).unwrap_or_else(|error| error),
+        &["Memory in use: n1 ", "  n1: objects ", ", unexplained "],
+    );
+    assert_has(&replica.admin(&["top"]).unwrap(), &["Low memory: n1 uses", "largest part is objects"]);
+    let member = &status(&replica)["replicas"][0];
+    let parts = member["memoryPartBytes"].as_object().unwrap().values();
+    assert_eq!(parts.map(|bytes| bytes.as_u64()).sum::<Option<u64>>(), member["memoryUsedBytes"].as_u64());
+    assert!(server.metric("kontiki_memory_allocated_bytes") > Some(used as f64 / 3.0));
     assert!(status(&replica)["replicas"][0]["memoryUsedBytes"].as_u64() >= Some(LIMIT_BYTES * 60 / 100));
 
     let roles = Sort::Roles.collection();
