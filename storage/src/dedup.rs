@@ -4,6 +4,9 @@
 //! A *client* is one run of a replica that proposes. A proposal is *settled* once its client has acknowledged the outcome, which
 //! can then be forgotten.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
+
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +30,42 @@ pub(crate) struct Dedup {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Client {
     pub(crate) head: ClientHead,
-    pub(crate) outcomes: OrdMap<u64, Outcome>,
+    pub(crate) outcomes: Outcomes,
+}
+
+/// A client's unsettled outcomes, ordered by sequence number. Every restart of a replica leaves a client with about one
+/// outcome behind, for which a tree would allocate a whole node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Outcomes(Arc<VecDeque<(u64, Outcome)>>);
+
+impl Outcomes {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &(u64, Outcome)> {
+        self.0.iter()
+    }
+
+    /// Adds the outcome of a sequence number that has none yet.
+    pub(crate) fn insert(&mut self, sequence: u64, outcome: Outcome) {
+        let position = self.count_below(sequence);
+        Arc::make_mut(&mut self.0).insert(position, (sequence, outcome));
+    }
+
+    fn get(&self, sequence: u64) -> Option<Outcome> {
+        let (found, outcome) = self.0.get(self.count_below(sequence))?;
+        (*found == sequence).then_some(*outcome)
+    }
+
+    fn remove_below(&mut self, sequence: u64) {
+        let count = self.count_below(sequence);
+        Arc::make_mut(&mut self.0).drain(..count);
+    }
+
+    fn count_below(&self, sequence: u64) -> usize {
+        self.0.partition_point(|(stored, _)| *stored < sequence)
+    }
+
+    fn oldest_sequence(&self) -> Option<u64> {
+        self.0.front().map(|(sequence, _)| *sequence)
+    }
 }
 
 /// A client's bookkeeping, which is stored as one row.
@@ -87,7 +125,7 @@ impl Dedup {
             let floor = if self.evictions > 0 && proposal.acknowledged > 1 { u64::MAX } else { 0 };
             self.make_room(changes);
             let head = ClientHead { floor, swept: 0, used: self.tick };
-            self.clients.insert(proposal.client, Client { head, outcomes: OrdMap::new() });
+            self.clients.insert(proposal.client, Client { head, outcomes: Outcomes::default() });
         }
         let client = self.clients.get_mut(&proposal.client)?;
         client.head.used = self.tick;
@@ -102,15 +140,15 @@ impl Dedup {
         if proposal.sequence < client.head.floor {
             return Some(Outcome::TooOld);
         }
-        client.outcomes.get(&proposal.sequence).copied()
+        client.outcomes.get(proposal.sequence)
     }
 
     pub(crate) fn remember(&mut self, proposal: &Proposal, outcome: Outcome, changes: &mut DedupChanges) {
         let Some(client) = self.clients.get_mut(&proposal.client) else { return };
         client.outcomes.insert(proposal.sequence, outcome);
         changes.outcomes.push((proposal.client, proposal.sequence, outcome));
-        if client.outcomes.len() > MAX_OUTCOMES
-            && let Some((oldest, _)) = client.outcomes.get_min()
+        if client.outcomes.iter().len() > MAX_OUTCOMES
+            && let Some(oldest) = client.outcomes.oldest_sequence()
         {
             client.settle(oldest + 1);
         }
@@ -129,11 +167,7 @@ impl Dedup {
 impl Client {
     fn settle(&mut self, below: u64) {
         self.head.floor = self.head.floor.max(below);
-        while let Some(&(sequence, _)) = self.outcomes.get_min()
-            && sequence < self.head.floor
-        {
-            self.outcomes.remove(&sequence);
-        }
+        self.outcomes.remove_below(self.head.floor);
     }
 }
 
@@ -152,6 +186,25 @@ mod tests {
             assert_eq!(dedup.known(&proposal, &mut changes), Some(Outcome::TooOld));
         }
         assert_eq!(changes.swept.len(), 1);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn outcomes_behave_like_a_map(steps in proptest::collection::vec((0..4, 0..20_u64), 0..60)) {
+            let mut outcomes = Outcomes::default();
+            let mut map = std::collections::BTreeMap::new();
+            for (action, sequence) in steps {
+                assert_eq!(outcomes.get(sequence), map.get(&sequence).copied());
+                let outcome = Outcome::Committed { revision: sequence };
+                if action == 0 {
+                    outcomes.remove_below(sequence);
+                    map = map.split_off(&sequence);
+                } else if map.insert(sequence, outcome).is_none() {
+                    outcomes.insert(sequence, outcome);
+                }
+                assert!(outcomes.iter().copied().eq(map.clone()));
+            }
+        }
     }
 
     #[test]

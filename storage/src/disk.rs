@@ -23,7 +23,7 @@ use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, Direction, FlushOptions,
-    IngestExternalFileOptions, IteratorMode, LogLevel, ReadOptions, WriteBatch, WriteBufferManager, WriteOptions,
+    IngestExternalFileOptions, IteratorMode, ReadOptions, WriteBatch, WriteBufferManager, WriteOptions,
 };
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ use crate::dedup::{Client, ClientHead, DedupChanges};
 use crate::encryption::{Content, Encryption};
 use crate::error::{Fatal, OpenError};
 use crate::event::{Event, EventLog, KeptEvent};
-use crate::files::{LiveFiles, Presence, create_private_dir, rewrite_files, sync_dir};
+use crate::files::{LiveFiles, Presence, create_private_dir, limit_housekeeping_files, rewrite_files, sync_dir};
 use crate::kept::Kept;
 use crate::key::{Key, Revision, table_of};
 use crate::meter::{self, DatabaseStats, Meter};
@@ -89,6 +89,9 @@ pub(crate) struct Disk {
     db: Arc<DB>,
     resources: SharedResources,
     pending: Pending,
+    /// The revision at which the last deletion of history rows ended, or 0. The next deletion starts there, because
+    /// overlapping range tombstones make a flush cost the square of their number.
+    next_to_trim: Revision,
     /// Declared after `db`, which must be closed first.
     directory: Directory,
 }
@@ -118,8 +121,6 @@ struct Pending {
     events: Vec<Arc<KeptEvent>>,
     bytes: u64,
     dedup: DedupChanges,
-    /// Whether the history was compacted.
-    trimmed: bool,
     /// Whether the membership has changed.
     membership: bool,
 }
@@ -190,6 +191,7 @@ impl Disk {
             db: Arc::new(db),
             resources,
             pending: Pending::default(),
+            next_to_trim: 0,
             directory,
         })
     }
@@ -200,7 +202,15 @@ impl Disk {
         let directory = Directory { path, kept };
         // RocksDB creates the directory, but doesn't sync its parent.
         sync_dir(root).map_err(|source| OpenError::Io { path: root.to_owned(), source })?;
-        Ok(Disk { root: root.to_owned(), generation, db, resources, pending: Pending::default(), directory })
+        Ok(Disk {
+            root: root.to_owned(),
+            generation,
+            db,
+            resources,
+            pending: Pending::default(),
+            next_to_trim: 0,
+            directory,
+        })
     }
 
     /// Records the changes of an apply.
@@ -211,7 +221,6 @@ impl Disk {
             changes.events.iter().map(|event| event.record.as_ref().map_or(0, |record| record.weight())).sum::<u64>();
         pending.events.extend(changes.events.iter().cloned());
         pending.dedup.extend(&changes.dedup);
-        pending.trimmed |= changes.trimmed.is_some();
         pending.membership |= changes.membership;
     }
 
@@ -239,9 +248,9 @@ impl Disk {
                 _ => {}
             }
         }
-        if pending.trimmed {
-            let end = (state.compacted + 1).to_be_bytes();
-            batch.delete_range_cf(self.family(HISTORY), &[0; 8][..], &end[..]);
+        let first_retained = state.compacted.saturating_add(1);
+        if first_retained > self.next_to_trim {
+            batch.delete_range_cf(self.family(HISTORY), self.next_to_trim.to_be_bytes(), first_retained.to_be_bytes());
         }
         self.put_dedup(&mut batch, state, &pending.dedup)?;
         if pending.membership {
@@ -250,6 +259,7 @@ impl Disk {
         self.put(&mut batch, applied_row(state)?)?;
         self.commit(batch)?;
         self.pending = Pending::default();
+        self.next_to_trim = first_retained;
         Ok(())
     }
 
@@ -816,8 +826,6 @@ fn options_of(resources: &SharedResources) -> (rocksdb::Options, Vec<ColumnFamil
     if let Ok(unflushed) = options.get_options_from_string("avoid_flush_during_shutdown=true") {
         options = unflushed;
     }
-    // A new manifest would take 4 MB.
-    options.set_manifest_preallocation_size(64 << 10);
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_atomic_flush(true);
@@ -827,11 +835,7 @@ fn options_of(resources: &SharedResources) -> (rocksdb::Options, Vec<ColumnFamil
     // RocksDB would start 16 threads for each column family, which takes longer than opening the files.
     options.set_max_file_opening_threads(1);
     options.set_bytes_per_sync(1 << 20);
-    options.set_keep_log_file_num(2);
-    options.set_max_log_file_size(1 << 20);
-    options.set_log_level(LogLevel::Warn);
-    options.set_stats_dump_period_sec(0);
-    options.set_stats_persist_period_sec(0);
+    limit_housekeeping_files(&mut options);
     let families = FAMILIES.iter().map(|name| ColumnFamilyDescriptor::new(*name, family_options(resources)));
     (options, families.collect())
 }

@@ -1,4 +1,4 @@
-//! Directories that survive a power failure, and checks of the files of a RocksDB database.
+//! Directories that survive a power failure, and limits and checks of the files of a RocksDB database.
 
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder, File};
@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LogLevel, Options};
 use rustix::fs::{Access, access};
 
 /// Durably creates a directory and its parents, accessible only by the owner, because the data includes keys and secrets.
@@ -57,6 +57,23 @@ pub fn can_open(path: &Path) -> io::Result<()> {
     } else {
         can_create(path)
     }
+}
+
+/// The size at which RocksDB replaces a MANIFEST, which records every flush and compaction. The default is 1 GiB. RocksDB
+/// raises the limit to six times the size of a new MANIFEST, so a large database doesn't rewrite it constantly.
+pub(crate) const MAX_MANIFEST_BYTES: usize = 64 << 10;
+
+/// Limits the files of a database that would grow with its age: the MANIFEST and the text logs.
+#[doc(hidden)]
+pub fn limit_housekeeping_files(options: &mut Options) {
+    options.set_max_manifest_file_size(MAX_MANIFEST_BYTES);
+    // By default, a new MANIFEST takes 4 MB.
+    options.set_manifest_preallocation_size(MAX_MANIFEST_BYTES);
+    options.set_keep_log_file_num(2);
+    options.set_max_log_file_size(1 << 20);
+    options.set_log_level(LogLevel::Warn);
+    options.set_stats_dump_period_sec(0);
+    options.set_stats_persist_period_sec(0);
 }
 
 /// The directory of an open database, and its live SST files with their sizes.

@@ -294,7 +294,7 @@ impl Export {
             Stage::Clients(from) => match self.state.dedup.clients.range((*from, Bound::Unbounded)).next() {
                 Some((id, client)) => {
                     rows.push(client_row(*id, &client.head)?);
-                    for (sequence, outcome) in &client.outcomes {
+                    for (sequence, outcome) in client.outcomes.iter() {
                         rows.push(outcome_row(*id, *sequence, *outcome)?);
                     }
                     *from = Bound::Excluded(*id);

@@ -368,6 +368,21 @@ impl Store {
         }
     }
 
+    /// The size of the expanded forms of recent events. Cached views aren't counted, because they share an unknown part
+    /// of their memory with the current state.
+    #[doc(hidden)]
+    pub fn cached_bytes(&self) -> u64 {
+        self.0.recent.lock().bytes
+    }
+
+    /// Drops the cached views and the expanded forms of recent events. Readers rebuild both from the event history.
+    #[doc(hidden)]
+    pub fn drop_caches(&self) {
+        // Both are freed after their locks are released, because applying an entry needs these locks.
+        let _views = std::mem::take(&mut *self.0.past_views.lock());
+        let _events = std::mem::take(&mut *self.0.recent.lock());
+    }
+
     /// Waits until `revision` has been applied.
     pub async fn wait_for(&self, revision: Revision) -> View {
         // Can't fail, because `self` holds the sender.

@@ -6,6 +6,7 @@ pub mod benchmark;
 pub mod files;
 pub mod growth;
 pub mod mount;
+pub mod peak;
 pub mod skip;
 pub mod supervisor;
 pub mod wait;

@@ -3,11 +3,14 @@
 //!
 //! A *row* is a key and value in that database (`rows`). *Purging* drops old entries that the state no longer needs;
 //! *truncating* drops uncommitted entries from the end. `wal`, `marker` and `preallocate` deal with the files of
-//! RocksDB's own write-ahead log.
+//! RocksDB's own write-ahead log, and `tombstones` with the cost of deleting ranges.
 
+#[cfg(test)]
+mod aging_tests;
 mod marker;
 mod preallocate;
 mod rows;
+mod tombstones;
 mod wal;
 mod writer;
 
@@ -38,7 +41,7 @@ pub(crate) use self::rows::{
     DIVERGENCE, IDENTITY, LogMetadata, MEMBERS, REMOVED, create, exists, open_read_only, open_tolerating_loss,
     read_entry, read_metadata, scan, seal_identity, take_over, unseal_metadata,
 };
-use self::rows::{PURGED, VOTE, inspect, open_db, options, row_key};
+use self::rows::{PURGED, VOTE, inspect_complete, open_db, options, row_key};
 #[cfg(test)]
 pub(crate) use self::wal::SECTOR;
 pub(crate) use self::wal::{HEADER, files, valid_length};
@@ -50,8 +53,8 @@ use crate::model::types::{Entry, LogId, Payload, TypeConfig, Vote, position};
 use crate::runtime::metrics::Metrics;
 use crate::runtime::{host, watch};
 
-/// The size of cached entries. Entries that are not durable yet are cached in addition. Small in tests, so that they
-/// read from the disk too.
+/// The size of cached entries, unless half of the log's memory budget is less. Entries that are not durable yet are cached
+/// in addition. Small in tests, so that they read from the disk too.
 const CACHE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 4 << 20 };
 /// The entries that wait for the disk may take this many times the log's memory budget: 13 to 80 MiB by default.
 const BACKLOG_BUDGETS: usize = 5;
@@ -63,12 +66,16 @@ const UNPACED_BACKLOG_BYTES: usize = 32 << 20;
 const PAUSE_PER_BACKLOG: Duration = Duration::from_secs(2);
 /// The estimated size of an entry in addition to its batch.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
+/// The estimated memory of a cached entry's structures and allocations. For a Lease renewal, they far exceed the data.
+const CACHED_ENTRY_OVERHEAD_BYTES: usize = 1 << 10;
 /// The estimated size of a blank entry or a membership entry.
 const OTHER_ENTRY_BYTES: usize = 256;
 /// The size of one read for replication, beyond its first entry.
 pub(crate) const READ_BYTES: usize = 1 << 20;
 /// The resolution at which the log's size is known.
 const MARK_INTERVAL_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 256 << 10 };
+/// Entries are purged in steps of 1/N of the retained number, because each purge costs an fsync and a range tombstone.
+const PURGE_STEP_DIVISOR: u64 = 16;
 /// How long to wait for a flush of the state before the log is checked again.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -99,6 +106,8 @@ struct Shared {
 struct Recent {
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// The size above which durable entries are evicted.
+    max_bytes: usize,
     last: Option<LogId>,
     purged: Option<LogId>,
     /// The index of the last durable entry.
@@ -139,16 +148,14 @@ impl Log {
     ) -> Result<Log, StartError> {
         let mut options = options(path, memory_budget)?;
         let meter = Meter::of(&mut options);
-        let mut recent = Recent::default();
+        let mut recent = Recent { max_bytes: CACHE_BYTES.min(memory_budget / 2), ..Recent::default() };
         let mut sizes = Sizes::default();
         let mut metadata = LogMetadata::default();
         // Check the log read-only first. Opening it for writing deletes files, and RocksDB would then ignore files that
         // the operator puts back.
         if exists(path)? {
-            let (db, loss) = inspect(path, &options)?;
-            if let Some(loss) = loss {
-                return Err(loss);
-            }
+            tombstones::flush_overlapping(path, &options)?;
+            let db = inspect_complete(path, &options)?;
             // With `Err` as the handler, the first defect ends the scan.
             metadata = scan(&db, path, &encryption, &mut Err, |entry, bytes| {
                 sizes.add(entry.log_id.index, bytes);
@@ -355,7 +362,8 @@ impl Log {
         let upto = sizes.total.saturating_sub(bytes);
         let first_kept_by_size =
             sizes.marks.iter().take_while(|mark| mark.offset <= upto).last().map_or(0, |mark| mark.index);
-        let first_kept_by_count = (last + 1).saturating_sub(entries);
+        let step = (entries / PURGE_STEP_DIVISOR).max(1);
+        let first_kept_by_count = (last + 1).saturating_sub(entries) / step * step;
         first_kept_by_size.max(first_kept_by_count).checked_sub(1)
     }
 
@@ -476,7 +484,7 @@ impl Recent {
 
     /// Evicts the oldest entries while the cache is too large. Entries that aren't durable yet must stay.
     fn shrink(&mut self) {
-        while self.bytes > CACHE_BYTES
+        while self.bytes > self.max_bytes
             && let Some(oldest) = self.entries.front()
             && self.durable >= Some(oldest.log_id.index)
         {
@@ -520,7 +528,7 @@ impl Sizes {
 /// The estimated size of an entry in memory.
 fn memory_size(entry: &Entry) -> usize {
     match &entry.payload {
-        Payload::Normal(batch) => batch.memory_size() + ENTRY_OVERHEAD_BYTES,
+        Payload::Normal(batch) => batch.memory_size() + CACHED_ENTRY_OVERHEAD_BYTES,
         _ => OTHER_ENTRY_BYTES,
     }
 }

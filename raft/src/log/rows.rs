@@ -11,10 +11,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kontiki_storage::codec::{self, CodecError};
-use kontiki_storage::{Content, Encryption, LogPosition, Presence};
+use kontiki_storage::{Content, Encryption, LogPosition, Presence, limit_housekeeping_files};
 use rocksdb::{
-    BlockBasedOptions, Cache, DB, DBCompressionType, Direction, IteratorMode, LogLevel, ReadOptions, WriteBatch,
-    WriteOptions,
+    BlockBasedOptions, Cache, DB, DBCompressionType, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions,
 };
 use serde::de::DeserializeOwned;
 
@@ -29,6 +28,9 @@ use crate::model::types::{Entry, LogId, Vote, log_id, position};
 pub(super) const READ_ONLY_MEMORY: usize = 16 << 20;
 /// RocksDB preallocates this much disk space for each new file, so a large memory budget must not raise it further.
 const MAX_WRITE_BUFFER_BYTES: usize = 256 << 20;
+/// RocksDB flushes a write buffer that has this many range tombstones, also while it replays the write-ahead log. If they
+/// all overlap, the flush takes about 4 MiB (`tombstones`).
+pub(super) const MAX_BUFFERED_TOMBSTONES: usize = 256;
 
 /// The first byte of an entry's key.
 pub(super) const ENTRY: u8 = b'e';
@@ -128,7 +130,10 @@ pub(crate) fn scan(
 
 /// Reads and decodes a metadata row. `None` if it doesn't exist.
 pub(crate) fn read_metadata<T: DeserializeOwned>(db: &DB, key: &[u8]) -> Result<Option<T>, CodecError> {
-    let row = db.get(key).map_err(|error| CodecError::Malformed(error.to_string()))?;
+    let mut options = ReadOptions::default();
+    #[expect(deprecated, reason = "no range tombstone covers metadata, and indexing overlapping ones takes gigabytes")]
+    options.set_ignore_range_deletions(true);
+    let row = db.get_opt(key, &options).map_err(|error| CodecError::Malformed(error.to_string()))?;
     row.map(|row| unseal_metadata(key, row)).transpose()
 }
 
@@ -181,8 +186,14 @@ pub(crate) fn open_tolerating_loss(path: &Path) -> Result<(DB, Option<StartError
 }
 
 /// Opens a log read-only. Also returns an error if synced writes are missing ([`marker::check`]).
-pub(super) fn inspect(path: &Path, options: &rocksdb::Options) -> Result<(DB, Option<StartError>), StartError> {
+fn inspect(path: &Path, options: &rocksdb::Options) -> Result<(DB, Option<StartError>), StartError> {
     marker::check(path, || DB::open_for_read_only(options, path, false).map_err(|error| database_error(path, error)))
+}
+
+/// Like [`inspect`], but fails if synced writes are missing.
+pub(super) fn inspect_complete(path: &Path, options: &rocksdb::Options) -> Result<DB, StartError> {
+    let (db, loss) = inspect(path, options)?;
+    loss.map_or(Ok(db), Err)
 }
 
 /// Creates the log of a replica that starts with a state and no entries. Not for witnesses, which need `seal_identity`.
@@ -293,7 +304,10 @@ pub(super) fn options(path: &Path, memory_budget: usize) -> Result<rocksdb::Opti
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(memory_budget / 8));
     table.set_format_version(5);
-    let mut options = rocksdb::Options::default();
+    // The Rust bindings have no setter for this option.
+    let mut options = rocksdb::Options::default()
+        .get_options_from_string(format!("memtable_max_range_deletions={MAX_BUFFERED_TOMBSTONES}"))
+        .map_err(|error| database_error(path, error))?;
     options.create_if_missing(true);
     options.set_block_based_table_factory(&table);
     options.set_wal_recovery_mode(wal::recovery_mode(path)?);
@@ -305,13 +319,7 @@ pub(super) fn options(path: &Path, memory_budget: usize) -> Result<rocksdb::Opti
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_max_background_jobs(2);
     options.set_max_open_files(64);
-    // A new manifest would take 4 MB.
-    options.set_manifest_preallocation_size(64 << 10);
     options.set_max_file_opening_threads(1);
-    options.set_keep_log_file_num(2);
-    options.set_max_log_file_size(1 << 20);
-    options.set_log_level(LogLevel::Warn);
-    options.set_stats_dump_period_sec(0);
-    options.set_stats_persist_period_sec(0);
+    limit_housekeeping_files(&mut options);
     Ok(options)
 }

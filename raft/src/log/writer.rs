@@ -156,6 +156,7 @@ impl Writer {
             progress: progress.clone(),
             metrics,
             saved_committed: committed,
+            next_to_purge: 0,
             failed: None,
             logged_at: None,
         };
@@ -238,6 +239,9 @@ struct Worker {
     metrics: Metrics,
     /// The commit index that was last written.
     saved_committed: Option<LogId>,
+    /// The index at which the last purge of this process ended. The next purge starts there, so that their range
+    /// tombstones don't overlap (`tombstones`).
+    next_to_purge: u64,
     /// The first failure. The effect of a failed sync is unknown, so nothing is written after it.
     failed: Option<(io::ErrorKind, String)>,
     /// The time of the last message about a slow write.
@@ -357,7 +361,10 @@ impl Worker {
                     (Ok(()), Some(done))
                 }
                 Job::Purge { next, row } => {
-                    batch.delete_range(&row_key(0)[..], &row_key(next)[..]);
+                    if next > self.next_to_purge {
+                        batch.delete_range(&row_key(self.next_to_purge)[..], &row_key(next)[..]);
+                    }
+                    self.next_to_purge = next;
                     batch.put(PURGED, row);
                     (Ok(()), None)
                 }

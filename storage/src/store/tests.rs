@@ -1,5 +1,6 @@
 //! Tests of the store as a whole: transactions, history, restarts, snapshots and encryption.
 
+mod aging;
 mod reserve;
 mod revisions;
 mod sharing;
