@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::authenticate::{Refusal, Verified};
 use super::escalation::quoted;
 use super::external_signer::ExternalSigner;
-use super::holders::{Event, Holders, Holding, Use};
+use super::holders::{Event, Holders, Holding, Use, tokens};
 use super::jwt::Token;
 use super::jwt::key_cache::Unverified;
 use super::jwt::keys::{Key, PrivateKey};
@@ -135,6 +135,14 @@ struct KubernetesClaims {
     warnafter: Option<i64>,
 }
 
+impl KubernetesClaims {
+    fn to_use(&self, holding: Holding) -> Use {
+        let secret = self.secret.as_ref().map(|secret| ("secrets", secret));
+        let node = self.node.as_ref().map(|node| ("nodes", node));
+        Use::new(tokens::record_name(&self.namespace, &self.serviceaccount, &holding.issuer, secret.or(node)), holding)
+    }
+}
+
 /// A reference to an object by name and UID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bound {
@@ -230,21 +238,29 @@ impl ServiceAccounts {
 
     /// Records who is issued a token, as far as a key rotation needs to know.
     fn note_holder(&self, files: &Files, claims: &Claims) {
-        let KubernetesClaims { namespace, pod, serviceaccount, .. } = &claims.kubernetes;
+        let KubernetesClaims { namespace, pod, .. } = &claims.kubernetes;
         let issuer = key_id(&files.keys[0]);
-        let holding =
-            || Holding { user: claims.sub.clone(), issuer: issuer.clone(), expires: claims.exp, ..Holding::default() };
+        let holding = || Holding { user: claims.sub.clone(), issuer, expires: claims.exp, ..Holding::default() };
         match pod {
             Some(pod) if files.is_rotating => {
                 self.holders.note(format!("pod/{namespace}/{}", pod.name), holding(), Event::GetsPodToken);
             }
-            // The issuer is part of the holder's name, because a later token doesn't replace this one.
             None if claims.exp - claims.iat > LONG_LIVED_SECONDS => {
-                let holder = format!("account/{namespace}/{}@{issuer:.8}", serviceaccount.name);
-                self.holders.recorder.defer(Use::new(holder, holding()));
+                self.holders.recorder.defer(claims.kubernetes.to_use(holding()));
             }
             _ => {}
         }
+    }
+
+    /// The use of a verified token, if it is of the kind that [`Self::note_holder`] records.
+    fn long_lived_use(&self, token: &str, claims: &ReceivedClaims) -> Option<Use> {
+        let Signer::Files(files) = &self.signer else { return None };
+        let kubernetes = claims.kubernetes.as_ref().filter(|kubernetes| kubernetes.pod.is_none())?;
+        let issued = claims.iat?;
+        let expires = claims.exp.filter(|expires| expires - issued > LONG_LIVED_SECONDS as f64)? as i64;
+        let named_key = Token::parse(token)?.key_id;
+        let issuer = files.load().keys.iter().find(|key| key.id() == named_key).map(key_id)?;
+        Some(kubernetes.to_use(Holding { user: claims.sub.clone(), issuer, expires, ..Holding::default() }))
     }
 
     pub async fn sign(&self, grant: Grant) -> Result<String, String> {
@@ -320,6 +336,10 @@ impl ServiceAccounts {
         } else {
             Verified::from(claims.user(view)?)
         };
+        // A token's record is deleted with its account, and `kontiki undo` may have restored the account since.
+        if let Some(used) = self.long_lived_use(token, claims) {
+            self.holders.recorder.defer_unless_stored(view, used, Time::now().seconds);
+        }
         Ok(Verified { audiences: matching, ..verified })
     }
 
@@ -488,20 +508,28 @@ struct Stored {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Metadata {
-    uid: String,
+pub(crate) struct Metadata {
+    pub uid: String,
     deletion_timestamp: Option<String>,
 }
 
 impl Metadata {
     fn find(view: &View, key: &str) -> Option<Metadata> {
-        let stored = view.get(key).map(|record| serde_json::from_slice::<Stored>(&record.value));
-        stored?.ok().map(|stored| stored.metadata)
+        Metadata::decode(&view.get(key)?.value)
+    }
+
+    pub fn decode(object: &[u8]) -> Option<Metadata> {
+        serde_json::from_slice::<Stored>(object).ok().map(|stored| stored.metadata)
+    }
+
+    /// The last second in which the tokens that depend on this object are accepted.
+    pub fn tokens_last_until(&self) -> i64 {
+        let deleted = self.deletion_timestamp.as_deref().and_then(|text| time::parse(text).ok());
+        deleted.map_or(i64::MAX, |deleted| deleted.seconds + LEEWAY)
     }
 
     fn was_deleted(&self, now: i64) -> bool {
-        let deleted = self.deletion_timestamp.as_deref().and_then(|text| time::parse(text).ok());
-        deleted.is_some_and(|deleted| deleted.seconds < now - LEEWAY)
+        self.tokens_last_until() < now
     }
 }
 

@@ -5,7 +5,7 @@
 //! get no new ones.
 
 use kontiki_base::records::internal::{self, Unreadable};
-use kontiki_storage::{Revision, View, Write};
+use kontiki_storage::{Key, Revision, View, Write};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +49,32 @@ pub fn check(record: &kontiki_storage::Record) -> Result<(), Unreadable> {
         key if key.starts_with(STANDBYS) => internal::check::<Standby>(record),
         _ => Ok(()),
     }
+}
+
+/// The keys of the records that former members have left, and that the backup doesn't need.
+#[doc(hidden)]
+pub fn of_former_members(view: &View, members: &[&str]) -> Vec<Key> {
+    let former = |prefix: &'static str| {
+        view.prefix(prefix).filter(move |record| !members.contains(&&record.key.as_str()[prefix.len()..]))
+    };
+    let standbys = former(STANDBYS).filter(|record| check(record).is_ok());
+    let mut keys = Vec::from_iter(standbys.map(|record| record.key.clone()));
+
+    // A former member's record is evidence that a directory is the right one, and two equal records that it is shared.
+    let read_directory =
+        |name: &&str| internal::read::<Directory>(view, &format!("{DIRECTORIES}{name}")).ok().flatten();
+    let mut kept = Vec::from_iter(members.iter().filter_map(read_directory));
+    for record in former(DIRECTORIES) {
+        let Ok(directory) = internal::decode::<Directory>(record) else { continue };
+        let is_equal =
+            |other: &&Directory| **other == Directory { replica: other.replica.clone(), ..directory.clone() };
+        if kept.iter().filter(is_equal).count() >= 2 {
+            keys.push(record.key.clone());
+        } else {
+            kept.push(directory);
+        }
+    }
+    keys
 }
 
 /// The write that makes the backup rebuild an unreadable record.

@@ -5,12 +5,15 @@
 //! - A *holding* is one credential of a holder, and its *issuer* is the CA or service account key that signed it.
 //! - A holder has *moved* when it uses only the new issuer, and has *gone back* if it then uses the old one again.
 //!
-//! This file tracks current use, in memory. `records` has the durable history in the store, and `recorder` writes it.
+//! This file tracks current use, in memory. `records` has the durable history in the store, `recorder` writes it, and `sweep`
+//! keeps it small. `tokens` knows when a recorded token has stopped working.
 
 mod recorder;
 pub mod records;
 #[cfg(test)]
 mod simulation;
+pub mod sweep;
+pub(crate) mod tokens;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -30,7 +33,9 @@ use crate::{NODE_PREFIX, User, split_account};
 /// A token, or a certificate to which a holder has gone back, counts as in use for this long.
 const USE_LASTS: Duration = Duration::from_secs(60);
 /// The maximum number of entries in memory. Further nodes and pods aren't tracked, and so count as not moved.
-const MAX_HOLDERS: usize = 1 << 16;
+const MAX_HOLDERS: u64 = 1 << 16;
+/// A small replica has one entry per this many bytes of [`Recorder::limit_bytes`]. That is more than the pods that it can store.
+const LIMIT_BYTES_PER_ENTRY: u64 = 128;
 /// The maximum size of the group names that are recorded for one certificate.
 const MAX_GROUP_BYTES: usize = 256;
 
@@ -53,6 +58,7 @@ pub struct Holding {
 /// A fact to store durably: a holder has connected with a certificate, or was issued a token that may lie unused for months.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Use {
+    /// The name of the record. For a token, it extends the holder's name (see `tokens`).
     holder: String,
     holding: Holding,
     /// The groups in the certificate, which its replacement needs too.
@@ -150,7 +156,8 @@ impl Holders {
         }
 
         let key = (holder, holding.issuer.clone());
-        if all.len() >= MAX_HOLDERS && !all.contains_key(&key) {
+        let max_entries = MAX_HOLDERS.min(self.recorder.limit_bytes() / LIMIT_BYTES_PER_ENTRY);
+        if all.len() as u64 >= max_entries && !all.contains_key(&key) {
             return None;
         }
         let new = || Entry { holding: holding.clone(), used: None, connections: Weak::new(), connected: None };
@@ -172,11 +179,13 @@ impl Holders {
         Some(connection)
     }
 
-    /// Drops idle entries. A token rotation needs `keeps_pods`, to remember which pods have a new token.
-    pub fn forget_unused(&self, keeps_pods: bool) {
+    /// Drops idle entries. A token rotation must remember which pods have a new token: `keeps_pod` gets `NAMESPACE/NAME`.
+    pub fn forget_unused(&self, keeps_pod: impl Fn(&str) -> bool) {
         let mut all = self.recent.lock();
         all.retain(|(holder, _), entry| {
-            entry.is_in_use() || entry.recent_connections().is_some() || keeps_pods && holder.starts_with("pod/")
+            entry.is_in_use()
+                || entry.recent_connections().is_some()
+                || holder.strip_prefix("pod/").is_some_and(&keeps_pod)
         });
         METRICS.holders.set(all.len() as i64);
     }

@@ -22,12 +22,18 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::Use;
-use super::records::{MAX_RECORDS, plan, rotation};
+use super::records::{self, rotation};
 use crate::metrics::METRICS;
 
 const FILE: &str = "holders.jsonl";
 /// The maximum number of uses in one transaction.
 const MAX_WRITES: usize = 1000;
+/// The maximum number of deferred uses. Further uses count as `unrecorded`.
+pub(super) const MAX_DEFERRED: usize = 20_000;
+/// The approximate memory of a deferred use.
+const DEFERRED_BYTES: u64 = 512;
+/// The highest [`Recorder::limit_bytes`], which bounds the duration of a sweep. It is enough for about 25,000 holders.
+pub(super) const MAX_LIMIT_BYTES: u64 = 32 << 20;
 /// After this many commits that have failed despite a quorum, the requests of a connection no longer wait for one.
 const MAX_FAILURES: u32 = 3;
 /// The timeout for saving to the file. A health check may be waiting, and probes give up after a second.
@@ -75,8 +81,8 @@ impl Connection {
     }
 }
 
-#[derive(Default)]
 pub struct Recorder {
+    limit_bytes: AtomicU64,
     /// The current round.
     round: AtomicU64,
     unstored: Mutex<BTreeMap<Id, DeferredUse>>,
@@ -84,7 +90,35 @@ pub struct Recorder {
     file: Arc<tokio::sync::Mutex<Option<PathBuf>>>,
 }
 
+impl Default for Recorder {
+    fn default() -> Recorder {
+        Recorder {
+            limit_bytes: MAX_LIMIT_BYTES.into(),
+            round: 0.into(),
+            unstored: Mutex::default(),
+            file: Arc::default(),
+        }
+    }
+}
+
 impl Recorder {
+    /// The memory that the holder records may take in the store.
+    pub fn limit_bytes(&self) -> u64 {
+        self.limit_bytes.load(Relaxed)
+    }
+
+    pub fn set_limit_bytes(&self, bytes: u64) {
+        self.limit_bytes.store(bytes.min(MAX_LIMIT_BYTES), Relaxed);
+    }
+
+    fn plan(&self, view: &View, uses: &[Use], now: i64) -> Transaction {
+        records::plan(view, uses, now, self.limit_bytes())
+    }
+
+    fn is_stored(&self, view: &View, used: &Use, now: i64) -> bool {
+        self.plan(view, std::slice::from_ref(used), now).writes.is_empty()
+    }
+
     /// Loads the deferred uses that an earlier process left in `dir`.
     pub async fn open(&self, dir: &Path, now: i64) {
         let path = dir.join(FILE);
@@ -122,8 +156,7 @@ impl Recorder {
         // During a rotation, a lagging view could hide that a new connection has gone back to the old issuer.
         let is_settled = || rotation(&view).is_ok_and(|rotation| rotation.pending().next().is_none());
         let local_view_suffices = rounds > 0 || site.has_quorum() && is_settled();
-        let is_known =
-            local_view_suffices && plan(&view, std::slice::from_ref(&connection.used), site.now()).writes.is_empty();
+        let is_known = local_view_suffices && self.is_stored(&view, &connection.used, site.now());
         if is_known {
             connection.rounds.fetch_max(round + 1, Relaxed);
         }
@@ -137,7 +170,7 @@ impl Recorder {
         if connection.rounds.load(Relaxed) > round {
             return;
         }
-        let decide = |view: &View| plan(view, std::slice::from_ref(&connection.used), site.now());
+        let decide = |view: &View| self.plan(view, std::slice::from_ref(&connection.used), site.now());
         let is_stored = site.has_quorum() && site.commit(decide).await;
         if !is_stored {
             self.record_locally(connection).await;
@@ -166,13 +199,21 @@ impl Recorder {
     /// Queues a use for the store. It is marked as late: its order among the holder's other uses is lost, so it can't prove a move.
     pub(crate) fn defer(&self, used: Use) {
         let mut all = self.unstored.lock();
-        let has_room = all.len() < MAX_RECORDS || all.contains_key(&id(&used));
+        let max_deferred = MAX_DEFERRED.min((self.limit_bytes() / DEFERRED_BYTES) as usize);
+        let has_room = all.len() < max_deferred || all.contains_key(&id(&used));
         let mut used = if has_room { used } else { Use::unrecorded(used.holding.expires) };
         used.holding.is_late = true;
         if all.get(&id(&used)).is_none_or(|known| known.used.holding.expires < used.holding.expires) {
             all.insert(id(&used), DeferredUse { used, is_saved: false });
         }
         METRICS.unstored_holders.set(all.len() as i64);
+    }
+
+    pub(crate) fn defer_unless_stored(&self, view: &View, mut used: Use, now: i64) {
+        used.holding.is_late = true;
+        if !self.is_stored(view, &used, now) {
+            self.defer(used);
+        }
     }
 
     /// Appends the unsaved uses to the file. Concurrent callers share one fsync.
@@ -249,7 +290,7 @@ impl Recorder {
             if uses.is_empty() {
                 return true;
             }
-            if !(site.has_quorum() && site.commit(|view| plan(view, &uses, site.now())).await) {
+            if !(site.has_quorum() && site.commit(|view| self.plan(view, &uses, site.now())).await) {
                 self.save().await;
                 return false;
             }

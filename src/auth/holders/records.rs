@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use kontiki_base::records::internal::{self, Unreadable};
 use kontiki_pki::inventory::{KeyId, first_id, key_ids};
 use kontiki_pki::rotation::{Rotation, Slot};
-use kontiki_storage::{Condition, Transaction, View, Write};
+use kontiki_storage::{Condition, Kept, Key, Transaction, View, Write};
+use kontiki_store::quota::bookkeeping::table_bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Holding, Use};
+use super::{Holding, Use, tokens};
 use crate::revocations::{is_key_revoked, is_user_revoked};
 
 pub const TABLE: &str = "_holders";
@@ -20,11 +21,14 @@ pub const TABLE: &str = "_holders";
 pub const ROTATION: &str = "_keys/rotation";
 /// A record that every stored use rewrites. Dropping a key is conditional on it, which covers holders that don't exist yet.
 const ANY_USE_MARKER: &str = "_rules/holders";
-/// Stands for all holders that found no room, or whose names were lost.
+/// Stands for all holders that found no room, or whose names were lost. Its record has one line per issuer, with the latest
+/// expiry. An empty issuer stands for any.
 pub const UNRECORDED: &str = "unrecorded";
+/// The waiver that covers all nodes without a Node object.
+pub const DELETED_NODES: &str = "deleted-nodes";
 const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
-/// The maximum number of holder records. Nodes are recorded even beyond it.
-pub(super) const MAX_RECORDS: usize = 20_000;
+/// The estimated memory of a record with one credential, apart from the holder's name.
+const NEW_RECORD_BYTES: u64 = 1400;
 /// The maximum number of credentials per holder and issuer.
 const MAX_CREDENTIALS: usize = 32;
 /// How long an expired certificate still counts as evidence that its program exists.
@@ -42,7 +46,7 @@ struct Line {
 /// The recorded groups of a holder's certificates, by the certificate's key.
 #[doc(hidden)]
 pub fn groups(view: &View, holder: &str) -> BTreeMap<KeyId, Vec<String>> {
-    let lines = view.get(&key(holder)).and_then(|record| internal::decode_sequence::<Line>(record).ok());
+    let lines = view.kept(&key(holder)).and_then(|record| internal::decode_sequence::<Line>(&record.open()).ok());
     lines.into_iter().flatten().filter_map(|line| line.holding.key.zip(line.groups)).collect()
 }
 
@@ -50,17 +54,47 @@ pub fn key(holder: &str) -> String {
     format!("{TABLE}/{holder}")
 }
 
-/// Each holder whose name begins with `prefix`, with its credentials.
+/// The inverse of [`key`].
+pub(super) fn name_of(record: &Kept) -> &str {
+    &record.key().as_str()[TABLE.len() + 1..]
+}
+
+/// The credentials in a record. Empty if the record is absent.
+pub(super) fn holdings(view: &View, name: &str) -> Result<Vec<Holding>, Unreadable> {
+    view.kept(&key(name)).map_or(Ok(Vec::new()), |record| internal::decode_sequence(&record.open()))
+}
+
+/// The node name in `holder`, if the holder is a node that still exists.
+pub fn existing_node<'h>(view: &View, holder: &'h str) -> Option<&'h str> {
+    holder.strip_prefix("node/").filter(|name| view.kept(&format!("nodes/{name}")).is_some())
+}
+
+pub fn is_deleted_node(view: &View, holder: &str) -> bool {
+    holder.starts_with("node/") && existing_node(view, holder).is_none()
+}
+
+/// Like [`Rotation::is_waived`], but also applies [`DELETED_NODES`].
+pub fn is_waived(view: &View, rotation: &Rotation, holder: &str) -> bool {
+    rotation.is_waived(holder) || rotation.is_waived(DELETED_NODES) && is_deleted_node(view, holder)
+}
+
+/// Whether the holder is an existing node or a controller manager. These are recorded in a full table too, and displace others.
+pub(super) fn is_essential(view: &View, holder: &str) -> bool {
+    let user = holder.strip_prefix("user/").and_then(|rest| rest.rsplit_once('@')).map(|(user, _)| user);
+    user == Some(CONTROLLER_MANAGER) || existing_node(view, holder).is_some()
+}
+
+/// The name and the credentials of each record whose name begins with `prefix`.
 fn read_all<'v>(
     view: &'v View,
     prefix: &str,
 ) -> impl Iterator<Item = (&'v str, Result<Vec<Holding>, Unreadable>)> + use<'v> {
-    view.prefix(&key(prefix)).map(|record| (&record.key.as_str()[TABLE.len() + 1..], internal::decode_sequence(record)))
+    view.scan(&key(prefix)).map(|record| (name_of(record), internal::decode_sequence(&record.open())))
 }
 
-/// The holders whose names begin with `prefix`, except for the [`unreadable`] ones.
+/// The holders whose names begin with `prefix`, except for the [`unreadable`] ones. An account may appear several times in a row.
 pub fn readable<'v>(view: &'v View, prefix: &str) -> impl Iterator<Item = (&'v str, Vec<Holding>)> + use<'v> {
-    read_all(view, prefix).filter_map(|(holder, holdings)| Some((holder, holdings.ok()?)))
+    read_all(view, prefix).filter_map(|(name, holdings)| Some((tokens::holder_of(name), holdings.ok()?)))
 }
 
 /// The holders whose records are unreadable. They may need any key.
@@ -155,33 +189,60 @@ fn add(holdings: &mut Vec<Holding>, mut new: Holding, view: &View, now: i64) -> 
     true
 }
 
-/// The transaction that stores these uses. It has no writes if they are all known.
-pub(super) fn plan(view: &View, uses: &[Use], now: i64) -> Transaction {
-    let mut changed: BTreeMap<String, Vec<Holding>> = BTreeMap::new();
-    for Use { holder, holding, .. } in uses.iter().filter(|known| known.holding.is_valid(view, now)) {
-        // The holder's record with one more use, or `None` if that changes nothing.
-        let record_with = |holder: &str, holding: Holding| -> Result<_, Unreadable> {
-            let mut holdings = match (changed.get(holder), view.get(&key(holder))) {
-                (Some(planned), _) => planned.clone(),
-                (None, Some(record)) => internal::decode_sequence(record)?,
-                (None, None) => Vec::new(),
-            };
-            Ok(add(&mut holdings, holding, view, now).then(|| (holder.to_owned(), holdings)))
-        };
-        let has_room = |(holder, holdings): &(String, Vec<Holding>)| {
-            let (records, _bytes) = view.size_of(TABLE);
-            let is_full = records as usize + changed.len() >= MAX_RECORDS;
-            holdings.iter().filter(|known| known.issuer == holding.issuer).count() <= MAX_CREDENTIALS
-                && (!is_full || holder.starts_with("node/") || view.kept(&key(holder)).is_some())
-        };
+/// Makes the lines of [`UNRECORDED`] cover a credential. Returns whether they have changed.
+pub(super) fn cover(unrecorded: &mut Vec<Holding>, holding: &Holding, view: &View, now: i64) -> bool {
+    let may_work = |holding: &Holding| holding.expires >= now && !is_key_revoked(view, &holding.issuer);
+    // A controller manager also depends on the service account signing key.
+    let issuer = if holding.user == CONTROLLER_MANAGER { "" } else { &holding.issuer };
+    if !may_work(holding) || unrecorded.iter().any(|line| line.issuer == issuer && line.expires >= holding.expires) {
+        return false;
+    }
+    unrecorded.retain(|line| line.issuer != issuer && may_work(line));
+    // No release takes a late use for a successor.
+    unrecorded.push(Holding { issuer: issuer.into(), expires: holding.expires, is_late: true, ..Holding::default() });
+    true
+}
 
-        let record = match record_with(holder, holding.clone()) {
-            Ok(None) => None,
-            Ok(Some(record)) if has_room(&record) => Some(record),
-            // An unreadable record is never overwritten. If `UNRECORDED` is unreadable too, it already blocks every rotation.
-            Ok(Some(_)) | Err(_) => record_with(UNRECORDED, Use::unrecorded(holding.expires).holding).unwrap_or(None),
+/// The transaction that stores these uses. It has no writes if they are all known.
+///
+/// New holders beyond `limit_bytes` count as [`UNRECORDED`]. Essential holders, growing records and concurrent transactions can
+/// exceed the limit until the next sweep.
+pub(super) fn plan(view: &View, uses: &[Use], now: i64, limit_bytes: u64) -> Transaction {
+    let mut changed: BTreeMap<String, Vec<Holding>> = BTreeMap::new();
+    let mut unnamed = Vec::new();
+    let mut bytes = table_bytes(view, TABLE);
+    let works = |used: &&Use| used.holding.is_valid(view, now) && !tokens::is_orphaned(view, &used.holder, now);
+    for Use { holder, holding, .. } in uses.iter().filter(works) {
+        let record = changed.get(holder).cloned().or_else(|| holdings(view, holder).ok());
+        // An unreadable record is never overwritten.
+        let Some(mut record) = record.filter(|_| holder != UNRECORDED) else {
+            unnamed.push(Use::unrecorded(holding.expires).holding);
+            continue;
         };
-        changed.extend(record);
+        let added_bytes = if record.is_empty() { NEW_RECORD_BYTES + 2 * holder.len() as u64 } else { 0 };
+        if !add(&mut record, holding.clone(), view, now) {
+            continue;
+        }
+
+        let fits_record = record.iter().filter(|known| known.issuer == holding.issuer).count() <= MAX_CREDENTIALS;
+        let fits_table = added_bytes == 0 || bytes + added_bytes <= limit_bytes || is_essential(view, holder);
+        if fits_record && fits_table {
+            bytes += added_bytes;
+            changed.insert(holder.clone(), record);
+        } else {
+            unnamed.push(holding.clone());
+        }
+    }
+
+    // If `UNRECORDED` is unreadable, it already blocks every rotation.
+    if !unnamed.is_empty()
+        && let Ok(mut unrecorded) = holdings(view, UNRECORDED)
+    {
+        for holding in &unnamed {
+            if cover(&mut unrecorded, holding, view, now) {
+                changed.insert(UNRECORDED.to_owned(), unrecorded.clone());
+            }
+        }
     }
     write(view, changed, uses)
 }
@@ -202,7 +263,7 @@ pub fn replace(view: &View, holder: &str, replaced: &[KeyId], new: &Holding, now
 }
 
 /// The transaction that stores changed records. `uses` supplies the groups of new certificates.
-fn write(view: &View, changed: BTreeMap<String, Vec<Holding>>, uses: &[Use]) -> Transaction {
+pub(super) fn write(view: &View, changed: BTreeMap<String, Vec<Holding>>, uses: &[Use]) -> Transaction {
     let new_groups = BTreeMap::from_iter(
         uses.iter().filter_map(|used| Some(((&used.holder, used.holding.key.as_ref()?), used.groups.as_ref()?))),
     );
@@ -216,12 +277,12 @@ fn write(view: &View, changed: BTreeMap<String, Vec<Holding>>, uses: &[Use]) -> 
                 .and_then(|key| new_groups.get(&(&holder, key)).copied().or(stored_groups.get(key)));
             Some(serde_json::to_string(&Line { holding: holding.clone(), groups: groups.cloned() }).ok()? + "\n")
         };
-        let key = key(&holder).as_str().into();
+        let key = Key::from(key(&holder));
         let value: String = holdings.iter().filter_map(encode).collect();
         // A record expires with its last credential, except for a node's, which may come back after a year.
         let expires_at =
             holdings.iter().map(|known| known.expires as u64).max().filter(|_| !holder.starts_with("node/"));
-        transaction.conditions.push(unchanged(view, &holder));
+        transaction.conditions.push(is_unchanged(view, key.as_str()));
         transaction.writes.push(Write::Put { key, value: value.into(), revision_at: None, expires_at });
     }
     if !transaction.writes.is_empty() {
@@ -231,14 +292,10 @@ fn write(view: &View, changed: BTreeMap<String, Vec<Holding>>, uses: &[Use]) -> 
     transaction
 }
 
-/// The condition that a holder's record is still as in this view.
-pub fn unchanged(view: &View, holder: &str) -> Condition {
-    is_unchanged(view, &key(holder))
-}
-
-fn is_unchanged(view: &View, key: &str) -> Condition {
-    view.get(key)
-        .map_or_else(|| Condition::Absent(key.into()), |known| Condition::At(known.key.clone(), known.modified))
+/// The condition that a record is still as in this view.
+pub(super) fn is_unchanged(view: &View, key: &str) -> Condition {
+    view.kept(key)
+        .map_or_else(|| Condition::Absent(key.into()), |known| Condition::At(known.key().clone(), known.modified()))
 }
 
 /// The condition on which the slot may drop its old key. `None` if a holder that is not waived may need it.
@@ -265,14 +322,17 @@ pub struct Unmoved {
     pub successors: usize,
 }
 
-/// The holders that still have a valid old credential, and fewer successors than programs.
+/// The holders that still have a valid old credential, and fewer successors than programs. An account appears once per record.
 pub fn unmoved<'v>(view: &'v View, slot: &Slot, now: i64) -> impl Iterator<Item = (&'v str, Unmoved)> + use<'v> {
     let is_old = is_old(slot);
     let new = first_id(&slot.new).unwrap_or_default();
     let aborted = if slot.is_aborted { slot.since } else { 0 };
-    readable(view, "").filter_map(move |(holder, mut all)| {
+    read_all(view, "").filter_map(move |(name, all)| {
+        let mut all = all.ok().filter(|_| !tokens::is_orphaned(view, name, now))?;
+        let holder = tokens::holder_of(name);
         prune(&mut all, view, now);
-        let old = || all.iter().filter(|known| is_old(&known.issuer) || holder == UNRECORDED);
+        let old =
+            || all.iter().filter(|known| is_old(&known.issuer) || holder == UNRECORDED && known.issuer.is_empty());
         let until = old().filter(|known| known.is_valid(view, now)).map(|known| known.expires).max()?;
         // After an abort, `new` is the original issuer. A program that never left it can't be told from one that has returned.
         let from_before_abort = all.iter().filter(|known| known.issuer == new && known.since < aborted).count();

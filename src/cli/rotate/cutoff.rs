@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 
+use kontiki_auth::holders::records::DELETED_NODES;
 use kontiki_console::terminal::{confirm, inline};
 use kontiki_pki::rotation::{Phase, Rotation};
 use kontiki_server::keys::checklist::{Cutoff, Item};
 use kontiki_server::keys::rotation::Shown;
 
 use super::CutoffFlags;
-use super::output::{entry, shortened};
+use super::output::{deleted_nodes, entry, shortened};
 
 fn items_before(status: &Shown, step: Cutoff) -> impl Iterator<Item = &Item> {
     status.checklist.iter().flatten().filter(move |item| item.needed_before == Some(step))
@@ -33,7 +34,10 @@ fn ask(flags: &CutoffFlags, question: &str) -> anyhow::Result<()> {
 /// Names the waived holders, and the open items that `finish` doesn't wait for.
 pub(super) fn review_finish(status: &Shown, flags: &CutoffFlags) -> anyhow::Result<()> {
     let awaited = BTreeMap::from_iter(status.keys.iter().flat_map(|key| &key.waits_for));
-    let waivers = Rotation { waived: flags.waivers.waive.iter().cloned().collect(), ..Rotation::default() };
+    let mut waivers = Rotation { waived: flags.waivers.waive.iter().cloned().collect(), ..Rotation::default() };
+    if waivers.is_waived(DELETED_NODES) {
+        waivers.waived.extend(deleted_nodes(status).into_iter().cloned());
+    }
     let mut affected = Vec::new();
     for (holder, reason) in awaited.iter().filter(|(holder, _)| waivers.is_waived(holder)) {
         let pods = if holder.starts_with("node/") { ". The waiver also covers its pods" } else { "" };
@@ -67,7 +71,8 @@ pub(super) fn review_finish(status: &Shown, flags: &CutoffFlags) -> anyhow::Resu
 pub(super) fn note_unused_waivers(status: &Shown, waivers: &[String]) {
     for name in waivers {
         let mut holders = status.keys.iter().flat_map(|key| key.waits_for.keys());
-        if !holders.any(|holder| holder == name || holder.starts_with(&format!("{name}@"))) {
+        let covers_nodes = name == DELETED_NODES && !deleted_nodes(status).is_empty();
+        if !covers_nodes && !holders.any(|holder| holder == name || holder.starts_with(&format!("{name}@"))) {
             eprintln!("note: nothing waits for {} now", inline(name));
         }
     }

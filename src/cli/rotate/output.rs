@@ -1,12 +1,15 @@
 //! The text of `kontiki rotate`: the keys, the checklist and the next step.
 
+use std::collections::BTreeSet;
+
+use kontiki_auth::holders::records::DELETED_NODES;
 use kontiki_console::table;
 use kontiki_console::terminal::inline;
 use kontiki_pki::rotation::Phase;
 use kontiki_server::keys::checklist::{Command, Item, State};
 use kontiki_server::keys::rotation::{Shown, ShownKey, ShownMember};
 
-/// The maximum length of each list in the text output. The JSON output is complete.
+/// The maximum length of each list in the text output.
 const MAX_LINES: usize = 50;
 /// With more done and dismissed items than this, they are only counted.
 const MAX_CLOSED_ITEMS: usize = 15;
@@ -14,7 +17,7 @@ const MAX_CLOSED_ITEMS: usize = 15;
 const MAX_STATUS_ITEMS: usize = 10;
 
 pub(super) fn describe(status: &Shown) -> String {
-    let mut text = keys(&status.keys);
+    let mut text = keys(&status.keys, &deleted_nodes(status));
     for ShownMember { name, problem, .. } in status.members.iter().filter(|member| !member.is_current) {
         let reason = problem.as_deref().unwrap_or("it catches up when it runs. If it is gone for good, remove it");
         text += &format!("\n{name} has not followed the rotation: {}\n", inline(reason));
@@ -47,7 +50,12 @@ pub(super) fn entry(name: &str, text: &str) -> String {
     format!("  {}: {}\n", inline(name), inline(text))
 }
 
-fn keys(keys: &[ShownKey]) -> String {
+/// The holders that the waiver [`DELETED_NODES`] covers.
+pub(super) fn deleted_nodes(status: &Shown) -> BTreeSet<&String> {
+    status.checklist.iter().flatten().filter(|item| item.name == DELETED_NODES).flat_map(|item| &item.holders).collect()
+}
+
+fn keys(keys: &[ShownKey], deleted_nodes: &BTreeSet<&String>) -> String {
     if keys.is_empty() {
         return "No CA or service account signing key has been rotated.\n".to_owned();
     }
@@ -63,7 +71,12 @@ fn keys(keys: &[ShownKey]) -> String {
     let mut text = table(["KEY", "PHASE", "CROSS-SIGNED"], keys.iter().map(row));
     for ShownKey { name, waits_for, .. } in keys.iter().filter(|key| !key.waits_for.is_empty()) {
         text += &format!("\nThe rotation of {name} waits for:\n");
-        text += &shortened(waits_for.iter().map(|(holder, reason)| entry(holder, reason)));
+        let (deleted, others): (Vec<_>, Vec<_>) =
+            waits_for.iter().partition(|(holder, _)| deleted_nodes.contains(holder));
+        if !deleted.is_empty() {
+            text += &entry(DELETED_NODES, &format!("{} with a valid old certificate", deleted.len()));
+        }
+        text += &shortened(others.into_iter().map(|(holder, reason)| entry(holder, reason)));
     }
     text
 }

@@ -8,22 +8,21 @@ use std::time::Duration;
 
 use anyhow::Context;
 use kontiki_auth::revocations::is_key_revoked;
-use kontiki_base::records::internal;
 use kontiki_pki::inventory::{Kind, first_id};
 use kontiki_pki::rotation::machine::automatic::{self, Adoption};
-use kontiki_pki::rotation::{Member, Report, Rotation, Slot};
+use kontiki_pki::rotation::{Member, Rotation, Slot};
 use kontiki_raft::Operation;
-use kontiki_storage::{Outcome, Record, Revision, Transaction, View, Write};
+use kontiki_storage::{Outcome, Revision, Transaction, View};
 use tokio::time::Instant;
 
+use super::cleanup::Cleanup;
 use super::witness;
 use crate::loops::WRITE_TIMEOUT;
 use kontiki_server::Server;
-use kontiki_server::keys::{self, REPORTS, holders, revocations, rotation};
+use kontiki_server::keys::{self, revocations, rotation};
 
 /// New keys that no replica has saved for this long were lost with the process that made them.
 const LOST_AFTER: Duration = Duration::from_secs(10);
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 /// The user name recorded in the revocations that the leader writes.
 const SERVER: &str = "system:apiserver";
 
@@ -31,7 +30,7 @@ const SERVER: &str = "system:apiserver";
 pub(super) struct Leader {
     /// Since when no reachable replica has had the new key of a slot in the `Trust` phase.
     missing_since: Option<Instant>,
-    last_cleanup: Option<Instant>,
+    cleanup: Cleanup,
     /// The revision up to which CertificateSigningRequests have no keys left to admit.
     examined_requests: Revision,
     last_error: String,
@@ -68,10 +67,6 @@ impl Leader {
             self.examined_requests = view.revision();
         }
         commit(server, admission).await?;
-        if self.last_cleanup.get_or_insert_with(Instant::now).elapsed() >= CLEANUP_INTERVAL {
-            self.last_cleanup = None;
-            commit(server, cleanup(&view, &members)).await?;
-        }
         // No legitimate client can authenticate while the CA is stolen, so any new tokens and signing requests are the thief's.
         if current.pending().any(|(kind, slot)| kind == Kind::Ca && slot.is_stolen) {
             let writes = rotation::ways_back(&view);
@@ -102,7 +97,8 @@ impl Leader {
                 replica.manage(Operation::Remove { name: name.clone() }, Instant::now() + WRITE_TIMEOUT).await;
             outcome = outcome.and(removal.with_context(|| format!("failed to remove {name}")));
         }
-        outcome.map(|()| current.is_emergency())
+        let is_cleaning = self.cleanup.step(server).await.context("failed to delete obsolete internal records")?;
+        outcome.map(|()| current.is_emergency() || is_cleaning)
     }
 
     /// The new keys that no reachable replica has had for [`LOST_AFTER`].
@@ -124,7 +120,7 @@ impl Leader {
 }
 
 /// Commits a transaction if it has writes. Ignores a conflict, because the conflicting change triggers another step.
-async fn commit(server: &Server, transaction: Transaction) -> anyhow::Result<()> {
+pub(super) async fn commit(server: &Server, transaction: Transaction) -> anyhow::Result<()> {
     if !transaction.writes.is_empty()
         && let Outcome::Committed { revision } =
             server.context.proposer.propose(transaction, Instant::now() + WRITE_TIMEOUT).await?
@@ -168,23 +164,4 @@ async fn adopt(server: &Arc<Server>, view: &View, members: &[Member]) -> anyhow:
         }
     }
     commit(server, rotation::write_adopted(view, &next, SERVER)).await.map(|()| true)
-}
-
-/// Deletes the records of removed nodes and the reports of former members.
-fn cleanup(view: &View, members: &[Member]) -> Transaction {
-    let is_member = |key: &str| members.iter().any(|member| key == format!("{REPORTS}{}", member.id));
-    // Keep the report of a former member that had its own CA, so that an emergency can revoke that CA.
-    let shared = Vec::from_iter(
-        members.iter().flat_map(|it| &it.report).flat_map(|it| it.signers.values()).map(|it| first_id(it)),
-    );
-    let is_unshared = |text: &String| {
-        !shared.contains(&first_id(text)) && first_id(text).is_some_and(|id| !is_key_revoked(view, &id))
-    };
-    let is_obsolete = |record: &Record| {
-        internal::decode(record).is_ok_and(|report: Report| !report.signers.values().any(is_unshared))
-    };
-    let former = view.prefix(REPORTS).filter(|record| !is_member(record.key.as_str()) && is_obsolete(record));
-    let mut transaction = holders::forget_nodes(view);
-    transaction.writes.extend(former.map(|record| Write::Delete { key: record.key.clone() }));
-    transaction
 }

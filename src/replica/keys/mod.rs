@@ -6,6 +6,7 @@
 //! A replica hands out a private key only after applying the peer trust of the same rotation, so no key reaches a peer that the
 //! rotation has cut off.
 
+mod cleanup;
 mod leader;
 mod published;
 pub(super) mod witness;
@@ -127,6 +128,7 @@ impl Follower {
         loop {
             tasks::progress(MAX_STALL);
             let change = change_of(&news);
+            holders::follow_budget(&server);
             let mut is_busy = !self.step().await;
             if store.level() >= level::KEYS && replica.has_quorum() {
                 is_busy |= leader.step(&server, self.followed).await;

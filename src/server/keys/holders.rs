@@ -18,15 +18,16 @@ use kontiki_api::error::{ApiError, Result};
 use kontiki_api::object::Fields;
 use kontiki_api::time::Time;
 use kontiki_auth::Peer;
-use kontiki_auth::holders::records::{self, ROTATION, UNRECORDED, Unmoved, is_old, readable};
+use kontiki_auth::holders::records::{self, ROTATION, UNRECORDED, Unmoved, existing_node, is_old, is_waived, readable};
 use kontiki_auth::holders::{Connection, Holding, Recorder, Site};
 use kontiki_auth::revocations::{is_key_revoked, is_user_revoked};
 use kontiki_base::request::RequestInfo;
 use kontiki_limits::scheduler;
 use kontiki_pki::inventory::{KeyId, Kind, first_id, hex};
 use kontiki_pki::rotation::{Phase, Rotation, Slot};
-use kontiki_storage::{Transaction, View, Write, level};
+use kontiki_storage::{Transaction, View, level};
 use kontiki_store::decode_stored;
+use kontiki_store::quota::bookkeeping;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -43,7 +44,6 @@ use crate::{Server, health};
 pub(super) const SHORT_TOKENS: &str = "short-tokens";
 /// For how long a health check waits for a quorum.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
-const MAX_WRITES: usize = 1000;
 const MAX_FINDINGS: usize = 100;
 
 /// Maps each holder's name to the reason why it still needs the old key.
@@ -93,7 +93,13 @@ fn commit_timeout(server: &Server) -> Duration {
 /// Loads the locally recorded holders. Call this before accepting connections.
 pub async fn open(server: &Server, data_dir: &Path) {
     server.context.authenticator.holders().replica.get_or_init(|| server.context.replica.name().to_owned());
+    follow_budget(server);
     recorder(server).open(data_dir, server.now()).await;
+}
+
+/// Derives the limit for holder records from the current object budget.
+pub fn follow_budget(server: &Server) {
+    recorder(server).set_limit_bytes(bookkeeping::holders_limit(server.context.quota.budget_bytes()));
 }
 
 pub fn recorder(server: &Server) -> &Recorder {
@@ -129,22 +135,9 @@ async fn record(server: &Arc<Server>, connection: Arc<Connection>, is_health_che
 /// Removes the holders that no longer use their credential from memory.
 pub fn forget_unused(server: &Server) {
     let moves_tokens = issuing_slots(&server.keys.in_use.load().keyring.rotation).any(|(kind, _)| kind == Kind::Tokens);
-    server.context.authenticator.holders().forget_unused(moves_tokens);
-}
-
-/// Deletes the records of nodes that no longer exist, and can't return.
-pub fn forget_nodes(view: &View) -> Transaction {
-    let is_gone = |(holder, holdings): &(&str, Vec<Holding>)| {
-        !holdings.iter().any(|holding| holding.is_valid(view, Time::now().seconds)) && node(view, holder).is_none()
-    };
-    let delete = |(holder, _)| (records::unchanged(view, holder), Write::Delete { key: records::key(holder).into() });
-    let (conditions, writes) = readable(view, "node/").filter(is_gone).take(MAX_WRITES).map(delete).unzip();
-    Transaction { conditions, writes }
-}
-
-/// The node name in `holder`, if the holder is a node that still exists.
-pub(super) fn node<'h>(view: &View, holder: &'h str) -> Option<&'h str> {
-    holder.strip_prefix("node/").filter(|name| view.kept(&format!("nodes/{name}")).is_some())
+    let view = server.view();
+    let keeps_pod = |pod: &str| moves_tokens && view.kept(&format!("pods/{pod}")).is_some();
+    server.context.authenticator.holders().forget_unused(keeps_pod);
 }
 
 /// The answer to [`Call::Holders`].
@@ -225,7 +218,7 @@ pub(super) fn remaining_in(
             Kind::Tokens => remaining.extend(token_holders(server, view, (rotation, slot), answers)),
             Kind::FrontProxyCa | Kind::PeerCa => {}
         }
-        remaining.retain(|holder, _| !rotation.is_waived(holder));
+        remaining.retain(|holder, _| !is_waived(view, rotation, holder));
         let unknown = members(&server.context.replica, view).into_iter().filter(|member| member.is_unknown());
         let why = "has never reported its key, so it would be locked out: start it, or remove it";
         remaining.extend(unknown.filter(|_| kind == Kind::PeerCa).map(|member| (member.holder(), why.to_owned())));
@@ -264,7 +257,10 @@ fn reported_by_members(server: &Server, view: &View, kind: Kind, slot: &Slot, an
 /// Holders whose stored record shows a valid credential of the old key.
 fn recorded_holders(view: &View, kind: Kind, slot: &Slot) -> impl Iterator<Item = (String, String)> {
     let unmoved = (kind != Kind::PeerCa).then(|| records::unmoved(view, slot, Time::now().seconds));
-    unmoved.into_iter().flatten().map(|(holder, Unmoved { until, programs, successors })| {
+    let mut unmoved = Vec::from_iter(unmoved.into_iter().flatten());
+    // Of an account's records, the caller keeps the last.
+    unmoved.sort_by_key(|(_, why)| why.until);
+    unmoved.into_iter().map(|(holder, Unmoved { until, programs, successors })| {
         let until = Time::from_unix(until);
         let why = match programs {
             _ if holder == UNRECORDED => {
@@ -287,7 +283,7 @@ fn recorded_holders(view: &View, kind: Kind, slot: &Slot) -> impl Iterator<Item 
 
 /// Nodes without a holder record. They may be offline with a certificate of the old CA.
 pub(super) fn unseen_nodes(view: &View) -> impl Iterator<Item = (String, String)> {
-    let names = view.prefix("nodes/").filter_map(|record| record.key.as_str().strip_prefix("nodes/"));
+    let names = view.scan("nodes/").filter_map(|record| record.key().as_str().strip_prefix("nodes/"));
     let names = names.filter(|name| !is_user_revoked(view, &format!("system:node:{name}"), None));
     let unseen = names.map(|name| format!("node/{name}")).filter(|it| view.kept(&records::key(it)).is_none());
     unseen.map(|holder| (holder, "has not been seen with any certificate".to_owned()))
@@ -347,7 +343,7 @@ fn token_holders(server: &Server, view: &View, (rotation, slot): (&Rotation, &Sl
     for (pod, record) in objects("pods/").filter(|(pod, record)| record.created <= phase_revision && has_token(pod)) {
         let holder = record.key.as_str().replacen("pods", "pod", 1);
         let node = pod.text_at(&["spec", "nodeName"]);
-        if !moved.contains(&holder) && !rotation.is_waived(&format!("node/{node}")) {
+        if !moved.contains(&holder) && !is_waived(view, rotation, &format!("node/{node}")) {
             remaining.insert(holder, format!("has no new token yet on {node}"));
         }
     }
@@ -372,7 +368,8 @@ pub(super) fn locked_out_nodes(view: &View) -> Vec<Finding> {
         } else {
             is_key_revoked(view, &holding.issuer).then(|| "was issued by a CA that was dropped".to_owned())?
         };
-        let name = node(view, holder).filter(|_| !is_user_revoked(view, &holding.user, holding.key.as_ref()))?;
+        let name =
+            existing_node(view, holder).filter(|_| !is_user_revoked(view, &holding.user, holding.key.as_ref()))?;
         Some(NODE_LOCKED_OUT.at("", format!("the certificate of the node {name} {why}")).about(name))
     };
     readable(view, "node/").filter_map(finding).take(MAX_FINDINGS).collect()

@@ -47,7 +47,7 @@ fn first_dependent(view: &View, rotation: &Rotation, kind: Kind, members: &[Memb
     }
     let recorded = records::unmoved(view, slot, now).map(|(holder, _)| holder.to_owned());
     let unseen = unseen_nodes(view).filter(|_| kind == Kind::Ca).map(|(holder, _)| holder);
-    recorded.chain(unseen).find(|holder| !rotation.is_waived(holder))
+    recorded.chain(unseen).find(|holder| !records::is_waived(view, rotation, holder))
 }
 
 /// The next expiry within the horizon among the CAs that cross-sign the current one.

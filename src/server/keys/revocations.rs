@@ -144,6 +144,7 @@ impl RevokeRequest {
             subjects
                 .extend(holdings.into_iter().filter_map(|holding| Some((Subject::Key(holding.key?), holding.user))));
         }
+        effect.holders.dedup();
         let admitted = self.subject.revocation(view).and_then(|earlier| earlier.admitted).unwrap_or_default();
         subjects.extend(admitted.into_iter().map(|key| (Subject::Key(key), self.owner.clone())));
         let requests = signing_requests(view)

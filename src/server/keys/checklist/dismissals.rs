@@ -12,16 +12,14 @@ use kontiki_base::records::internal;
 use kontiki_base::request::Query;
 use kontiki_pki::inventory::{Kind, first_id};
 use kontiki_pki::rotation::{Phase, Rotation, Slot};
-use kontiki_storage::{Transaction, View, Write, level};
+use kontiki_storage::{Key, Transaction, View, Write, level};
 
 use crate::Server;
-use crate::keys::{conflict, put, transact};
+use crate::keys::{conflict, current, put, transact};
 
 pub(crate) const PREFIX: &str = "_keys/dismissed/";
 /// The feature level of the checklist's records.
 pub(crate) const LEVEL: u32 = level::CONTENTION;
-/// The maximum number of outdated records that one dismissal deletes.
-const MAX_DELETIONS: usize = 1000;
 
 /// The name of the stamp that changes with each emergency.
 const EPOCH_STAMP: &str = "epoch";
@@ -51,6 +49,12 @@ pub(super) fn read(view: &View, rotation: &Rotation) -> BTreeMap<String, bool> {
     dismissals
 }
 
+/// The keys of the dismissals that no longer apply.
+pub fn outdated_dismissals(server: &Server, view: &View) -> Vec<Key> {
+    let dismissals = current(server, view).map(|rotation| read(view, &rotation)).unwrap_or_default();
+    dismissals.into_iter().filter(|(_, applies)| !applies).map(|(name, _)| format!("{PREFIX}{name}").into()).collect()
+}
+
 /// Dismisses the items that the `item` parameters name. With `undo`, puts them back on the checklist.
 pub(crate) async fn dismiss(
     server: &Arc<Server>,
@@ -74,10 +78,7 @@ pub(crate) async fn dismiss(
     let decide = |view: &View| {
         let key = |name: &str| format!("{PREFIX}{name}");
         let delete = |name: &str| Write::Delete { key: key(name).into() };
-        let mut outdated = read(view, rotation);
-        outdated.retain(|name, applies| !*applies && !named.contains_key(name.as_str()));
-
-        let mut writes = Vec::from_iter(outdated.keys().take(MAX_DELETIONS).map(|name| delete(name)));
+        let mut writes = Vec::new();
         for (name, stamps) in &named {
             if !query.flag("undo") {
                 writes.push(put(&key(name), stamps));

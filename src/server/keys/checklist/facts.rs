@@ -22,6 +22,9 @@ use crate::keys::authenticators::{Exposure, exposure};
 use crate::keys::holders::{self, Answers, Remaining};
 use crate::keys::{is_backup_key_revoked, members, signers, stolen};
 
+/// The approximate memory of an item while the response is encoded.
+const ITEM_BYTES: u64 = 4096;
+
 #[derive(Default)]
 pub(super) struct Facts {
     pub rotation: Rotation,
@@ -40,6 +43,8 @@ pub(super) struct Facts {
     pub awaits_verifiers: bool,
     /// The nodes and users that depend on the cluster CA, by holder name.
     pub clients: BTreeMap<String, Client>,
+    /// The holders in `remaining` that are nodes without a Node object. They aren't among the `clients`.
+    pub deleted_nodes: BTreeSet<String>,
     /// The holder names of the Nodes that were created after the old CA was retired.
     pub later_nodes: BTreeSet<String>,
     /// The revoked users that have a successor. Each new key of theirs must be admitted.
@@ -72,6 +77,8 @@ pub(super) struct Facts {
     pub dismissed: BTreeSet<String>,
     /// Whether the feature level has the checklist's records.
     pub can_dismiss: bool,
+    /// The maximum number of open items of one kind that are shown, and likewise of closed items.
+    pub max_items_per_kind: usize,
 }
 
 /// A node or user with a client certificate.
@@ -117,12 +124,16 @@ impl Facts {
         let is_paused = |member: &&Member| {
             member.report.iter().flat_map(|report| &report.backup_key).any(|key| is_backup_key_revoked(view, key))
         };
+        let remaining = holders::remaining_in(server, view, &rotation, answers);
+        let awaited = remaining.values().flat_map(BTreeMap::keys);
 
         Facts {
             replica: replica.name().to_owned(),
             installation: Installation::of(server),
             server_url: server_url(server, view),
-            remaining: holders::remaining_in(server, view, &rotation, answers),
+            deleted_nodes: awaited.filter(|holder| records::is_deleted_node(view, holder)).cloned().collect(),
+            remaining,
+            max_items_per_kind: (holders::recorder(server).limit_bytes() / ITEM_BYTES) as usize,
             awaits_verifiers: token_slot.is_some_and(is_unpublished) && !server.keys.has_waited(token_slot),
             clients: ca.map(|slot| clients(view, slot, &members)).unwrap_or_default(),
             later_nodes: ca.map(|slot| later_nodes(view, slot)).unwrap_or_default(),
@@ -209,12 +220,9 @@ fn clients(view: &View, slot: &Slot, members: &[Member]) -> BTreeMap<String, Cli
 
     let mut clients = BTreeMap::from_iter(holders::unseen_nodes(view).map(|(holder, _)| (holder, Client::default())));
     for (holder, holdings) in records::readable(view, "") {
-        let is_existing_node = holders::node(view, holder).is_some();
-        let is_gone = match holder.rsplit_once('@') {
-            Some((_, place)) => is_removed_member(place, members),
-            None => !is_existing_node,
-        };
-        if is_gone && slot.phase == Phase::Done {
+        let is_existing_node = records::existing_node(view, holder).is_some();
+        let is_on_removed_member = holder.rsplit_once('@').is_some_and(|(_, place)| is_removed_member(place, members));
+        if records::is_deleted_node(view, holder) || is_on_removed_member && slot.phase == Phase::Done {
             continue;
         }
 
@@ -246,8 +254,8 @@ fn revoked_at(view: &View, key_id: &str) -> Revision {
 
 fn later_nodes(view: &View, slot: &Slot) -> BTreeSet<String> {
     let retired_at = retired_at(view, slot);
-    let later = view.prefix("nodes/").filter(|record| record.created > retired_at);
-    later.map(|record| record.key.as_str().replacen("nodes", "node", 1)).collect()
+    let later = view.scan("nodes/").filter(|record| record.created() > retired_at);
+    later.map(|record| record.key().as_str().replacen("nodes", "node", 1)).collect()
 }
 
 fn root_ca_key(namespace: &str) -> String {

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_auth::holders::records::UNRECORDED;
+use kontiki_auth::holders::records::{DELETED_NODES, UNRECORDED};
 use kontiki_pki::inventory::{Kind, Remedy, SECRETS};
 use kontiki_pki::rotation::{Member, Phase, VERIFIERS};
 
 use super::facts::{Client, Facts, RootCa};
 use super::installation::Receipt;
+use super::overflow::ShownItems;
 use super::{Command, Cutoff, Item, State, commands};
 use crate::keys::authenticators::TokenFile;
 use crate::keys::holders::SHORT_TOKENS;
@@ -27,7 +28,7 @@ const MAX_NAMES: usize = 10;
 
 /// All items, the most urgent first.
 pub(super) fn list(facts: &Facts) -> Vec<Item> {
-    let mut list = List { facts, items: Vec::new() };
+    let mut list = List { facts, items: Vec::new(), shown: ShownItems::new(facts.max_items_per_kind) };
     if facts.trusts_stolen_keys {
         list.emergency();
     }
@@ -51,6 +52,7 @@ pub(super) fn list(facts: &Facts) -> Vec<Item> {
         list.revoked_token_files();
     }
     list.accounts();
+    list.deleted_nodes();
     list.pki_copy();
     list.waiting_periods();
     list.other_holders();
@@ -63,6 +65,7 @@ pub(super) fn list(facts: &Facts) -> Vec<Item> {
         list.stolen_data();
     }
     list.end_cross_signing();
+    list.items.extend(list.shown.omitted());
     list.items
 }
 
@@ -98,7 +101,7 @@ impl Item {
     }
 
     fn shown_if(self, can_be_done: bool) -> Item {
-        Item { is_premature: !can_be_done, ..self }
+        Item { is_hidden: !can_be_done, ..self }
     }
 }
 
@@ -132,6 +135,7 @@ fn remedy(secret: &str) -> &'static str {
 struct List<'f> {
     facts: &'f Facts,
     items: Vec<Item>,
+    shown: ShownItems,
 }
 
 impl<'f> List<'f> {
@@ -148,7 +152,7 @@ impl<'f> List<'f> {
             State::Done | State::Dismissed => item.commands.clear(),
             State::Pending | State::Unverifiable => {}
         }
-        self.items.push(item);
+        self.items.push(self.shown.limit(item));
     }
 
     fn has_pending(&self, selects: impl Fn(&Item) -> bool) -> bool {
@@ -495,6 +499,20 @@ impl<'f> List<'f> {
         }
     }
 
+    fn deleted_nodes(&mut self) {
+        let facts = self.facts;
+        if facts.deleted_nodes.is_empty() {
+            return;
+        }
+        let summary = format!(
+            "These nodes were deleted or never registered, but their certificates still work: {}. If none of them will come \
+             back, dismiss this item, or finish with `--waive {DELETED_NODES}`.",
+            some_of(&facts.deleted_nodes)
+        );
+        let item = Item::new(State::Pending, DELETED_NODES, summary).about(&[Kind::Ca]).moves(&facts.deleted_nodes);
+        self.add(item.run(commands::dismiss(facts, DELETED_NODES)));
+    }
+
     /// A kubelet renews its certificate by itself, but never its CA. After a theft, it can't even connect without the new CA.
     fn is_node_trust_unknown(&self) -> bool {
         self.facts.has_changed(Kind::Ca) && self.facts.signing(Kind::Ca).is_some_and(|slot| !slot.is_stolen)
@@ -683,8 +701,15 @@ impl<'f> List<'f> {
             return;
         }
         let is_awaited = |holder: &&String| *holder == VERIFIERS || facts.awaited(holder).is_some();
-        let given_up = self.items.iter().filter(|item| item.state == State::Dismissed).flat_map(|item| &item.holders);
-        let command = commands::finish(facts, given_up.filter(is_awaited));
+        let mut waivers = Vec::new();
+        for item in self.items.iter().filter(|item| item.state == State::Dismissed) {
+            if item.name == DELETED_NODES {
+                waivers.push(&item.name);
+            } else {
+                waivers.extend(item.holders.iter().filter(is_awaited));
+            }
+        }
+        let command = commands::finish(facts, waivers.into_iter());
         let is_ready = !self.has_pending(|item| item.needed_before == Some(Cutoff::Finish));
         self.add(Item::new(State::Pending, "finish", "Stop accepting the old keys.").run([command]).shown_if(is_ready));
     }

@@ -2,7 +2,7 @@
 //!
 //! - `facts` observes the cluster, and `installation` each replica's machine.
 //! - `items` is a pure function from those facts to the checklist. `commands` writes its shell commands.
-//! - `dismissals` stores the items that the operator has dismissed.
+//! - `dismissals` stores the items that the operator has dismissed, and `overflow` limits the number of items shown.
 //!
 //! The checklist only advises. `holders` decides whether `finish` drops a key, so a dismissal never cuts off a client.
 
@@ -11,6 +11,7 @@ pub(crate) mod dismissals;
 mod facts;
 pub mod installation;
 mod items;
+mod overflow;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
+pub use self::dismissals::outdated_dismissals;
 use self::facts::Facts;
 use super::holders::{self, Remaining};
 use super::{ANSWER_TIMEOUT, WRITE_TIMEOUT, conflict, current, stolen};
@@ -84,9 +86,9 @@ pub struct Item {
     /// The keys that the item is about. A dismissal lasts until one of them changes.
     #[serde(skip)]
     keys: Vec<Kind>,
-    /// The item is hidden, because it can't be done yet. It can be dismissed in advance.
+    /// The item is hidden, because it can't be done yet or the checklist is too long. It can be dismissed in advance.
     #[serde(skip)]
-    is_premature: bool,
+    is_hidden: bool,
 }
 
 impl Item {
@@ -118,7 +120,7 @@ impl Checklist {
     }
 
     pub(super) fn visible(&self) -> impl Iterator<Item = &Item> {
-        self.items.iter().filter(|item| !item.is_premature)
+        self.items.iter().filter(|item| !item.is_hidden)
     }
 
     /// The single next step. While items can't be dismissed, unverifiable ones come last, or the operator would never get past them.

@@ -36,6 +36,7 @@ fn rotating(installation: Installation, holders: &[&str]) -> Facts {
         remaining: [(Kind::Ca, holders.iter().map(|holder| (holder.to_string(), String::new())).collect())].into(),
         clients: holders.iter().map(|holder| (holder.to_string(), client())).collect(),
         can_dismiss: true,
+        max_items_per_kind: 100,
         ..Facts::default()
     }
 }
@@ -170,4 +171,26 @@ fn kubeconfig_file_names_do_not_collide() {
     let facts = rotating(package(), &holders);
     let file = |holder| item(&facts, holder).unwrap().commands[0].run.rsplit(' ').next().unwrap().to_owned();
     assert_eq!(holders.map(file), ["a_b.conf", "a_b-2.conf", "admin-2.conf", "alice.conf", "alice-2.conf"]);
+}
+
+#[test]
+fn deleted_nodes_have_one_item_and_one_waiver() {
+    let mut facts = rotating(package(), &["node/a", "node/b"]);
+    facts.deleted_nodes = std::mem::take(&mut facts.clients).into_keys().collect();
+    assert!(item(&facts, "node/a").is_none());
+    facts.dismissed.insert("deleted-nodes".into());
+    assert_eq!(item(&facts, "finish").unwrap().commands[0].run, "kontiki rotate finish --waive deleted-nodes");
+}
+
+#[test]
+fn items_beyond_the_limit_appear_as_others_are_closed() {
+    let shown = |dismissed: &[&str]| {
+        let dismissed = dismissed.iter().map(|name| name.to_string()).collect();
+        let facts =
+            Facts { max_items_per_kind: 1, dismissed, ..rotating(package(), &["user/a@1", "user/b@1", "user/c@1"]) };
+        let names = Vec::from_iter(Checklist::of(facts).visible().map(|item| item.name.clone()));
+        Vec::from_iter(names.into_iter().filter(|name| name.contains("user") || name == "finish"))
+    };
+    assert_eq!(shown(&[]), ["user/a@1", "more/user"]);
+    assert_eq!(shown(&["user/a@1", "user/b@1"]), ["user/a@1", "user/c@1"]);
 }

@@ -65,7 +65,8 @@ pub(super) async fn finish(server: &Arc<Server>, caller: &Credential, waived: Ve
         for (kind, _) in remaining.iter().filter(|(_, holders)| holders.is_empty()) {
             // A member may have joined, or a client connected, since the holders were listed.
             if *kind != Kind::PeerCa {
-                let released = records::release(view, &next.slots[kind], Time::now().seconds, |it| next.is_waived(it));
+                let is_waived = |holder: &str| records::is_waived(view, next, holder);
+                let released = records::release(view, &next.slots[kind], Time::now().seconds, is_waived);
                 let Some(unchanged) = released else { continue };
                 transaction.conditions.push(unchanged);
             }

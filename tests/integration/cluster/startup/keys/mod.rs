@@ -2,6 +2,7 @@
 
 mod benchmarks;
 mod checklist;
+mod departed;
 mod operator;
 mod revocation;
 mod rotation;

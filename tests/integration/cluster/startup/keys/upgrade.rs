@@ -1,5 +1,6 @@
-//! Rotations that an earlier release has begun. `tests/nightly upgrade` sets `OLD_KONTIKI` to that release's binary.
+//! Rotations and holder records from an earlier release. `tests/nightly upgrade` sets `OLD_KONTIKI` to that release's binary.
 
+use super::departed::{SMALL, awaited, connect_nodes, wait_until_records_fit};
 use super::ways_out::{WAIVERS, add_company_ca};
 use super::*;
 
@@ -93,4 +94,45 @@ fn upgrade_at(stage: Stage) {
             assert_eq!(unverified(&employee, member).get("/api").code, 200);
         }
     }
+}
+
+/// Needs a release that doesn't limit the size of its holder records.
+#[test]
+#[ignore = "needs the binary of an earlier release"]
+fn store_full_of_holders_recovers() {
+    const CLIENTS: usize = 8;
+    const NODES_PER_CLIENT: usize = 50;
+
+    let dir = tempfile::tempdir().unwrap();
+    let [mut n1] = machines(dir.path());
+    n1.binary = std::env::var_os("OLD_KONTIKI").expect("OLD_KONTIKI").into();
+    n1.start(SMALL);
+    for name in ["kept", "deleted"] {
+        create_account(&n1, name);
+        token_of(&n1, name, 86_400);
+    }
+    n1.client().delete(&format!("{ACCOUNTS}/deleted")).ok();
+
+    let create = |machine: &Machine| machine.client().post(SECRETS, &json!({"metadata": {"generateName": "a"}})).code;
+    let mut nodes = 0;
+    while create(&n1) != 507 {
+        assert!(nodes < 20_000, "the earlier release doesn't fill up");
+        std::thread::scope(|scope| {
+            for _ in 0..CLIENTS {
+                let numbers = nodes..nodes + NODES_PER_CLIENT;
+                nodes = numbers.end;
+                scope.spawn(|| connect_nodes(&n1, numbers));
+            }
+        });
+    }
+    println!("full after {nodes} nodes");
+
+    n1.stop();
+    n1.binary = crate::support::KONTIKI.into();
+    n1.start(SMALL);
+    wait_until_records_fit(&n1);
+    wait_until("a create to succeed", || create(&n1) == 201);
+    n1.admin(&format!("rotate start ca tokens {WAIVERS} --waive deleted-nodes"));
+    assert_eq!(awaited(&n1), ["unrecorded", "account/default/kept"]);
+    n1.admin("rotate finish --waive unrecorded --waive account/default/kept");
 }

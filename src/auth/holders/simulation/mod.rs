@@ -1,7 +1,10 @@
 //! Seeded rotations in which programs share names and addresses, move, go back and fall silent, while replicas lag, lose their quorum
 //! and crash, also while the old key is being dropped. The oracle knows only with which certificate each program has last got an answer.
 
+mod churn;
+
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,8 +16,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rcgen::KeyPair;
 
+use super::recorder::{MAX_DEFERRED, MAX_LIMIT_BYTES};
 use super::records::{self, ROTATION, Unmoved};
-use super::{Connection, Holders, Holding, Recorder, Site, Use};
+use super::{Connection, Holders, Holding, Recorder, Site, Use, sweep};
 use crate::revocations::Subject;
 
 const NOW: i64 = 1000;
@@ -136,6 +140,10 @@ struct World {
     programs: Vec<Program>,
     authorities: [String; 2],
     rotation: Rotation,
+    /// The limit of the sweeps.
+    limit_bytes: u64,
+    /// The holders whose records a sweep has removed.
+    merged: Vec<String>,
 }
 
 impl World {
@@ -144,7 +152,15 @@ impl World {
         let authorities = [(); 2].map(|()| KeyPair::generate().unwrap().public_key_pem());
         let replicas = vec![Replica::start(&cluster, "n1").await, Replica::start(&cluster, "n2").await];
         let programs = users.iter().map(|user| Program { user, ..Program::default() });
-        World { cluster, replicas, programs: programs.collect(), authorities, rotation: Rotation::default() }
+        World {
+            cluster,
+            replicas,
+            programs: programs.collect(),
+            authorities,
+            rotation: Rotation::default(),
+            limit_bytes: MAX_LIMIT_BYTES,
+            merged: Vec::new(),
+        }
     }
 
     /// The CA that signs.
@@ -191,6 +207,15 @@ impl World {
         self.programs.iter_mut().for_each(|it| drop(it.connection.take_if(|(at, ..)| *at == replica)));
     }
 
+    /// Sweeps on the view of a replica, which may be outdated.
+    fn sweep(&mut self, replica: usize) {
+        let before = self.cluster.store.view();
+        self.cluster.apply(sweep::plan(&self.replicas[replica].view, NOW, self.limit_bytes).transaction);
+        let after = self.cluster.store.view();
+        let removed = before.scan("_holders/").filter(|record| after.kept(record.key().as_str()).is_none());
+        self.merged.extend(removed.map(|record| records::name_of(record).to_owned()));
+    }
+
     fn mend(&mut self) {
         for replica in &mut self.replicas {
             replica.link = Link::Sound;
@@ -208,12 +233,13 @@ impl World {
         Some(records::unmoved(&view, slot, NOW).map(|(holder, why)| (holder.to_owned(), why)).collect())
     }
 
-    /// Now and then, a program connects with an old certificate. Nobody can know of that if its replica can't commit.
+    /// Sweeps. Now and then, a program connects with an old certificate, of which nobody can know if its replica can't commit.
     async fn interfere(&mut self, rng: &mut StdRng) {
         let index = rng.random_range(0..self.programs.len());
         let old = 1 - self.target();
-        let program = &mut self.programs[index];
         let replica = rng.random_range(0..2);
+        self.sweep(replica);
+        let program = &mut self.programs[index];
         let is_known = program.has[old] || program.user == LATECOMER && old == 0;
         if is_known && self.replicas[program.home.unwrap_or(replica)].link == Link::Sound && rng.random_bool(0.3) {
             program.uses = old;
@@ -237,7 +263,12 @@ impl World {
             return false;
         }
         for program in self.programs.iter().filter(|it| !it.is_revoked && it.answered == Some(1 - self.target())) {
-            assert!(is_waived(&program.holder), "seed {seed}: {} would be cut off", program.holder);
+            let is_waived_unnamed = self.merged.contains(&program.holder) && is_waived(records::UNRECORDED);
+            assert!(
+                is_waived(&program.holder) || is_waived_unnamed,
+                "seed {seed}: {} would be cut off",
+                program.holder
+            );
         }
         true
     }
@@ -248,8 +279,9 @@ const LATECOMER: &str = "carol";
 const SCHEDULER: &str = "system:kube-scheduler";
 
 /// Returns how often it has checked the invariant.
-async fn run(seed: u64) -> usize {
+async fn run(seed: u64, limit_bytes: u64) -> usize {
     let mut world = World::new(&[SCHEDULER, SCHEDULER, SCHEDULER, "alice", "alice", "alice", "bob", LATECOMER]).await;
+    world.limit_bytes = limit_bytes;
     world.programs[0].home = Some(0);
     world.programs[1].home = Some(1);
     let mut rng = StdRng::seed_from_u64(seed);
@@ -296,6 +328,9 @@ async fn run(seed: u64) -> usize {
             _ => checks += usize::from(world.try_to_finish(seed, &mut rng).await),
         }
     }
+    if limit_bytes < MAX_LIMIT_BYTES {
+        return checks;
+    }
     // Whoever follows the instructions needs no waiver, and no new connection after the replicas have stored what they had deferred.
     world.mend();
     for _ in 0..2 {
@@ -311,13 +346,19 @@ async fn run(seed: u64) -> usize {
 }
 
 /// `KEY_SEEDS=a..b` chooses others.
-#[tokio::test(start_paused = true)]
-async fn no_program_that_was_answered_is_cut_off() {
+fn seeds() -> Range<u64> {
     let seeds = std::env::var("KEY_SEEDS").unwrap_or_else(|_| "0..300".into());
     let [first, end] = <[&str; 2]>::from(seeds.split_once("..").unwrap()).map(|seed| seed.parse::<u64>().unwrap());
+    first..end
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_program_that_was_answered_is_cut_off() {
     let mut checks = 0;
-    for seed in first..end {
-        checks += run(seed).await;
+    for seed in seeds() {
+        checks += run(seed, MAX_LIMIT_BYTES).await;
+        // There is room for about two holders.
+        checks += run(seed, 3500).await;
     }
     assert!(checks > 0);
 }
@@ -328,7 +369,7 @@ async fn expired_certificate_stands_for_a_program_until_it_is_renewed_or_forgott
     let connect = |world: &World, authority: usize, key: &str, day: i64, last_day: i64| {
         let mut used = certificate("ci", &world.authorities[authority], key.into());
         used.holding.expires = last_day * 86_400;
-        world.cluster.apply(records::plan(&world.cluster.store.view(), &[used], day * 86_400));
+        world.cluster.apply(records::plan(&world.cluster.store.view(), &[used], day * 86_400, MAX_LIMIT_BYTES));
     };
     let programs = |world: &World, day: i64| {
         let view = world.cluster.store.view();
@@ -348,7 +389,7 @@ async fn controller_manager_restart_counts_even_if_its_new_certificate_expires_e
     let recorded_serial = |world: &World, key: &str, expires: i64| {
         let mut used = certificate("system:kube-controller-manager", &world.authorities[0], key.into());
         used.holding.expires = expires;
-        world.cluster.apply(records::plan(&world.cluster.store.view(), &[used], NOW));
+        world.cluster.apply(records::plan(&world.cluster.store.view(), &[used], NOW, MAX_LIMIT_BYTES));
         let view = world.cluster.store.view();
         records::readable(&view, "user/").next().unwrap().1[0].since
     };
@@ -383,11 +424,11 @@ async fn holders_beyond_a_limit_or_in_a_damaged_file_are_waited_for() {
 
     let mut world = World::new(&[]).await;
     world.turn();
-    for name in 0..=records::MAX_RECORDS {
+    for name in 0..=MAX_DEFERRED {
         world.replicas[0].recorder().defer(certificate(&name.to_string(), &world.authorities[0], name.to_string()));
     }
     let all = names(&world).await;
-    assert!(all.contains(&"unrecorded".into()) && all.len() == records::MAX_RECORDS);
+    assert!(all.contains(&"unrecorded".into()) && all.len() == MAX_DEFERRED + 1);
 }
 
 #[tokio::test]
