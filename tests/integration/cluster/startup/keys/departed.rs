@@ -15,11 +15,11 @@ const DAY_SECONDS: u32 = 86_400;
 /// Connects once as each of these nodes, which have no Node objects.
 pub(super) fn connect_nodes(machine: &Machine, numbers: Range<usize>) {
     let authority = Authority::of_clients(&machine.data.join("pki")).unwrap();
-    let server = format!("https://127.0.0.1:{}", machine.port);
+    let admin = machine.client();
     for number in numbers {
         let user = format!("system:node:spot-{number}");
-        let access = authority.kubeconfig(&server, &user, &[], Duration::from_secs(DAY_SECONDS.into())).unwrap();
-        Client::new(access).get("/version").ok();
+        let pair = authority.kubelet_credentials(&user, Duration::from_secs(DAY_SECONDS.into())).unwrap();
+        admin.with_certificate(pair.certificate, pair.key).get("/version").ok();
     }
 }
 
