@@ -1,17 +1,17 @@
 """The churn of credentials, users and addresses. docs/design/aging.md lists what each count overflows."""
 
-from ipaddress import IPv4Address
+import ssl
 
 import clock
+import network
 import objects
 from api import Request, wait_until
-from backend import WEBHOOK_TOKEN_PREFIX, sign_token
+from backend import WEBHOOK_TOKEN_PREFIX, openssl, sign_token
 from cycle import Cycle
 from objects import NAMESPACES, NODE_LEASES, NODES, RBAC, SITE, named
 from workload import SETTINGS, Kubelet
 
 TOKENS_PER_POD = 100
-ADDRESSES = 200
 
 
 async def pod_tokens(cycle: Cycle, kubelet: Kubelet, count: int) -> None:
@@ -72,19 +72,30 @@ async def external_tokens(cycle: Cycle) -> None:
     cycle.backend.rename(cycle.name)
 
 
+def certificate(cycle: Cycle, subject: str) -> ssl.SSLContext:
+    """Issues a certificate that expires soon. `kontiki kubeconfig` would take much longer to generate its key."""
+    pki = cycle.cluster.members[0].directory / "pki"
+    request = "req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout - -days 10"
+    signer = ["-CA", str(pki / "ca.crt"), "-CAkey", str(pki / "ca.key")]
+    pem = openssl(*request.split(), *signer, "-subj", subject, "-addext", "extendedKeyUsage=clientAuth")
+    return cycle.cluster.load_pem(pem)
+
+
 async def certificates_and_addresses(cycle: Cycle) -> None:
-    certificates = [await cycle.cluster.certificate("user", name, "--ttl=72h") for name in cycle.names("user", 5)]
-    for number in range(ADDRESSES):
-        source = IPv4Address("127.1.0.1") + cycle.number * ADDRESSES + number
-        with cycle.cluster.client(certificates[number % len(certificates)], source=str(source)) as client:
+    """Connects from new addresses, with new certificates and with one that all cycles share."""
+    certificates = [certificate(cycle, f"/CN={name}") for name in cycle.names("user", 50)]
+    certificates += [cycle.cluster.admin] * 50
+    for number, tls in enumerate(certificates):
+        source = network.source_address(cycle.number * len(certificates) + number)
+        with cycle.cluster.client(tls, source=source) as client:
             await client.call("GET", SETTINGS)
 
 
 async def nodes(cycle: Cycle) -> None:
-    for name in cycle.names("node", 20):
+    for name in cycle.names("node", 50):
         await cycle.create(NODES, named(name))
         await cycle.create(NODE_LEASES, objects.lease(name))
-        with cycle.cluster.client(await cycle.cluster.certificate("node", name, "--ttl=72h")) as kubelet:
+        with cycle.cluster.client(certificate(cycle, f"/O=system:nodes/CN=system:node:{name}")) as kubelet:
             await kubelet.call("PATCH", f"{NODES}/{name}/status", {"status": objects.node_status()})
 
 

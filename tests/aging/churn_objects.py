@@ -52,9 +52,9 @@ def crd_version(group: str, version: str) -> Json:
 
 
 async def custom_resources(cycle: Cycle) -> None:
-    versions = [f"v{number}" for number in range(1, 11)]
-    for name in cycle.names("group", 10):
-        group = f"{name}.aging.example"
+    versions = ["v1", "v2"]
+    groups = [f"{name}.aging.example" for name in cycle.names("group", 50)]
+    for group in groups:
         spec = {
             "group": group,
             "scope": "Cluster",
@@ -63,12 +63,14 @@ async def custom_resources(cycle: Cycle) -> None:
         }
         crd = named(f"widgets.{group}", spec=spec)
         await cycle.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd)
+
+    for group in groups:
         await wait_until(group, partial(cycle.cluster.inspect, cycle.cluster.members[0], f"/apis/{group}/v1/widgets"))
         for version in versions:
             widget = named(version, apiVersion=f"{group}/{version}", kind="Widget", text=version)
             await cycle.admin.call("POST", f"/apis/{group}/{version}/widgets", widget)
         await cycle.admin.call("GET", f"/apis/{group}/v2/widgets")
-        await cycle.admin.call("GET", f"/openapi/v3/apis/{group}/v1")
+    await cycle.admin.call("GET", f"/openapi/v3/apis/{groups[0]}/v1")
     await cycle.admin.send(Request("GET", "/openapi/v2", headers={"Accept-Encoding": "gzip"}))
 
 

@@ -118,8 +118,11 @@ class Cluster(ExitStack):
 
     def load_certificate(self, kubeconfig: str) -> ssl.SSLContext:
         parts = re.findall(r"client-(?:certificate|key)-data\W+([\w+/=]+)", kubeconfig)
+        return self.load_pem(b"\n".join(map(base64.b64decode, parts)))
+
+    def load_pem(self, certificate_and_key: bytes) -> ssl.SSLContext:
         path = self.directory / "client.pem"
-        path.write_bytes(b"\n".join(map(base64.b64decode, parts)))
+        path.write_bytes(certificate_and_key)
         context = tls_context()
         context.load_cert_chain(path)
         return context
