@@ -263,6 +263,12 @@ impl Disk {
         Ok(())
     }
 
+    /// Makes the next deletion of history rows start at revision 0. Call it once per flush: RocksDB merges only files
+    /// that overlap, so it would keep files with nothing but disjoint tombstones forever.
+    pub(crate) fn trim_from_zero(&mut self) {
+        self.next_to_trim = 0;
+    }
+
     /// Makes all written data durable.
     pub(crate) fn flush(&self) -> Result<(), Fatal> {
         self.flusher().flush()

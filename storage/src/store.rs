@@ -199,6 +199,7 @@ impl Store {
         let (position, flusher) = {
             let mut disk = self.0.disk.lock();
             let state = self.0.state.load_full();
+            disk.trim_from_zero();
             disk.write(&state)?;
             (state.position, disk.flusher())
         };

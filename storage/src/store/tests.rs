@@ -711,7 +711,7 @@ fn settled_outcomes_are_deleted_regardless_of_batching() {
         let rows = db.iterator_cf(db.cf_handle("dedup").unwrap(), rocksdb::IteratorMode::Start);
         let sequences = rows.map(|row| u64::from_be_bytes(row.unwrap().0[8..].try_into().unwrap()));
         let settled: Vec<_> = sequences.filter(|sequence| (1..4096).contains(sequence)).collect();
-        assert_eq!(settled, [], "{at_once} at once");
+        assert_eq!(settled, Vec::<u64>::new(), "{at_once} at once");
     }
 }
 
