@@ -572,9 +572,13 @@ impl Authenticator {
                         Event::UsesToken,
                     );
                 }
+                // A second cache would extend the TTL of a webhook's answer.
+                let has_own_cache = matches!(source, TokenSource::Webhook);
                 let credential = Credential::of_token(user, token, source);
                 let verified = Arc::new((credential, warnings));
-                self.verified.insert(token, verified.clone(), std::time::Instant::now());
+                if !has_own_cache {
+                    self.verified.insert(token, verified.clone(), std::time::Instant::now());
+                }
                 verified
             }
         };
@@ -651,7 +655,7 @@ impl Authenticator {
         if let Some(webhook) = &self.webhook {
             match webhook.authenticate(text, audiences).await {
                 Ok(Some((user, audiences))) => {
-                    return Ok(Ok((Verified { audiences, ..verified_for_api(user) }, TokenSource::External)));
+                    return Ok(Ok((Verified { audiences, ..verified_for_api(user) }, TokenSource::Webhook)));
                 }
                 Ok(None) => {}
                 Err(error) => {

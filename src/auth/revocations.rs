@@ -116,7 +116,8 @@ pub(crate) enum TokenSource {
     Bootstrap,
     /// A service account token that this key signed.
     Signed(KeyId),
-    /// An identity provider, a webhook or an external signer.
+    Webhook,
+    /// An identity provider or an external signer.
     External,
 }
 

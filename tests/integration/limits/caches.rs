@@ -64,7 +64,7 @@ impl Site {
         Site { client: replica.client(), webhook, _process: process, _runtime: runtime, _dir: dir }
     }
 
-    /// Reviews a token for each number. Reviews bypass the token cache.
+    /// Reviews a token for each number.
     fn review(&self, numbers: Range<usize>) {
         for token in numbers.map(|number| format!("token-{number}")) {
             let review =
@@ -74,24 +74,46 @@ impl Site {
     }
 }
 
-#[test]
-fn tokens_and_answers_keep_their_budgets_and_leave_a_quiet_replica() {
-    let site = Site::start("96M", "10s");
-    let bytes = || ["tokens", "webhook_answers"].map(|cache| cache_metric(&site.client, "bytes", cache));
-
-    // The users would fill each budget six times.
+/// Sends requests with 240 new tokens of [`USER_BYTES`], which would fill the cache's budget six times.
+fn check_budget_and_expiry(site: &Site, cache: &str, new_token: impl Fn() -> String + Sync) {
+    let bytes = || cache_metric(&site.client, "bytes", cache);
     at_once(|| {
         for _ in 0..40 {
-            site.client.with_token(&rand::random::<u64>().to_string()).get("/version").ok();
+            site.client.with_token(&new_token()).get("/version").ok();
         }
         let used = bytes();
-        assert!(used.iter().all(|bytes| (USER_BYTES as u64..=BUDGET_BYTES).contains(bytes)), "{used:?}");
+        assert!((USER_BYTES as u64..=BUDGET_BYTES).contains(&used), "{used}");
     });
-    for cache in ["tokens", "webhook_answers"] {
-        assert!(cache_metric(&site.client, "entries", cache) <= BUDGET_BYTES / USER_BYTES as u64, "{cache}");
-    }
+    assert!(cache_metric(&site.client, "entries", cache) <= BUDGET_BYTES / USER_BYTES as u64);
 
-    wait_until("the entries and their tables are freed", || bytes() == [0, 0]);
+    wait_until("the entries and their table are freed", || bytes() == 0);
+}
+
+#[test]
+fn answers_keep_their_budget_and_leave_a_quiet_replica() {
+    check_budget_and_expiry(&Site::start("96M", "10s"), "webhook_answers", || rand::random::<u64>().to_string());
+}
+
+#[test]
+fn tokens_keep_their_budget_and_leave_a_quiet_replica() {
+    const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+    let site = Site::start("96M", "10s");
+    site.client.create(ACCOUNTS, "job", json!({}));
+    let issue = |spec: Value| site.client.post(&format!("{ACCOUNTS}/job/token"), &json!({"spec": spec})).json();
+    // Base64 makes the token a third longer than its audience.
+    let audiences = json!([issue(json!({}))["spec"]["audiences"][0], "a".repeat(USER_BYTES / 4 * 3)]);
+    let new_token = || issue(json!({"audiences": audiences}))["status"]["token"].as_str().unwrap().to_owned();
+    check_budget_and_expiry(&site, "tokens", new_token);
+}
+
+#[test]
+fn answer_is_not_used_past_its_ttl() {
+    let site = Site::start("96M", "100ms");
+    for calls in 1..=3 {
+        site.client.with_token("same").get("/version").ok();
+        assert_eq!(site.webhook.requests(), calls);
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
 }
 
 #[test]
