@@ -38,6 +38,9 @@ NOISE = {
     "backup": Noise(64 * KIB, 0.10),
     "snapshot": Noise(8 * KIB, 0.02),
 }
+# These levels rise and fall with each backup or compaction. A quarter of a short run may miss the top of that cycle.
+CYCLIC_LEVELS = {"heap", "files", "database", "other_disk", "backup"}
+SHORT_RUN_NOISE_FACTOR = 3
 
 
 @dataclass
@@ -66,7 +69,7 @@ def check_memory(name: str, run: list[MemberFigures]) -> Check:
     return Check(not exceeds_memory_limit(worst), f"{name} memory: {usage}, of {worst.memory_limit / MIB:.1f} MiB")
 
 
-def check_growth(name: str, run: list[MemberFigures]) -> Iterator[Check]:
+def check_growth(name: str, run: list[MemberFigures], is_short: bool) -> Iterator[Check]:
     quarter = len(run) // 4
     for level, noise in NOISE.items():
         peaks = [figures.peaks.get(level, 0) for figures in run]
@@ -75,6 +78,8 @@ def check_growth(name: str, run: list[MemberFigures]) -> Iterator[Check]:
         third = max(peaks[-2 * quarter:-quarter])
         fourth = max(peaks[-quarter:])
         allowed = noise.absolute + noise.share * third
+        if is_short and level in CYCLIC_LEVELS:
+            allowed *= SHORT_RUN_NOISE_FACTOR
         text = f"{name} {level}: {third:,.0f}, then {fourth:,.0f} ({fourth - third:+,.0f}; allowed {allowed:+,.0f})"
         yield Check(0 < fourth <= third + allowed, text)
 
@@ -101,7 +106,7 @@ def print_summary(periods: list[Period]) -> None:
             print(f"{name} doesn't report its allocated heap, so the heap is NOT checked")
 
 
-def judge(periods: list[Period], ignore_cpu: bool, is_complete: bool = True) -> bool:
+def judge(periods: list[Period], ignore_cpu: bool, is_complete: bool = True, is_short: bool = False) -> bool:
     """Prints the verdict, and returns whether all targets are met. Only a complete run shows what levels off."""
     has_quarters = is_complete and len(periods) >= 4
     checks = [Check(has_quarters, f"the run ended after {len(periods)} periods")]
@@ -112,7 +117,7 @@ def judge(periods: list[Period], ignore_cpu: bool, is_complete: bool = True) -> 
             run = [period.members[name] for period in periods]
             checks.append(check_memory(name, run))
             if has_quarters:
-                checks += check_growth(name, run)
+                checks += check_growth(name, run, is_short)
     if has_quarters and not ignore_cpu:
         checks.append(check_cpu(periods))
 
