@@ -41,7 +41,8 @@ struct Site {
 }
 
 impl Site {
-    fn start(memory_limit: &str, answer_ttl: &str) -> Site {
+    /// The *ballast* is memory that the replica can't free: the UID of a static user.
+    fn start(answer_ttl: &str, ballast_bytes: usize) -> Site {
         let dir = tempfile::tempdir().unwrap();
         let runtime = Runtime::new().unwrap();
         let webhook = runtime.block_on(https::Server::start(authenticate));
@@ -54,10 +55,13 @@ impl Site {
         let path = dir.path().join("hook.kubeconfig");
         std::fs::write(&path, kubeconfig.to_string()).unwrap();
         std::fs::write(dir.path().join("hook.crt"), &webhook.authority).unwrap();
+        let tokens = dir.path().join("tokens.csv");
+        std::fs::write(&tokens, format!("unused,ballast,u{}\n", "0".repeat(ballast_bytes))).unwrap();
 
         let replica = Replica::new(dir.path(), "n1");
         let process = replica.start(&[
-            &format!("--memory-limit={memory_limit}"),
+            "--memory-limit=96M",
+            &format!("--token-auth-file={}", tokens.display()),
             &format!("--authentication-token-webhook-config-file={}", path.display()),
             &format!("--authentication-token-webhook-cache-ttl={answer_ttl}"),
         ]);
@@ -91,13 +95,13 @@ fn check_budget_and_expiry(site: &Site, cache: &str, new_token: impl Fn() -> Str
 
 #[test]
 fn answers_keep_their_budget_and_leave_a_quiet_replica() {
-    check_budget_and_expiry(&Site::start("96M", "10s"), "webhook_answers", || rand::random::<u64>().to_string());
+    check_budget_and_expiry(&Site::start("10s", 0), "webhook_answers", || rand::random::<u64>().to_string());
 }
 
 #[test]
 fn tokens_keep_their_budget_and_leave_a_quiet_replica() {
     const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
-    let site = Site::start("96M", "10s");
+    let site = Site::start("10s", 0);
     site.client.create(ACCOUNTS, "job", json!({}));
     let issue = |spec: Value| site.client.post(&format!("{ACCOUNTS}/job/token"), &json!({"spec": spec})).json();
     // Base64 makes the token a third longer than its audience.
@@ -108,7 +112,7 @@ fn tokens_keep_their_budget_and_leave_a_quiet_replica() {
 
 #[test]
 fn answer_is_not_used_past_its_ttl() {
-    let site = Site::start("96M", "100ms");
+    let site = Site::start("100ms", 0);
     for calls in 1..=3 {
         site.client.with_token("same").get("/version").ok();
         assert_eq!(site.webhook.requests(), calls);
@@ -118,8 +122,8 @@ fn answer_is_not_used_past_its_ttl() {
 
 #[test]
 fn unexpired_answers_keep_a_reserve_while_memory_is_short() {
-    // This limit makes memory short all the time.
-    let site = Site::start("16Mi", "1h");
+    // The ballast makes memory short all the time.
+    let site = Site::start("1h", 45 << 20);
     let wait_for_shedding = || {
         let count =
             || site.client.metric("kontiki_memory_measures_total{measure=\"dropped_caches\"}").unwrap_or_default();

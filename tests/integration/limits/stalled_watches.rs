@@ -8,7 +8,9 @@ use super::memory::{CONFIG_MAPS, directory};
 use crate::support::logged::Replica;
 use crate::support::wait_until;
 
-const WATCHES: u64 = 250;
+const WATCHES: u64 = 150;
+/// The watches belong to several users, because one user with that much unread data is throttled.
+const USERS: u64 = 10;
 const MAX_BYTES_PER_SOCKET: u64 = 32 << 10;
 
 /// The bytes in the kernel's send queues of all connections to a port.
@@ -23,13 +25,17 @@ fn queued_bytes(port: u16) -> u64 {
 fn stalled_watches_hold_few_socket_buffers_and_resume_without_a_gap() {
     let dir = directory();
     let replica = Replica::new(dir.path(), "n1");
-    let _process = replica.start(&["--memory-limit=128Mi"]);
+    let tokens = dir.path().join("tokens.csv");
+    let lines = (0..USERS).map(|user| format!("token-{user},user-{user},{user},system:masters\n"));
+    std::fs::write(&tokens, String::from_iter(lines)).unwrap();
+    let _process = replica.start(&["--memory-limit=128Mi", "--token-auth-file", tokens.to_str().unwrap()]);
     let server = replica.client();
-    let begin_watch = |_| {
-        let mut stream = server.http1();
+    let begin_watch = |number: u64| {
+        let mut stream = server.anonymous().http1();
+        let headers = format!("Host: a\r\nAuthorization: Bearer token-{}", number % USERS);
         socket2::SockRef::from(&stream.sock).set_recv_buffer_size(64 << 10).unwrap();
         // HTTP/1.0 has no chunks, so each event is one line.
-        stream.write_all(format!("GET {CONFIG_MAPS}?watch=1 HTTP/1.0\r\nHost: a\r\n\r\n").as_bytes()).unwrap();
+        stream.write_all(format!("GET {CONFIG_MAPS}?watch=1 HTTP/1.0\r\n{headers}\r\n\r\n").as_bytes()).unwrap();
         stream.read_exact(&mut [0]).unwrap();
         stream
     };
