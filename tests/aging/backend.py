@@ -8,7 +8,7 @@ import subprocess
 from contextlib import closing, suppress
 from pathlib import Path
 
-from api import Json, read_body
+from api_client import Json, read_body
 
 WEBHOOK_TOKEN_PREFIX = "external-"
 

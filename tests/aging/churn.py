@@ -10,7 +10,7 @@ import churn_clients
 import churn_objects
 import raft_log
 import workload
-from api import wait_until
+from api_client import wait_until
 from backend import Backend
 from clock import MINUTE
 from cluster import Cluster, retention_flags

@@ -5,7 +5,7 @@ import ssl
 import clock
 import network
 import objects
-from api import Request, wait_until
+from api_client import Request, wait_until
 from backend import WEBHOOK_TOKEN_PREFIX, openssl, sign_token
 from cycle import Cycle
 from objects import NAMESPACES, NODE_LEASES, NODES, RBAC, SITE, named

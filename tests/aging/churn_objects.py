@@ -4,7 +4,7 @@ import asyncio
 from contextlib import closing
 from functools import partial
 
-from api import Json, Request, wait_until
+from api_client import Json, Request, wait_until
 from backend import url_of
 from cycle import Cycle
 from objects import SITE, named

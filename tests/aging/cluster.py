@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import clock
-from api import TIMEOUT_SECONDS, Client, JobError, Request, TrafficMeter, tls_context, wait_until
+from api_client import TIMEOUT_SECONDS, Client, JobError, Request, TrafficMeter, tls_context, wait_until
 
 # What docs/getting-started/witness.md asks for. A witness has no --memory-limit.
 WITNESS_MEMORY_BYTES = 64_000_000

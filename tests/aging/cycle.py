@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from api import Json, Request, bearer
+from api_client import Json, Request, bearer
 from backend import Backend
 from cluster import Cluster
 from objects import NAMESPACES, named

@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from api import Traffic
+from api_client import Traffic
 
 KIB = 1 << 10
 MIB = 1 << 20

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 import clock
-from api import JobError
+from api_client import JobError
 from cluster import Cluster, Member
 from figures import KIB, MIB, MemberFigures, Period, print_period
 from verdict import exceeds_memory_limit

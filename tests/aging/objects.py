@@ -1,6 +1,6 @@
 """The paths and objects that several jobs use."""
 
-from api import Json
+from api_client import Json
 from clock import timestamp
 
 NAMESPACES = "/api/v1/namespaces"

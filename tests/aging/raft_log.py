@@ -2,7 +2,7 @@
 
 import random
 
-from api import JobError, Request, wait_until
+from api_client import JobError, Request, wait_until
 from cluster import Cluster
 from figures import KIB, MIB
 from measure import scrape

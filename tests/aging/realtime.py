@@ -4,7 +4,7 @@ from argparse import Namespace
 
 import raft_log
 import workload
-from api import JobError
+from api_client import JobError
 from clock import MINUTE
 from cluster import Cluster, retention_flags
 from measure import Recorder

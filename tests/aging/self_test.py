@@ -8,7 +8,7 @@ import time
 import unittest
 from pathlib import Path
 
-from api import TIMEOUT_SECONDS, Traffic
+from api_client import TIMEOUT_SECONDS, Traffic
 from clock import HOUR, FastClock
 from figures import MIB, MemberFigures, Period
 from verdict import judge
