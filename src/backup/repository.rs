@@ -275,7 +275,7 @@ impl Repository {
     }
 
     /// Like [`Repository::list`], but keeps only the oldest few *overdue* segments, which an earlier cleanup should have deleted.
-    /// They pile up without limit if the cluster isn't allowed to delete.
+    /// Overdue segments pile up without limit if the cluster isn't allowed to delete.
     pub(crate) fn list_bounded(
         &self,
         after: Revision,
