@@ -13,7 +13,7 @@ use super::shape::{AdditionalProperties, Check, Shape, Type};
 use super::unique::{ItemsByKey, is_unchanged};
 use kontiki_values::codec::go;
 use kontiki_values::field::{ErrorKind, Errors, Lazy, Path, Raw, Shown, counted, go_quote};
-use kontiki_values::go_regex;
+use kontiki_values::go_regex::WorkingSet;
 use kontiki_values::openapi::formats::Format;
 use kontiki_values::release::Release;
 
@@ -34,7 +34,8 @@ pub(super) fn validate_in(
     old: Option<&Value>,
     base_path: &str,
 ) -> Errors {
-    let mut validator = Validator { release, base_path, errors: Errors::default() };
+    let patterns = &mut WorkingSet::default();
+    let mut validator = Validator { release, base_path, patterns, errors: Errors::default() };
     validator.check_ratcheted(shape, value, old, &Path::new(""));
     let mut seen = HashSet::new();
     validator.errors.retain(|error| seen.insert(error.to_string()));
@@ -46,6 +47,7 @@ struct Validator<'r> {
     release: Release,
     /// The path of the value at which validation started, such as `status`.
     base_path: &'r str,
+    patterns: &'r mut WorkingSet,
     errors: Errors,
 }
 
@@ -192,8 +194,13 @@ impl Validator<'_> {
     }
 
     /// Validates a value against one alternative, without reporting the errors.
-    fn attempt(&self, shape: &Shape, value: &Value, name: &Path<'_>) -> Attempt {
-        let mut validator = Validator { release: self.release, base_path: self.base_path, errors: Errors::default() };
+    fn attempt(&mut self, shape: &Shape, value: &Value, name: &Path<'_>) -> Attempt {
+        let mut validator = Validator {
+            release: self.release,
+            base_path: self.base_path,
+            patterns: self.patterns,
+            errors: Errors::default(),
+        };
         let matches = validator.check_value(shape, value, None, name);
         Attempt { errors: validator.errors, matches }
     }
@@ -291,7 +298,7 @@ impl Validator<'_> {
                     self.fail_constraint(name, text, &format!("be at least {min} chars long"));
                     break;
                 }
-                Check::Pattern(pattern) => match go_regex::cached(pattern).map(|compiled| compiled.is_match(text)) {
+                Check::Pattern(pattern) => match self.patterns.get(pattern, &mut 0).map(|regex| regex.is_match(text)) {
                     Ok(true) => {}
                     Ok(false) => {
                         self.fail_constraint(name, text, &format!("match '{pattern}'"));

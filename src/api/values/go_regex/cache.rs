@@ -1,13 +1,17 @@
-//! Caches the compiled patterns of schemas and CEL literals. A CRD of a few kilobytes can have patterns that compile to
+//! Caches the compiled patterns of schemas and CEL. A CRD of a few kilobytes can have patterns that compile to
 //! gigabytes, so they are kept in this bounded cache rather than with the CRD.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use super::Pattern;
+use super::syntax::MAX_PATTERN_BYTES;
+use super::{MAX_BYTES, Pattern, Plan, too_large};
 use crate::cache::{Cache, HeapSize, budgets};
 
 /// What the `regex` crate allocates for any pattern besides its automaton, including the scratch space of searches.
 const BASE_BYTES: usize = 20 << 10;
+/// The maximum size of a [`WorkingSet`]: the largest pattern next to others, or about 900 ordinary patterns.
+const MAX_WORKING_SET_BYTES: usize = MAX_BYTES + (4 << 20);
 
 #[doc(hidden)]
 impl HeapSize for Pattern {
@@ -23,17 +27,63 @@ static PATTERNS: LazyLock<Cache<Box<str>, Compiled>> = LazyLock::new(|| Cache::w
 
 /// Compiles a pattern, unless that was done recently.
 pub fn cached(pattern: &str) -> Result<Arc<Pattern>, String> {
-    if let Some(compiled) = PATTERNS.get(pattern) {
-        return compiled;
+    WorkingSet::default().get(pattern, &mut 0)
+}
+
+/// The patterns that were compiled to check one object. Each item of a list can need all of them, so they stay until the
+/// check ends, even if a small replica's cache has no room for them.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct WorkingSet {
+    patterns: BTreeMap<Box<str>, Compiled>,
+    bytes: usize,
+}
+
+impl WorkingSet {
+    /// Returns a compiled pattern. If it has to be compiled, the work is counted in `steps`, which must start at zero.
+    pub fn get(&mut self, pattern: &str, steps: &mut usize) -> Compiled {
+        if pattern.len() > MAX_PATTERN_BYTES {
+            return Err(too_large(pattern));
+        }
+        if let Some(compiled) = self.patterns.get(pattern).cloned().or_else(|| PATTERNS.get(pattern)) {
+            return compiled;
+        }
+
+        let compiled = Plan::new(pattern, steps).and_then(|plan| {
+            *steps += plan.effort.compilation;
+            plan.compile().map(Arc::new)
+        });
+        PATTERNS.put(pattern.into(), compiled.clone());
+
+        let bytes = self.bytes + pattern.len() + compiled.heap_bytes();
+        if bytes <= MAX_WORKING_SET_BYTES {
+            self.bytes = bytes;
+            self.patterns.insert(pattern.into(), compiled.clone());
+        }
+        compiled
     }
-    let compiled = Pattern::new(pattern).map(Arc::new);
-    PATTERNS.put(pattern.into(), compiled.clone());
-    compiled
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn working_set_keeps_a_pattern_that_the_cache_has_lost() {
+        const PATTERN: &str = "^evicted$";
+        let steps_in = |patterns: &mut WorkingSet| {
+            let mut steps = 0;
+            assert!(patterns.get(PATTERN, &mut steps).is_ok());
+            PATTERNS.take(PATTERN);
+            steps
+        };
+        let mut patterns = WorkingSet::default();
+        assert!(steps_in(&mut patterns) > 0);
+        assert_eq!(steps_in(&mut patterns), 0);
+
+        let mut full = WorkingSet { bytes: MAX_WORKING_SET_BYTES, ..WorkingSet::default() };
+        assert!(steps_in(&mut full) > 0 && full.patterns.is_empty());
+    }
 
     #[test]
     fn full_cache_frees_its_patterns() {

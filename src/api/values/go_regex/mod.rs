@@ -12,6 +12,8 @@ use std::fmt::Write;
 
 use regex::{Regex, RegexBuilder};
 
+#[doc(hidden)]
+pub use self::cache::WorkingSet;
 pub use self::cache::cached;
 use self::class::{Alphabet, Class};
 use self::syntax::{Piece, Repetition};
@@ -29,12 +31,22 @@ const BASE_STEPS: usize = 64 << 10;
 const STATE_BYTES: usize = 48;
 const STEPS_PER_BYTE: usize = 2;
 
+const PARSE_ERROR: &str = "error parsing regexp: ";
+const TOO_LARGE: &str = "expression too large";
+const TOO_DEEP: &str = "expression nests too deeply";
+
+/// Whether a message reports a pattern that exceeds our limits. Go's limits are higher, so it may accept the pattern.
+#[doc(hidden)]
+pub fn reports_limit(message: &str) -> bool {
+    message.split_once(PARSE_ERROR).is_some_and(|(_, what)| what.starts_with(TOO_LARGE) || what.starts_with(TOO_DEEP))
+}
+
 fn parse_error(what: &str, shown: &str) -> String {
-    format!("error parsing regexp: {what}: `{shown}`")
+    format!("{PARSE_ERROR}{what}: `{shown}`")
 }
 
 fn too_large(pattern: &str) -> String {
-    parse_error("expression too large", &format!("{}...", pattern.chars().take(20).collect::<String>()))
+    parse_error(TOO_LARGE, &format!("{}...", pattern.chars().take(20).collect::<String>()))
 }
 
 /// Returns the error that Go's `regexp` reports for a malformed expression, or an error if it is too large.
@@ -91,7 +103,7 @@ impl Plan {
 
     pub fn compile(self) -> Result<Pattern, String> {
         let regex = build(&self.pieces, &self.classes, usize::MAX).map_err(|error| error.to_string())?;
-        Ok(Pattern { regex, alphabet: self.alphabet, bytes: self.bytes })
+        Ok(Pattern { regex, alphabet: self.alphabet, bytes: self.bytes, states: self.effort.states })
     }
 }
 
@@ -124,6 +136,7 @@ pub struct Pattern {
     regex: Regex,
     alphabet: Alphabet,
     bytes: usize,
+    states: usize,
 }
 
 impl Pattern {
@@ -134,6 +147,12 @@ impl Pattern {
     /// The estimated size in memory.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The steps that a search of this text takes in the worst case.
+    #[doc(hidden)]
+    pub fn max_search_steps(&self, text: &str) -> usize {
+        self.states.saturating_mul(text.len())
     }
 
     fn symbols<'t>(&self, text: &'t str) -> Cow<'t, str> {
@@ -332,7 +351,11 @@ mod tests {
             let thread = std::thread::Builder::new().stack_size(512 << 10).spawn(compiles).expect("a thread");
             assert_eq!(thread.join().expect("no panic"), Ok(true), "{}", shape(2));
             let beyond = largest + 1 + largest / 10;
-            assert!(check(&shape(beyond)).is_err_and(|why| why.contains(problem)), "{}", shape(2));
+            assert!(
+                check(&shape(beyond)).is_err_and(|why| why.contains(problem) && reports_limit(&why)),
+                "{}",
+                shape(2)
+            );
         }
         assert_eq!(check("((a{1000}){0}){1000}(a{100}b*){10}"), Ok(()));
         assert!(compile(r"\pL{100}").is_none() && compile_literal(r"\pL{100}").is_some());

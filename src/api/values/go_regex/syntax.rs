@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::class::Class;
-use super::{MAX_COMPILATION_STEPS, parse_error, too_large};
+use super::{MAX_COMPILATION_STEPS, TOO_DEEP, parse_error, too_large};
 
 /// Maximum length of a pattern in bytes.
 pub const MAX_PATTERN_BYTES: usize = 64 << 10;
@@ -183,7 +183,7 @@ impl<'p> Parser<'p> {
     }
 
     fn too_deep<T>(&self) -> Result<T, String> {
-        Err(parse_error("expression nests too deeply", self.pattern))
+        Err(parse_error(TOO_DEEP, self.pattern))
     }
 
     fn spend(&mut self, steps: usize) -> Result<(), String> {
