@@ -7,24 +7,22 @@
 mod error;
 #[doc(hidden)]
 pub mod hosts;
+mod response;
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, RETRY_AFTER, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
-use http_body::Body;
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
 use kontiki_api::cache::{Cache, HeapSize, budgets};
-use kontiki_api::codec::{ExpectedKind, decode_untyped};
-use kontiki_api::discovery::{join as group_version, split};
-use kontiki_api::field::go_quote;
+use kontiki_api::codec::ExpectedKind;
 use kontiki_api::object::Fields;
 use kontiki_base::backoff::Backoff;
-use kontiki_base::metrics::{Counted, gauge};
 use kontiki_base::traces::{self, Span, Trace};
 use kontiki_limits::{Owner, compute};
 use kontiki_pki::Pair;
@@ -34,10 +32,9 @@ use kontiki_pki::tls::{Trust, UNREADABLE_BUNDLE, client_config};
 use kontiki_pki::{pem, text};
 use kontiki_storage::Store;
 use parking_lot::Mutex;
-use prometheus::IntGauge;
 use serde_json::Value;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -45,13 +42,14 @@ use super::client::download::Downloader;
 use super::client::{Outgoing, Route, SendError, is_loopback};
 use super::egress::{Egress, Network};
 use super::pools::Pools;
-use super::review_queue::ReviewQueue;
+use super::review_queue::{ReviewQueue, Ticket, Unanswered};
 use super::session::Session;
 use super::urls::{self, RequestTarget};
 #[allow(deprecated)]
 pub use crate::released::CallError;
 #[doc(hidden)]
 pub use error::CalloutError;
+use response::WebhookResponse;
 
 /// Maximum number of concurrent reviews by one webhook, including those that wait for a retry. Each may have a connection.
 /// Further reviews wait for their turn.
@@ -68,21 +66,13 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// The limit grows by this multiple of the review size. A patch can contain a whole object, and a conversion can make
 /// every object larger.
 const MAX_RESPONSE_GROWTH: usize = 4;
-/// Responses above this size count against [`MAX_LONG_RESPONSES`].
-const LONG_RESPONSE_BYTES: usize = 64 << 10;
 /// Maximum number of long responses of one webhook that are in memory at a time. Others wait.
 const MAX_LONG_RESPONSES: usize = 8;
-/// Maximum number of bytes of an invalid response that an error message quotes.
-const MAX_QUOTED_BYTES: usize = 2048;
 /// Maximum number of retries that the server requests by `Retry-After`.
 const MAX_RETRIES: usize = 10;
 const MAX_REDIRECTS: usize = 10;
-
-static WAITING_RESPONSES: LazyLock<IntGauge> = LazyLock::new(|| {
-    let help = "Number of large webhook responses queued for decoding behind others from the same webhook.";
-    gauge("kontiki_webhook_responses_waiting", help)
-});
-kontiki_base::catalog_metrics!(WAITING_RESPONSES);
+/// hyper's error for response headers that are too long or too many. Go accepts 10 MiB.
+const HEAD_TOO_LARGE: &str = "message head is too large";
 
 /// Creates a replica's webhooks and HTTP clients, which share connections and concurrency limits.
 pub struct Callouts {
@@ -217,6 +207,7 @@ impl Callouts {
             headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver-admission"))]),
             runtime: self.runtime.clone(),
             backoff: BACKOFF,
+            is_urgent: false,
         })
     }
 
@@ -329,7 +320,9 @@ impl Client {
             *request.method_mut() = method.clone();
             *request.uri_mut() = uri.clone();
 
-            let response = self.send(request).await.map_err(|cause| failed(&cause))?;
+            let response = self.send(request).await.map_err(|cause| {
+                if cause.to_string() == HEAD_TOO_LARGE { CalloutError::oversized(cause) } else { failed(&cause) }
+            })?;
             let Some(location) = redirect_target(&response, &uri) else { return Ok(response) };
 
             redirects += 1;
@@ -360,6 +353,8 @@ pub struct Webhook {
     runtime: Handle,
     /// The delays between the attempts of a review.
     backoff: Backoff,
+    /// See [`Webhook::urgent`].
+    is_urgent: bool,
 }
 
 /// How calls to a webhook authenticate.
@@ -383,15 +378,22 @@ impl Webhook {
             access: Access::Session(Arc::new(session)),
             url: hosts::track(urls::for_kubeconfig(&kubeconfig.server).into()),
             permits: Permits::new(),
-            headers: HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static("kube-apiserver"))]),
+            headers: HeaderMap::new(),
             runtime: Handle::current(),
             backoff: BACKOFF,
+            is_urgent: false,
         })
     }
 
     #[doc(hidden)]
     pub fn with_retry_delay(self, retry_delay: Duration) -> Webhook {
         Webhook { backoff: Backoff::of_webhooks(retry_delay), ..self }
+    }
+
+    /// Returns the same webhook for reviews whose timeout must include their time in the queue.
+    #[doc(hidden)]
+    pub fn urgent(&self) -> Webhook {
+        Webhook { is_urgent: true, ..self.clone() }
     }
 
     /// Posts a review as JSON and returns the server's review, which must be of the kind `kind`. Its content isn't
@@ -405,20 +407,18 @@ impl Webhook {
         attempts: u32,
         trace: Option<Trace>,
     ) -> Result<Value, CalloutError> {
-        let deadline = Instant::now() + timeout;
-        let permit = self.permits.reviews.enter(Owner::current(), review.len(), deadline).await;
-        let _permit = permit.map_err(|cause| CalloutError::sending(&Method::POST, &self.url, cause))?;
-        // The time in the queue counts, so that the failure policy applies when the webhook's configuration says.
-        let timeout = deadline.saturating_duration_since(Instant::now());
-
-        for retry in 0..attempts.saturating_sub(1) {
-            match self.attempt(kind, review.clone(), timeout, trace).await {
-                Err(error) if error.is_transient() => {}
-                response => return response,
+        let ticket = Ticket { owner: Owner::current(), bytes: review.len(), timeout, is_urgent: self.is_urgent };
+        let call = pin!(async {
+            for retry in 0..attempts.saturating_sub(1) {
+                match self.attempt(kind, review.clone(), timeout, trace).await {
+                    Err(error) if error.is_transient() => {}
+                    response => return response,
+                }
+                sleep(self.backoff.pause(retry)).await;
             }
-            sleep(self.backoff.pause(retry)).await;
-        }
-        self.attempt(kind, review, timeout, trace).await
+            self.attempt(kind, review, timeout, trace).await
+        });
+        self.permits.reviews.run(ticket, call).await.map_err(|why| CalloutError::unanswered(&self.url, why))?
     }
 
     /// Posts a review once, and decodes the response.
@@ -459,8 +459,20 @@ impl Webhook {
         let deadline = Instant::now() + timeout;
         traces::pass_on(trace, &mut webhook.headers);
         let call = async move {
-            let response = timeout_at(deadline, webhook.exchange(&url, body)).await;
-            let response = response.unwrap_or_else(|_| Err(CalloutError::timeout(&url)));
+            let queue = &webhook.permits.reviews;
+            let mut was_held_up = false;
+            let response = timeout_at(deadline, webhook.exchange(&url, body, &mut was_held_up)).await;
+            match &response {
+                Ok(Ok(response)) if response.is_success() => queue.health.record_answer(),
+                Ok(Err(error)) if error.is_own_limit() => queue.health.record_answer(),
+                Err(_) if was_held_up => {}
+                _ => queue.health.record_failure(timeout),
+            }
+
+            let response = response.unwrap_or_else(|_| {
+                let why = if was_held_up { queue.blame(timeout) } else { Unanswered::TimedOut };
+                Err(CalloutError::unanswered(&url, why))
+            });
             hosts::count_call(&webhook.url, response.as_ref().ok());
             response
         };
@@ -472,8 +484,13 @@ impl Webhook {
         response.unwrap_or_else(|| Err(CalloutError::unavailable("error calling webhook")))
     }
 
-    /// Sends the review. Retries on `Retry-After`, like client-go.
-    async fn exchange(&self, url: &str, review: Bytes) -> Result<WebhookResponse, CalloutError> {
+    /// Sends the review. Retries on `Retry-After`, like client-go. For `was_held_up`, see [`WebhookResponse::receive`].
+    async fn exchange(
+        &self,
+        url: &str,
+        review: Bytes,
+        was_held_up: &mut bool,
+    ) -> Result<WebhookResponse, CalloutError> {
         let (client, mut headers) = match &self.access {
             Access::Anonymous(client) => (client.clone(), HeaderMap::new()),
             Access::Session(session) => {
@@ -499,7 +516,7 @@ impl Webhook {
                 }
                 _ => {
                     let max_bytes = MAX_RESPONSE_BYTES + MAX_RESPONSE_GROWTH * review.len();
-                    return WebhookResponse::receive(response, max_bytes, &self.permits.responses).await;
+                    return WebhookResponse::receive(response, max_bytes, &self.permits.responses, was_held_up).await;
                 }
             }
         }
@@ -528,198 +545,9 @@ fn go_seconds(duration: Duration) -> String {
     }
 }
 
-/// A webhook's complete HTTP response.
-struct WebhookResponse {
-    status: u16,
-    /// Empty if the response has no `Content-Type`.
-    content_type: String,
-    body: Bytes,
-    /// Held until a long response has been decoded.
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-/// Kinds that are the same in all API versions.
-const UNVERSIONED: &[&str] = &["APIGroup", "APIGroupList", "APIResourceList", "APIVersions", "Status"];
-/// The versions of `AdmissionReview` and `ConversionReview`.
-const REVIEW_VERSIONS: &[&str] = &["v1", "v1beta1"];
-/// The name of the scheme in upstream's error messages.
-const SCHEME: &str = "k8s.io/apiserver/pkg/util/webhook/client.go:71";
-
-impl WebhookResponse {
-    /// Reads a response of at most `max_bytes`. A long one needs one of `permits`.
-    async fn receive<B>(
-        response: Response<B>,
-        max_bytes: usize,
-        permits: &Arc<Semaphore>,
-    ) -> Result<WebhookResponse, CalloutError>
-    where
-        B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Unpin,
-    {
-        let status = response.status().as_u16();
-        let content_type = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let content_type = content_type.unwrap_or_default().to_owned();
-        let mut body = BytesMut::new();
-        let mut permit = None;
-        let mut frames = Limited::new(response.into_body(), max_bytes);
-        while let Some(frame) = frames.frame().await {
-            let frame = frame.map_err(|error| {
-                let cause = "unexpected error when reading response body. Please retry. Original error";
-                CalloutError::unavailable(format!("{cause}: {error}"))
-            })?;
-            let Ok(data) = frame.into_data() else { continue };
-            if permit.is_none() && body.len() + data.len() > LONG_RESPONSE_BYTES {
-                let _waiting = Counted::new(WAITING_RESPONSES.clone());
-                permit = permits.clone().acquire_owned().await.ok();
-            }
-            body.extend_from_slice(&data);
-        }
-        Ok(WebhookResponse { status, content_type, body: body.freeze(), _permit: permit })
-    }
-
-    fn is_success(&self) -> bool {
-        (200..=206).contains(&self.status)
-    }
-
-    /// Decodes the review in the response. A missing `kind` or `apiVersion` defaults to the expected one, as in client-go.
-    fn read(self, expected: ExpectedKind<'_>) -> Result<Value, CalloutError> {
-        if !self.is_success() {
-            return Err(self.failure());
-        }
-        if self.body.is_empty() {
-            let kind = if self.content_type.is_empty() { "application/json" } else { &self.content_type };
-            let status = self.status;
-            let cause = format!("0-length response with status code: {status} and content type: {kind}");
-            return Err(CalloutError::unavailable(cause));
-        }
-
-        let value = decode_untyped(&self.body).map_err(|cause| {
-            CalloutError::unavailable(format!("couldn't get version/kind; json parse error: {}", cause.0))
-        })?;
-        let kind = Some(value.text_at(&["kind"])).filter(|kind| !kind.is_empty()).unwrap_or(expected.kind);
-        let (group, version) = match value.text_at(&["apiVersion"]) {
-            "" => (expected.group, expected.version),
-            api_version => split(api_version),
-        };
-        if (group, version, kind) == (expected.group, expected.version, expected.kind) {
-            return Ok(value);
-        }
-
-        let is_other_review_version =
-            group == expected.group && kind == expected.kind && REVIEW_VERSIONS.contains(&version);
-        let message = if is_other_review_version || UNVERSIONED.contains(&kind) {
-            let version = if is_other_review_version { version } else { "v1" };
-            format!("converting ({version}.{kind}) to ({}.{}): unknown conversion", expected.version, expected.kind)
-        } else {
-            let version = go_quote(&group_version(group, version));
-            format!("no kind {} is registered for version {version} in scheme {}", go_quote(kind), go_quote(SCHEME))
-        };
-        Err(CalloutError::unavailable(message))
-    }
-
-    /// Converts a response with an error status: returns the error in its `Status` object, or the default error for the
-    /// status code.
-    fn failure(&self) -> CalloutError {
-        let status = decode_untyped(&self.body).ok().filter(|value| {
-            let is_unset_or = |field: &str, expected: &str| ["", expected].contains(&value.text_at(&[field]));
-            value.is_object() && is_unset_or("kind", "Status") && is_unset_or("apiVersion", "v1")
-        });
-        if let Some(status) = status.filter(|status| status.text_at(&["status"]) != "Success") {
-            let code = status.int_at(&["code"]).and_then(|code| u16::try_from(code).ok()).unwrap_or_default();
-            return CalloutError::new(code, status.text_at(&["message"]));
-        }
-
-        let is_text = self.content_type.is_empty() || self.content_type.starts_with("text/");
-        let excerpt = String::from_utf8_lossy(&self.body[..self.body.len().min(MAX_QUOTED_BYTES)]);
-        let text = if is_text { excerpt.trim() } else { "unknown" };
-        let message = match self.status {
-            400 => "the server rejected our request for an unknown reason".to_owned(),
-            401 => "the server has asked for the client to provide credentials".to_owned(),
-            404 => "the server could not find the requested resource".to_owned(),
-            405 => "the server does not allow this method on the requested resource".to_owned(),
-            406 if text.is_empty() || text == "unknown" => {
-                "the server was unable to respond with a content type that the client supports".to_owned()
-            }
-            403 | 406 | 415 => text.to_owned(),
-            409 => "the server reported a conflict".to_owned(),
-            422 => "the server rejected our request due to an error in our request".to_owned(),
-            429 => "the server has received too many requests and has asked us to try again later".to_owned(),
-            503 => "the server is currently unable to handle the request".to_owned(),
-            504 => "the server was unable to return a response in the time allotted, but may still be processing the request"
-                .to_owned(),
-            500.. => format!("an error on the server ({}) has prevented the request from succeeding", go_quote(text)),
-            code => format!("the server responded with the status code {code} but did not return more information"),
-        };
-        CalloutError::new(self.status, message)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
     use super::*;
-
-    const REVIEW: ExpectedKind<'static> =
-        ExpectedKind { group: "admission.k8s.io", version: "v1", kind: "AdmissionReview" };
-
-    fn read(status: u16, content_type: &str, body: &'static str) -> String {
-        let response = WebhookResponse { status, content_type: content_type.into(), body: body.into(), _permit: None };
-        response.read(REVIEW).map_or_else(|error| error.message, |value| value.to_string())
-    }
-
-    #[test]
-    fn responses_are_decoded_like_in_client_go() {
-        let unregistered = |kind: &str, version: &str| {
-            format!("no kind \"{kind}\" is registered for version \"{version}\" in scheme \"{SCHEME}\"")
-        };
-        for (status, content_type, body, expected) in [
-            (200, "text/plain", r#"{"response":{}}"#, r#"{"response":{}}"#.to_owned()),
-            (200, "", "", "0-length response with status code: 200 and content type: application/json".into()),
-            (200, "", r#"{"kind":"Pod","apiVersion":"v1"}"#, unregistered("Pod", "v1")),
-            (200, "", r#"{"kind":"Pod"}"#, unregistered("Pod", "admission.k8s.io/v1")),
-            (
-                200,
-                "",
-                r#"{"kind":"AdmissionReview","apiVersion":"admission.k8s.io/v1beta1"}"#,
-                "converting (v1beta1.AdmissionReview) to (v1.AdmissionReview): unknown conversion".into(),
-            ),
-            (
-                200,
-                "",
-                r#"{"kind":"Status","apiVersion":"v1"}"#,
-                "converting (v1.Status) to (v1.AdmissionReview): unknown conversion".into(),
-            ),
-            (500, "application/json", r#"{"kind":"Status","apiVersion":"v1","message":"broken"}"#, "broken".into()),
-            (500, "", "no\n", "an error on the server (\"no\") has prevented the request from succeeding".into()),
-            (
-                500,
-                "application/json",
-                "no\n",
-                "an error on the server (\"unknown\") has prevented the request from succeeding".into(),
-            ),
-            (403, "text/plain", "go away", "go away".into()),
-            (418, "", "", "the server responded with the status code 418 but did not return more information".into()),
-        ] {
-            assert_eq!(read(status, content_type, body), expected, "{status} {body}");
-        }
-    }
-
-    #[tokio::test]
-    async fn long_responses_wait_for_others_of_the_webhook() {
-        let permits = Arc::new(Semaphore::new(1));
-        let receive = |bytes: usize, max_bytes: usize| {
-            let response = Response::new(Full::new(Bytes::from(vec![b' '; bytes])));
-            WebhookResponse::receive(response, max_bytes, &permits)
-        };
-        let long = LONG_RESPONSE_BYTES + 1;
-        let first = receive(long, long).await.ok();
-        let mut second = std::pin::pin!(receive(long, long));
-        assert!(first.is_some() && second.as_mut().now_or_never().is_none());
-        assert!(WAITING_RESPONSES.get() > 0);
-        assert!(receive(LONG_RESPONSE_BYTES, long).await.is_ok());
-        drop(first);
-        assert!(second.await.is_ok() && receive(long, long - 1).await.is_err());
-    }
 
     #[test]
     fn errors_omit_the_credentials_in_a_url() {

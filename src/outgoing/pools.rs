@@ -4,7 +4,7 @@
 //! picks an endpoint. Requests in flight are unaffected, and connections that are no longer picked close at their idle timeout.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use http::{Request, Response};
@@ -16,9 +16,11 @@ use kontiki_pki::proxy::Origin;
 use kontiki_storage::Revision;
 use rand::seq::SliceRandom;
 use rustls::ClientConfig;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::callouts::MAX_REVIEWS;
 use crate::client::download::Downloader;
-use crate::client::{Connector, Outgoing, PooledClient, Route, SendError, ServiceRef};
+use crate::client::{Connector, Outgoing, PooledClient, Route, SendError, ServiceRef, is_loopback};
 use crate::egress::Network;
 use crate::{resend, services};
 
@@ -30,6 +32,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const POOL_BYTES: usize = 32 << 10;
 /// Maximum number of endpoints that one request tries to connect to. A crashed pod stays ready until its kubelet reports it.
 const MAX_ENDPOINT_ATTEMPTS: usize = 3;
+/// The concurrent streams that RFC 9113 recommends every HTTP/2 server to allow.
+const STREAMS_PER_CONNECTION: usize = 100;
 
 /// The pools of all clients, by endpoint. Each pool still separates service names, against which certificates are verified.
 static ENDPOINT_POOLS: LazyLock<Cache<Address, EndpointPool>> =
@@ -47,6 +51,14 @@ pub(crate) struct Pools {
     connector: Connector,
     /// For hosts that aren't services.
     by_host: PooledClient,
+    /// For loopback hosts, which may speak HTTP/2. A pool has one such connection per host, and silently queues requests
+    /// beyond the server's stream limit until they time out. Go opens more connections, so we use more pools.
+    loopback: Vec<LoopbackPool>,
+}
+
+struct LoopbackPool {
+    client: OnceLock<PooledClient>,
+    streams: Semaphore,
 }
 
 /// A service or an endpoint, as one [`Pools`] reaches it.
@@ -93,10 +105,13 @@ impl Drop for Pools {
 impl Pools {
     pub fn new(route: Route, tls: ClientConfig) -> Pools {
         let connector = Connector::for_webhooks(route.clone(), tls, CONNECT_TIMEOUT);
+        let loopback_pool =
+            |_| LoopbackPool { client: OnceLock::new(), streams: Semaphore::new(STREAMS_PER_CONNECTION) };
         Pools {
             id: NEXT_ID.fetch_add(1, Relaxed),
             route,
             by_host: connector.clone().pool(TokioExecutor::new(), MAX_IDLE_CONNECTIONS),
+            loopback: (0..MAX_REVIEWS / STREAMS_PER_CONNECTION).map(loopback_pool).collect(),
             connector,
         }
     }
@@ -107,7 +122,8 @@ impl Pools {
         let endpoints = endpoints.map_err(|error| SendError::unreachable(error.message))?;
         let Some((last, earlier)) = endpoints.split_last() else {
             self.route.authorize(&mut request);
-            return resend::send(&self.by_host, request).await.map_err(|error| SendError::from(&error));
+            let (pool, _stream) = self.pool_for_host(Origin::of(request.uri()).host);
+            return resend::send(pool, request).await.map_err(|error| SendError::from(&error));
         };
 
         for endpoint in earlier {
@@ -118,6 +134,18 @@ impl Pools {
             }
         }
         self.send_to(last, request).await
+    }
+
+    /// Returns the pool for a host that isn't a service, and for a loopback host, one of the pool's streams.
+    fn pool_for_host(&self, host: &str) -> (&PooledClient, Option<SemaphorePermit<'_>>) {
+        if is_loopback(host) {
+            for pool in &self.loopback {
+                let Ok(stream) = pool.streams.try_acquire() else { continue };
+                let create = || self.connector.clone().pool(TokioExecutor::new(), MAX_IDLE_CONNECTIONS);
+                return (pool.client.get_or_init(create), Some(stream));
+            }
+        }
+        (&self.by_host, None)
     }
 
     /// Sends a request to one endpoint of the service in its URI.

@@ -1,20 +1,30 @@
 //! Limits the concurrent reviews of one webhook, and shares them among clients.
 //!
-//! A burst waits instead of failing: a failed review rejects a valid token, or skips a webhook whose failure policy is `Ignore`.
+//! kube-apiserver has no such queue, so waiting in it must not pass for a failure that `failurePolicy` can ignore:
+//!
+//! 1. A review that has waited still gets its whole timeout. Otherwise a backlog would make every call time out.
+//! 2. A review ends as [`Unanswered::TimedOut`] only if the webhook is down ([`health`]), or if the review is urgent.
+
+mod health;
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use kontiki_base::metrics::{Counted, counter, gauge};
 use kontiki_limits::Owner;
 use kontiki_limits::queued::{Grant, QueuedCapacity};
 use kontiki_limits::usage::{Allowance, Capacity};
 use prometheus::{IntCounter, IntGauge};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use self::health::Health;
 
 /// The maximum size of all waiting reviews. One address can queue about 9,000 TokenReviews.
 const MAX_WAITING_BYTES: usize = 60 << 20;
 /// The estimated memory of a waiting review besides its body.
 const OVERHEAD_BYTES: usize = 4 << 10;
+/// How many times its timeout a review may wait. Within two timeouts, the calls ahead of it show whether the webhook is down.
+const MAX_WAITING_TIMEOUTS: u32 = 2;
 
 static REJECTED_REVIEWS: LazyLock<IntCounter> = LazyLock::new(|| {
     counter(
@@ -28,13 +38,29 @@ static WAITING_REVIEWS: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("kontiki_webhook_reviews_waiting", "Number of reviews queued for a webhook."));
 kontiki_base::catalog_metrics!(WAITING_REVIEWS);
 
-#[derive(Debug, thiserror::Error)]
-#[error("too many other reviews are waiting for the webhook")]
-pub(crate) struct Overloaded;
+/// Why the queue has given up on a review.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unanswered {
+    /// The review would have failed without the queue too, or is urgent.
+    TimedOut,
+    /// The webhook might have answered.
+    Overloaded,
+}
+
+/// What the queue knows about a review.
+#[derive(Clone, Copy)]
+pub(crate) struct Ticket {
+    pub owner: Owner,
+    pub bytes: usize,
+    pub timeout: Duration,
+    /// Whether the timeout includes the time in the queue.
+    pub is_urgent: bool,
+}
 
 pub(crate) struct ReviewQueue {
     running: QueuedCapacity,
     waiting_bytes: Allowance,
+    pub health: Health,
 }
 
 impl ReviewQueue {
@@ -43,51 +69,50 @@ impl ReviewQueue {
         ReviewQueue {
             running: QueuedCapacity::new(Capacity::at_most(max_running)),
             waiting_bytes: Allowance::shared(MAX_WAITING_BYTES),
+            health: Health::new(),
         }
     }
 
-    /// Waits until a review of this size may be sent. Fails at the deadline, or at once if the owner has too many waiting.
-    pub async fn enter(&self, owner: Owner, bytes: usize, deadline: Instant) -> Result<Grant, Overloaded> {
-        if let Some(grant) = self.running.try_acquire(owner, 1) {
-            return Ok(grant);
+    /// Makes a review's call when it is the review's turn.
+    pub async fn run<T>(&self, ticket: Ticket, call: impl Future<Output = T>) -> Result<T, Unanswered> {
+        if let Some(_grant) = self.running.try_acquire(ticket.owner, 1) {
+            return Ok(call.await);
         }
 
-        let reject = || {
-            REJECTED_REVIEWS.inc();
-            Overloaded
+        let deadline = Instant::now() + ticket.timeout;
+        let give_up = async {
+            sleep_until(deadline).await;
+            if !ticket.is_urgent {
+                self.health.wait_until_down(ticket.timeout).await;
+            }
         };
-        let _place = self.waiting_bytes.try_claim(owner, bytes + OVERHEAD_BYTES).ok_or_else(reject)?;
+        let wait_and_call = async {
+            let Some(_grant) = self.wait_for_turn(ticket).await else {
+                REJECTED_REVIEWS.inc();
+                return Err(self.blame(ticket.timeout));
+            };
+            Ok(call.await)
+        };
+        tokio::select! {
+            biased;
+            () = give_up => Err(Unanswered::TimedOut),
+            result = wait_and_call => result,
+        }
+    }
+
+    /// Classifies a review that got no answer after one of our limits had held it up.
+    pub fn blame(&self, timeout: Duration) -> Unanswered {
+        if self.health.is_down(timeout) { Unanswered::TimedOut } else { Unanswered::Overloaded }
+    }
+
+    /// Returns `None` after [`MAX_WAITING_TIMEOUTS`], or at once if the owner has too many reviews waiting.
+    async fn wait_for_turn(&self, ticket: Ticket) -> Option<Grant> {
+        let _place = self.waiting_bytes.try_claim(ticket.owner, ticket.bytes + OVERHEAD_BYTES)?;
         let _counted = Counted::new(WAITING_REVIEWS.clone());
-        timeout_at(deadline, self.running.acquire(owner, 1)).await.map_err(|_| reject())
+        let deadline = Instant::now() + ticket.timeout * MAX_WAITING_TIMEOUTS;
+        timeout_at(deadline, self.running.acquire(ticket.owner, 1)).await.ok()
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use futures_util::FutureExt;
-    use futures_util::future::join_all;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn burst_waits_without_delaying_other_tenants() {
-        let queue = ReviewQueue::new(100);
-        let deadline = Instant::now() + Duration::from_secs(600);
-        let enter = |tenant, bytes| queue.enter(Owner(tenant), bytes, deadline);
-        let running = join_all((0..80).map(|_| enter(1, 0))).await;
-        let burst = join_all((0..5000).map(|_| enter(1, 1500).map(|grant| grant.is_ok())));
-        let mut burst = tokio::task::unconstrained(burst);
-        assert!((&mut burst).now_or_never().is_none());
-
-        assert!(matches!(enter(2, 0).now_or_never(), Some(Ok(_))));
-        let sibling = Owner(1).with_account("sibling");
-        assert!(matches!(queue.enter(sibling, 0, deadline).now_or_never(), Some(Ok(_))));
-        assert!(matches!(enter(1, MAX_WAITING_BYTES).now_or_never(), Some(Err(Overloaded))));
-        assert!(queue.enter(Owner(1), 0, Instant::now()).await.is_err());
-
-        drop(running);
-        assert!(burst.await.into_iter().all(|was_sent| was_sent));
-    }
-}
+mod tests;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kontiki_api::codec::base64;
 use kontiki_api::codec::json::kind_of;
-use kontiki_api::codec::{ExpectedKind, decode_untyped};
+use kontiki_api::codec::{ExpectedKind, bounds, decode_untyped};
 use kontiki_api::error::{ApiError, Cause, Details};
 use kontiki_api::field::go_quote;
 use kontiki_api::object::Fields;
@@ -13,6 +13,7 @@ use kontiki_base::request::TIMED_OUT;
 use kontiki_base::request::seed::Purpose;
 use kontiki_base::traces::Trace;
 use kontiki_limits::meter::{self, Step};
+use kontiki_outgoing::callouts::CalloutError;
 use kontiki_outgoing::external::{Decided, Question};
 use rand::Rng;
 use serde_json::Value;
@@ -109,6 +110,7 @@ impl Review {
         let operation = self.operation;
         let deadline = request.deadline;
         let trace = request.calls.trace();
+        let trail = request.trail.clone();
         Question::new(key, async move {
             let started = Instant::now();
             let mut uid = [0; 16];
@@ -116,8 +118,12 @@ impl Review {
             let uid = uuid::Builder::from_random_bytes(uid).into_uuid().to_string();
             let time_left = deadline.saturating_duration_since(tokio::time::Instant::now());
             let timeout = hook.timeout.min(lease.map_or(time_left, |lease| lease.limit));
-            let result = call(&hook, &uid, &text, timeout, trace).await;
+            let result = call(&hook, &uid, &text, timeout, lease, trace).await;
             let took = started.elapsed();
+            match hook.phase {
+                Phase::Mutating => trail.took("mutating-webhook", took),
+                Phase::Validating => trail.took_concurrently("validating-webhook", took),
+            }
 
             // `code` and `rejection` are the status code and error type in the metrics.
             let (answer, code, rejection) = match result {
@@ -132,7 +138,15 @@ impl Review {
                     let outcome = Outcome::Denied(ApiError::timeout(TIMED_OUT));
                     (Answer { outcome, diagnostics, took }, code, Some("calling_webhook_error"))
                 }
-                Err(Failure { message, code, diagnostics }) => {
+                // The webhook hasn't failed, so its failure policy doesn't apply. Only the controllers' leases are exempt.
+                Err(Failure { message, code, diagnostics, is_own_limit: true }) if lease.is_none() => {
+                    let why = format!("failed calling webhook {}: {message}", go_quote(&hook.name));
+                    tracing::warn!(webhook = hook.id, "{why}");
+                    let error = if code == 429 { ApiError::too_many_requests(why) } else { ApiError::internal(why) };
+                    let outcome = Outcome::Denied(error);
+                    (Answer { outcome, diagnostics, took }, code, Some("apiserver_internal_error"))
+                }
+                Err(Failure { message, code, diagnostics, .. }) => {
                     let why = format!("failed calling webhook {}: {message}", go_quote(&hook.name));
                     let rejection = (!hook.ignores_failure).then_some("calling_webhook_error");
                     (Answer { outcome: Outcome::Failed(why), diagnostics, took }, code, rejection)
@@ -159,11 +173,20 @@ struct Failure {
     /// The status code in metrics.
     code: u16,
     diagnostics: Diagnostics,
+    /// See [`CalloutError::is_own_limit`].
+    is_own_limit: bool,
 }
 
 impl Failure {
     fn new(code: u16, message: String) -> Failure {
-        Failure { message, code, diagnostics: Diagnostics::default() }
+        Failure { message, code, diagnostics: Diagnostics::default(), is_own_limit: false }
+    }
+}
+
+impl From<CalloutError> for Failure {
+    fn from(error: CalloutError) -> Failure {
+        let message = format!("failed to call webhook: {error}");
+        Failure { is_own_limit: error.is_own_limit(), ..Failure::new(error.code, message) }
     }
 }
 
@@ -173,6 +196,7 @@ async fn call(
     uid: &str,
     text: &str,
     timeout: Duration,
+    lease: Option<LeaseCall>,
     trace: Option<Trace>,
 ) -> Result<(Outcome, Diagnostics), Failure> {
     let Some(version) = hook.review_version else {
@@ -186,8 +210,9 @@ async fn call(
     let body =
         format!(r#"{{"kind":"AdmissionReview","apiVersion":"{GROUP}/{version}","request":{{"uid":"{uid}",{text}}}"#);
     let _waiting = meter::waiting_for_webhook(Step::AdmissionWebhook, &hook.name);
-    let answer = server.send_review(kind, body.into(), timeout, 1, trace).await;
-    let review = answer.map_err(|error| Failure::new(error.code, format!("failed to call webhook: {error}")))?;
+    let urgent = lease.map(|_| server.urgent());
+    let server = urgent.as_ref().unwrap_or(server);
+    let review = server.send_review(kind, (body + "\n").into(), timeout, 1, trace).await?;
 
     let response =
         Response::read(&review).map_err(|why| Failure::new(503, format!("failed to call webhook: {why}")))?;
@@ -309,9 +334,16 @@ impl<'r> Response<'r> {
         if hook.phase == Phase::Validating || self.patch.is_empty() {
             return Ok((Outcome::Allowed(Vec::new()), self.diagnostics));
         }
-        let failure = |code, message| Failure { message, code, diagnostics: self.diagnostics.clone() };
-        let patch = operations(&self.patch)
-            .map_err(|why| failure(503, format!("received undecodable patch in webhook response: {why}")))?;
+        let failure = |code, message| Failure { diagnostics: self.diagnostics.clone(), ..Failure::new(code, message) };
+        let patch = operations(&self.patch).map_err(|why| {
+            if bounds::reports_limit(&why) {
+                return Failure {
+                    diagnostics: self.diagnostics.clone(),
+                    ..Failure::from(CalloutError::oversized(why))
+                };
+            }
+            failure(503, format!("received undecodable patch in webhook response: {why}"))
+        })?;
         match self.patch_type {
             Some(other) if version == "v1" && other != "JSONPatch" && !patch.is_empty() => {
                 Err(failure(400, format!("unsupported patch type {}", go_quote(other))))

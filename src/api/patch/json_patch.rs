@@ -15,6 +15,7 @@ use kontiki_values::error::ApiError;
 use kontiki_values::field::go_quote;
 use kontiki_values::schema::{Field, Name, Schema, Struct, Type, TypeDef, TypeId};
 
+/// The limit for PATCH requests. As in kube-apiserver, it doesn't apply to webhooks and policies.
 const MAX_OPERATIONS: usize = 10_000;
 
 /// The maximum number of list elements, plus bytes of values moved to a deeper level, that one patch may move.
@@ -117,9 +118,6 @@ impl From<TooDeep> for Misfit {
 
 /// Applies the operations to an object in order.
 pub fn run_operations(operations: &[Value], object: &mut Value) -> Result<(), Misfit> {
-    if operations.len() > MAX_OPERATIONS {
-        return Err(Misfit::Limit(too_many_operations(operations.len())));
-    }
     run(operations, object, false)
 }
 

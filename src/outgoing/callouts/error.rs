@@ -5,6 +5,7 @@ use std::fmt::Display;
 use http::Method;
 use kontiki_api::field::go_quote;
 
+use crate::review_queue::Unanswered;
 use crate::urls;
 
 /// The reason for a failed call.
@@ -22,6 +23,8 @@ pub struct CalloutError {
 enum ErrorKind {
     /// The call's deadline passed before its response was complete.
     Timeout,
+    /// See [`CalloutError::is_own_limit`].
+    OwnLimit,
     Other,
 }
 
@@ -41,10 +44,25 @@ impl CalloutError {
         CalloutError::unavailable(format!("{method} {}: {cause}", go_quote(&urls::without_credentials(url))))
     }
 
-    /// The error for a POST request whose deadline has passed.
-    pub(super) fn timeout(url: &str) -> CalloutError {
-        let error = CalloutError::sending(&Method::POST, url, "context deadline exceeded");
-        CalloutError { kind: ErrorKind::Timeout, ..error }
+    /// The error for a POST request that we have stopped waiting for.
+    pub(super) fn unanswered(url: &str, why: Unanswered) -> CalloutError {
+        let (cause, code, kind) = match why {
+            Unanswered::TimedOut => ("context deadline exceeded", 503, ErrorKind::Timeout),
+            Unanswered::Overloaded => ("too many other reviews are waiting for the webhook", 429, ErrorKind::OwnLimit),
+        };
+        CalloutError { code, kind, ..CalloutError::sending(&Method::POST, url, cause) }
+    }
+
+    /// The error for a response that kube-apiserver would have read.
+    pub fn oversized(cause: impl Display) -> CalloutError {
+        let message = format!("the response exceeds Kontiki's limits: {cause}");
+        CalloutError { message, code: 500, kind: ErrorKind::OwnLimit }
+    }
+
+    /// Whether the cause is a limit that kube-apiserver doesn't have. The webhook might have denied the request, so no
+    /// failure policy may ignore the error.
+    pub fn is_own_limit(&self) -> bool {
+        self.kind == ErrorKind::OwnLimit
     }
 
     /// Whether our own deadline has passed. A timeout that the server reports doesn't count.
@@ -54,7 +72,7 @@ impl CalloutError {
 
     /// Whether kube-apiserver retries after this error.
     pub(super) fn is_transient(&self) -> bool {
-        matches!(self.code, 429 | 500 | 504) || self.message.contains("connection reset")
+        !self.is_own_limit() && (matches!(self.code, 429 | 500 | 504) || self.message.contains("connection reset"))
     }
 }
 
@@ -64,7 +82,7 @@ mod tests {
 
     #[test]
     fn message_from_the_server_is_not_a_timeout() {
-        let timeout = CalloutError::timeout("https://webhook/");
+        let timeout = CalloutError::unanswered("https://webhook/", Unanswered::TimedOut);
         assert!(timeout.is_timeout());
         assert!(!CalloutError::new(timeout.code, timeout.message).is_timeout());
     }

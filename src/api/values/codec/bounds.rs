@@ -81,6 +81,12 @@ impl From<TooDeep> for ApiError {
     }
 }
 
+/// Whether a decoder's message reports [`TooDeep`] or [`TooManyObjects`], so that kube-apiserver may accept the input.
+#[doc(hidden)]
+pub fn reports_limit(message: &str) -> bool {
+    message.ends_with(&TooDeep.to_string()) || message.ends_with(&TooManyObjects.to_string())
+}
+
 /// Returns the depth of the children of a container at `depth`.
 pub fn deeper(depth: usize) -> Result<usize, TooDeep> {
     if depth < MAX_DEPTH { Ok(depth + 1) } else { Err(TooDeep) }
