@@ -1,6 +1,6 @@
 //! Match conditions: the `matchConditions` of a webhook or policy, which decide whether it applies to a write.
 
-use kontiki_api::cel::{Composed, MATCH_CONDITIONS_BUDGET, Output, Scope};
+use kontiki_api::cel::{Budget, Composed, MATCH_CONDITIONS_BUDGET, Output, Scope};
 use kontiki_api::object::Fields;
 use serde_json::Value;
 
@@ -30,14 +30,15 @@ impl Conditions {
     /// Whether all conditions are true. If one is false, errors of the others are ignored.
     ///
     /// # Errors
-    /// A condition can't be evaluated, and `failurePolicy` is `Fail`.
+    /// A condition can't be evaluated, and `failurePolicy` is `Fail` or the cause is one of our own limits.
     pub fn hold<'d>(&'d self, variables: &Composed<'d, '_>) -> Result<bool, ExpressionError> {
-        let mut budget = MATCH_CONDITIONS_BUDGET;
+        let mut budget = Budget::new(MATCH_CONDITIONS_BUDGET);
         let mut errors: Vec<ExpressionError> = Vec::new();
         for expression in &self.expressions {
             match expression.run(variables, &mut budget) {
                 Ok(value) if value.as_bool() == Some(false) => return Ok(false),
                 Ok(_) => {}
+                Err(error @ ExpressionError::OwnLimit(_)) => return Err(error),
                 Err(error @ ExpressionError::Budget) => {
                     errors = vec![error];
                     break;

@@ -5,7 +5,9 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::fmt;
 
-use kontiki_api::cel::{self, Access, Composed, Output, Program, RunError, Scope, Variables};
+use kontiki_api::cel::{
+    self, Access, Budget, Composed, Output, OwnLimit, Problem, Program, RunError, Scope, Variables,
+};
 use kontiki_api::selector::{FieldSelector, LabelSelector};
 use kontiki_auth::authorize::{Denial, ResourceOrPath};
 use kontiki_auth::{Attributes, Decision, User};
@@ -21,11 +23,11 @@ use super::subject::Subject;
 #[derive(Debug)]
 pub struct Expression {
     pub text: String,
-    program: Result<Program, String>,
+    program: Result<Program, ExpressionError>,
 }
 
 /// Why an expression has no result.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum ExpressionError {
     /// The cost budget is exhausted, so no further expressions run.
     Budget,
@@ -33,6 +35,25 @@ pub enum ExpressionError {
     Compilation(String),
     /// The expression failed at run time.
     Evaluation(String),
+    /// The expression exceeds a limit that kube-apiserver doesn't have. `failurePolicy: Ignore` doesn't apply, because
+    /// kube-apiserver might have rejected the request. No further expressions run.
+    OwnLimit(String),
+}
+
+impl ExpressionError {
+    pub fn is_own_limit(&self) -> bool {
+        matches!(self, ExpressionError::OwnLimit(_))
+    }
+}
+
+impl From<Problem<'_>> for ExpressionError {
+    fn from(problem: Problem<'_>) -> ExpressionError {
+        if problem.is_own_limit() {
+            ExpressionError::OwnLimit(format!("an expression exceeds Kontiki's limits: {problem}"))
+        } else {
+            ExpressionError::Compilation(format!("compilation error: {problem}"))
+        }
+    }
 }
 
 impl fmt::Display for ExpressionError {
@@ -41,33 +62,39 @@ impl fmt::Display for ExpressionError {
             ExpressionError::Budget => {
                 "validation failed due to running out of cost budget, no further validation rules will be run"
             }
-            ExpressionError::Compilation(text) | ExpressionError::Evaluation(text) => text,
+            ExpressionError::Compilation(text)
+            | ExpressionError::Evaluation(text)
+            | ExpressionError::OwnLimit(text) => text,
         })
     }
 }
 
 impl Expression {
     pub fn compile(text: &str, scope: &Scope, output: Output) -> Expression {
-        let program = cel::compile(text, scope, output).map_err(|problem| problem.to_string());
+        let program = cel::compile(text, scope, output).map_err(ExpressionError::from);
         Expression { text: text.to_owned(), program }
+    }
+
+    /// The error for a limit that the expression or its result has exceeded.
+    pub fn exceeded(&self, limit: OwnLimit) -> ExpressionError {
+        ExpressionError::OwnLimit(format!("expression '{}' {limit}", self.text))
     }
 
     /// Runs the expression. Its cost, including the variables that it evaluates, is deducted from the budget.
     pub fn run<'d>(
         &'d self,
         variables: &Composed<'d, '_>,
-        budget: &mut u64,
+        budget: &mut Budget,
     ) -> Result<cel::Value<'d>, ExpressionError> {
-        let program = self.program.as_ref();
-        let program = program.map_err(|why| ExpressionError::Compilation(format!("compilation error: {why}")))?;
-        let result = program.run(variables, budget);
-        match (budget.checked_sub(variables.take_cost()), result) {
+        let program = self.program.as_ref().map_err(ExpressionError::clone)?;
+        let result = program.run_within(variables, budget).map_err(|limit| self.exceeded(limit))?;
+        match (budget.cost.checked_sub(variables.take_cost()), result) {
             (None, _) | (_, Err(RunError::OutOfBudget)) => {
-                *budget = 0;
+                budget.cost = 0;
                 Err(ExpressionError::Budget)
             }
             (Some(remaining), result) => {
-                *budget = remaining;
+                budget.cost = remaining;
                 result.map_err(|why| {
                     ExpressionError::Evaluation(format!("expression '{}' resulted in error: {why}", self.text))
                 })

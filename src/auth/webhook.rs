@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use kontiki_api::cache::HeapSize;
-use kontiki_api::cel::{self, MATCH_CONDITIONS_BUDGET, Program, RunError};
+use kontiki_api::cel::{self, Budget, Program};
 use kontiki_api::codec::ExpectedKind;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::Operator;
@@ -37,7 +37,7 @@ pub enum Opinion {
     Deny(String),
     /// The webhook leaves the decision to the next authorizer. The reason may be empty.
     None(String),
-    /// The webhook failed. `denies`: the request is denied (`failurePolicy: Deny`).
+    /// The webhook failed. `denies`: the request is denied (`failurePolicy: Deny`, or one of Kontiki's own limits).
     Failed {
         error: String,
         denies: bool,
@@ -129,7 +129,7 @@ impl Authority {
             match applies {
                 Ok(true) => {}
                 Ok(false) => return Some(Arc::new(Opinion::None(String::new()))),
-                Err(error) => return Some(Arc::new(self.failed(error))),
+                Err(failure) => return Some(Arc::new(failure)),
             }
         }
         let text = spec.to_string();
@@ -164,24 +164,23 @@ impl Authority {
     }
 
     /// Evaluates the match conditions. If one is false, errors of the others are ignored.
-    fn applies(&self, spec: &Value) -> Result<bool, String> {
+    fn applies(&self, spec: &Value) -> Result<bool, Opinion> {
         let complete = complete(spec.clone());
         let variables = vec![("request", cel::Value::json(&complete))];
-        let mut budget = MATCH_CONDITIONS_BUDGET;
+        // Unlike in admission, kube-apiserver limits only the cost of each condition, not their total.
+        let mut budget = Budget::new(u64::MAX);
         let mut errors = Vec::new();
         for condition in &self.conditions {
-            match condition.run(&variables, &mut budget) {
-                Ok(value) if value.as_bool() == Some(true) => {}
-                Ok(_) => return Ok(false),
-                Err(error) => {
-                    errors.push(error.to_string());
-                    if matches!(error, RunError::OutOfBudget) {
-                        break;
-                    }
+            match condition.run_within(&variables, &mut budget) {
+                Ok(Ok(value)) if value.as_bool() == Some(true) => {}
+                Ok(Ok(_)) => return Ok(false),
+                Ok(Err(error)) => errors.push(error.to_string()),
+                Err(limit) => {
+                    return Err(Opinion::Failed { error: format!("a match condition {limit}"), denies: true });
                 }
             }
         }
-        if errors.is_empty() { Ok(true) } else { Err(kontiki_api::field::aggregate(&errors)) }
+        if errors.is_empty() { Ok(true) } else { Err(self.failed(kontiki_api::field::aggregate(&errors))) }
     }
 
     fn failed(&self, error: String) -> Opinion {
@@ -203,10 +202,11 @@ impl Authority {
             Ok(review) => opinion(&review["status"]),
             Err(error) => {
                 tracing::error!(authorizer = self.name, %error, "the authorization webhook failed");
-                if !self.denies_on_failure {
+                let denies = self.denies_on_failure || error.is_own_limit();
+                if !denies {
                     WEBHOOKS.failed_open.with_label_values(&labels).inc();
                 }
-                self.failed(error.message)
+                Opinion::Failed { error: error.message, denies }
             }
         }
     }
@@ -226,11 +226,11 @@ impl Authority {
         let review = json!({
             "kind": kind.kind,
             "apiVersion": format!("{}/{version}", kind.group),
-            "metadata": { "creationTimestamp": null },
+            "metadata": {},
             "spec": spec,
             "status": { "allowed": false },
         });
-        self.webhook.send_review(kind, review.to_string().into(), self.timeout, ATTEMPTS, trace).await
+        self.webhook.send_review(kind, format!("{review}\n").into(), self.timeout, ATTEMPTS, trace).await
     }
 }
 
@@ -449,7 +449,7 @@ mod tests {
             timeout: Duration::from_secs(30),
             authorized_ttl: Duration::ZERO,
             unauthorized_ttl: Duration::ZERO,
-            denies_on_failure: true,
+            denies_on_failure: false,
             conditions: Vec::new(),
             answers: Answers::default(),
         });

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use kontiki_api::cel::{self, Output, Program, Scope};
 use kontiki_api::discovery::{Registry, Resource, split};
+use kontiki_api::error::ApiError;
 use kontiki_api::features::Gates;
 use kontiki_api::object::Fields;
 use kontiki_api::selector::LabelSelector;
@@ -18,6 +19,7 @@ use serde_json::Value;
 use crate::Admission;
 use crate::conditions::Conditions;
 use crate::configuration::Configuration;
+use crate::expressions::ExpressionError;
 use crate::manifests::{self, Manifests};
 use crate::matching::Criteria;
 
@@ -49,6 +51,8 @@ pub struct Policy<R> {
     pub criteria: Criteria,
     pub param_kind: Option<ParamKind>,
     pub variables: Vec<(String, Program)>,
+    /// Set if a variable is too large for us to compile. Every evaluation of the policy then fails with this error.
+    pub exceeded_limit: Option<ExpressionError>,
     pub conditions: Conditions,
     pub rules: R,
     /// The revision of the stored object, or 0 for a manifest.
@@ -131,6 +135,8 @@ struct Compiled<R> {
     from_manifests: Arc<[BoundPolicy<R>]>,
     /// All active policies: first `from_manifests`, then the stored policies. Each part is ordered by name.
     bound_policies: Arc<[BoundPolicy<R>]>,
+    /// Set if a stored binding, or a policy with bindings, can't be decoded.
+    decode_error: Option<ApiError>,
 }
 
 impl<R: Rules> Policies<R> {
@@ -149,8 +155,13 @@ impl<R: Rules> Policies<R> {
             let directory = found.unwrap_or_default().static_manifests_dir;
             manifests = Manifests::read(plugins, (R::PLUGIN, R::KINDS), directory, gates)?;
         }
-        let compiled =
-            Compiled { revisions: [0, 0], generation: 0, from_manifests: Arc::new([]), bound_policies: Arc::new([]) };
+        let compiled = Compiled {
+            revisions: [0, 0],
+            generation: 0,
+            from_manifests: Arc::new([]),
+            bound_policies: Arc::new([]),
+            decode_error: None,
+        };
         Ok(Policies { manifests, compiled: ArcSwap::from_pointee(compiled) })
     }
 
@@ -160,15 +171,17 @@ impl<R: Rules> Policies<R> {
     }
 
     /// Returns the policies that may apply to a write. Only manifests apply to policies and bindings, so that a broken
-    /// stored policy can't block its own repair.
-    pub(super) fn for_write(&self, admission: &Admission<'_>) -> Arc<[BoundPolicy<R>]> {
+    /// stored policy can't block its own repair. Fails if a policy or binding can't be decoded, since it might apply.
+    pub(super) fn for_write(&self, admission: &Admission<'_>) -> Result<Arc<[BoundPolicy<R>]>, ApiError> {
         let resource = admission.request.resource;
         let is_policy_or_binding =
             &*resource.group == "admissionregistration.k8s.io" && resource.plural.contains("admissionpolic");
         if is_policy_or_binding {
-            self.with_compiled(admission.view, |compiled| compiled.from_manifests.clone())
+            self.with_compiled(admission.view, |compiled| Ok(compiled.from_manifests.clone()))
         } else {
-            self.active(admission.view)
+            self.with_compiled(admission.view, |compiled| {
+                compiled.decode_error.clone().map_or_else(|| Ok(compiled.bound_policies.clone()), Err)
+            })
         }
     }
 
@@ -187,8 +200,9 @@ impl<R: Rules> Policies<R> {
             _ => (cached.generation, cached.from_manifests.clone()),
         };
         let stored = compile_stored(view, &cached.bound_policies[cached.from_manifests.len()..]);
-        let bound_policies = from_manifests.iter().cloned().chain(stored).collect();
-        let compiled = Arc::new(Compiled { revisions, generation, from_manifests, bound_policies });
+        let decode_error = stored.as_ref().err().cloned();
+        let bound_policies = from_manifests.iter().cloned().chain(stored.unwrap_or_default()).collect();
+        let compiled = Arc::new(Compiled { revisions, generation, from_manifests, bound_policies, decode_error });
 
         // A request that is based on an older snapshot doesn't replace the newer cache entry.
         if revisions.iter().max() >= cached.revisions.iter().max() {
@@ -211,25 +225,23 @@ fn compile_manifests<R: Rules>(objects: &[Value]) -> Arc<[BoundPolicy<R>]> {
 }
 
 /// Returns the stored policies that have bindings. Reuses the policies and bindings in `known` that haven't changed.
-fn compile_stored<R: Rules>(view: &View, known: &[BoundPolicy<R>]) -> Vec<BoundPolicy<R>> {
+fn compile_stored<R: Rules>(view: &View, known: &[BoundPolicy<R>]) -> Result<Vec<BoundPolicy<R>>, ApiError> {
     let old: HashMap<&str, &BoundPolicy<R>> = known.iter().map(|bound| (&*bound.policy.name, bound)).collect();
     let old_bindings: HashMap<&str, &Arc<Binding>> =
         known.iter().flat_map(|bound| &bound.bindings).map(|binding| (&*binding.name, binding)).collect();
     let mut by_policy: HashMap<String, Vec<Arc<Binding>>> = HashMap::new();
     for record in view.scan(&format!("{}/", R::BINDINGS)) {
         let unchanged = old_bindings.get(name_of(record)).filter(|binding| binding.modified == record.modified());
-        let Some(binding) = unchanged.map(|binding| (*binding).clone()).or_else(|| decode_record(record, Binding::new))
-        else {
-            continue;
-        };
+        let binding =
+            unchanged.map_or_else(|| decode_record(record, Binding::new), |binding| Ok((*binding).clone()))?;
         by_policy.entry(binding.policy.clone()).or_default().push(binding);
     }
 
     let bound_policies = view.scan(&format!("{}/", R::POLICIES)).filter_map(|record| {
         let bindings = by_policy.remove(name_of(record))?;
         let unchanged = old.get(name_of(record)).filter(|bound| bound.policy.modified == record.modified());
-        let policy = unchanged.map(|bound| bound.policy.clone()).or_else(|| decode_record(record, Policy::new))?;
-        Some(BoundPolicy { policy, bindings })
+        let policy = unchanged.map_or_else(|| decode_record(record, Policy::new), |bound| Ok(bound.policy.clone()));
+        Some(policy.map(|policy| BoundPolicy { policy, bindings }))
     });
     bound_policies.collect()
 }
@@ -238,24 +250,34 @@ fn name_of(record: &Kept) -> &str {
     record.key().as_str().rsplit('/').next().unwrap_or_default()
 }
 
-fn decode_record<T>(record: &Kept, new: fn(&Value, Revision) -> Option<T>) -> Option<Arc<T>> {
-    // Objects that can't be decoded are counted and logged. They have no effect.
-    new(&kontiki_store::decode_stored(&record.open()).ok()?, record.modified()).map(Arc::new)
+fn decode_record<T>(record: &Kept, new: fn(&Value, Revision) -> Option<T>) -> Result<Arc<T>, ApiError> {
+    let compiled = new(&kontiki_store::decode_stored(&record.open())?, record.modified());
+    compiled.map(Arc::new).ok_or_else(|| ApiError::internal(format!("the stored {} is incomplete", record.key())))
 }
 
 impl<R: Rules> Policy<R> {
+    /// Whether `failurePolicy` lets a write pass despite this error.
+    pub fn ignores(&self, error: &ExpressionError) -> bool {
+        !self.fails_closed && !error.is_own_limit()
+    }
+
     fn new(object: &Value, modified: Revision) -> Option<Policy<R>> {
         let spec = object.at(&["spec"])?;
         let param_kind = ParamKind::of(object);
         let declarations = spec.list_at(&["variables"]);
         let mut scope = R::scope(param_kind.is_some(), !declarations.is_empty());
         let mut variables = Vec::with_capacity(declarations.len());
+        let mut exceeded_limit = None;
         for variable in declarations {
             let name = variable.text_at(&["name"]);
-            // A variable that doesn't compile isn't declared, so expressions that use it don't compile either.
-            if let Ok(program) = cel::compile(variable.text_at(&["expression"]), &scope, Output::Any) {
-                scope.declare(name, program.of().clone());
-                variables.push((name.to_owned(), program));
+            match cel::compile(variable.text_at(&["expression"]), &scope, Output::Any) {
+                Ok(program) => {
+                    scope.declare(name, program.of().clone());
+                    variables.push((name.to_owned(), program));
+                }
+                Err(problem) if problem.is_own_limit() => exceeded_limit = Some(problem.into()),
+                // The variable isn't declared, so expressions that use it don't compile either.
+                Err(_) => {}
             }
         }
         Some(Policy {
@@ -266,6 +288,7 @@ impl<R: Rules> Policy<R> {
             rules: R::compile(spec, &scope),
             param_kind,
             variables,
+            exceeded_limit,
             modified,
         })
     }
@@ -292,5 +315,29 @@ impl Binding {
             actions: spec.list_at(&["validationActions"]).to_vec().into(),
             modified,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_api::cel::Composed;
+    use serde_json::json;
+
+    use super::*;
+    use crate::policies::Validations;
+
+    /// Validation rejects such policies, but an import from etcd can contain them.
+    #[test]
+    fn stored_expression_that_is_too_large_to_compile_is_not_ignored() {
+        let oversized = format!("''.matches('{}')", "a".repeat(70_000));
+        for (expression, is_own_limit) in [(oversized.as_str(), true), ("''.matches('(')", false)] {
+            let named = json!([{"name": "a", "expression": expression}]);
+            let object = json!({"spec": {"failurePolicy": "Ignore", "variables": named, "matchConditions": named}});
+            let policy = Policy::<Validations>::new(&object, 1).unwrap();
+            assert_eq!(policy.exceeded_limit.as_ref().is_some_and(|error| !policy.ignores(error)), is_own_limit);
+            let base = [("object", cel::Value::null())];
+            let matched = policy.conditions.hold(&Composed::new(&base, &[]));
+            assert_eq!(matched.is_err(), is_own_limit);
+        }
     }
 }

@@ -57,6 +57,7 @@ pub fn error_type(error: &ExpressionError) -> &'static str {
     match error {
         ExpressionError::Compilation(_) => "compile_error",
         ExpressionError::Budget => "out_of_budget",
+        ExpressionError::OwnLimit(_) => "kontiki_limit",
         ExpressionError::Evaluation(_) => INVALID_ERROR,
     }
 }

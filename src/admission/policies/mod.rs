@@ -101,7 +101,9 @@ fn invocations<'p, R: Rules>(
         Ok(None) => return Ok((Vec::new(), Vec::new())),
         Err(error) => return Ok((Vec::new(), vec![Misconfigured::Policy(error.message)])),
     };
-    let kind = match policy.param_kind.as_ref().map(|kind| kind.resource(admission.request.registry)).transpose() {
+    // The request's own registry may be older than the view, from which the parameters come.
+    let kind = policy.param_kind.as_ref().map(|kind| kind.resource(&admission.request.handler.current_registry()));
+    let kind = match kind.transpose() {
         Ok(kind) => kind,
         Err(why) => return Ok((Vec::new(), vec![Misconfigured::Policy(why)])),
     };
@@ -170,6 +172,9 @@ fn conditions_hold<'d, R>(
     inputs: &'d Inputs<'d>,
     params: Option<&'d Value>,
 ) -> Result<bool, ExpressionError> {
+    if let Some(error) = &policy.exceeded_limit {
+        return Err(error.clone());
+    }
     if policy.conditions.is_empty() {
         return Ok(true);
     }

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use kontiki_api::cel::{Composed, Output, RUNTIME_BUDGET, Scope};
-use kontiki_api::codec::ExpectedKind;
+use kontiki_api::cel::{Budget, Composed, Output, OwnLimit, RUNTIME_BUDGET, RunError, Scope};
+use kontiki_api::codec::{ExpectedKind, bounds};
 use kontiki_api::error::ApiError;
 use kontiki_api::managed::{Versions, overlay};
 use kontiki_api::object::Fields;
-use kontiki_api::patch::{Unfit, amend, conform, run_operations};
+use kontiki_api::patch::{Misfit, Unfit, amend, conform, run_operations};
 use kontiki_outgoing::external::Decided;
 use serde_json::Value;
 
@@ -82,7 +82,7 @@ impl Rejection {
 /// Applies all matching policies to the object. A rejection has the first failure as its message, and all failures as
 /// its causes.
 pub fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
-    let bound_policies = admission.plugins().mutating_policies.for_write(admission);
+    let bound_policies = admission.plugins().mutating_policies.for_write(admission)?;
     if bound_policies.is_empty() {
         return Ok(());
     }
@@ -145,9 +145,9 @@ fn invoke(
 ) -> Decided<bool> {
     let binding = &invocation.binding.name;
     let params = invocation.params.as_ref();
-    let mut reject = |why: &str| {
-        if policy.fails_closed {
-            rejections.push(Rejection::new(policy, Some(binding), why, Some("Invalid")));
+    let mut reject = |error: ExpressionError| {
+        if !policy.ignores(&error) {
+            rejections.push(Rejection::new(policy, Some(binding), &error.to_string(), Some("Invalid")));
         }
     };
     let param_object = params.map(|param| admission.plugins().params.object(param, subject)).transpose()?;
@@ -156,7 +156,7 @@ fn invoke(
         Ok(true) => {}
         Ok(false) => return Ok(false),
         Err(why) => {
-            reject(&why.to_string());
+            reject(why);
             return Ok(false);
         }
     }
@@ -190,11 +190,7 @@ fn invoke(
             }
             Err(Failure::Expression(error)) => {
                 observe(metrics::error_type(&error));
-                reject(&error.to_string());
-            }
-            Err(Failure::Apply(why)) => {
-                observe(metrics::INVALID_ERROR);
-                reject(&why);
+                reject(error);
             }
             Err(Failure::Fatal(error)) => {
                 observe(metrics::INVALID_ERROR);
@@ -215,12 +211,20 @@ fn invoke(
 
 /// Why a mutation wasn't applied.
 enum Failure {
-    /// The expression's result can't be applied. The failure policy decides whether the write is rejected.
-    Apply(String),
-    /// The expression failed. The failure policy decides whether the write is rejected.
+    /// The expression failed, or its result can't be applied. [`Policy::ignores`] decides whether the write is rejected.
     Expression(ExpressionError),
     /// The write fails with this error, regardless of the failure policy.
     Fatal(ApiError),
+}
+
+impl Failure {
+    fn invalid_result(why: String) -> Failure {
+        Failure::Expression(ExpressionError::Evaluation(why))
+    }
+
+    fn oversized_result(why: &str) -> Failure {
+        Failure::Expression(ExpressionError::OwnLimit(format!("the mutation exceeds Kontiki's limits: {why}")))
+    }
 }
 
 /// Applies one mutation. Returns the object in the version that the policy matched.
@@ -250,17 +254,26 @@ fn apply(
     let object = base.inputs.object().unwrap_or(&Value::Null);
     let (Mutation::Configuration(expression) | Mutation::Patch(expression)) = mutation;
     let variables = Composed::new(base, &policy.variables);
-    let mut budget = RUNTIME_BUDGET;
+    let mut budget = Budget::new(RUNTIME_BUDGET);
     let value = expression.run(&variables, &mut budget).map_err(Failure::Expression)?;
-    value.check_made_types().map_err(|why| Failure::Apply(format!("type mismatch: {why}")))?;
-    let result = value.to_json().map_err(|why| Failure::Apply(why.to_string()))?;
+    value.check_made_types().map_err(|why| Failure::invalid_result(format!("type mismatch: {why}")))?;
+    let result = value.to_json().map_err(|why| match why {
+        RunError::CostLimit => Failure::Expression(expression.exceeded(OwnLimit::Memory)),
+        why => Failure::invalid_result(why.to_string()),
+    })?;
 
     match mutation {
         Mutation::Configuration(_) => {
             let mut configuration = result;
             configuration.set(&["kind"], &*kind.kind);
             configuration.set(&["apiVersion"], api_version);
-            let apply_error = |why: String| Failure::Apply(format!("error applying patch: {why}"));
+            let apply_error = |why: String| {
+                if bounds::reports_limit(&why) {
+                    Failure::oversized_result(&why)
+                } else {
+                    Failure::invalid_result(format!("error applying patch: {why}"))
+                }
+            };
             let mut merged = overlay(node, object, &configuration).map_err(apply_error)?;
             let conformed = match crd_version {
                 Some(version) => version.conform(&mut merged).map(drop),
@@ -286,7 +299,8 @@ fn apply(
                 Ok(patched) => Ok(patched),
                 // A patch whose `test` operation fails is skipped without an error.
                 Err(Unfit::Patch(error)) if error.is_test() => Ok(object.clone()),
-                Err(Unfit::Patch(error)) => Err(Failure::Apply(format!("JSON Patch: {error}"))),
+                Err(Unfit::Patch(Misfit::Limit(error))) => Err(Failure::oversized_result(&error.message)),
+                Err(Unfit::Patch(error)) => Err(Failure::invalid_result(format!("JSON Patch: {error}"))),
                 Err(Unfit::Object(why)) => Err(Failure::Fatal(ApiError::internal(why))),
             }
         }

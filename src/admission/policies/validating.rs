@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use kontiki_api::cel::{Composed, Output, RUNTIME_BUDGET, Scope};
+use kontiki_api::cel::{Budget, Composed, Output, RUNTIME_BUDGET, Scope};
 use kontiki_api::codec::escape_html;
 use kontiki_api::error::ApiError;
 use kontiki_api::object::Fields;
@@ -96,9 +96,8 @@ struct Violation {
     index: usize,
     message: String,
     reason: &'static str,
-    /// Whether the expression could not be evaluated, as opposed to being false.
-    is_error: bool,
-    error_type: &'static str,
+    /// Why the expression could not be evaluated. `None` if it was false.
+    error: Option<ExpressionError>,
     /// Rejects the write regardless of the binding's actions, because an audit annotation could not be evaluated.
     always_denies: bool,
     took: Duration,
@@ -107,14 +106,13 @@ struct Violation {
 impl Violation {
     fn from_error(error: ExpressionError, took: Duration) -> Violation {
         let message = error.to_string();
-        let error_type = metrics::error_type(&error);
-        Violation { index: 0, message, reason: INVALID, is_error: true, error_type, always_denies: false, took }
+        Violation { index: 0, message, reason: INVALID, error: Some(error), always_denies: false, took }
     }
 }
 
 /// Evaluates all matching policies, and denies, warns or audits as their bindings specify.
 pub fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
-    let bound_policies = admission.plugins().validating_policies.for_write(admission);
+    let bound_policies = admission.plugins().validating_policies.for_write(admission)?;
     if bound_policies.is_empty() {
         return Ok(());
     }
@@ -148,11 +146,12 @@ pub fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
             let inputs = Inputs::new(&subject, &invocation.form, new_object)?;
             let annotations = trail.is_recording().then_some(&mut annotations);
             for violation in evaluate(policy, &inputs, params.as_deref(), annotations) {
+                let error_type = violation.error.as_ref().map_or(metrics::NO_ERROR, metrics::error_type);
                 let observe = |action: &str| {
-                    let labels = [&*policy.name, &*binding.name, violation.error_type, action];
+                    let labels = [&*policy.name, &*binding.name, error_type, action];
                     metrics::VALIDATING.observe(&labels, violation.took);
                 };
-                if violation.is_error && !policy.fails_closed {
+                if violation.error.as_ref().is_some_and(|error| policy.ignores(error)) {
                     observe("allow");
                     continue;
                 }
@@ -226,7 +225,7 @@ fn evaluate<'p: 'd, 'd>(
     }
 
     let base = Bindings { inputs, params, is_match_condition: false };
-    let mut budget = RUNTIME_BUDGET;
+    let mut budget = Budget::new(RUNTIME_BUDGET);
     let variables = Composed::new(&base, &policy.variables);
     let mut violations = Vec::new();
     for (index, check) in policy.rules.checks.iter().enumerate() {
@@ -240,21 +239,26 @@ fn evaluate<'p: 'd, 'd>(
                     index,
                     message,
                     reason: check.reason,
-                    is_error: false,
-                    error_type: metrics::NO_ERROR,
+                    error: None,
                     always_denies: false,
                     took,
                 });
             }
             Err(error @ ExpressionError::Budget) => return vec![Violation::from_error(error, started.elapsed())],
-            Err(error) => violations.push(Violation { index, ..Violation::from_error(error, started.elapsed()) }),
+            Err(error) => {
+                let is_final = error.is_own_limit();
+                violations.push(Violation { index, ..Violation::from_error(error, started.elapsed()) });
+                if is_final {
+                    break;
+                }
+            }
         }
     }
     fill_in_messages(policy, &base, budget, &mut violations);
 
     if policy.fails_closed || annotations.is_some() {
         match annotate(policy, &base, annotations) {
-            Ok(failed) => violations.extend(failed.into_iter().filter(|_| policy.fails_closed)),
+            Ok(failed) => violations.extend(failed),
             Err(_) if !policy.fails_closed => {}
             Err(error) => return vec![Violation::from_error(error, started.elapsed())],
         }
@@ -266,15 +270,15 @@ fn evaluate<'p: 'd, 'd>(
 fn fill_in_messages<'d>(
     policy: &'d Policy<Validations>,
     base: &Bindings<'d>,
-    budget: u64,
+    budget: Budget,
     violations: &mut [Violation],
 ) {
-    if violations.iter().all(|violation| violation.is_error) {
+    if violations.iter().all(|violation| violation.error.is_some()) {
         return;
     }
 
     let messages = messages(policy, base, budget);
-    for violation in violations.iter_mut().filter(|violation| !violation.is_error) {
+    for violation in violations.iter_mut().filter(|violation| violation.error.is_none()) {
         let index = violation.index;
         match &messages {
             Ok(messages) => violation.message = message(&policy.rules.checks[index], messages[index].as_deref()),
@@ -290,7 +294,7 @@ fn fill_in_messages<'d>(
 fn messages<'d>(
     policy: &'d Policy<Validations>,
     base: &Bindings<'d>,
-    mut budget: u64,
+    mut budget: Budget,
 ) -> Result<Vec<Option<String>>, ExpressionError> {
     let variables = Composed::new(base, &policy.variables);
     let mut messages = Vec::with_capacity(policy.rules.checks.len());
@@ -321,14 +325,15 @@ fn message(check: &Check, computed: Option<&str>) -> String {
     }
 }
 
-/// Evaluates the audit annotations and adds their values to `annotations`. Returns a violation for each failed expression.
+/// Evaluates the audit annotations and adds their values to `annotations`. Returns a violation for each error that
+/// the policy doesn't ignore.
 fn annotate<'p: 'd, 'd>(
     policy: &'p Policy<Validations>,
     base: &Bindings<'d>,
     mut annotations: Option<&mut Annotations<'p>>,
 ) -> Result<Vec<Violation>, ExpressionError> {
     let variables = Composed::new(base, &policy.variables);
-    let mut budget = RUNTIME_BUDGET;
+    let mut budget = Budget::new(RUNTIME_BUDGET);
     let mut failed = Vec::new();
     for (key, value) in &policy.rules.annotations {
         let started = Instant::now();
@@ -346,6 +351,7 @@ fn annotate<'p: 'd, 'd>(
                 }
             }
             Err(error @ ExpressionError::Budget) => return Err(error),
+            Err(error) if policy.ignores(&error) => {}
             Err(error) => {
                 failed.push(Violation { always_denies: true, ..Violation::from_error(error, started.elapsed()) })
             }

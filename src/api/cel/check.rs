@@ -90,6 +90,7 @@ pub fn check<'e>(tree: Tree<'e>, scope: &Scope) -> Result<Checked<'e>, Failures>
     if inference.is_exhausted() {
         errors = Failures::default();
         errors.add(tree.at(tree.root), TOO_LARGE.to_owned());
+        errors.is_own_limit = true;
     }
     if let Some(errors) = errors.sorted() {
         return Err(errors);
@@ -124,6 +125,7 @@ impl<'e> Checker<'_, 'e> {
         let mut inferred = self.infer(id);
         if self.inference.is_too_large(&inferred) {
             inferred = self.error(id, TOO_LARGE.to_owned());
+            self.errors.is_own_limit = true;
         }
         self.types[id as usize] = inferred.clone();
         inferred
@@ -547,7 +549,10 @@ fn validate_literals(checked: &Checked<'_>) -> Failures {
                 let valid = match (tree.node(*argument), *name) {
                     (Node::Text(text), "duration") => time::parse_duration(text).is_ok(),
                     (Node::Text(text), "timestamp") => Moment::parse(text).and_then(Moment::in_range).is_some(),
-                    (Node::Text(text), _) => go_regex::check_syntax(text).is_ok(),
+                    // A pattern that exceeds our limits is reported when it is emitted, with the reason.
+                    (Node::Text(text), _) => {
+                        go_regex::check_syntax(text).err().is_none_or(|why| go_regex::reports_limit(&why))
+                    }
                     (Node::Int(seconds), "timestamp") => Moment::from_unix(*seconds).in_range().is_some(),
                     _ => true,
                 };

@@ -4,8 +4,9 @@ use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;
 
 use super::Program;
-use super::run::{self, Variables};
+use super::run::{self, PER_CALL_LIMIT, Variables};
 use super::value::{RunError, Value};
+use super::work::{STEPS_PER_COST, Work};
 
 /// The maximum depth of nested evaluations, in which one variable requires the next. At this depth, all variables that
 /// a variable depends on are evaluated first, even if they turn out not to be needed. This way, no policy can overflow
@@ -50,24 +51,28 @@ impl<'d, 'v> Composed<'d, 'v> {
         self.programs[..visible].iter().rposition(|(declared, _)| declared == variable)
     }
 
-    fn value(&self, index: usize) -> &Result<Value<'d>, RunError> {
+    fn value(&self, index: usize, work: &mut Work) -> Result<Value<'d>, RunError> {
         if let Some(value) = self.values[index].get() {
-            return value;
+            return value.clone();
         }
         if self.depth.get() >= MAX_DEPTH {
             for needed in self.unevaluated_dependencies(index) {
-                self.run(needed);
+                // kube-apiserver might not evaluate this variable, so it counts as work instead of cost.
+                let cost_before = self.cost.take();
+                self.run(needed, work);
+                let cost = self.cost.replace(cost_before).min(PER_CALL_LIMIT);
+                work.visit(cost as usize * STEPS_PER_COST)?;
             }
         }
-        self.run(index)
+        self.run(index, work).clone()
     }
 
     /// Evaluates a variable and caches the result.
-    fn run(&self, index: usize) -> &Result<Value<'d>, RunError> {
+    fn run(&self, index: usize, work: &mut Work) -> &Result<Value<'d>, RunError> {
         let (name, program) = &self.programs[index];
         let visible = self.visible.replace(index);
         self.depth.set(self.depth.get() + 1);
-        let (result, cost) = run::run(&program.0.code, self);
+        let (result, cost) = run::run(&program.0.code, self, work);
         self.depth.set(self.depth.get() - 1);
         self.visible.set(visible);
         self.cost.set(self.cost.get().saturating_add(cost));
@@ -96,10 +101,14 @@ impl<'d, 'v> Composed<'d, 'v> {
 
 impl<'d> Variables<'d> for Composed<'d, '_> {
     fn get(&self, name: &str) -> Result<Option<Value<'d>>, RunError> {
+        self.get_counted(name, &mut Work::default())
+    }
+
+    fn get_counted(&self, name: &str, work: &mut Work) -> Result<Option<Value<'d>>, RunError> {
         if !name.starts_with("variables.") {
             return self.base.get(name);
         }
         let Some(index) = self.find(name, self.visible.get()) else { return Ok(None) };
-        self.value(index).clone().map(Some)
+        self.value(index, work).map(Some)
     }
 }

@@ -1,10 +1,10 @@
 //! The run-time cost of calls. Units and rules are those of cel-go and the Kubernetes libraries, because limits are
 //! defined in these units. [`super::estimate`] estimates the maximum cost at compile time.
 
-use super::functions::Work;
 use super::syntax::op;
 use super::types::Type;
 use super::value::{Other, RunError, Value};
+use super::work::Work;
 
 /// The cost of an identifier or a selection.
 pub const NAME: u64 = 1;
@@ -165,8 +165,17 @@ impl Price {
         }
     }
 
-    /// Returns the actual cost of a call.
-    pub fn actual(self, work: &mut Work, arguments: &[Value<'_>], result: &Value<'_>) -> Result<u64, RunError> {
+    /// Returns the part of a call's cost that depends on its result.
+    pub fn of_result(self, result: &Value<'_>) -> u64 {
+        match self {
+            Price::Join => scaled(result.size(), 2.0 * CHARACTER),
+            Price::Slice => result.size(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the part of a call's cost that is known before the call.
+    pub fn of_arguments(self, work: &mut Work, arguments: &[Value<'_>]) -> Result<u64, RunError> {
         let size = |index: usize| arguments.get(index).map_or(1, Value::size);
         let new_list_cost = |factor: f64, count: u64| ((count as f64 * factor) as u64).saturating_add(1 + LIST);
         let pairwise_comparison_cost = |index: usize| {
@@ -180,7 +189,7 @@ impl Price {
         };
         Ok(match self {
             Price::Fixed(cost) => cost.into(),
-            Price::Logical | Price::Conditional => 0,
+            Price::Logical | Price::Conditional | Price::Join => 0,
             Price::AddList | Price::IndexList | Price::IndexMap => 1,
             Price::Characters(times) => scaled(size(0), CHARACTER * f64::from(times)),
             Price::Affix | Price::StringToBytes | Price::BytesToString | Price::Quote | Price::Format => {
@@ -189,7 +198,6 @@ impl Price {
             Price::Selector => LIST + scaled(size(1), CHARACTER) + scaled(size(1), 0.5) * (LIST + OBJECT),
             Price::Elements => traversal_cost(work, &arguments[0])?,
             Price::Replace | Price::Split => scaled(size(0), 2.0 * CHARACTER),
-            Price::Join => scaled(result.size(), 2.0 * CHARACTER),
             Price::Find | Price::Matches => scaled(1 + size(0), CHARACTER) * scaled(size(1), PATTERN),
             Price::Contains => scaled(size(0), CHARACTER) * scaled(size(1), CHARACTER),
             Price::Validate => {
@@ -217,7 +225,12 @@ impl Price {
             Price::AddText => scaled(size(0) + size(1), CHARACTER),
             Price::InList => size(1),
             Price::Sets(times) => 1 + size(0).saturating_mul(size(1)).saturating_mul(times.into()),
-            Price::Slice | Price::Range | Price::Reverse => new_list_cost(1.0, result.size()),
+            Price::Slice => new_list_cost(1.0, 0),
+            Price::Reverse => new_list_cost(1.0, size(0)),
+            Price::Range => match arguments.first() {
+                Some(Value::Int(end)) => new_list_cost(1.0, u64::try_from(*end).unwrap_or(0)),
+                _ => new_list_cost(1.0, 0),
+            },
             Price::Flatten => {
                 let depth = match arguments.get(1) {
                     Some(Value::Int(depth)) => *depth as f64,

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use super::check::{Checked, Meaning};
 use super::costs::{self, Price};
 use super::decl::{self, Decl};
-use super::functions::{Run, Work};
+use super::functions::Run;
 use super::library::{format, lists};
 use super::scope::Scope;
 use super::syntax::{ACCUMULATOR, Fold, Id, Node, op};
 use super::types::Type;
 use super::value::{Entries, Key, Map, Other, Pattern, RunError, Text, Value};
+use super::work::Work;
 use kontiki_values::go_regex;
 
 /// The address of an instruction.

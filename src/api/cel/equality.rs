@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::decl::{Equality, Form};
-use super::functions::Work;
 use super::value::{Key, List, Map, Other, RunError, Value, identity};
+use super::work::Work;
 
 impl<'d> Value<'d> {
     /// Implements `==`. Numbers of different types can be equal. Other values of different types never are.

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use cel::parser::Parser;
+use kontiki_values::go_regex;
 
 use super::Output;
 use super::syntax::MAX_NESTING;
@@ -31,11 +32,13 @@ pub struct Failures {
     reported: Vec<(Option<Position>, String)>,
     /// The number of errors beyond [`MAX_ERRORS`].
     omitted: usize,
+    /// See [`Problem::is_own_limit`].
+    pub(crate) is_own_limit: bool,
 }
 
 impl Failures {
     pub fn one(at: Option<Position>, message: impl Into<String>) -> Failures {
-        Failures { reported: vec![(at, message.into())], omitted: 0 }
+        Failures { reported: vec![(at, message.into())], ..Failures::default() }
     }
 
     pub fn add(&mut self, offset: u32, message: String) {
@@ -69,6 +72,18 @@ pub enum Problem<'e> {
         output: Output,
         errors: Failures,
     },
+}
+
+impl Problem<'_> {
+    /// Whether the cause is a limit that kube-apiserver doesn't have. An imported object can contain such an expression.
+    #[doc(hidden)]
+    pub fn is_own_limit(&self) -> bool {
+        match self {
+            Problem::Output(_) => false,
+            Problem::Instantiation(message) => go_regex::reports_limit(message),
+            Problem::Compilation { errors, .. } => errors.is_own_limit,
+        }
+    }
 }
 
 impl fmt::Display for Problem<'_> {
@@ -160,7 +175,7 @@ pub fn syntax_errors(expression: &str) -> Failures {
             reported.push((Some(at), message));
         }
     }
-    Failures { reported, omitted }
+    Failures { reported, omitted, is_own_limit: false }
 }
 
 fn text_before(expression: &str, at: Position) -> String {

@@ -6,65 +6,14 @@ use std::sync::{Arc, LazyLock};
 use super::costs::Price;
 use super::library::{kubernetes, lists, net, operators, text, time};
 use super::moment::SECOND;
-use super::run::PER_CALL_LIMIT;
 use super::types::{self, Type};
 use super::value::{RunError, Value};
+use super::work::Work;
 use kontiki_values::go::url::Url;
 
 pub type Outcome<'d> = Result<Value<'d>, RunError>;
 /// Implements a function. The first argument of a method is its target.
 pub type Run = for<'d, 'a> fn(&mut Work, &'a [Value<'d>]) -> Outcome<'d>;
-
-/// The maximum number of steps in a run. It limits work that CEL costs don't cover: cel-go concatenates lists without
-/// copying them, and charges comparisons of nested values only by their outer size.
-const MAX_STEPS: usize = 64 << 20;
-/// The number of steps for adding an element, which takes memory.
-const STEPS_PER_ELEMENT: usize = 16;
-/// The number of bytes that are read in one step.
-const BYTES_PER_STEP: usize = 8;
-
-/// The steps that a run has taken so far.
-#[derive(Debug, Default)]
-pub struct Work {
-    steps: usize,
-}
-
-impl Work {
-    fn take(&mut self, steps: usize) -> Result<(), RunError> {
-        self.steps = self.steps.saturating_add(steps);
-        if self.steps > MAX_STEPS { Err(RunError::CostLimit) } else { Ok(()) }
-    }
-
-    /// Counts a step for visiting a value.
-    pub fn step(&mut self) -> Result<(), RunError> {
-        self.take(1)
-    }
-
-    /// Counts the steps for visiting several values.
-    pub fn visit(&mut self, values: usize) -> Result<(), RunError> {
-        self.take(values)
-    }
-
-    /// Counts the steps for reading bytes of a string.
-    pub fn read(&mut self, bytes: usize) -> Result<(), RunError> {
-        self.take(bytes / BYTES_PER_STEP)
-    }
-
-    /// Counts the steps for adding elements to a list or map.
-    pub fn copy(&mut self, elements: usize) -> Result<(), RunError> {
-        self.take(elements.saturating_mul(STEPS_PER_ELEMENT))
-    }
-
-    /// Counts the steps for writing bytes to a string.
-    pub fn write(&mut self, bytes: usize) -> Result<(), RunError> {
-        self.take(bytes)
-    }
-
-    /// The steps in units of cost. The limit of steps equals the limit of cost.
-    pub fn cost(&self) -> u64 {
-        self.steps.min(MAX_STEPS) as u64 * PER_CALL_LIMIT / MAX_STEPS as u64
-    }
-}
 
 pub struct Function {
     pub name: &'static str,

@@ -4,7 +4,8 @@
 //! An expression is compiled once and can be evaluated for any number of objects. [`syntax`] parses it, [`check`]
 //! infers its types from the variables that a [`Scope`] declares, [`estimate`] estimates its cost, and [`emit`]
 //! generates the instructions that [`run`] executes. Values borrow from the JSON of the objects. Errors, costs and
-//! limits are those of cel-go and kube-apiserver, so that both accept the same expressions.
+//! limits are those of cel-go and kube-apiserver, so that both accept the same expressions. [`work`] adds limits
+//! for the work that those costs miss.
 //!
 //! The crate `cel` has no type checker and no cost model, converts the objects that it evaluates, and takes about a
 //! millisecond to parse an expression. Therefore only its parser is used, to report the syntax errors of malformed
@@ -33,6 +34,7 @@ mod syntax;
 mod tests;
 mod types;
 mod value;
+mod work;
 #[cfg(test)]
 mod work_tests;
 
@@ -49,6 +51,8 @@ pub use self::scope::Scope;
 pub use self::syntax::RESERVED;
 pub use self::types::Type;
 pub use self::value::{RunError, Value};
+#[doc(hidden)]
+pub use self::work::{Budget, OwnLimit};
 
 use self::errors::{Failures, MAX_MALFORMED_DEPTH};
 use self::syntax::{Failure, MAX_NESTING};
@@ -164,15 +168,23 @@ impl Program {
     /// If the evaluation fails, or its cost exceeds [`PER_CALL_LIMIT`] or the budget. In the latter case, the budget is
     /// set to zero.
     pub fn run<'d>(&'d self, variables: &dyn Variables<'d>, budget: &mut u64) -> Result<Value<'d>, RunError> {
-        let (result, cost) = run::run(&self.0.code, variables);
-        match budget.checked_sub(cost) {
-            Some(rest) => *budget = rest,
-            None => {
-                *budget = 0;
-                return Err(RunError::OutOfBudget);
-            }
-        }
-        result
+        let mut remaining = Budget::new(*budget);
+        let result = self.run_within(variables, &mut remaining);
+        *budget = remaining.cost;
+        result.unwrap_or(Err(RunError::CostLimit))
+    }
+
+    /// Like [`Program::run`], but tells our own limits from Kubernetes' errors. The inner result is kube-apiserver's.
+    #[doc(hidden)]
+    pub fn run_within<'d>(
+        &'d self,
+        variables: &dyn Variables<'d>,
+        budget: &mut Budget,
+    ) -> Result<Result<Value<'d>, RunError>, OwnLimit> {
+        let (result, cost) = budget.work.run_expression(|work| run::run(&self.0.code, variables, work))?;
+        let remaining = budget.cost.checked_sub(cost);
+        budget.cost = remaining.unwrap_or(0);
+        Ok(if remaining.is_some() { result } else { Err(RunError::OutOfBudget) })
     }
 }
 
@@ -271,7 +283,9 @@ fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, Failure> + Send) -> 
             Ok(Err(panic)) => std::panic::resume_unwind(panic),
             Err(error) => {
                 let message = format!("the server has no thread to compile this in: {error}");
-                Err(Failure::Reported(Failures::one(None, message)))
+                let mut errors = Failures::one(None, message);
+                errors.is_own_limit = true;
+                Err(Failure::Reported(errors))
             }
         }
     })

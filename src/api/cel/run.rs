@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use super::costs::{self, Price};
 use super::emit::{Code, Constant, Op, Step};
-use super::functions::{Run, Work};
+use super::functions::Run;
 use super::library::{lists, operators};
 use super::value::{Entries, Key, List, Map, Other, RunError, Text, Value};
+use super::work::Work;
 
 /// The cost limit of an expression for each run.
 pub const PER_CALL_LIMIT: u64 = 1_000_000;
@@ -19,6 +20,12 @@ pub trait Variables<'d> {
     /// Returns the value of a variable, or `None` if this run has no such variable. It is called on first use, at most
     /// once per name and run. The composed variables of a policy have names such as `variables.NAME`.
     fn get(&self, name: &str) -> Result<Option<Value<'d>>, RunError>;
+
+    /// Like [`Variables::get`]. Variables that are expressions count their steps in `work`.
+    #[doc(hidden)]
+    fn get_counted(&self, name: &str, _work: &mut Work) -> Result<Option<Value<'d>>, RunError> {
+        self.get(name)
+    }
 }
 
 fn find<'d>(variables: &[(&str, Value<'d>)], name: &str) -> Option<Value<'d>> {
@@ -51,12 +58,11 @@ struct Machine<'d, 'v> {
     stack: Vec<Value<'d>>,
     loops: Vec<Loop<'d>>,
     cost: u64,
-    work: Work,
+    work: &'v mut Work,
 }
 
-/// Runs the code and returns its result and cost. The cost is that of cel-go, unless the run did much more work than
-/// cel-go charges for. This way, a budget also limits the work of many runs.
-pub fn run<'d>(code: &'d Code, variables: &dyn Variables<'d>) -> (Result<Value<'d>, RunError>, u64) {
+/// Runs the code, and returns its result and the cost that cel-go would count.
+pub fn run<'d>(code: &'d Code, variables: &dyn Variables<'d>, work: &mut Work) -> (Result<Value<'d>, RunError>, u64) {
     let mut machine = Machine {
         code,
         variables,
@@ -64,10 +70,10 @@ pub fn run<'d>(code: &'d Code, variables: &dyn Variables<'d>) -> (Result<Value<'
         stack: Vec::with_capacity(code.height),
         loops: Vec::new(),
         cost: 0,
-        work: Work::default(),
+        work,
     };
     let result = machine.run();
-    (result, machine.cost.max(machine.work.cost()))
+    (result, machine.cost)
 }
 
 impl<'d> Machine<'d, '_> {
@@ -86,7 +92,8 @@ impl<'d> Machine<'d, '_> {
                         .iter()
                         .find(|handler| (handler.begin as usize..handler.end as usize).contains(&address));
                     let Some(handler) = handler else { return Err(error) };
-                    self.cost += self.skipped_cost(address, handler.end as usize);
+                    // cel-go also evaluates some of the operands that we skip. Guessing their cost could overcharge.
+                    self.cost += u64::from(matches!(op, Op::Field(_) | Op::Call { price: Price::Fixed(1..), .. }));
                     self.stack.truncate(handler.height as usize);
                     self.loops.truncate(handler.loops as usize);
                     self.stack.push(Value::Error(error));
@@ -99,19 +106,6 @@ impl<'d> Machine<'d, '_> {
             }
         }
         self.pop()
-    }
-
-    /// The cost that cel-go counts for the rest of a failed call, because it still evaluates the other arguments.
-    fn skipped_cost(&self, address: usize, end: usize) -> u64 {
-        let cost = |op: &Op| match op {
-            Op::Call { .. } | Op::Field(_) => 1,
-            Op::Local { cost, .. } | Op::Variable { cost, .. } => u64::from(*cost),
-            _ => 0,
-        };
-        let rest = self.code.ops[address..end].iter();
-        rest.take_while(|op| !matches!(op, Op::Jump(_) | Op::JumpIfFalse(_) | Op::ShortCircuit { .. } | Op::BeginLoop))
-            .map(cost)
-            .sum()
     }
 
     fn pop(&mut self) -> Result<Value<'d>, RunError> {
@@ -295,13 +289,20 @@ impl<'d> Machine<'d, '_> {
     fn call(&mut self, run: Run, count: u8, price: Price) -> Result<(), RunError> {
         let begin = self.stack.len() - usize::from(count);
         let operands = &self.stack[begin..];
+        let cost = self.cost.saturating_add(match price {
+            Price::Fixed(cost) => cost.into(),
+            price => price.of_arguments(self.work, operands)?,
+        });
+        // Kubernetes' limit comes first, so that a call that also exceeds our limits fails as it does in kube-apiserver.
+        if cost > PER_CALL_LIMIT {
+            self.cost = cost;
+            return Err(RunError::CostLimit);
+        }
+
         // Many calls read a whole string at a fixed price, and failed calls have no price.
         self.work.read(operands.iter().map(Value::bytes).sum())?;
-        let result = run(&mut self.work, operands)?;
-        self.cost = self.cost.saturating_add(match price {
-            Price::Fixed(cost) => cost.into(),
-            price => price.actual(&mut self.work, operands, &result)?,
-        });
+        let result = run(self.work, operands)?;
+        self.cost = cost + price.of_result(&result);
         self.stack.truncate(begin);
         self.stack.push(result);
         Ok(())
@@ -327,7 +328,7 @@ impl<'d> Machine<'d, '_> {
             return Ok(value.clone());
         }
         let slot = &self.code.slots[position];
-        let value = match self.variables.get(&slot.name)? {
+        let value = match self.variables.get_counted(&slot.name, self.work)? {
             None if slot.optional => Value::Optional(None),
             None => return Err(RunError::new(format!("no such attribute(s): {}", slot.name))),
             Some(Value::Raw(json)) => {
@@ -472,7 +473,7 @@ impl<'d> Machine<'d, '_> {
             (_, _) if matches!(accumulator, Value::Error(_)) => {}
             (_, error @ Value::Error(_)) => *accumulator = error,
             (Step::All | Step::Exists, _) => *accumulator = Value::Error(RunError::no_such_overload()),
-            (Step::Append, element) => operators::append(&mut self.work, accumulator, element)?,
+            (Step::Append, element) => operators::append(self.work, accumulator, element)?,
             (Step::Insert(_), entries) => return self.insert(position, &[entries]),
         }
         Ok(())
@@ -483,7 +484,7 @@ impl<'d> Machine<'d, '_> {
         if matches!(accumulator, Value::Error(_)) {
             return Ok(());
         }
-        match lists::insert(&mut self.work, accumulator, operands) {
+        match lists::insert(self.work, accumulator, operands) {
             Err(error @ RunError::Failed(_)) => *accumulator = Value::Error(error),
             other => other?,
         }

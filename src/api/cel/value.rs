@@ -15,11 +15,11 @@ use serde_json::Value as Json;
 
 use super::authorizer::{Access, Authorizer, Decision};
 use super::decl::{self, Decl, Equality, Form};
-use super::functions::Work;
 use super::library::format::Format;
 use super::library::time::in_unit;
 use super::moment::{Moment, SECOND};
 use super::types::{self, Type};
+use super::work::Work;
 use kontiki_values::go::number;
 use kontiki_values::go::url::Url;
 use kontiki_values::openapi::formats;

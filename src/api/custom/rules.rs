@@ -14,7 +14,7 @@ use super::field_path;
 use super::shape::{AdditionalProperties, Shape};
 use super::unique::{ItemsByKey, is_unchanged};
 use super::validate::NIL_PATH;
-use kontiki_cel::{self as cel, Decl, Output, Program, RunError, Scope};
+use kontiki_cel::{self as cel, Budget, Decl, Output, OwnLimit, Program, RunError, Scope};
 use kontiki_values::cache::HeapSize;
 use kontiki_values::field::{ErrorKind, Errors, Path, Raw, Shown, go_quote};
 use kontiki_values::object::Fields;
@@ -181,7 +181,8 @@ impl Rules {
     /// path of the value.
     pub fn check(&self, shape: &Shape, object: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
         let root = old.map(|old| ValuePair { shape, new: object, old });
-        let mut run = Evaluation { errors, budget: cel::RUNTIME_BUDGET, is_stopped: false, unchanged: HashMap::new() };
+        let budget = Budget::new(cel::RUNTIME_BUDGET);
+        let mut run = Evaluation { errors, budget, is_stopped: false, unchanged: HashMap::new() };
         run.check_value(self, shape, object, old, Ratchet { current: root, ancestor: None }, path);
     }
 }
@@ -228,8 +229,7 @@ impl<'d> Ratchet<'d> {
 /// The state of checking the rules for one object.
 struct Evaluation<'e> {
     errors: &'e mut Errors,
-    /// The remaining cost budget, in CEL cost units.
-    budget: u64,
+    budget: Budget,
     /// Whether a cost limit was exceeded, after which no more rules run.
     is_stopped: bool,
     /// Caches whether values are unchanged, by the address of the new value. All items of an atomic list use the
@@ -325,7 +325,7 @@ impl Evaluation<'_> {
     ) {
         const OUT_OF_BUDGET: &str =
             "validation failed due to running out of cost budget, no further validation rules will be run";
-        if self.budget == 0 {
+        if self.budget.cost == 0 {
             return self.fail_and_stop(path, type_name, OUT_OF_BUDGET);
         }
         let program = match &rule.program {
@@ -337,7 +337,11 @@ impl Evaluation<'_> {
         }
 
         let shown = &rule.shown;
-        match self.run(program, value, old) {
+        let result = match self.run(program, value, old) {
+            Ok(result) => result,
+            Err(limit) => return self.fail_and_stop(path, type_name, format!("{limit} evaluating rule: {shown}")),
+        };
+        match result {
             Ok(outcome) if outcome.as_bool() == Some(true) => return,
             Ok(_) => {}
             Err(RunError::OutOfBudget) => return self.fail_and_stop(path, type_name, OUT_OF_BUDGET),
@@ -378,11 +382,11 @@ impl Evaluation<'_> {
         program: &'d Program,
         value: &'d Value,
         old: Option<&'d Value>,
-    ) -> Result<cel::Value<'d>, RunError> {
+    ) -> Result<Result<cel::Value<'d>, RunError>, OwnLimit> {
         let this = ("self", cel::Value::json(value));
         match old {
-            Some(old) => program.run(&[this, ("oldSelf", cel::Value::json(old))], &mut self.budget),
-            None => program.run(&[this], &mut self.budget),
+            Some(old) => program.run_within(&[this, ("oldSelf", cel::Value::json(old))], &mut self.budget),
+            None => program.run_within(&[this], &mut self.budget),
         }
     }
 
@@ -395,7 +399,9 @@ impl Evaluation<'_> {
         value: &Value,
         old: Option<&Value>,
     ) -> Result<Option<String>, String> {
-        match self.run(message, value, old) {
+        // Ratcheting could turn an error into a warning, and skip the other rules. The next rule reports the limit instead.
+        let Ok(result) = self.run(message, value, old) else { return Ok(None) };
+        match result {
             Ok(text) => {
                 let text = text.as_str().unwrap_or_default().trim();
                 let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
@@ -503,6 +509,18 @@ mod tests {
         assert_eq!(run(json!({"once": "b"})), ["once: Invalid value: \"b\": is immutable"]);
         let items = json!([{"k": "y", "v": 0}, {"k": "x", "v": 6}, {"k": "new", "v": -5}]);
         assert_eq!(run(json!({ "items": items })), ["items[0].v: Invalid value: 0: only grows"]);
+    }
+
+    #[test]
+    fn own_limit_in_a_ratcheted_message_does_not_skip_other_rules() {
+        let message = json!({"messageExpression": "self.replace('a', self)"});
+        let schema = json!({"type": "object", "properties": {
+            "a": {"type": "string", RULES: [rule("self == ''", message)]},
+            "b": {"type": "integer", RULES: [rule("self > 1", json!({}))]},
+        }});
+        let text = "a".repeat(10_000);
+        let (found, _) = errors(&schema, json!({"a": text, "b": 0}), Some(json!({"a": text})));
+        assert!(matches!(&found[..], [error] if error.contains("Kontiki's limit")), "{found:?}");
     }
 
     #[test]

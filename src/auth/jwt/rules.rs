@@ -1,6 +1,6 @@
 //! Derives a user from the claims of a token, with the rules of an issuer in `AuthenticationConfiguration`.
 
-use kontiki_api::cel::{Program, RUNTIME_BUDGET, Value as Cel};
+use kontiki_api::cel::{Budget, Program, RUNTIME_BUDGET, Value as Cel};
 use kontiki_api::codec::json::kind_of;
 use serde_json::{Map, Number, Value, json};
 
@@ -49,17 +49,18 @@ pub struct Check {
 struct Run<'d> {
     variable: &'static str,
     value: &'d Value,
-    budget: u64,
+    budget: Budget,
 }
 
 impl<'d> Run<'d> {
     fn new(variable: &'static str, value: &'d Value) -> Run<'d> {
-        Run { variable, value, budget: RUNTIME_BUDGET }
+        Run { variable, value, budget: Budget::new(RUNTIME_BUDGET) }
     }
 
     fn evaluate(&mut self, expression: &str, program: &'d Program) -> Result<Cel<'d>, String> {
         let variables = [(self.variable, Cel::json(self.value))];
-        let result = program.run(&variables, &mut self.budget);
+        let result = program.run_within(&variables, &mut self.budget);
+        let result = result.map_err(|limit| format!("expression '{expression}' {limit}"))?;
         result.map_err(|error| format!("expression '{expression}' resulted in error: {error}"))
     }
 

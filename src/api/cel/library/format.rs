@@ -6,9 +6,10 @@ use std::sync::LazyLock;
 use regex::{Captures, Regex};
 
 use super::{list_of, no_overload, text_of};
-use crate::functions::{Outcome, Work};
+use crate::functions::Outcome;
 use crate::types::Type;
 use crate::value::{Other, RunError, Value};
+use crate::work::Work;
 use kontiki_values::field::go_quote;
 use kontiki_values::go::url::Url;
 use kontiki_values::openapi::formats;

@@ -8,8 +8,9 @@ use semver::Version;
 
 use super::{failed, int_of, no_overload, text_of};
 use crate::authorizer::{Access, Decision};
-use crate::functions::{Outcome, Work};
+use crate::functions::Outcome;
 use crate::value::{Entries, Key, Map, Other, RunError, Text, Value};
+use crate::work::Work;
 use kontiki_values::go::url::Url;
 use kontiki_values::quantity::{Format, Quantity};
 use kontiki_values::rules::names;

@@ -5,9 +5,10 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::{failed, int_of, list_of, no_overload, operators};
-use crate::functions::{Outcome, Run, Work};
+use crate::functions::{Outcome, Run};
 use crate::types::Type;
 use crate::value::{Entries, Key, List, Map, RunError, Value};
+use crate::work::Work;
 
 pub fn first<'d>(_: &mut Work, args: &[Value<'d>]) -> Outcome<'d> {
     let found = list_of(&args[0])?.get(0).transpose()?;

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{failed, no_overload, text_of};
-use crate::functions::{Outcome, Work};
+use crate::functions::Outcome;
 use crate::value::{Other, RunError, Value};
+use crate::work::Work;
 use kontiki_values::field::go_quote;
 use kontiki_values::go;
 

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use super::{failed, int_of, no_overload};
 use crate::decl::Equality;
-use crate::functions::{Outcome, Work};
+use crate::functions::Outcome;
 use crate::moment::Moment;
 use crate::value::{self, Key, List, Map, Other, RunError, Text, Value};
+use crate::work::Work;
 use kontiki_values::go::number;
 
 /// A placeholder for functions that are compiled to separate instructions, because they don't always evaluate all

@@ -4,9 +4,13 @@
 use std::sync::Arc;
 
 use super::{failed, int_of, list_of, lists, no_overload, text_of};
-use crate::functions::{Outcome, Work};
+use crate::functions::Outcome;
 use crate::value::{RunError, Value};
-use kontiki_values::go_regex::{self, Pattern, Plan};
+use crate::work::Work;
+use kontiki_values::go_regex::Pattern;
+
+/// The steps for allocating the scratch space of a search.
+const SCRATCH_STEPS: usize = 512;
 
 pub fn contains<'d>(_: &mut Work, args: &[Value<'d>]) -> Outcome<'d> {
     Ok(Value::Bool(text_of(&args[0])?.contains(text_of(&args[1])?)))
@@ -20,21 +24,18 @@ pub fn ends_with<'d>(_: &mut Work, args: &[Value<'d>]) -> Outcome<'d> {
     Ok(Value::Bool(text_of(&args[0])?.ends_with(text_of(&args[1])?)))
 }
 
-/// Returns the regular expression of a value, to search `subject` with. Literals are cached. Other patterns
-/// can come from the same client as the subject, so the worst case of the search is counted.
+/// Returns the regular expression of a value, to search `subject` with.
 fn regex(work: &mut Work, pattern: &Value<'_>, subject: &str) -> Result<Arc<Pattern>, RunError> {
-    if let Value::Pattern(pattern) = pattern {
-        return go_regex::cached(&pattern.text).map_err(RunError::new);
+    if let Value::Pattern(literal) = pattern {
+        return work.pattern(&literal.text);
     }
-    let text = text_of(pattern)?;
-    work.copy(text.len())?;
-    // The work counts even if the expression is refused, because a loop can continue after an error.
-    let mut steps = 0;
-    let plan = Plan::new(text, &mut steps);
-    work.visit(steps)?;
-    let plan = plan.map_err(RunError::new)?;
-    work.visit(plan.effort.compilation.saturating_add(plan.effort.states.saturating_mul(subject.len())))?;
-    plan.compile().map(Arc::new).map_err(RunError::new)
+
+    // Other patterns can come from the same client as the subject, so assume the worst case. Such a search also leaves
+    // megabytes of scratch space behind. A clone shares the automaton, but keeps that space out of the cache.
+    let cached = work.pattern(text_of(pattern)?)?;
+    work.visit(cached.max_search_steps(subject).saturating_add(SCRATCH_STEPS))?;
+    work.read(cached.bytes())?;
+    Ok(Arc::new(Pattern::clone(&cached)))
 }
 
 pub fn matches<'d>(work: &mut Work, args: &[Value<'d>]) -> Outcome<'d> {

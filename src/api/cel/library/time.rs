@@ -3,9 +3,10 @@
 use jiff::tz::TimeZone;
 
 use super::{failed, no_overload, text_of};
-use crate::functions::{Outcome, Work};
+use crate::functions::Outcome;
 use crate::moment::{self, Local, Moment, SECOND};
 use crate::value::{RunError, Value};
+use crate::work::Work;
 use kontiki_values::time;
 
 pub fn to_duration<'d>(_: &mut Work, args: &[Value<'d>]) -> Outcome<'d> {
