@@ -59,7 +59,7 @@ pub fn manage(
         }
         _ => managed::update(write, old, object),
     }
-    // As in kube-apiserver, an update ignores managers whose version a webhook fails to convert to.
+    // As in kube-apiserver, an update succeeds even if a webhook fails to convert to a manager's version.
     converter.finish().map(drop)
 }
 

@@ -201,12 +201,15 @@ fn track(write: Write<'_>, live: Option<&Value>, object: &Value, managed: &mut V
     Some(())
 }
 
+/// Whether a CRD defines the kind in this version, served or not.
+fn is_crd_version(write: Write<'_>, api_version: &str, kind: &str) -> bool {
+    write.versions.node(api_version, kind).is_some_and(|node| node.def().embedded_resource)
+}
+
 /// Adapts the entries of a custom resource to a CRD that has since made lists or maps atomic. The schemas of built-in
 /// kinds rarely change, so their entries are only updated where a write changes something.
 fn reconcile_with_crd(write: Write<'_>, kind: &str, managed: &mut [Value]) {
-    let is_custom_resource =
-        write.versions.node(write.api_version, kind).is_some_and(|node| node.def().embedded_resource);
-    if !is_custom_resource {
+    if !is_crd_version(write, write.api_version, kind) {
         return;
     }
     for entry in managed {
@@ -256,7 +259,9 @@ fn changes<'w>(write: Write<'w>, live: Option<&Value>, new: &Value, managed: &mu
     let mut in_other_versions: HashMap<String, Option<Comparison>> = HashMap::new();
     for version in managed.iter().map(|entry| entry.text_at(&["apiVersion"])) {
         if version != api_version && !in_other_versions.contains_key(version) {
-            in_other_versions.insert(version.to_owned(), compare_in(version));
+            // If a CRD still has the version, only its webhook has failed, and the entries keep their fields.
+            let unchanged = || is_crd_version(write, version, new.text_at(&["kind"])).then(Comparison::default);
+            in_other_versions.insert(version.to_owned(), compare_in(version).or_else(unchanged));
         }
     }
     let changes = Changes { api_version, in_request_version, in_other_versions };
