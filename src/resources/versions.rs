@@ -3,7 +3,7 @@
 //!
 //! JSON in the storage version is the stored bytes. Other representations are encoded once and cached with the record,
 //! as long as the cache has room and they are used. A list of all pods in protobuf, or the same event for a thousand watches, is then a
-//! copy.
+//! copy. docs/design/derived.md lists the inputs of each cached value.
 
 mod cache;
 mod listed;
@@ -12,7 +12,6 @@ mod shared_calls;
 use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use bytes::Bytes;
 use kontiki_api::codec::partial::without_managed_fields;
@@ -30,7 +29,7 @@ use kontiki_store::decode_stored;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value};
 
-use self::cache::{Content, Form, insert};
+use self::cache::{Content, Form, MessageLength, insert};
 pub use self::cache::{Derived, Slot, evict_idle, limit_cache};
 pub use self::listed::{Item, Listed};
 #[allow(deprecated)]
@@ -185,6 +184,11 @@ pub fn has_converter(resource: &Resource) -> bool {
     resource.definition().is_some_and(|definition| matches!(definition.conversion, Conversion::Webhook(_)))
 }
 
+/// Returns a copy of a resource for which nothing is cached, so that its webhook converts every object afresh.
+pub(super) fn uncached(resource: &Resource) -> Arc<Resource> {
+    Arc::new(resource.clone())
+}
+
 /// Maximum number of objects in a batch.
 const MAX_BATCH_OBJECTS: usize = 500;
 /// Maximum size of these objects, in bytes. A larger object has a batch of its own.
@@ -296,8 +300,11 @@ pub(super) async fn convert_answer(request: &Request, answer: Answer<Kept>) -> R
             }
             Ok(Answer::List(list))
         }
-        Answer::Object { code, object: Object::Stored(source) } => {
-            let converted = prepare(callouts, resource, vec![source.clone()]).await?;
+        Answer::Object { code, object: Object::Stored(source) } if has_converter(resource) => {
+            // The client may write the object back, and the webhook may have been upgraded since any earlier call
+            // began. Without its record, the object is neither looked up in the cache nor in the calls in flight.
+            source.check()?;
+            let converted = prepare(callouts, resource, vec![Source::Written(source.stored())]).await?;
             let object = match converted.first() {
                 Some(derived) => Object::Made(serde_json::from_slice(derived.bytes()).unwrap_or_default()),
                 None => Object::Stored(source),
@@ -366,13 +373,13 @@ fn encode_message<E: Display>(
         message.map_err(|error| ApiError::internal(error.to_string()))?
     };
     if let Some(length) = source.slot().and_then(|slot| message_length(resource, slot, form)) {
-        length.store(message.len() as u32, Relaxed);
+        length.set(resource.node().release(), message.len());
     }
     Ok(message.into())
 }
 
 /// The cell that caches a message's length. `None` unless the resource is built in and in its storage version.
-fn message_length<'s>(resource: &Resource, slot: &'s Slot, form: Form) -> Option<&'s AtomicU32> {
+fn message_length<'s>(resource: &Resource, slot: &'s Slot, form: Form) -> Option<&'s MessageLength> {
     is_stored_form(resource).then(|| slot.message_length(form))
 }
 
@@ -496,7 +503,8 @@ pub(super) fn custom_fields_of(resource: &Arc<Resource>, record: &Kept) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use kontiki_api::discovery::Registry;
+    use kontiki_api::discovery::{Registry, all_versions};
+    use kontiki_api::release::Release;
 
     use super::*;
     use kontiki_base::fixtures;
@@ -526,6 +534,22 @@ mod tests {
         assert!(row.starts_with(br#"{"cells":["p","0/1","Running""#), "{}", String::from_utf8_lossy(&row));
         let slot = source.slot().unwrap();
         assert!(slot.find(&pods, Form::Row).is_some() && slot.find(&pods, Form::Json).is_none());
+    }
+
+    #[test]
+    fn message_lengths_follow_the_kubernetes_version() {
+        // Kubernetes 1.34 lacks the field in this spec.
+        let driver = r#"{"kind":"CSIDriver","apiVersion":"storage.k8s.io/v1","metadata":{"name":"d"},"spec":{"serviceAccountTokenInSecrets":true}}"#;
+        let source = Source::Record(record(driver));
+        let lengths = [Release::V1_35, Release::V1_34, Release::V1_36].map(|release| {
+            let drivers = all_versions(release).find("storage.k8s.io", "v1", "csidrivers").unwrap();
+            let cached = message_length(drivers, source.slot().unwrap(), Form::Message).unwrap();
+            assert_eq!(cached.get(release), 0);
+            let length = message(drivers, &source).unwrap().bytes().len();
+            assert_eq!(cached.get(release), length);
+            length
+        });
+        assert!(lengths[0] > lengths[1], "{lengths:?}");
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub struct Params {
 struct VersionedKey {
     key: Key,
     api_version: String,
+    /// Identifies the compiled CRD that has pruned, defaulted and converted a custom resource.
+    crd_version_number: Option<u64>,
 }
 
 impl HeapSize for VersionedKey {
@@ -103,12 +105,18 @@ impl Params {
     /// Returns a parameter as expressions see it.
     pub fn object(&self, param: &Param, subject: &Subject<'_>) -> Decided<Arc<Value>> {
         let Param { record, resource } = param;
-        let key = VersionedKey { key: record.key().clone(), api_version: resource.api_version() };
+        let crd_version_number = resource.custom().map(|version| version.number);
+        let key = VersionedKey { key: record.key().clone(), api_version: resource.api_version(), crd_version_number };
         if let Some((_, object)) = self.cache.get(&key).filter(|(revision, _)| *revision == record.modified()) {
             return Ok(object);
         }
+
         let record = &record.open();
-        let object = Arc::new(subject.request.converter().to_version(resource, kontiki_store::decode_stored(record)?)?);
+        let mut stored = kontiki_store::decode_stored(record)?;
+        if let Some(definition) = resource.definition() {
+            definition.refresh(&mut stored);
+        }
+        let object = Arc::new(subject.request.converter().to_version(resource, stored)?);
         self.cache.put(key, (record.modified, object.clone()));
         Ok(object)
     }
@@ -124,7 +132,8 @@ mod tests {
         let params = Params::new(4 * PARAM_BYTES);
         let object = Arc::new(Value::from(" ".repeat(PARAM_BYTES)));
         let sizes = (0..5).map(|n| {
-            params.cache.put(VersionedKey { key: n.to_string().into(), api_version: "v1".into() }, (1, object.clone()));
+            let key = VersionedKey { key: n.to_string().into(), api_version: "v1".into(), crd_version_number: None };
+            params.cache.put(key, (1, object.clone()));
             params.cache.size() / PARAM_BYTES as u64
         });
         assert_eq!(sizes.collect::<Vec<_>>(), [1, 2, 3, 3, 3]);

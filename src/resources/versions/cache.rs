@@ -11,11 +11,13 @@ use std::time::Instant;
 use bytes::Bytes;
 use kontiki_api::cache::{self, Managed, SWEEP_INTERVAL, Size, allocation_bytes, budgets};
 use kontiki_api::discovery::Resource;
+use kontiki_api::release::Release;
 use kontiki_api::table::Row;
 use kontiki_limits::{MemoryLimit, compute};
 use parking_lot::Mutex;
 use rand::Rng;
 
+use super::has_converter;
 use crate::metrics::METRICS;
 
 /// Overhead of a cache entry, in bytes.
@@ -56,14 +58,14 @@ pub(super) enum Content {
     Fields(Vec<String>),
 }
 
-/// A cached representation of an object for a resource. When a definition changes, it gets new resources, so old
-/// entries are no longer used.
+/// A cached representation of an object for a resource. Each version of a CRD and each Kubernetes version has its own
+/// resources, so old entries are no longer used after a change.
 pub struct Derived {
     resource: Arc<Resource>,
     form: Form,
     content: Content,
     size: usize,
-    /// The number of [`SWEEP_INTERVAL`]s since the entry was last used.
+    /// The number of [`SWEEP_INTERVAL`]s since the entry was created or renewed by [`Slot::find`].
     idle: AtomicU8,
 }
 
@@ -97,17 +99,35 @@ impl Derived {
     }
 }
 
+/// The length of a protobuf message, and the Kubernetes version whose schema has encoded it. They share 32 bits, because
+/// every record has two of these.
+#[derive(Default)]
+pub(super) struct MessageLength(AtomicU32);
+
+impl MessageLength {
+    /// Returns the length in this Kubernetes version, or 0 if it is unknown.
+    pub fn get(&self, release: Release) -> usize {
+        let packed = self.0.load(Relaxed) as usize;
+        if packed % Release::ALL.len() == release.index() { packed / Release::ALL.len() } else { 0 }
+    }
+
+    pub fn set(&self, release: Release, length: usize) {
+        let packed = length * Release::ALL.len() + release.index();
+        self.0.store(u32::try_from(packed).unwrap_or(0), Relaxed);
+    }
+}
+
 /// The cached representations of one object.
 #[derive(Default)]
 pub struct Slot {
     entries: Mutex<Vec<Weak<Derived>>>,
-    whole_message_length: AtomicU32,
-    metadata_message_length: AtomicU32,
+    whole_message_length: MessageLength,
+    metadata_message_length: MessageLength,
 }
 
 impl Slot {
-    /// The length of the object's protobuf message in this form, or 0 if unknown. It survives the eviction of the message.
-    pub(super) fn message_length(&self, form: Form) -> &AtomicU32 {
+    /// The length of the object's protobuf message in this form. It survives the eviction of the message.
+    pub(super) fn message_length(&self, form: Form) -> &MessageLength {
         if form == Form::MetadataMessage { &self.metadata_message_length } else { &self.whole_message_length }
     }
 
@@ -115,7 +135,10 @@ impl Slot {
         let entries = self.entries.lock();
         let mut alive = entries.iter().filter_map(Weak::upgrade);
         let found = alive.find(|entry| entry.form == form && Arc::ptr_eq(&entry.resource, resource))?;
-        found.idle.store(0, Relaxed);
+        // We can't see a webhook's upgrade, so its results expire however often they are used.
+        if !has_converter(resource) {
+            found.idle.store(0, Relaxed);
+        }
         Some(found)
     }
 
@@ -254,6 +277,10 @@ pub(super) fn has_room(length: usize) -> bool {
 mod tests {
     use std::time::Duration;
 
+    use kontiki_api::custom::Definition;
+    use kontiki_api::discovery::custom_resources;
+    use serde_json::json;
+
     use super::*;
     use crate::versions::tests::pods;
 
@@ -299,6 +326,21 @@ mod tests {
         cache.add(derived);
         let intervals = (0..100).find(|_| !cache.take_idle().is_empty()).unwrap();
         assert_eq!(SWEEP_INTERVAL * intervals, Duration::from_secs(180));
+    }
+
+    #[test]
+    fn results_of_webhooks_expire_although_they_are_used() {
+        let resources = custom_resources(&Arc::new(Definition::compile(&json!({"spec": {
+            "group": "g.io", "names": {"plural": "widgets", "kind": "Widget"},
+            "versions": [{"name": "v1", "served": true, "storage": true}],
+            "conversion": {"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v1"]}},
+        }}))));
+        let mut cache = Cache::new(usize::MAX);
+        let slot = Slot::default();
+        for is_hit in [false, true, false] {
+            assert_eq!(hits(&mut cache, &slot, &resources[0]), is_hit);
+            cache.take_idle();
+        }
     }
 
     #[test]

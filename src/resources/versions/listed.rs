@@ -5,7 +5,6 @@
 //! has room.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use kontiki_api::codec::protobuf::Series;
@@ -59,7 +58,7 @@ impl Listed {
             return Ok(Item::Ready(message));
         }
         let cached_length = message_length(&self.resource, selection::slot(&record), self.form);
-        let cached_length = cached_length.map(|length| length.load(Relaxed) as usize);
+        let cached_length = cached_length.map(|length| length.get(self.resource.node().release()));
         if let Some(length) = cached_length.filter(|length| *length > 0 && !has_room(*length)) {
             return Ok(Item::Later(record, length));
         }

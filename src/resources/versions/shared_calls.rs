@@ -1,4 +1,4 @@
-//! Lets concurrent reads share their calls to conversion webhooks.
+//! Lets concurrent lists and watches share their calls to conversion webhooks.
 //!
 //! The cache has an object only after the webhook has answered, but one event wakes all its watches at once. So a reader
 //! joins the calls in flight for its objects, and starts one call for the rest.
@@ -115,8 +115,8 @@ async fn outcome_of(call: &SharedCall) -> Result<Arc<CallOutcome>> {
     outcome.ok_or_else(|| ApiError::internal("the call to the conversion webhook was aborted"))
 }
 
-/// The address of the object's cache slot, which identifies the object. `None` for the response to a write, which no
-/// other reader has.
+/// The address of the object's cache slot, which identifies the object. `None` for the response to a get or a
+/// write, which is never shared.
 fn slot_address(source: &Source) -> Option<usize> {
     source.slot().map(|slot| std::ptr::from_ref(slot).addr())
 }

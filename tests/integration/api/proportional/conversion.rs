@@ -1,4 +1,4 @@
-//! Concurrent readers share their calls to a conversion webhook, but not their cancellations or errors.
+//! Lists and watches share their calls to a conversion webhook, but not their cancellations or errors. Gets share nothing.
 
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -51,9 +51,11 @@ fn readers_share_one_call_that_outlives_the_reader_who_started_it() {
             let mut watches: Vec<_> = (0..30).map(|_| watch()).collect();
             let reads = ["/a", "/a/scale", "", "?fieldSelector=spec.color%3Dred"];
             let reads = reads.map(|rest| scope.spawn(move || server.get(&format!("{CONVERTED}{rest}")).json()));
-            wait_for_readers(server, 35);
-            drop(first);
+            wait_until("both gets make their own calls", || webhook.requests() == 3);
+            // The gauge doesn't count the get of the scale.
             wait_for_readers(server, 34);
+            drop(first);
+            wait_for_readers(server, 33);
             drop(closed);
 
             let [object, scale, list, selected] = reads.map(|read| read.join().unwrap());
@@ -63,13 +65,13 @@ fn readers_share_one_call_that_outlives_the_reader_who_started_it() {
             for watch in &mut watches {
                 assert_eq!(watch.next().unwrap()["object"], object);
             }
-            assert_eq!(webhook.requests(), 1);
+            assert_eq!(webhook.requests(), 3);
 
             server.delete(&format!("{WIDGETS}/a")).ok();
             for watch in &mut watches {
                 assert_eq!(watch.next().unwrap()["type"], "DELETED");
             }
-            assert_eq!(webhook.requests(), 2);
+            assert_eq!(webhook.requests(), 4);
         });
     });
 }
@@ -83,15 +85,16 @@ fn rejected_object_fails_only_the_readers_who_need_it() {
             let closed = gate.lock().unwrap();
             let lists = [(); 3].map(|()| scope.spawn(|| server.get(CONVERTED)));
             wait_for_readers(server, 3);
-            let gets = [(); 3].map(|()| scope.spawn(|| server.get(&format!("{CONVERTED}/good"))));
+            let list_good = || server.get(&format!("{CONVERTED}?fieldSelector=metadata.name%3Dgood"));
+            let good_lists = [(); 3].map(|()| scope.spawn(list_good));
             wait_for_readers(server, 6);
             drop(closed);
 
             for list in lists {
                 assert_has(&list.join().unwrap().refusal(), &["no such color"]);
             }
-            for get in gets {
-                assert_eq!(get.join().unwrap().json()["spec"]["color"], "red");
+            for list in good_lists {
+                assert_eq!(list.join().unwrap().json()["items"][0]["spec"]["color"], "red");
             }
             assert_eq!(webhook.requests(), 2);
         });
