@@ -5,8 +5,11 @@
 //! compiled CRDs when it is next needed. A recompiled CRD gets new `Arc<Resource>` values, so pointer equality shows
 //! whether a request's resource is still current.
 
+mod read_rules;
+
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use arc_swap::ArcSwap;
 use kontiki_api::custom::Definition;
@@ -16,18 +19,20 @@ use kontiki_api::field::{Errors, Path};
 use kontiki_api::kinds::apiextensions::status::is_established;
 use kontiki_api::object::Fields;
 pub use kontiki_base::protocol::DEFINITIONS;
-use kontiki_storage::{Condition, Key, Record, Revision, Store, View};
+use kontiki_storage::{Compacted, Condition, Key, Record, Revision, Store, View};
 use kontiki_store::decode_stored;
 use kontiki_store::informer::{Index, Informer};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
+use self::read_rules::ReadRules;
 use crate::release::{Choices, Releases};
 use crate::settings::Settings;
 
 /// Keeps the registry up to date with the CustomResourceDefinitions.
 pub struct Types {
+    store: Store,
     releases: Arc<Releases>,
     definitions: Arc<Informer<CrdIndex>>,
     current: ArcSwap<Snapshot>,
@@ -68,8 +73,18 @@ struct CompiledCrd {
     version: CrdVersion,
     resources: Vec<Arc<Resource>>,
     state: State,
-    /// Canceled when the entry is dropped.
-    retired: CancellationToken,
+    /// Shared with the earlier compilations that had the same rules.
+    read_rules: Arc<ReadRules>,
+    retirement: Arc<Retirement>,
+}
+
+/// Tells watches that a compiled CRD is no longer current.
+#[derive(Default)]
+pub(crate) struct Retirement {
+    /// Canceled when the CRD is replaced or deleted.
+    pub token: CancellationToken,
+    /// Whether this was the CRD's last version before its deletion. Set under the lock of the index.
+    was_deleted: AtomicBool,
 }
 
 impl CompiledCrd {
@@ -80,7 +95,7 @@ impl CompiledCrd {
 
 impl Drop for CompiledCrd {
     fn drop(&mut self) {
-        self.retired.cancel();
+        self.retirement.token.cancel();
     }
 }
 
@@ -116,14 +131,20 @@ impl Index for CrdIndex {
             return;
         }
 
+        let read_rules = ReadRules::new(record, &object);
+        let read_rules = match self.by_key.get(&record.key) {
+            Some(previous) if previous.read_rules.is_same_as(&read_rules) => previous.read_rules.clone(),
+            _ => Arc::new(read_rules),
+        };
         let resources = custom_resources(&Arc::new(Definition::compile(&object)));
-        self.by_key
-            .insert(record.key.clone(), CompiledCrd { version, resources, state, retired: CancellationToken::new() });
+        let compiled = CompiledCrd { version, resources, state, read_rules, retirement: Arc::default() };
+        self.by_key.insert(record.key.clone(), compiled);
         self.generation += 1;
     }
 
     fn remove(&mut self, _table: &str, key: &Key) {
-        if self.by_key.remove(key).is_some() {
+        if let Some(entry) = self.by_key.remove(key) {
+            entry.retirement.was_deleted.store(true, Relaxed);
             self.generation += 1;
         }
     }
@@ -151,6 +172,7 @@ impl Types {
         let served = releases.current();
         let first = Snapshot { generation: 0, gates: served.chosen.gates, registry: served.builtin.clone() };
         Types {
+            store: store.clone(),
             current: ArcSwap::from_pointee(first),
             releases,
             definitions: Informer::start(store, stopping),
@@ -249,23 +271,43 @@ impl Types {
         }
     }
 
-    /// Whether another definition has replaced that of a resource. A watch then sends no more events, because it would
-    /// prune their new fields. The watch of a deleted definition still sends the deletions of its objects.
+    /// Whether another definition has replaced that of a resource. False if the definition has been deleted.
     pub fn is_replaced(&self, resource: &Arc<Resource>) -> bool {
         resource.custom().is_some() && self.read_entry(resource, |entry| !entry.has(resource)) == Some(true)
     }
 
     /// Returns a token that is canceled once the definition of a resource has been replaced or deleted.
     pub fn retired(&self, resource: &Arc<Resource>) -> CancellationToken {
-        if resource.custom().is_none() {
-            return CancellationToken::new();
+        self.retirement(resource).map(|retirement| retirement.token.clone()).unwrap_or_default()
+    }
+
+    /// Returns the retirement of the CRD that a resource was compiled from, or `None` for a built-in resource.
+    pub(crate) fn retirement(&self, resource: &Arc<Resource>) -> Option<Arc<Retirement>> {
+        resource.custom()?;
+        let current = self.read_entry(resource, |entry| entry.has(resource).then(|| entry.retirement.clone()));
+        Some(current.flatten().unwrap_or_else(|| {
+            let retirement = Retirement::default();
+            retirement.token.cancel();
+            Arc::new(retirement)
+        }))
+    }
+
+    /// Whether objects may have been written with a newer CRD than that of the resource. Unlike [`Self::is_replaced`],
+    /// this stays true after the newer CRD has been deleted.
+    pub(crate) fn is_superseded(&self, resource: &Arc<Resource>, retirement: &Retirement) -> bool {
+        self.read_entry(resource, |entry| !entry.has(resource)).unwrap_or_else(|| !retirement.was_deleted.load(Relaxed))
+    }
+
+    /// Checks that events alone can update a client that has the resource's objects as of `revision`.
+    ///
+    /// # Errors
+    /// A later change to the CRD may have altered how unchanged objects read.
+    pub(crate) async fn check_resumable(&self, resource: &Resource, revision: Revision) -> Result<(), Compacted> {
+        let read_rules = resource.custom().and_then(|_| self.read_entry(resource, |entry| entry.read_rules.clone()));
+        match read_rules {
+            Some(read_rules) => read_rules.check_unchanged_since(&self.store, revision).await,
+            None => Ok(()),
         }
-        let current = self.read_entry(resource, |entry| entry.has(resource).then(|| entry.retired.clone()));
-        current.flatten().unwrap_or_else(|| {
-            let retired = CancellationToken::new();
-            retired.cancel();
-            retired
-        })
     }
 
     /// Returns a condition that fails if the definition of a custom type has changed since the type was compiled.

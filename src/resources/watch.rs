@@ -2,6 +2,9 @@
 //!
 //! A watch is a position in a feed that all watches of the same topic share, and has no queue of its own. Revisions
 //! come from the log, so a client can resume a watch from the same revision on any other replica.
+//!
+//! A watch of custom resources ends when their CRD changes, and sends no event or bookmark from after that change. If
+//! the change affects how objects read, the client can't resume, and lists them again (docs/design/derived.md).
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -27,6 +30,7 @@ use super::feeds::Follower;
 use super::list::{self, Options, Version};
 use super::{Answer, Context, Request};
 use crate::metrics::METRICS;
+use crate::registry::Retirement;
 use crate::selection::{Change, Selection};
 
 /// Interval between bookmarks, for clients that request them.
@@ -85,8 +89,8 @@ pub struct Watch {
     deadline: Instant,
     /// Canceled when the replica stops serving, or sends its clients away.
     dismissed: CancellationToken,
-    /// Canceled when the resource's CRD changes or is deleted. `None` for built-in resources.
-    retired: Option<CancellationToken>,
+    /// Signals that the resource's CRD has changed or was deleted. `None` for built-in resources.
+    retirement: Option<Arc<Retirement>>,
     /// Stays armed between events. `None` before the first wait and after it has fired.
     alarm: Option<WhenWoken<'static, Alarm>>,
     context: Arc<Context>,
@@ -119,21 +123,31 @@ enum Source {
 /// Handles a watch request: selects the initial objects if the client wants them, and subscribes to later events.
 pub async fn watch(request: &mut Request) -> Result<Answer> {
     let began = Instant::now();
-    let options = Options::read(request)?;
+    let mut options = Options::read(request)?;
     let query = &request.query;
     let timeout = list::number(query, "timeoutSeconds")?;
     let send_initial_events = options.initial_events;
     let bookmarks = query.flag("allowWatchBookmarks");
     let resource_version = query.text("resourceVersion");
-    let context = &request.context;
-    let store = context.replica.store();
-    let settings = &context.settings;
 
     // Subscribe before taking the view, so that no revision in between is missed.
-    let applied = store.revisions();
+    let applied = request.context.replica.store().revisions();
     let revision = list::uint("resourceVersion", if resource_version.is_empty() { "0" } else { resource_version })
         .map_err(ApiError::bad_request)?;
     let sends_initial_objects = send_initial_events.unwrap_or(revision == 0);
+    let view = match (resource_version, revision) {
+        ("", _) => Some(list::view(request, Version::Latest).await),
+        (_, 0) => Some(list::view(request, Version::Any).await),
+        _ if sends_initial_objects => Some(list::view(request, Version::NotOlderThan(revision)).await),
+        _ => None,
+    };
+    // The schema must be at least as new as the view.
+    if request.renew_resource()? {
+        options = Options::read(request)?;
+    }
+
+    let context = &request.context;
+    let settings = &context.settings;
     let topic = options.selection.topic(&request.resource);
     let subscribe =
         |after| match context.feeds.follow_topic(Owner::user(&request.user), &request.resource, topic, after) {
@@ -142,31 +156,26 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         };
 
     let mut selection = options.selection;
-    let (initial, after, source) = if sends_initial_objects || revision == 0 {
-        let version = match (resource_version, revision) {
-            ("", _) => Version::Latest,
-            (_, 0) => Version::Any,
-            _ => Version::NotOlderThan(revision),
-        };
-        match list::view(request, version).await {
-            Ok(view) => {
-                let after = view.revision();
-                let records = if sends_initial_objects {
-                    let (list, returned_selection) =
-                        list::selected(request, &view, selection, list::Start::default(), 0).await?;
-                    selection = returned_selection;
-                    list.records
-                } else {
-                    Vec::new()
-                };
-                (records, after, subscribe(after))
-            }
-            // If the revision isn't available yet, the watch itself returns the error.
-            Err(error) if revision > 0 => (Vec::new(), revision, Source::Failed(error.into())),
-            Err(error) => return Err(error),
+    let (initial, after, source) = match view {
+        Some(Ok(view)) => {
+            let after = view.revision();
+            let records = if sends_initial_objects {
+                let (list, returned_selection) =
+                    list::selected(request, &view, selection, list::Start::default(), 0).await?;
+                selection = returned_selection;
+                list.records
+            } else {
+                Vec::new()
+            };
+            (records, after, subscribe(after))
         }
-    } else {
-        (Vec::new(), revision, subscribe(revision))
+        // If the revision isn't available yet, the watch itself returns the error.
+        Some(Err(error)) if revision > 0 => (Vec::new(), revision, Source::Failed(error.into())),
+        Some(Err(error)) => return Err(error),
+        None => match context.types.check_resumable(&request.resource, revision).await {
+            Ok(()) => (Vec::new(), revision, subscribe(revision)),
+            Err(compacted) => (Vec::new(), revision, Source::Failed(too_old(compacted).into())),
+        },
     };
 
     let sends_initial_end = matches!(source, Source::Feed(_)) && bookmarks && send_initial_events == Some(true);
@@ -191,7 +200,7 @@ pub async fn watch(request: &mut Request) -> Result<Answer> {
         next_bookmark: next_bookmark(now, now + duration),
         deadline: now + duration,
         dismissed: context.dismissal.of_watch(),
-        retired: request.resource.custom().map(|_| context.types.retired(&request.resource)),
+        retirement: context.types.retirement(&request.resource),
         alarm: None,
         context: context.clone(),
     }))
@@ -252,6 +261,12 @@ impl Watch {
         self.source = Source::Failed(too_old(compacted).into());
     }
 
+    /// Whether the resource has a newer CRD, whose fields this watch would prune. The watch of a deleted CRD still sends
+    /// the deletions of its objects.
+    fn is_superseded(&self) -> bool {
+        self.retirement.as_ref().is_some_and(|retirement| self.context.types.is_superseded(&self.resource, retirement))
+    }
+
     /// Returns the notice for an event, or `None` if the watch selects the object neither before nor after the event.
     fn select(&mut self, event: Arc<KeptEvent>) -> Option<Notice> {
         self.comparisons += 1 + self.selection.requirements();
@@ -302,7 +317,7 @@ impl Watch {
                         self.comparisons += follower.take_indexed();
                     }
                     match next {
-                        Ok(Some(_)) if self.context.types.is_replaced(&self.resource) => self.source = Source::Ended,
+                        Ok(Some(_)) if self.is_superseded() => self.source = Source::Ended,
                         Ok(event @ Some(_)) if self.selection.needs_converter(&self.resource) => {
                             self.unconverted = event
                         }
@@ -373,7 +388,8 @@ impl Watch {
             let Source::Feed(follower) = &mut self.source else { return None };
             let alarm = self.alarm.get_or_insert_with(|| {
                 let due = if self.bookmarks { self.next_bookmark.min(self.deadline) } else { self.deadline };
-                WhenWoken::new(alarm(self.context.clone(), self.dismissed.clone(), self.retired.clone(), due))
+                let retired = self.retirement.as_ref().map(|retirement| retirement.token.clone());
+                WhenWoken::new(alarm(self.context.clone(), self.dismissed.clone(), retired, due))
             });
             let fired = poll_fn(|cx| match alarm.poll_unpin(cx) {
                 Poll::Ready(alarm) => Poll::Ready(Some(alarm)),
@@ -404,7 +420,11 @@ impl Watch {
                     if let Some(notice) = self.ready() {
                         return Some(notice);
                     }
-                    // If the type has changed, an event was left out, and a bookmark would skip it.
+                    // A bookmark would let the client resume after the CRD's change, as if it had listed since then.
+                    if self.is_superseded() {
+                        return None;
+                    }
+                    // A bookmark must not skip an unsent event.
                     if self.unconverted.is_some() || !matches!(self.source, Source::Feed(_)) {
                         continue;
                     }
