@@ -2,8 +2,11 @@
 //!
 //! This module validates the request without contacting the node: it checks that the object exists, validates the
 //! options and selects the container. `kontiki_proxy` makes the connection.
+//!
+//! Admission may change the options, so the backend's request is built from the admitted options, not from the client's URL.
 
 use http::Response;
+use http::header::UPGRADE;
 use kontiki_api::codec::canonicalize;
 use kontiki_api::error::{ApiError, Result};
 use kontiki_api::features::Gate;
@@ -42,30 +45,31 @@ pub async fn connect(request: &mut Request) -> Result<Answer> {
         return Err(ApiError::bad_request("dryRun is not supported"));
     }
 
-    admit(request).await?;
+    let options = admitted_options(request).await?;
     let response = match &*request.info.subresource {
-        "proxy" => proxy(request, *client).await,
-        _ => stream(request, *client).await,
+        "proxy" => proxy(request, options.text_at(&["path"]), *client).await,
+        _ => stream(request, &options, *client).await,
     };
     response.map(Answer::Response)
 }
 
-/// Runs admission on the connection options. The view is up to date, so that a lagging replica doesn't apply old
-/// policies.
-async fn admit(request: &mut Request) -> Result<()> {
-    let options = options(request)?;
+/// Runs admission, and returns the connection options that it approved. The view is up to date, so that a lagging replica
+/// doesn't apply old policies.
+async fn admitted_options(request: &mut Request) -> Result<Value> {
+    let options = requested_options(request)?;
     let view = request.fresh_view().await?;
     let write = admission::Write { operation: Operation::Connect, old: None };
     let admit = |request: &mut Request| {
         let mut options = options.clone();
         admission::mutate(request, &view, write, &mut options)?;
-        admission::validate(request, &view, write, &options).map(drop)
+        admission::validate(request, &view, write, &options)?;
+        Ok(options)
     };
     request.decide(admit).await
 }
 
 /// Converts the query to an object of the subresource's kind, such as `PodExecOptions` or `ServiceProxyOptions`.
-fn options(request: &Request) -> Result<Value> {
+fn requested_options(request: &Request) -> Result<Value> {
     let kind = request.subresource().map(|subresource| &subresource.kind).ok_or_else(ApiError::unknown_path)?;
     let node = schema::builtin().kind(&kind.group, &kind.version, &kind.kind);
     let query = &request.query;
@@ -74,12 +78,9 @@ fn options(request: &Request) -> Result<Value> {
         let name = &*field.name;
         let value: Value = match (name, query.get(name)) {
             ("path", _) => proxied_path(&request.info).into(),
-            (_, None) => continue,
+            ("kind" | "apiVersion", _) | (_, None) => continue,
             ("command", _) => query.all(name).collect::<Vec<_>>().into(),
-            ("ports", _) => {
-                let ports = query.all(name).flat_map(|ports| ports.split(','));
-                ports.filter_map(|port| port.parse::<i64>().ok()).collect()
-            }
+            ("ports", _) => parse_ports(query.all(name))?.into(),
             ("stdin" | "stdout" | "stderr" | "tty", _) => query.flag(name).into(),
             (_, Some(text)) => text.into(),
         };
@@ -107,9 +108,9 @@ async fn read_pod<T: Send + 'static>(
 
 /// Returns the pod's node name (empty if it is unscheduled) and the selected container. The container has its own
 /// `Result`, because port forwarding needs none.
-async fn locate(request: &Request, view: &View) -> Result<(String, Result<String>)> {
+async fn locate(request: &Request, view: &View, container: &str) -> Result<(String, Result<String>)> {
     let name = request.name().to_owned();
-    let wanted = request.query.text("container").to_owned();
+    let wanted = container.to_owned();
     let read = move |pod: &Value| {
         Ok((pod.text_at(&["spec", "nodeName"]).to_owned(), select_container(pod, &name, &wanted).map(str::to_owned)))
     };
@@ -121,7 +122,7 @@ async fn logs(request: &Request, client: ClientRequest) -> Result<Option<Respons
     let parameters = log_parameters(request)?;
     let view = request.fresh_view().await?;
     let name = request.name();
-    let (node, container) = locate(request, &view).await?;
+    let (node, container) = locate(request, &view, request.query.text("container")).await?;
     let container = container?;
     if node.is_empty() {
         return Ok(None);
@@ -190,34 +191,26 @@ fn log_parameters(request: &Request) -> Result<Vec<(&'static str, String)>> {
 }
 
 /// Exec, attach and port forwarding, which upgrade the connection from HTTP to another protocol.
-async fn stream(request: &Request, client: ClientRequest) -> Result<Response<Body>> {
-    let query = &request.query;
+async fn stream(request: &Request, options: &Value, client: ClientRequest) -> Result<Response<Body>> {
     let name = request.name();
     let subresource = &*request.info.subresource;
-    let ports = match subresource {
-        "portforward" => parse_ports(query.all("ports"))?,
-        _ => String::new(),
-    };
     authorize_create(request).await?;
     let view = request.fresh_view().await?;
-    let (node, container) = locate(request, &view).await?;
+    let (node, container) = locate(request, &view, options.text_at(&["container"])).await?;
 
     let namespace = request.namespace();
     let mut parameters = Vec::new();
     let mut streams = Streams::default();
     let path = if subresource == "portforward" {
+        let ports: Vec<String> = options.list_at(&["ports"]).iter().map(Value::to_string).collect();
         if !ports.is_empty() {
-            parameters.push(("port", ports));
+            parameters.push(("port", ports.join(",")));
         }
         format!("/portForward/{namespace}/{name}")
     } else {
         let container = container?;
-        streams = Streams {
-            stdin: query.flag("stdin"),
-            stdout: query.flag("stdout"),
-            stderr: query.flag("stderr"),
-            tty: query.flag("tty"),
-        };
+        let flag = |name: &str| options.bool_at(&[name]).unwrap_or_default();
+        streams = Streams { stdin: flag("stdin"), stdout: flag("stdout"), stderr: flag("stderr"), tty: flag("tty") };
         for (parameter, wanted) in
             [("input", streams.stdin), ("output", streams.stdout), ("error", streams.stderr), ("tty", streams.tty)]
         {
@@ -225,9 +218,8 @@ async fn stream(request: &Request, client: ClientRequest) -> Result<Response<Bod
                 parameters.push((parameter, "1".to_owned()));
             }
         }
-        if subresource == "exec" {
-            parameters.extend(query.all("command").map(|word| ("command", word.to_owned())));
-        }
+        let command = options.list_at(&["command"]).iter().map(|word| word.as_str().unwrap_or_default());
+        parameters.extend(command.map(|word| ("command", word.to_owned())));
         format!("/{subresource}/{namespace}/{name}/{container}")
     };
 
@@ -269,20 +261,20 @@ async fn authorize_create(request: &Request) -> Result<()> {
 }
 
 /// Parses the `ports` parameters of a query as kubelets do. Each parameter has one or more ports.
-fn parse_ports<'q>(values: impl Iterator<Item = &'q str>) -> Result<String> {
+fn parse_ports<'q>(values: impl Iterator<Item = &'q str>) -> Result<Vec<u16>> {
     let mut ports = Vec::new();
     for text in values.flat_map(|value| value.split(',')) {
         let is_numeric = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let port = text.parse::<u16>().ok().filter(|_| is_numeric);
         let why = if is_numeric { "value out of range" } else { "invalid syntax" };
         let message = || format!("cannot convert to []int32: strconv.ParseUint: parsing {}: {why}", go_quote(text));
-        ports.push(port.ok_or_else(|| ApiError::bad_request(message()))?.to_string());
+        ports.push(port.ok_or_else(|| ApiError::bad_request(message()))?);
     }
-    Ok(ports.join(","))
+    Ok(ports)
 }
 
 /// Proxies the request to a node, a pod or a pod behind a service.
-async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body>> {
+async fn proxy(request: &Request, admitted_path: &str, client: ClientRequest) -> Result<Response<Body>> {
     let id = request.name();
     let Some((scheme, name, port)) = parse_proxy_target(id) else {
         let kind = &request.resource.singular;
@@ -318,8 +310,11 @@ async fn proxy(request: &Request, client: ClientRequest) -> Result<Response<Body
         }
     };
 
+    // As in kube-apiserver, a plain request keeps the client's trailing slash, even if admission has replaced the path.
+    let keeps_slash = request.info.path.ends_with('/') && !client.headers.contains_key(UPGRADE);
+    let path = absolute_path(admitted_path, keeps_slash || admitted_path.ends_with('/'));
     let query = client.uri.query().unwrap_or_default().to_owned();
-    let target = Destination { via, scheme, authority, path: proxied_path(&request.info), query };
+    let target = Destination { via, scheme, authority, path, query };
     backends.forward(client, target, &proxy_prefix(&request.info)).await
 }
 
@@ -349,16 +344,21 @@ fn proxy_prefix(info: &RequestInfo) -> String {
 
 /// Returns the path after `/proxy`, with dot segments resolved. Empty if nothing follows, not even a slash.
 fn proxied_path(info: &RequestInfo) -> String {
+    absolute_path(&info.rest, info.path.ends_with('/'))
+}
+
+/// Resolves dot segments. The result is empty or starts with a slash, so it can't become part of a URL's host.
+fn absolute_path(path: &str, has_trailing_slash: bool) -> String {
     let mut parts: Vec<&str> = Vec::new();
-    for part in info.rest.split('/') {
+    for part in path.split('/') {
         match part {
             "" | "." => {}
             ".." => drop(parts.pop()),
             part => parts.push(part),
         }
     }
-    let slash = if info.path.ends_with('/') { "/" } else { "" };
-    if info.rest.is_empty() {
+    let slash = if has_trailing_slash { "/" } else { "" };
+    if path.is_empty() {
         slash.to_owned()
     } else if parts.is_empty() {
         "/".to_owned()
@@ -451,8 +451,15 @@ mod tests {
     }
 
     #[test]
+    fn mutated_proxy_paths_become_absolute() {
+        for (path, expected) in [("", ""), ("a/b", "/a/b"), ("@host/a", "/@host/a"), ("../a", "/a"), ("//a", "/a")] {
+            assert_eq!(absolute_path(path, false), expected, "{path}");
+        }
+    }
+
+    #[test]
     fn ports_are_parsed_as_in_go() {
-        assert_eq!(parse_ports(["80,443", "8080"].into_iter()).as_deref(), Ok("80,443,8080"));
+        assert_eq!(parse_ports(["80,443", "8080"].into_iter()), Ok(vec![80, 443, 8080]));
         for (text, why) in [("x", "invalid syntax"), ("", "invalid syntax"), ("70000", "value out of range")] {
             let error = parse_ports([text].into_iter()).unwrap_err().message;
             assert_eq!(error, format!("cannot convert to []int32: strconv.ParseUint: parsing \"{text}\": {why}"));

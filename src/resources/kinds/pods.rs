@@ -15,7 +15,7 @@ use kontiki_api::object::Fields;
 use kontiki_api::schema::{self, Node};
 use kontiki_api::time;
 use kontiki_outgoing::external::Undecided;
-use kontiki_storage::{Condition, Record, View};
+use kontiki_storage::{Condition, Record, Transaction, View};
 use kontiki_store::{checked_key, decode_stored};
 use serde_json::{Value, json};
 
@@ -122,41 +122,52 @@ pub async fn eviction(request: &mut Request) -> Result<Answer> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
     let mut eviction = decode_body(request, &options)?;
     fields::manage(request, &options, Strategy::Main, None, &mut eviction).map_err(Undecided::into_error)?;
-    check_name(request, &eviction)?;
-    let raw_options = delete_options(&eviction, request.query.all("dryRun").collect())?;
-    let dry_run = !raw_options.list_at(&["dryRun"]).is_empty();
-    // Errors in the delete options are returned when the deletion starts.
-    let delete = DeleteOptions::from_value(&raw_options);
 
     // The budget is updated before the pod is deleted, in a separate write. If this replica stops in between, the
     // disruption controller restores the budget when it sees no deletion. Whether a budget applies depends on the state
     // of the pod. If none does, the pod is deleted at once, on condition that it hasn't changed.
+    let mut delete = DeleteOptions::default();
     let mut has_spent_budget = false;
     let mut next = Next::Nothing;
-    let mut answer = commit_builtin(request, dry_run, |request, view| {
+    let mut answer = commit_builtin(request, options.dry_run, |request, view| {
         let write = admission::Write { operation: Operation::Create, old: None };
         let mut eviction = eviction.clone();
         let mutation_effects = admission::mutate(request, view, write, &mut eviction)?;
+        check_name(request, &eviction)?;
+        let admitted_options = delete_options(&eviction, request.query.all("dryRun").collect())?;
+        // As in kube-apiserver, validating admission sees the query's `dryRun` in the eviction's own options.
+        if let Some(own_options) = eviction.get_mut("deleteOptions") {
+            own_options.clone_from(&admitted_options);
+        }
         let validation_effects = admission::validate(request, view, write, &eviction)?;
 
         let (record, pod) = find_pod(request, view)?;
         let budget = if policy::disrupts_nothing(&pod) { None } else { spend_budget(request, view, &pod)? };
-        let delete = delete.as_ref().map_err(ApiError::clone)?;
+        delete = DeleteOptions::from_value(&admitted_options)?;
         delete.check("", "Pod", &pod)?;
+        // The later writes skip admission, so they must not delete a new pod of the same name.
+        delete.uid = Some(pod.text_at(&["metadata", "uid"]).to_owned());
+
         has_spent_budget = budget.is_some();
         let mut plan = match budget {
             Some(plan) => plan,
-            None => evict(request, &record, pod, delete, &mut next)?,
+            None => evict(request, &record, pod, &delete, &mut next)?,
         };
         plan.join(mutation_effects);
         plan.join(validation_effects);
+        // Some webhooks delay an eviction by turning it into a dry run.
+        if delete.dry_run {
+            plan.transaction = Transaction::default();
+        }
         Ok(plan)
     })
     .await?;
+    if delete.dry_run {
+        return Ok(answer);
+    }
 
-    let mut delete = delete?;
     if has_spent_budget {
-        answer = commit_builtin(request, dry_run, |request, view| {
+        answer = commit_builtin(request, false, |request, view| {
             let (record, pod) = find_pod(request, view)?;
             delete.check("", "Pod", &pod)?;
             Ok(evict(request, &record, pod, &delete, &mut next)?)
@@ -164,10 +175,11 @@ pub async fn eviction(request: &mut Request) -> Result<Answer> {
         .await?;
     }
 
-    if next == Next::Remove && !dry_run {
+    if next == Next::Remove {
         delete.version = None;
         match delete::delete_object(request, delete).await {
-            Err(error) if error.code == 404 => {}
+            // Another client has removed the pod, and may have recreated it.
+            Err(error) if matches!(error.code, 404 | 409) => {}
             other => drop(other?),
         }
     }

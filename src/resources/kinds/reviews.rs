@@ -84,6 +84,12 @@ async fn admit(request: &mut Request, object: Value) -> Result<Value> {
         let mut object = object.clone();
         admission::mutate(request, &view, write, &mut object)?;
         validate(&request.resource.group, &request.resource.kind, &object)?;
+        // The client is authorized only for the namespace in the path, so admission can't move a local review.
+        let namespace = request.namespace();
+        if request.resource.namespaced && object.text_at(&["metadata", "namespace"]) != namespace {
+            let why = format!("spec.resourceAttributes.namespace must match namespace: {namespace}");
+            return Err(ApiError::bad_request(why).into());
+        }
         admission::validate(request, &view, write, &object)?;
         Ok(object)
     };

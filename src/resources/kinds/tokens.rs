@@ -36,18 +36,21 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
         .decide(|request| {
             let mut token_request = token_request.clone();
             admission::mutate(request, &view, write, &mut token_request)?;
+            set_defaults(&mut token_request);
             Ok(token_request)
         })
         .await?;
 
     let name = request.name().to_owned();
     let namespace = request.namespace().to_owned();
-    let sent_name = token_request.text_at(&["metadata", "name"]);
-    if !sent_name.is_empty() && sent_name != name {
-        let mut errors = Errors::default();
-        let path = Path::new("metadata");
-        errors.invalid(&path.child("name"), sent_name, "must match the service account name if specified");
-        return Err(invalid(&name, errors));
+    for (field, expected) in [("name", &name), ("namespace", &namespace)] {
+        let sent = token_request.text_at(&["metadata", field]);
+        if !sent.is_empty() && sent != expected {
+            let mut errors = Errors::default();
+            let why = format!("must match the service account {field} if specified");
+            errors.invalid(&Path::new("metadata").child(field), sent, why);
+            return Err(invalid(&name, errors));
+        }
     }
     let record = view.get(request.key()?.as_str()).ok_or_else(|| request.not_found())?;
     let account = name_and_uid(&decode_stored(record)?);
@@ -63,6 +66,7 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
     token_request.set(&["metadata", "namespace"], namespace.as_str());
     token_request.set(&["metadata", "uid"], account.uid.as_str());
     token_request.set(&["metadata", "creationTimestamp"], Time::from_unix(now).to_string());
+    token_request.set(&["status"], json!({"token": "", "expirationTimestamp": null}));
     let mut seconds = token_request.int_at(&["spec", "expirationSeconds"]).unwrap_or_default();
     validate_expiration(seconds)?;
     request.decide(|request| admission::validate(request, &view, write, &token_request)).await?;
@@ -122,11 +126,7 @@ pub async fn create(request: &mut Request) -> Result<Answer> {
 fn decode_body(request: &mut Request) -> Result<Value> {
     let options = WriteOptions::read(request, "CreateOptions", None)?;
     let resource = request.resource.clone();
-    let mut token_request = input::decode_with(request, target(&resource, "token"), &options, |token_request| {
-        if token_request.int_at(&["spec", "expirationSeconds"]).is_none() {
-            token_request.set(&["spec", "expirationSeconds"], DEFAULT_SECONDS);
-        }
-    })?;
+    let mut token_request = input::decode_with(request, target(&resource, "token"), &options, set_defaults)?;
     input::agree_on_namespace(request, &mut token_request)?;
     let write = managed::Write {
         versions: &*request.registry,
@@ -138,6 +138,12 @@ fn decode_body(request: &mut Request) -> Result<Value> {
     };
     managed::update(write, None, &mut token_request);
     Ok(token_request)
+}
+
+fn set_defaults(token_request: &mut Value) {
+    if token_request.int_at(&["spec", "expirationSeconds"]).is_none() {
+        token_request.set(&["spec", "expirationSeconds"], DEFAULT_SECONDS);
+    }
 }
 
 /// Checks the UID in a TokenRequest, if it has one. A feature gate decides whether a mismatch is an error or a warning.
