@@ -4,6 +4,7 @@
 //! layers add annotations and objects, and [`Trail::respond`] ends it. Each stage creates an event (`event`), which a queue
 //! (`delivery`) passes to a log (`file`, `chain`) and to a webhook.
 
+mod annotations;
 pub mod chain;
 pub mod config;
 mod delivery;
@@ -179,6 +180,16 @@ impl Audit {
     /// # Errors
     /// The mode is `blocking-strict`, and the first event could not be written. The request must be refused.
     pub async fn begin(&self, received: Received<'_>) -> Result<Trail> {
+        self.begin_annotated(received, &[]).await
+    }
+
+    /// Like [`Audit::begin`], with the annotations from authentication, which even the first event has.
+    #[doc(hidden)]
+    pub async fn begin_annotated(
+        &self,
+        received: Received<'_>,
+        annotations: &[(&'static str, String)],
+    ) -> Result<Trail> {
         let Some(policy) = self.policy.as_ref().filter(|_| !self.sinks.is_empty()) else {
             return Ok(Trail::default());
         };
@@ -190,6 +201,9 @@ impl Audit {
 
         let is_authenticated = received.user.is_some();
         let trail = Trail::new(self.sinks.clone(), verdict, received);
+        for (key, value) in annotations {
+            trail.annotate(*key, || value.clone());
+        }
         // Like in kube-apiserver, requests without valid credentials have only one event.
         if is_authenticated && !trail.received().await {
             AUDITED.rejected.inc();

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::annotations::Annotations;
 use super::delivery::Wait;
 use super::event::{
     AuthenticationMetadata, Event, ObjectReference, ResponseStatus, UserInfo, non_empty_or, to_embedded_json,
@@ -45,7 +46,22 @@ const MAX_SHORT_ADDRESSES: usize = 8;
 
 /// Records a request. Clones refer to the same request. The default ignores everything.
 #[derive(Clone, Default)]
-pub struct Trail(Option<Arc<RequestRecord>>);
+pub struct Trail {
+    record: Option<Arc<RequestRecord>>,
+    branch: Option<Arc<Branch>>,
+}
+
+/// The annotations of one concurrent part of a request. They are added to the request's record when the part ends.
+struct Branch {
+    record: Arc<RequestRecord>,
+    annotations: Mutex<Annotations>,
+}
+
+impl Drop for Branch {
+    fn drop(&mut self) {
+        self.record.state.lock().annotations.add_all(std::mem::take(self.annotations.get_mut()));
+    }
+}
 
 /// What is known about an audited request. Only `state` changes after the request has arrived.
 struct RequestRecord {
@@ -74,8 +90,8 @@ struct State {
     code: u16,
     request_object: Option<Bytes>,
     response_object: Option<Bytes>,
-    annotations: Vec<(Cow<'static, str>, String)>,
-    latencies: Vec<(&'static str, Duration)>,
+    annotations: Annotations,
+    latencies: BTreeMap<&'static str, Duration>,
     /// The number of [`Open`] values. The last event follows when there are none.
     open: usize,
     /// There was a panic, or the client has disconnected. No other event follows.
@@ -119,7 +135,7 @@ impl Trail {
 
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(at.elapsed());
         let time = Time { seconds: since_epoch.as_secs() as i64, micros: since_epoch.subsec_micros() };
-        Trail(Some(Arc::new(RequestRecord {
+        let record = RequestRecord {
             sinks,
             verdict,
             long_running,
@@ -132,12 +148,21 @@ impl Trail {
             received_at: at,
             received_timestamp: time.to_micro_string(),
             state: Mutex::default(),
-        })))
+        };
+        Trail { record: Some(Arc::new(record)), branch: None }
+    }
+
+    /// Returns the trail for one of several concurrent parts of the request, such as the deletions of a collection. Its
+    /// [`Trail::forget_since`] doesn't affect the annotations of the other parts.
+    #[doc(hidden)]
+    pub fn branch(&self) -> Trail {
+        let branch = self.record.clone().map(|record| Arc::new(Branch { record, annotations: Mutex::default() }));
+        Trail { record: self.record.clone(), branch }
     }
 
     /// Emits the `RequestReceived` event. Returns false if the request must be rejected because the event was lost.
     pub(super) async fn received(&self) -> bool {
-        let Some(record) = &self.0 else { return true };
+        let Some(record) = &self.record else { return true };
         let event = record.event(&mut record.state.lock(), Stage::RequestReceived);
         // No need to wait for the write: the response waits for a later event in the same queue.
         send(&record.sinks, event, Wait::Queued).await
@@ -158,24 +183,25 @@ impl Trail {
         self.annotate("authorization.k8s.io/reason", reason);
     }
 
+    /// Records that an authorizer has failed, so that there is no decision.
+    #[doc(hidden)]
+    pub fn authorization_failed(&self) {
+        self.annotate("authorization.k8s.io/reason", || "internal error".to_owned());
+    }
+
     /// Whether the request is audited.
     pub fn is_recording(&self) -> bool {
-        self.0.is_some()
+        self.record.is_some()
     }
 
     /// Adds an annotation, unless its key already has a value.
     pub fn annotate(&self, key: impl Into<Cow<'static, str>>, value: impl FnOnce() -> String) {
-        self.update(|state| {
-            let key = key.into();
-            if !state.annotations.iter().any(|(known, _)| *known == key) {
-                state.annotations.push((key, value()));
-            }
-        });
+        self.with_annotations(|annotations| annotations.add(key.into(), value));
     }
 
     /// Adds the annotation `OWNER/NAME`, whose key a user has chosen. Invalid keys are ignored with a warning.
     pub fn annotate_for(&self, owner: &str, name: &str, value: &str) {
-        if self.0.is_none() {
+        if self.record.is_none() {
             return;
         }
         let key = format!("{owner}/{name}");
@@ -195,22 +221,37 @@ impl Trail {
 
     /// The number of annotations, for [`Trail::forget_since`].
     pub fn annotations(&self) -> usize {
-        self.0.as_ref().map_or(0, |record| record.state.lock().annotations.len())
+        self.with_annotations(|annotations| annotations.count()).unwrap_or_default()
     }
 
     /// Removes all but the first `count` annotations, before the decision that added them is retried.
     pub fn forget_since(&self, count: usize) {
-        self.update(|state| state.annotations.truncate(count));
+        self.with_annotations(|annotations| annotations.truncate(count));
+    }
+
+    /// Removes the request object, before the request is decoded again with another schema.
+    #[doc(hidden)]
+    pub fn forget_request_object(&self) {
+        self.update(|state| state.request_object = None);
     }
 
     /// Records how long a part of the server took.
     pub fn took(&self, part: &'static str, time: Duration) {
-        self.update(|state| state.latencies.push((part, time)));
+        self.update(|state| *state.latencies.entry(part).or_default() += time);
+    }
+
+    /// Like [`Trail::took`], for calls that overlap. Only the slowest call counts.
+    #[doc(hidden)]
+    pub fn took_concurrently(&self, part: &'static str, time: Duration) {
+        self.update(|state| {
+            let slowest = state.latencies.entry(part).or_default();
+            *slowest = time.max(*slowest);
+        });
     }
 
     /// Records the object that the client sent. `json` is called only if the object itself is recorded.
     pub fn request_object(&self, object: &Value, json: impl FnOnce() -> Bytes) {
-        let Some(record) = &self.0 else { return };
+        let Some(record) = &self.record else { return };
         let mut state = record.state.lock();
         let text = |field: &str| object.text_at(&["metadata", field]).to_owned();
         state.object = ObjectMetadata {
@@ -239,7 +280,7 @@ impl Trail {
 
     /// Records the error that the client receives.
     pub fn fails_with(&self, error: &ApiError) {
-        let Some(record) = &self.0 else { return };
+        let Some(record) = &self.record else { return };
         let mut status = error.to_status();
         // Such errors can quote the object.
         if record.verdict.level < Level::Request && matches!(error.code, 400 | 422) && is_confidential(&record.info) {
@@ -271,7 +312,7 @@ impl Trail {
 
     /// Records the response. If the mode is blocking, waits until all events of the request are written.
     pub async fn respond(&self, code: u16) {
-        let Some(record) = &self.0 else { return };
+        let Some(record) = &self.record else { return };
         let mut events = Vec::new();
         {
             let mut state = record.state.lock();
@@ -291,7 +332,7 @@ impl Trail {
 
     /// Records that the request has ended with a panic.
     pub async fn panicked(&self, why: &str) {
-        let Some(record) = &self.0 else { return };
+        let Some(record) = &self.record else { return };
         let event = {
             let mut state = record.state.lock();
             let error = ApiError::new(500, "InternalError", format!("APIServer panic'd: {why}"));
@@ -306,7 +347,7 @@ impl Trail {
     /// Records that the client has disconnected before the response. Work that goes on holds an [`Open`] value, and can
     /// still record objects.
     pub fn aborted(&self) {
-        let Some(record) = &self.0 else { return };
+        let Some(record) = &self.record else { return };
         let mut state = record.state.lock();
         // What kube-apiserver reports if nothing was sent.
         let status = serde_json::json!({ "status": "Success", "message": "Connection closed early" });
@@ -322,11 +363,19 @@ impl Trail {
     }
 
     fn level(&self) -> Level {
-        self.0.as_ref().map_or(Level::None, |record| record.verdict.level)
+        self.record.as_ref().map_or(Level::None, |record| record.verdict.level)
+    }
+
+    /// Accesses the annotations of this trail's branch, or else of the request. Returns `None` if the request isn't audited.
+    fn with_annotations<T>(&self, access: impl FnOnce(&mut Annotations) -> T) -> Option<T> {
+        match &self.branch {
+            Some(branch) => Some(access(&mut branch.annotations.lock())),
+            None => Some(access(&mut self.record.as_ref()?.state.lock().annotations)),
+        }
     }
 
     fn update(&self, update: impl FnOnce(&mut State)) {
-        if let Some(record) = &self.0 {
+        if let Some(record) = &self.record {
             update(&mut record.state.lock());
         }
     }
@@ -337,7 +386,7 @@ pub struct Open(Trail);
 
 impl Drop for Open {
     fn drop(&mut self) {
-        let Open(Trail(Some(record))) = self else { return };
+        let Some(record) = &self.0.record else { return };
         let mut state = record.state.lock();
         state.open -= 1;
         // Without a response yet, `respond` creates the last event.
@@ -404,15 +453,11 @@ impl RequestRecord {
         if total <= SLOW_REQUEST {
             return;
         }
-        let mut parts: BTreeMap<&str, Duration> = BTreeMap::new();
-        for (part, time) in state.latencies.drain(..).chain([("total", total)]) {
-            *parts.entry(part).or_default() += time;
+        state.latencies.insert("total", total);
+        for (part, time) in &state.latencies {
+            let nanos = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
+            state.annotations.add(format!("apiserver.latency.k8s.io/{part}").into(), || print_duration(nanos));
         }
-        let annotation = |(part, time): (&str, Duration)| {
-            let time = print_duration(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
-            (Cow::Owned(format!("apiserver.latency.k8s.io/{part}")), time)
-        };
-        state.annotations.extend(parts.into_iter().map(annotation));
     }
 
     /// Builds an event that borrows from the record, and passes it to `encode`.
@@ -428,7 +473,7 @@ impl RequestRecord {
         let mut response_buffer = Vec::new();
 
         let mut annotations: BTreeMap<&str, &str> =
-            state.annotations.iter().map(|(key, value)| (&**key, truncate(value, max_bytes))).collect();
+            state.annotations.iter().map(|(key, value)| (key, truncate(value, max_bytes))).collect();
         if extent != Extent::Whole {
             annotations.insert(TRUNCATED, "true");
         }
@@ -547,6 +592,23 @@ mod tests {
         assert_eq!((&event["stage"], &event["requestObject"]), (&json!("ResponseComplete"), &json!({})));
         assert_eq!(event["responseStatus"]["message"], "Connection closed early");
         assert!(events.try_recv().is_err());
+    }
+
+    #[tokio::test]
+    async fn retry_of_one_branch_keeps_the_annotations_of_others() {
+        let (trail, mut events) = begin(Level::Metadata, SECRETS, 10_000);
+        let retried = trail.branch();
+        let checkpoint = retried.annotations();
+        retried.annotate("shared", || "discarded".to_owned());
+        trail.branch().annotate("shared", || "kept".to_owned());
+
+        retried.forget_since(checkpoint);
+        retried.annotate("own", || "retried".to_owned());
+        drop(retried);
+        trail.respond(200).await;
+
+        let annotations = &next(&mut events)["annotations"];
+        assert_eq!([&annotations["shared"], &annotations["own"]], ["kept", "retried"]);
     }
 
     #[tokio::test]

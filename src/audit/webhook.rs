@@ -91,6 +91,6 @@ fn encode_event_list<'e>(events: impl Iterator<Item = &'e [u8]>) -> Bytes {
         body.extend_from_slice(if index == 0 { b"{" } else { b",{" });
         body.extend_from_slice(event.strip_prefix(ITEM_START.as_bytes()).unwrap_or(event));
     }
-    body.extend_from_slice(b"]}");
+    body.extend_from_slice(b"]}\n");
     body.into()
 }

@@ -42,7 +42,7 @@ use super::relayed;
 use super::revocations::{Credential, LastVerification, Proof, TokenSource};
 use super::service_accounts::ServiceAccounts;
 use super::stolen_tokens::{FileTimes, TokenFile};
-use super::token_cache::TokenCache;
+use super::token_cache::{CachedToken, TokenCache};
 use super::token_webhook::TokenWebhook;
 use super::{ANONYMOUS, AUTHENTICATED, MASTERS, UNAUTHENTICATED, User, bootstrap_tokens, front_proxy, tokens};
 use crate::config::{Authentication, FrontProxy};
@@ -152,6 +152,10 @@ impl Trust {
         })
     }
 }
+
+/// The audit annotations of a token, by which administrators find the clients that use stale or legacy tokens.
+#[doc(hidden)]
+pub type AuditAnnotations = Vec<(&'static str, String)>;
 
 /// A valid token.
 pub struct Verified {
@@ -445,7 +449,8 @@ impl Authenticator {
         replica: &Replica,
         warnings: &mut Vec<String>,
     ) -> Result<Arc<User>> {
-        self.credential(peer, path, headers, replica, warnings).await.map(|credential| credential.user.clone())
+        let credential = self.credential(peer, path, headers, replica, warnings, &mut Vec::new()).await?;
+        Ok(credential.user.clone())
     }
 
     /// Like [`Authenticator::authenticate`], but returns the whole credential, so that it can be checked again later.
@@ -457,8 +462,9 @@ impl Authenticator {
         headers: &mut HeaderMap,
         replica: &Replica,
         warnings: &mut Vec<String>,
+        annotations: &mut AuditAnnotations,
     ) -> Result<Arc<Credential>> {
-        let credential = self.find(peer, path, headers, replica, warnings).await?;
+        let credential = self.find(peer, path, headers, replica, warnings, annotations).await?;
         if credential.is_revoked(&replica.store().view()) && Box::pin(is_still_revoked(&credential, replica)).await {
             tracing::debug!(address = %peer.address, user = credential.user.name, "rejected a revoked credential");
             return Err(ApiError::unauthorized());
@@ -492,7 +498,7 @@ impl Authenticator {
             }
             Proof::Token(token, _) if self.verified.get(token, std::time::Instant::now()).is_some() => false,
             Proof::Token(token, _) => matches!(
-                self.verify(token, &self.service_accounts.audiences, replica).await,
+                self.verify(token, &self.service_accounts.audiences, replica, &mut Vec::new()).await,
                 Ok(Err(Invalid { is_certain: true, .. }))
             ),
         }
@@ -506,6 +512,7 @@ impl Authenticator {
         headers: &HeaderMap,
         replica: &Replica,
         warnings: &mut Vec<String>,
+        annotations: &mut AuditAnnotations,
     ) -> Result<Arc<Credential>> {
         if let Some(user) = &peer.in_process_user {
             return Ok(user.clone());
@@ -536,10 +543,10 @@ impl Authenticator {
             return Ok(user.clone());
         }
         if let Some(token) = bearer_token(headers, warnings) {
-            return self.bearer(token, replica, warnings).await;
+            return self.bearer(token, replica, warnings, annotations).await;
         }
         if let Some(token) = websocket_token(headers)? {
-            return self.bearer(&token, replica, warnings).await;
+            return self.bearer(&token, replica, warnings, annotations).await;
         }
         // Invalid credentials are an error, not an anonymous request.
         if identity.certificate.is_none() && self.anonymous.allows(path) {
@@ -550,13 +557,19 @@ impl Authenticator {
     }
 
     /// Authenticates a bearer token, from the cache if possible.
-    async fn bearer(&self, token: &str, replica: &Replica, warnings: &mut Vec<String>) -> Result<Arc<Credential>> {
+    async fn bearer(
+        &self,
+        token: &str,
+        replica: &Replica,
+        warnings: &mut Vec<String>,
+        annotations: &mut AuditAnnotations,
+    ) -> Result<Arc<Credential>> {
         let known = self.verified.get(token, std::time::Instant::now());
         TOKENS.looked_up(known.is_some());
         let verified = match known {
             Some(verified) => verified,
             None => {
-                let verified = self.verify(token, &self.service_accounts.audiences, replica).await?;
+                let verified = self.verify(token, &self.service_accounts.audiences, replica, annotations).await?;
                 let (Verified { user, warnings, .. }, source) = verified.map_err(|invalid| {
                     tracing::debug!(error = invalid.message, "rejected a bearer token");
                     ApiError::unauthorized()
@@ -575,16 +588,16 @@ impl Authenticator {
                 // A second cache would extend the TTL of a webhook's answer.
                 let has_own_cache = matches!(source, TokenSource::Webhook);
                 let credential = Credential::of_token(user, token, source);
-                let verified = Arc::new((credential, warnings));
+                let verified = Arc::new(CachedToken { credential, warnings, annotations: std::mem::take(annotations) });
                 if !has_own_cache {
                     self.verified.insert(token, verified.clone(), std::time::Instant::now());
                 }
                 verified
             }
         };
-        let (credential, token_warnings) = &*verified;
-        warnings.extend(token_warnings.iter().cloned());
-        Ok(credential.clone())
+        warnings.extend_from_slice(&verified.warnings);
+        annotations.extend_from_slice(&verified.annotations);
+        Ok(verified.credential.clone())
     }
 
     /// Verifies a token for one of the audiences. The inner error says why the token is invalid, in the words of a
@@ -595,12 +608,12 @@ impl Authenticator {
         audiences: &[String],
         replica: &Replica,
     ) -> Result<std::result::Result<Verified, String>> {
-        Ok(self.verify(text, audiences, replica).await?.map_err(|invalid| invalid.message).and_then(
-            |(verified, source)| {
-                let credential = Credential::of_token(verified.user.clone(), text, source);
-                if credential.is_revoked(&replica.store().view()) { Err(INVALID.into()) } else { Ok(verified) }
-            },
-        ))
+        // A TokenReview's audit event describes the caller's token, not the reviewed token.
+        let verified = self.verify(text, audiences, replica, &mut Vec::new()).await?;
+        Ok(verified.map_err(|invalid| invalid.message).and_then(|(verified, source)| {
+            let credential = Credential::of_token(verified.user.clone(), text, source);
+            if credential.is_revoked(&replica.store().view()) { Err(INVALID.into()) } else { Ok(verified) }
+        }))
     }
 
     /// Like [`Authenticator::token`], without checking revocations. Also returns where the token comes from.
@@ -609,6 +622,7 @@ impl Authenticator {
         text: &str,
         audiences: &[String],
         replica: &Replica,
+        annotations: &mut AuditAnnotations,
     ) -> Result<std::result::Result<(Verified, TokenSource), Invalid>> {
         // kube-apiserver reports the result of its service account authenticators first, which always have this error.
         let mut errors = vec![INVALID.to_owned()];
@@ -625,7 +639,11 @@ impl Authenticator {
         if let Some(token) = token.as_ref().filter(|token| self.service_accounts.issued(token)) {
             match self.service_accounts.signed_claims(token).await {
                 Ok((claims, signer)) => {
-                    let check = |view: &View| self.service_accounts.check(view, text, &claims, audiences);
+                    let check = |view: &View| {
+                        // Only the check on the newest state counts.
+                        annotations.clear();
+                        self.service_accounts.check(view, text, &claims, audiences, annotations)
+                    };
                     match self.check(replica, check).await? {
                         Ok(verified) => {
                             return Ok(Ok((verified, signer.map_or(TokenSource::External, TokenSource::Signed))));
@@ -672,7 +690,7 @@ impl Authenticator {
     async fn check(
         &self,
         replica: &Replica,
-        check: impl Fn(&View) -> std::result::Result<Verified, Refusal>,
+        mut check: impl FnMut(&View) -> std::result::Result<Verified, Refusal>,
     ) -> Result<std::result::Result<Verified, String>> {
         let mut verified = check(&replica.store().view());
         if let Err(Refusal { by_state: true, .. }) = &verified {

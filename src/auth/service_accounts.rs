@@ -17,7 +17,7 @@ use kontiki_storage::View;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::authenticate::{Refusal, Verified};
+use super::authenticate::{AuditAnnotations, Refusal, Verified};
 use super::escalation::quoted;
 use super::external_signer::ExternalSigner;
 use super::holders::{Event, Holders, Holding, Use, tokens};
@@ -317,13 +317,14 @@ impl ServiceAccounts {
         token: &str,
         claims: &ReceivedClaims,
         audiences: &[String],
+        annotations: &mut AuditAnnotations,
     ) -> Result<Verified, Refusal> {
-        let named = match &claims.aud {
+        let claimed = match &claims.aud {
             Audiences::One(one) => std::slice::from_ref(one),
-            // Tokens without an audience are for the API server only.
-            Audiences::Several(none) if none.is_empty() => &self.audiences,
             Audiences::Several(several) => several,
         };
+        // Tokens without an audience are for the API server only.
+        let named = if claimed.is_empty() { self.audiences.as_slice() } else { claimed };
         let matching: Vec<String> = audiences.iter().filter(|audience| named.contains(audience)).cloned().collect();
         if matching.is_empty() {
             let named = quoted(named);
@@ -332,10 +333,13 @@ impl ServiceAccounts {
             return Err(Refusal::of_token(why));
         }
         let verified = if claims.iss == legacy_tokens::ISSUER {
-            legacy_tokens::verify(view, token, claims)?
+            legacy_tokens::verify(view, token, claims, annotations)?
         } else {
-            Verified::from(claims.user(view)?)
+            Verified::from(claims.user(view, annotations)?)
         };
+        if claimed.is_empty() {
+            annotations.push(("authentication.k8s.io/legacy-token", claims.sub.clone()));
+        }
         // A token's record is deleted with its account, and `kontiki undo` may have restored the account since.
         if let Some(used) = self.long_lived_use(token, claims) {
             self.holders.recorder.defer_unless_stored(view, used, Time::now().seconds);
@@ -433,7 +437,7 @@ const BAD_SIGNATURE: &str = "go-jose/go-jose: error in cryptographic primitive";
 
 impl ReceivedClaims {
     /// Returns the user of the token if all objects that it is bound to still exist.
-    fn user(&self, view: &View) -> Result<User, Refusal> {
+    fn user(&self, view: &View, annotations: &mut AuditAnnotations) -> Result<User, Refusal> {
         let now = Time::now().seconds;
         self.check_times(now as f64).map_err(|why| Refusal::of_token(why.into()))?;
         let missing = || Refusal::of_token("service account token has no claims about its account".into());
@@ -452,8 +456,14 @@ impl ReceivedClaims {
                 check_bound(view, kind, &table, bound, now).map_err(Refusal::of_state)?;
             }
         }
-        if let Some(warn_after) = warnafter {
-            METRICS.token_used(if now > warn_after { TokenUse::Stale } else { TokenUse::Valid });
+        match warnafter.map(|warn_after| now.saturating_sub(warn_after)) {
+            Some(seconds) if seconds > 0 => {
+                METRICS.token_used(TokenUse::Stale);
+                let details = format!("subject: {}, seconds after warning threshold: {seconds}", self.sub);
+                annotations.push(("authentication.k8s.io/stale-token", details));
+            }
+            Some(_) => METRICS.token_used(TokenUse::Valid),
+            None => {}
         }
         let mut user = account_user(&namespace, serviceaccount);
         let mut add_extra = |key: &str, value: String| {

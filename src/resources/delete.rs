@@ -42,6 +42,10 @@ pub async fn delete(request: &mut Request) -> Result<Answer> {
 
 /// Deletes the object at the requested path.
 pub async fn delete_object(request: &mut Request, mut options: DeleteOptions) -> Result<Answer> {
+    if options.ignore_read_error {
+        request.trail.annotate("apiserver.k8s.io/unsafe-delete-ignore-read-error", String::new);
+    }
+
     let mut next = Next::Nothing;
     let answer = commit_builtin(request, options.dry_run, |request, view| {
         let (plan, next_step) = plan_deletion(request, view, &options)?;

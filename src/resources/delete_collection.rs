@@ -63,6 +63,7 @@ fn delete_one(
     let mut request = request.about(split_key(&request.resource, record.key()).1);
     // Webhooks get the options.
     request.body = body;
+    request.trail = request.trail.branch();
     async move {
         let deleted = match delete::delete_object(&mut request, options).await {
             Err(error) if error.code != 404 => Err(error),

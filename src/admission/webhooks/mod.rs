@@ -15,7 +15,7 @@ mod metrics;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use kontiki_api::codec::{ExpectedKind, canonicalize};
+use kontiki_api::codec::{ExpectedKind, canonicalize, escape_html};
 use kontiki_api::error::ApiError;
 use kontiki_api::features::Gate;
 use kontiki_api::managed::{self, Versions};
@@ -54,7 +54,7 @@ fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
     let request = admission.request;
     let view = admission.view;
     let operation = admission.operation;
-    let hooks = admission.plugins().mutating_webhooks.for_write(request, view);
+    let hooks = admission.plugins().mutating_webhooks.for_write(request, view)?;
     if hooks.is_empty() {
         return Ok(());
     }
@@ -73,7 +73,9 @@ fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
         if is_second_pass && !admission.reinvocation.webhooks.due.contains(&hook.id) {
             continue;
         }
-        hook.check_dry_run(&subject)?;
+        let round = format!("round_{}_index_{index}", u8::from(is_second_pass));
+        let audit = AuditAnnotator { trail: request.trail, hook, round: &round };
+        hook.check_dry_run(&subject).inspect_err(|_| audit.mutation(false))?;
 
         let sent = (!is_deletion).then(|| canonical_object(&subject, &form, object)).transpose()?;
         let review = Review::new(&subject, &form, sent.as_ref())?;
@@ -83,13 +85,12 @@ fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
         admission.webhook_latency += answer.took;
         admission.warnings.extend(answer.diagnostics.warnings.iter().cloned());
 
-        let round = format!("round_{}_index_{index}", u8::from(is_second_pass));
-        let audit = AuditAnnotator { trail: request.trail, hook, round: &round };
         audit.answer(answer);
         let patch = answer.patch(hook).inspect_err(|_| audit.mutation(false))?;
         let mut changed = false;
         if !patch.is_empty() {
             let Some(sent) = sent else {
+                audit.mutation(false);
                 let why = "attempted to modify the object, which is not supported for this operation";
                 return Err(ApiError::internal(format!("admission webhook \"{}\" {why}", hook.name)).into());
             };
@@ -101,7 +102,7 @@ fn mutate(admission: &mut Admission<'_>, object: &mut Value) -> Decided<()> {
             changed = patched != sent;
             audit.patch(patch);
             admission.warnings.extend(keep_managed_fields(&mut patched, &sent));
-            subject.convert_back(patched, &form, object)?;
+            subject.convert_back(patched, &form, object).inspect_err(|_| audit.mutation(changed))?;
         }
         audit.mutation(changed);
 
@@ -195,7 +196,7 @@ fn validate(admission: &mut Admission<'_>, object: &Value) -> Decided<()> {
     let request = admission.request;
     let view = admission.view;
     let operation = admission.operation;
-    let hooks = admission.plugins().validating_webhooks.for_write(request, view);
+    let hooks = admission.plugins().validating_webhooks.for_write(request, view)?;
     if hooks.is_empty() {
         return Ok(());
     }
@@ -286,7 +287,7 @@ impl AuditAnnotator<'_> {
         self.trail.annotate_with_content(key, || {
             let configuration = self.hook.configuration();
             let webhook = &self.hook.name;
-            let patch = Value::from(patch.to_vec());
+            let patch = escape_html(Value::from(patch.to_vec()).to_string());
             format!(
                 r#"{{"configuration":"{configuration}","webhook":"{webhook}","patch":{patch},"patchType":"JSONPatch"}}"#
             )
