@@ -25,6 +25,11 @@ fn known_faults_stay_mended() {
 }
 
 #[test]
+fn mutations_and_audit_annotations_match_kube_apiserver() {
+    run("mutations/run", &[KONTIKI]);
+}
+
+#[test]
 fn the_table_holds_for_kube_apiserver() {
     if has_reference() {
         run("table.py", &["--reference"]);
@@ -35,6 +40,14 @@ fn the_table_holds_for_kube_apiserver() {
 fn release_has_the_resources_fields_gates_and_roles_of_kube_apiserver() {
     if has_reference() {
         run("release", &[KONTIKI]);
+    }
+}
+
+#[test]
+#[ignore = "tests/system: needs a network namespace"]
+fn streams_and_backend_requests_have_the_bytes_of_kube_apiserver() {
+    if has_reference() {
+        run("compare_wire.py", &[KONTIKI]);
     }
 }
 
@@ -50,4 +63,9 @@ fn random_requests_have_the_same_outcome_as_on_kube_apiserver() {
     if has_reference() {
         run("run", &[KONTIKI, "--seeds", "10"]);
     }
+}
+
+#[test]
+fn every_admission_plugin_responds_like_kube_apiserver() {
+    run("compare-plugins", &[KONTIKI]);
 }
