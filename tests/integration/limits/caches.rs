@@ -131,15 +131,14 @@ fn unexpired_answers_keep_a_reserve_while_memory_is_short() {
         wait_until("the governor has dropped the caches", || count() >= before + 2.0);
     };
 
-    // Four answers fit half of the reserve. While the restart check runs, its own authenticator has the other half.
-    site.review(0..4);
+    site.review(0..5);
     wait_for_shedding();
-    site.review(0..4);
-    assert_eq!(site.webhook.requests(), 4);
+    site.review(0..5);
+    assert_eq!(site.webhook.requests(), 5);
 
-    site.review(4..50);
+    site.review(5..50);
     wait_for_shedding();
     let bytes = cache_metric(&site.client, "bytes", "webhook_answers");
-    assert!((4 * USER_BYTES as u64..=ANSWER_RESERVE_BYTES).contains(&bytes), "{bytes}");
+    assert!((ANSWER_RESERVE_BYTES / 2..=ANSWER_RESERVE_BYTES).contains(&bytes), "{bytes}");
     assert_eq!(cache_metric(&site.client, "bytes", "tls_sessions"), 0);
 }

@@ -51,10 +51,9 @@ struct Registration {
 
 /// A live cache with its part of a budget.
 struct Member {
-    name: &'static str,
+    budget: Budget,
     cache: Arc<dyn Managed>,
     limit_bytes: u64,
-    reserve_bytes: u64,
 }
 
 impl Registry {
@@ -67,7 +66,7 @@ impl Registry {
         self.registrations.lock().push(Registration { budget, cache });
 
         // The caller may hold the lock of a cache with another name.
-        for member in self.members().iter().filter(|member| member.name == budget.name) {
+        for member in self.members().iter().filter(|member| member.budget.name == budget.name) {
             member.cache.follow_budget(member.limit_bytes);
         }
     }
@@ -80,10 +79,9 @@ impl Registry {
         let member = |Registration { budget, cache }: &Registration| {
             let sharers = registrations.iter().filter(|other| other.budget == *budget).count() as u64;
             Some(Member {
-                name: budget.name,
+                budget: *budget,
                 cache: cache.upgrade()?,
                 limit_bytes: budget.bytes(self.memory_limit_bytes.load(Relaxed)) as u64 / sharers,
-                reserve_bytes: budget.reserve_bytes / sharers,
             })
         };
         registrations.iter().filter_map(member).collect()
@@ -102,19 +100,31 @@ impl Registry {
         }
     }
 
+    /// Returns each cache with its part of a reserve. An empty cache, such as that of a restart check, takes no part.
+    fn reserves(&self) -> impl Iterator<Item = (Arc<dyn Managed>, u64)> {
+        let members = self.members();
+        let in_use = members.iter().filter(|member| member.cache.size().entries > 0);
+        let budgets_in_use = Vec::from_iter(in_use.map(|member| member.budget));
+
+        members.into_iter().map(move |member| {
+            let sharers = budgets_in_use.iter().filter(|budget| **budget == member.budget).count() as u64;
+            (member.cache, member.budget.reserve_bytes / sharers.max(1))
+        })
+    }
+
     pub(super) fn shed(&self, now: Instant) {
-        self.members().iter().for_each(|member| member.cache.shed(member.reserve_bytes, now));
+        self.reserves().for_each(|(cache, reserve_bytes)| cache.shed(reserve_bytes, now));
     }
 
     pub(super) fn sheddable_bytes(&self) -> u64 {
-        self.members().iter().map(|member| member.cache.size().bytes.saturating_sub(member.reserve_bytes)).sum()
+        self.reserves().map(|(cache, reserve_bytes)| cache.size().bytes.saturating_sub(reserve_bytes)).sum()
     }
 
     pub(super) fn sizes(&self) -> BTreeMap<&'static str, Size> {
         let mut sizes = BTreeMap::<_, Size>::new();
         for member in self.members() {
             let size = member.cache.size();
-            let total = sizes.entry(member.name).or_default();
+            let total = sizes.entry(member.budget.name).or_default();
             total.entries += size.entries;
             total.bytes += size.bytes;
             total.fill_ratio = total.fill_ratio.max(size.fill_ratio);

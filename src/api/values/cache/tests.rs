@@ -155,6 +155,15 @@ fn entry_in_use_survives_a_flood_and_stays_in_the_reserve() {
 }
 
 #[test]
+fn empty_cache_takes_nothing_of_the_reserve() {
+    let registry = Registry::new();
+    let [cache, _empty]: [TestCache; 2] = [(); 2].map(|()| Cache::in_registry(&registry, BUDGET, None));
+    (0..50).for_each(|key| cache.put(key, value(1000)));
+    registry.shed(Instant::now());
+    assert!((RESERVE * 3 / 4..=RESERVE).contains(&cache.size()));
+}
+
+#[test]
 fn expired_entries_take_nothing_of_the_reserve() {
     let registry = Registry::new();
     let cache: TestCache = Cache::in_registry(&registry, BUDGET, None);
