@@ -2,5 +2,6 @@
 
 pub mod claims;
 pub mod pool_status;
+mod request_policy;
 pub mod slices;
 pub mod taint_rules;

@@ -13,11 +13,11 @@ use crate::names;
 use crate::resource::claims::{
     GROUP, bounded, check_binding, check_pool_name, check_qualified_name, check_taint, unique,
 };
+use crate::resource::request_policy::check_policy;
 use crate::{Facts, Kind};
 use kontiki_values::features::Gates;
 use kontiki_values::field::{Errors, Path, Raw};
 use kontiki_values::object::Fields;
-use kontiki_values::quantity::Quantity;
 use kontiki_values::release::Release;
 use kontiki_values::time;
 
@@ -32,7 +32,6 @@ const MAX_COUNTERS: usize = 32;
 const MAX_CONSUMPTIONS: usize = 2;
 const MAX_TAINTS: usize = 16;
 const MAX_ATTRIBUTE_VALUE_BYTES: usize = 64;
-const MAX_OPTIONS: usize = 10;
 /// In bytes: a domain, a slash and an identifier.
 const MAX_KEY_BYTES: usize = 63 + 1 + 32;
 
@@ -267,8 +266,8 @@ fn check_devices(spec: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mu
     bounded(devices, max, path, errors, |device, path, errors| {
         let name = device.text_at(&["name"]);
         names::invalid_each(errors, &path.child("name"), name, names::dns_label(name));
-        check_attributes_and_capacity(device, path, errors);
-        let old_device = before.get(name);
+        let old_device = before.get(name).copied();
+        check_attributes_and_capacity(device, old_device, path, errors);
         if old_device.is_none_or(|old_device| old_device.get("taints") != device.get("taints")) {
             bounded(device.list_at(&["taints"]), MAX_TAINTS, &path.child("taints"), errors, check_taint);
         }
@@ -308,7 +307,7 @@ fn check_device_node_selection(device: &Value, selects_per_device: bool, path: &
     }
 }
 
-fn check_attributes_and_capacity(device: &Value, path: &Path<'_>, errors: &mut Errors) {
+fn check_attributes_and_capacity(device: &Value, old_device: Option<&Value>, path: &Path<'_>, errors: &mut Errors) {
     let empty = Map::new();
     let attributes = device.map_at(&["attributes"]).unwrap_or(&empty);
     let capacity = device.map_at(&["capacity"]).unwrap_or(&empty);
@@ -333,10 +332,12 @@ fn check_attributes_and_capacity(device: &Value, path: &Path<'_>, errors: &mut E
         check_qualified_name(name, &capacity_path, errors);
         let Some(policy) = amount.at(&["requestPolicy"]) else { continue };
         let path = path.child("requestPolicy");
-        if shared {
-            check_policy(policy, &amount["value"], &path, errors);
-        } else {
+        // A stored capacity may predate stricter validation, and must not block other changes.
+        let is_unchanged = old_device.is_some_and(|old_device| old_device["capacity"][name] == *amount);
+        if !shared {
             errors.forbidden(&path, "allowMultipleAllocations must be true");
+        } else if !is_unchanged {
+            check_policy(policy, &amount["value"], &path, errors);
         }
     }
 }
@@ -375,107 +376,58 @@ fn is_semver(text: &str) -> bool {
         && build.is_none_or(|build| build.split('.').all(part))
 }
 
-fn amount(value: &Value) -> Option<Quantity> {
-    Quantity::parse(value.as_str()?).ok()
-}
-
-/// Validates the request policy of a capacity that several allocations can share.
-fn check_policy(policy: &Value, capacity: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let options = policy.list_at(&["validValues"]);
-    let range = policy.at(&["validRange"]);
-    let default = policy.at(&["default"]);
-    match (options.is_empty(), range) {
-        (true, None) => {}
-        (false, Some(_)) => errors.forbidden(
-            path,
-            "exactly one policy can be specified, cannot specify \"validValues\" and \"validRange\" at the same time",
-        ),
-        (false, None) => match default {
-            None => errors.required(&path.child("default"), "required when validValues is defined"),
-            Some(default) => check_options(options, default, capacity, &path.child("validValues"), errors),
-        },
-        (true, Some(range)) => match default {
-            None => errors.required(&path.child("default"), "required when validRange is defined"),
-            Some(default) => check_range(range, default, capacity, &path.child("validRange"), errors),
-        },
-    }
-}
-
-fn nanos(value: &Value) -> i128 {
-    amount(value).map_or(0, |amount| amount.nanos())
-}
-
-fn check_options(options: &[Value], default: &Value, capacity: &Value, path: &Path<'_>, errors: &mut Errors) {
-    for (i, pair) in options.windows(2).enumerate().filter(|(_, pair)| nanos(&pair[0]) > nanos(&pair[1])) {
-        errors.invalid(&path.index(i + 1), &pair[1], "values must be sorted in ascending order");
-    }
-    bounded(options, MAX_OPTIONS, path, errors, |option, path, errors| {
-        if nanos(option) > nanos(capacity) {
-            let detail = format!("option is larger than capacity value: {}", text(capacity));
-            errors.invalid(path, option, detail);
-        }
-    });
-    let is_within_limit = options.len() <= MAX_OPTIONS;
-    if is_within_limit {
-        unique(options, path, errors, |option| amount(option).map_or(0, |amount| amount.value()).to_string());
-    }
-    if !(is_within_limit && options.iter().any(|option| nanos(option) == nanos(default))) {
-        errors.invalid(path, default, "default value is not valid according to the requestPolicy");
-    }
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or("0")
-}
-
-fn check_range(range: &Value, default: &Value, capacity: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let Some(min) = range.at(&["min"]) else {
-        return errors.required(&path.child("min"), "required when validRange is defined");
-    };
-    let mut reject_if = |is_invalid: bool, field: &str, value: &Value, detail: String| {
-        if is_invalid {
-            errors.invalid(&path.child(field), value, detail);
-        }
-    };
-    let larger = |what: &str| format!("{what} is larger than capacity value: {}", text(capacity));
-    let min_nanos = nanos(min);
-    let capacity_nanos = nanos(capacity);
-    reject_if(min_nanos > capacity_nanos, "min", min, larger("min"));
-    reject_if(nanos(default) < min_nanos, "min", default, format!("default is less than min: {}", text(min)));
-    let max = range.at(&["max"]);
-    if let Some(max) = max {
-        reject_if(min_nanos > nanos(max), "max", min, format!("min is larger than max: {}", text(max)));
-        reject_if(nanos(max) > capacity_nanos, "max", max, larger("max"));
-        reject_if(nanos(default) > nanos(max), "max", default, format!("default is more than max: {}", text(max)));
-    }
-
-    let Some(step) = range.at(&["step"]) else { return };
-    let (Some(start), Some(step_size)) = (amount(min), amount(step)) else { return };
-    if min_nanos.saturating_add(step_size.nanos()) > capacity_nanos {
-        let added = start.plus(&step_size);
-        reject_if(true, "step", step, larger(&format!("one step {added}")));
-    }
-
-    for value in [Some(default), max].into_iter().flatten() {
-        let distance = amount(value).map_or(0, |amount| amount.value()).saturating_sub(start.value());
-        let is_off_step = distance.checked_rem(step_size.value()).is_some_and(|rest| rest != 0);
-        let detail = format!("value is not a multiple of a given step ({}) from ({})", text(step), text(min));
-        reject_if(is_off_step, "step", value, detail);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::fixtures::validated;
+    use crate::fixtures::{reported, validated};
+
+    fn slice(devices: Value) -> Value {
+        json!({"spec": {
+            "driver": "d.example.com", "nodeName": "n", "devices": devices,
+            "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}})
+    }
 
     fn run(devices: Value) -> Vec<String> {
-        let object = json!({"spec": {
-            "driver": "d.example.com", "nodeName": "n", "devices": devices,
-            "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}});
-        validated(&ResourceSlice, &object)
+        validated(&ResourceSlice, &slice(devices))
+    }
+
+    fn shared_device(name: &str, range: Value) -> Value {
+        let capacity = json!({"value": "1e21", "requestPolicy": {"default": "1", "validRange": range}});
+        json!({"name": name, "allowMultipleAllocations": true, "capacity": {"m": capacity}})
+    }
+
+    #[test]
+    fn stepped_range_must_be_safe_for_integer_division() {
+        const TOO_LARGE: &str = "must not be larger than 9223372036854775807";
+        for (field, value, detail) in [
+            ("step", "0", "must be greater than zero"),
+            ("step", "-1", "must be greater than zero"),
+            ("step", "18446744073709551616", TOO_LARGE),
+            ("min", "-1m", "must be greater than or equal to 0"),
+            ("max", "9223372036854775808", TOO_LARGE),
+        ] {
+            let mut range = json!({"min": "0", "max": "9223372036854775807", "step": "1"});
+            assert_eq!(run(json!([shared_device("a", range.clone())])), [""; 0]);
+            range[field] = value.into();
+            let path = format!("spec.devices[0].capacity[m].requestPolicy.validRange.{field}");
+            assert_eq!(
+                run(json!([shared_device("a", range)])),
+                [format!("{path}: Invalid value: {value:?}: {detail}")]
+            );
+        }
+    }
+
+    #[test]
+    fn unchanged_capacity_does_not_block_an_update() {
+        let device = |name, step: &str| shared_device(name, json!({"min": "1", "step": step}));
+        let old = slice(json!([device("a", "0")]));
+        let error_count =
+            |devices| reported(|errors| ResourceSlice.validate_update(&slice(devices), &old, errors)).len();
+        assert_eq!(error_count(json!([device("b", "1"), device("a", "0")])), 0);
+        assert_eq!(error_count(json!([device("b", "0"), device("a", "0")])), 1);
+        assert_eq!(error_count(json!([device("a", "-1")])), 1);
     }
 
     #[test]
@@ -509,9 +461,10 @@ mod tests {
         let policy = json!({"default": "1", "validRange": {"min": "1", "step": "1e30"}});
         let capacity = json!({"m": {"value": "4", "requestPolicy": policy}});
         let errors = run(json!([{"name": "a", "allowMultipleAllocations": true, "capacity": capacity}]));
-        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert_eq!(errors.len(), 2, "{errors:?}");
         assert!(errors[0].contains("validRange.step"), "{errors:?}");
         assert!(errors[0].ends_with("is larger than capacity value: 4"), "{errors:?}");
+        assert!(errors[1].ends_with("must not be larger than 9223372036854775807"), "{errors:?}");
     }
 
     #[test]
